@@ -12,7 +12,7 @@ use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_replication::{Deferral, WaitLimit};
 use cirrus_sql::{DatabaseId, database_of_entry, decode_entry, entry_key};
 
-use super::large::LargeChanges;
+use super::large::{LargeChanges, Upgrade};
 
 /// How long a rollout waits for one database. It then leaves the upgrade to that database's
 /// requests, so that nobody can hold it up.
@@ -22,7 +22,7 @@ const ROLLOUT_PATIENCE: Duration = Duration::from_secs(1);
 /// says why.
 pub(crate) struct Gate {
     shard_id: u32,
-    large: Arc<LargeChanges>,
+    large_changes: Arc<LargeChanges>,
     /// The first thing that the running command has lacked.
     need: Option<Need>,
 }
@@ -32,25 +32,22 @@ enum Need {
         database: DatabaseId,
         limit: WaitLimit,
     },
-    Upgrade {
-        database: DatabaseId,
-        is_rollout: bool,
-    },
+    Upgrade(Upgrade),
     PrivateCopy,
 }
 
 impl Gate {
-    pub(crate) fn new(shard_id: u32, large: &Arc<LargeChanges>) -> Gate {
+    pub(crate) fn new(shard_id: u32, large_changes: &Arc<LargeChanges>) -> Gate {
         Gate {
             shard_id,
-            large: large.clone(),
+            large_changes: large_changes.clone(),
             need: None,
         }
     }
 
     /// Whether the cluster allows large changes yet.
     pub(crate) fn allows_staging(&self) -> bool {
-        self.large.context.catalog.feature_level() >= feature_level::TRANSACTIONS
+        self.large_changes.context.catalog.feature_level() >= feature_level::TRANSACTIONS
     }
 
     /// Returns how long a rollout waits for a lock.
@@ -72,16 +69,10 @@ impl Gate {
         limit: WaitLimit,
         transaction: &mut Transaction<'_>,
     ) -> Result<(), Failure> {
-        if transaction.scheduling().is_locked(&entry_key(id))
-            && self.is_in_shard(id, transaction)?
-        {
-            return Err(self.defer(
-                Need::Lock {
-                    database: id.clone(),
-                    limit,
-                },
-                transaction,
-            ));
+        let is_locked = transaction.scheduling().is_locked(&entry_key(id));
+        if is_locked && self.is_in_shard(id, transaction)? {
+            let database = id.clone();
+            return Err(self.defer(Need::Lock { database, limit }, transaction));
         }
         Ok(())
     }
@@ -92,46 +83,24 @@ impl Gate {
         lock: &Lock,
         transaction: &mut Transaction<'_>,
     ) -> Result<(), Failure> {
-        for read in lock
-            .reads
-            .iter()
-            .filter(|read| read.table() == Table::Objects)
-        {
+        for read in &lock.reads {
+            if read.table() != Table::Objects {
+                continue;
+            }
             let Some(id) = database_of_entry(&read.key) else {
                 continue;
             };
+
             if lock.needs_space {
-                // If this Lock does not ask for the user, an earlier one has, and a SQL transaction
-                // cannot commit before its release.
-                let owner = lock_name_of_user(&id.user);
-                let asks_for_user = lock.users.iter().any(|user| user[..] == *owner);
-                let limit = if asks_for_user {
-                    WaitLimit::Deadline
-                } else {
-                    WaitLimit::WouldDeadlock
-                };
-                self.check_write(&id, limit, transaction)?;
+                self.check_write(&id, wait_limit(lock, &id), transaction)?;
             }
 
-            let Some(entry) = transaction.read(Table::Objects, &read.key)? else {
-                continue;
-            };
-            let entry = decode_entry(&entry)?;
-            let context = &self.large.context;
-            // This thread must not wait for the catalog. If that lags, the transaction finds the
-            // database outdated, and is retried.
-            let schema = context
-                .catalog
-                .schema(&id.dbname, 0, Duration::ZERO, &context.limits)?;
-            if schema.is_some_and(|schema| schema.needs_large_upgrade(&entry, transaction.now_ms()))
-            {
-                return Err(self.defer(
-                    Need::Upgrade {
-                        database: id,
-                        is_rollout: false,
-                    },
-                    transaction,
-                ));
+            if self.needs_large_upgrade(&id, &read.key, transaction)? {
+                let upgrade = Upgrade {
+                    database: id,
+                    is_rollout: false,
+                };
+                return Err(self.defer(Need::Upgrade(upgrade), transaction));
             }
         }
         Ok(())
@@ -145,13 +114,13 @@ impl Gate {
         transaction: &mut Transaction<'_>,
     ) -> Failure {
         match self.is_in_shard(&id, transaction) {
-            Ok(true) => self.defer(
-                Need::Upgrade {
+            Ok(true) => {
+                let upgrade = Upgrade {
                     database: id,
                     is_rollout,
-                },
-                transaction,
-            ),
+                };
+                self.defer(Need::Upgrade(upgrade), transaction)
+            }
             Ok(false) => Failure::new(
                 Reason::DatabaseBusy,
                 "a database in another shard must be upgraded first",
@@ -170,36 +139,72 @@ impl Gate {
     pub(crate) fn take_deferral(&mut self, command: &Arc<Command>) -> Option<Deferral> {
         let need = self.need.take()?;
         let shard_id = self.shard_id;
-        let large = self.large.clone();
-        Some(match need {
+        let large_changes = self.large_changes.clone();
+
+        let deferral = match need {
             Need::Lock { database, limit } => Deferral::LocalLock {
                 key: entry_key(&database).into(),
                 limit,
             },
-            Need::Upgrade {
-                database,
-                is_rollout,
-            } => Deferral::Task(Box::pin(async move {
-                large.upgrade(shard_id, &database, is_rollout).await
-            })),
-            Need::PrivateCopy => {
-                Deferral::Offload(Box::pin(large.execute(shard_id, command.clone())))
+            Need::Upgrade(upgrade) => {
+                let task = async move { large_changes.upgrade(shard_id, upgrade).await };
+                Deferral::Task(Box::pin(task))
             }
-        })
+            Need::PrivateCopy => {
+                let task = large_changes.execute(shard_id, command.clone());
+                Deferral::Offload(Box::pin(task))
+            }
+        };
+        Some(deferral)
+    }
+
+    /// Whether the database whose entry has this key needs an upgrade that is too large for the
+    /// executor.
+    fn needs_large_upgrade(
+        &self,
+        id: &DatabaseId,
+        key: &[u8],
+        transaction: &Transaction<'_>,
+    ) -> Result<bool, Failure> {
+        let Some(encoded) = transaction.read(Table::Objects, key)? else {
+            return Ok(false);
+        };
+        let entry = decode_entry(&encoded)?;
+
+        // This thread must not wait for the catalog. If that lags, the transaction finds the
+        // database outdated, and is retried.
+        let context = &self.large_changes.context;
+        let schema = context
+            .catalog
+            .schema(&id.dbname, 0, Duration::ZERO, &context.limits)?;
+        Ok(schema.is_some_and(|schema| schema.needs_large_upgrade(&entry, transaction.now_ms())))
     }
 
     fn is_in_shard(&self, id: &DatabaseId, transaction: &Transaction<'_>) -> Result<bool, Failure> {
-        Ok(self
-            .large
-            .context
-            .catalog
-            .slots_of(self.shard_id, transaction.head())?
-            .covers(SlotRange::of_user(&id.user)))
+        let catalog = &self.large_changes.context.catalog;
+        let slots = catalog.slots_of(self.shard_id, transaction.head())?;
+        Ok(slots.covers(SlotRange::of_user(&id.user)))
     }
 
+    /// Notes a need, and discards the command's run. Returns the error that ends it.
     fn defer(&mut self, need: Need, transaction: &mut Transaction<'_>) -> Failure {
-        self.need.get_or_insert(need);
+        if self.need.is_none() {
+            self.need = Some(need);
+        }
         transaction.discard();
         deferred()
+    }
+}
+
+/// Returns how long another shard's transaction may wait for a SQL transaction on a database.
+fn wait_limit(lock: &Lock, id: &DatabaseId) -> WaitLimit {
+    // If this Lock does not ask for the user, an earlier one has, and a SQL transaction cannot
+    // commit before its release.
+    let owner = lock_name_of_user(&id.user);
+    let asks_for_user = lock.users.iter().any(|user| user[..] == *owner);
+    if asks_for_user {
+        WaitLimit::Deadline
+    } else {
+        WaitLimit::WouldDeadlock
     }
 }

@@ -9,17 +9,17 @@ use std::time::Duration;
 use cirrus_kv::named_database;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::sql_commit::Step;
-use cirrus_proto::internal::v1::{Command, Done, Reply, SqlExecute, reply};
+use cirrus_proto::internal::v1::{Caller, Command, Done, Reply, SqlExecute, reply};
 use cirrus_proto::v1::SqlExecuteResponse;
 use cirrus_proto::{Advice, Failure, Reason};
-use cirrus_sql::{DatabaseId, LARGE_FROM_BYTES, Request};
+use cirrus_sql::{DatabaseId, LARGE_FROM_BYTES, PendingChange, Request};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::target::{CommitId, CopyContext, Target};
+use super::target::{CommitId, CopyAndSchema, CopyContext, CopyPermit, Target};
 use crate::databases::messages::{database_id, failure_reply, results, statements};
 
 /// Statements have their own limits. This one only ends the wait for a lock, or for a shard that
@@ -29,21 +29,42 @@ const TIMEOUT: Duration = Duration::from_secs(1800);
 /// memory.
 const UPGRADES_MAX: usize = 4;
 
-type Upgrading = Shared<BoxFuture<'static, Result<(), Failure>>>;
-
 /// The large changes on a node.
 pub(crate) struct LargeChanges {
     pub(super) context: Arc<CopyContext>,
-    /// By database, and by whether a rollout has asked.
-    upgrades: Mutex<BTreeMap<(DatabaseId, bool), Upgrading>>,
+    running_upgrades: Mutex<BTreeMap<Upgrade, RunningUpgrade>>,
     upgrade_permits: Semaphore,
+}
+
+/// An upgrade that somebody needs. All who need the same one wait for one run of it.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Upgrade {
+    pub(super) database: DatabaseId,
+    /// Whether a rollout has asked. It upgrades to the version that is being rolled out.
+    pub(super) is_rollout: bool,
+}
+
+type RunningUpgrade = Shared<BoxFuture<'static, Result<(), Failure>>>;
+
+/// An upgrade that has run on a private copy, and is not stored yet.
+struct UpgradeAttempt {
+    /// `Ok(None)` if nothing has changed.
+    outcome: Result<Option<PendingChange>, Failure>,
+    database_exists: bool,
+}
+
+/// An `Execute` that has run on a private copy, and is not stored yet.
+struct PendingExecute {
+    response: SqlExecuteResponse,
+    memory_bytes: usize,
+    change: Option<PendingChange>,
 }
 
 impl LargeChanges {
     pub(crate) fn new(context: Arc<CopyContext>) -> Arc<Self> {
         Arc::new(LargeChanges {
             context,
-            upgrades: Mutex::default(),
+            running_upgrades: Mutex::default(),
             upgrade_permits: Semaphore::new(UPGRADES_MAX),
         })
     }
@@ -51,37 +72,16 @@ impl LargeChanges {
     /// Starts a database's upgrade, unless it is running. If the upgrade itself fails, that is
     /// recorded in the database's entry, where the requests find it. Only a rollout is told
     /// directly.
-    pub(crate) fn upgrade(
-        self: &Arc<Self>,
-        shard_id: u32,
-        id: &DatabaseId,
-        is_rollout: bool,
-    ) -> Upgrading {
-        let this = self.clone();
-        let key = (id.clone(), is_rollout);
-        let start = || {
-            let running = tokio::spawn(async move {
-                let outcome = this.run_upgrade(shard_id, key.0.clone(), is_rollout).await;
-                this.upgrades.lock().remove(&key);
-                outcome.map_err(|failure| match failure.reason {
-                    // The requests that wait have done nothing yet.
-                    Reason::OutcomeUnknown | Reason::TransactionAborted => Failure {
-                        reason: Reason::NoLeader,
-                        ..failure
-                    },
-                    _ => failure,
-                })
-            });
-            running
-                .map(|ended| ended.map_err(Failure::internal)?)
-                .boxed()
-                .shared()
-        };
-        self.upgrades
-            .lock()
-            .entry((id.clone(), is_rollout))
-            .or_insert_with(start)
-            .clone()
+    pub(super) fn upgrade(self: &Arc<Self>, shard_id: u32, upgrade: Upgrade) -> RunningUpgrade {
+        // The lock is held while the task starts, so it cannot remove its entry before that exists.
+        let mut running_upgrades = self.running_upgrades.lock();
+        if let Some(running) = running_upgrades.get(&upgrade) {
+            return running.clone();
+        }
+
+        let running = self.spawn_upgrade(shard_id, upgrade.clone());
+        running_upgrades.insert(upgrade, running.clone());
+        running
     }
 
     /// Waits for a database's upgrade. Returns false if it cannot be stored: a full disk must not
@@ -91,58 +91,66 @@ impl LargeChanges {
         shard_id: u32,
         id: &DatabaseId,
     ) -> Result<bool, Failure> {
-        match self.upgrade(shard_id, id, false).await {
+        let upgrade = Upgrade {
+            database: id.clone(),
+            is_rollout: false,
+        };
+        match self.upgrade(shard_id, upgrade).await {
+            Ok(()) => Ok(true),
             Err(failure) if failure.reason == Reason::DiskFull => Ok(false),
-            outcome => outcome.map(|()| true),
+            Err(failure) => Err(failure),
         }
     }
 
-    async fn run_upgrade(
-        &self,
-        shard_id: u32,
-        id: DatabaseId,
-        is_rollout: bool,
-    ) -> Result<(), Failure> {
-        let target = Target::new(
-            &self.context,
-            &self.context.catalog.replica(shard_id)?,
-            id,
-            None,
-            Instant::now() + TIMEOUT,
-        )?;
-        let _lock = target.lock(&CommitId::default()).await?;
-        let is_large = target
-            .blocking(|target| Ok(target.copy()?.0.size_bytes() >= LARGE_FROM_BYTES))
+    fn spawn_upgrade(self: &Arc<Self>, shard_id: u32, upgrade: Upgrade) -> RunningUpgrade {
+        let this = self.clone();
+        let task = tokio::spawn(async move {
+            let outcome = this.run_upgrade(shard_id, &upgrade).await;
+            this.running_upgrades.lock().remove(&upgrade);
+            outcome.map_err(failure_for_waiters)
+        });
+
+        let outcome = task.map(|joined| joined.map_err(Failure::internal)?);
+        outcome.boxed().shared()
+    }
+
+    async fn run_upgrade(&self, shard_id: u32, upgrade: &Upgrade) -> Result<(), Failure> {
+        let target = self.target(shard_id, upgrade.database.clone(), None)?;
+        let _locked = target.lock(&CommitId::default()).await?;
+
+        // Only large databases count towards `UPGRADES_MAX`.
+        let size_bytes = target
+            .blocking(|target| Ok(target.copy()?.copy.size_bytes()))
             .await?;
+        let permits = u32::from(size_bytes >= LARGE_FROM_BYTES);
         let _permit = self
             .upgrade_permits
-            .acquire_many(is_large.into())
+            .acquire_many(permits)
             .await
             .map_err(Failure::internal)?;
-        let upgrade = move |target: &Target| {
-            let (mut copy, schema) = target.copy()?;
-            let schema = schema.unwrap_or_default();
-            let exists = copy.stored().is_some();
-            let upgraded = copy.upgrade(&*if is_rollout { schema.newest() } else { schema });
-            Ok((upgraded.map(|_| copy.finish().0), exists))
-        };
-        match target.blocking(upgrade).await? {
-            (Ok(None), _) => Ok(()),
-            (Ok(Some(change)), _) => target
-                .commit(change, &CommitId::default(), None)
-                .await
-                .map(drop),
-            (Err(failure), true) if failure.reason == Reason::SchemaUpgradeFailed => {
-                target
-                    .send(
-                        Step::UpgradeFailure(failure.clone().into()),
-                        &CommitId::default(),
-                        None,
-                    )
-                    .await?;
-                if is_rollout { Err(failure) } else { Ok(()) }
+
+        let owned_upgrade = upgrade.clone();
+        let attempt = target
+            .blocking(move |target| upgrade_copy(target, &owned_upgrade))
+            .await?;
+
+        match attempt.outcome {
+            Ok(None) => Ok(()),
+            Ok(Some(change)) => {
+                target.commit(change, &CommitId::default(), None).await?;
+                Ok(())
             }
-            (Err(failure), _) => Err(failure),
+            Err(failure)
+                if attempt.database_exists && failure.reason == Reason::SchemaUpgradeFailed =>
+            {
+                target.record_upgrade_failure(failure.clone()).await?;
+                if upgrade.is_rollout {
+                    Err(failure)
+                } else {
+                    Ok(())
+                }
+            }
+            Err(failure) => Err(failure),
         }
     }
 
@@ -156,73 +164,129 @@ impl LargeChanges {
             return Err(Failure::internal("only Execute is staged"));
         };
         let id = database_id(named_database(cirrus_kv::databases(&command).next())?);
-        let shard = self.context.catalog.replica(shard_id)?;
-        let target = Target::new(
-            &self.context,
-            &shard,
-            id,
-            command.caller.clone(),
-            Instant::now() + TIMEOUT,
-        )?;
+        let target = self.target(shard_id, id, command.caller.clone())?;
 
-        match run_execute(target, execute.clone(), CommitId::of(&command)).await? {
+        match execute_once(target, execute.clone(), CommitId::of(&command)).await? {
             Some(kind) => Ok(Reply { kind: Some(kind) }),
             None => Err(Failure::internal("a large change has no reply")),
         }
     }
+
+    fn target(
+        &self,
+        shard_id: u32,
+        id: DatabaseId,
+        caller: Option<Caller>,
+    ) -> Result<Target, Failure> {
+        let shard = self.context.catalog.replica(shard_id)?;
+        Target::new(&self.context, &shard, id, caller, Instant::now() + TIMEOUT)
+    }
 }
 
-async fn run_execute(
+/// Returns what the requests that wait for an upgrade are told of its failure.
+fn failure_for_waiters(failure: Failure) -> Failure {
+    match failure.reason {
+        // The requests that wait have done nothing yet.
+        Reason::OutcomeUnknown | Reason::TransactionAborted => Failure {
+            reason: Reason::NoLeader,
+            ..failure
+        },
+        _ => failure,
+    }
+}
+
+/// Makes a copy, and upgrades it. Blocks.
+fn upgrade_copy(target: &Target, upgrade: &Upgrade) -> Result<UpgradeAttempt, Failure> {
+    let CopyAndSchema { mut copy, schema } = target.copy()?;
+    let database_exists = copy.stored().is_some();
+
+    let mut schema = schema.unwrap_or_default();
+    if upgrade.is_rollout {
+        schema = schema.newest();
+    }
+
+    let outcome = match copy.upgrade(&schema) {
+        Ok(_) => {
+            let (change, _) = copy.finish();
+            Ok(change)
+        }
+        Err(failure) => Err(failure),
+    };
+    Ok(UpgradeAttempt {
+        outcome,
+        database_exists,
+    })
+}
+
+/// Runs an `Execute`, unless its id has a reply already. Returns the reply that is stored.
+async fn execute_once(
     target: Target,
     execute: SqlExecute,
-    id: CommitId,
+    commit_id: CommitId,
 ) -> Result<Option<reply::Kind>, Failure> {
     let mut permit = target.permit()?;
-    let (_lock, earlier) = target.lock(&id).await?;
-    if earlier.is_some() {
-        return Ok(earlier);
+    let locked = target.lock(&commit_id).await?;
+    if locked.earlier_reply.is_some() {
+        return Ok(locked.earlier_reply);
     }
-    let run = move |target: &Target| {
-        let (mut copy, schema) = target.copy()?;
-        schema
-            .as_deref()
-            .map(|schema| copy.upgrade(schema))
-            .transpose()?;
-        let statements = statements(
-            &execute.request.unwrap_or_default().statements,
-            execute.scripts,
-        )?;
-        let request = Request::new(&target.id, &statements);
-        let found = copy.execute(Request {
-            schema: schema.as_deref(),
-            types_as_written: execute.types_as_written,
-            ..request
-        })?;
-        Ok((
-            SqlExecuteResponse {
-                results: results(found),
-            },
-            copy.memory_bytes(),
-            copy.finish().0,
-        ))
-    };
-    let outcome = async {
-        let (response, bytes, change) = target.blocking(run).await?;
-        permit.memory.try_resize(bytes)?;
-        let reply = Some(reply::Kind::SqlExecute(response));
-        match change {
-            Some(change) => target.commit(change, &id, reply).await,
-            None => target.send(Step::Abort(Done {}), &id, reply).await,
-        }
-    };
-    match outcome.await {
-        // Otherwise each attempt would begin anew, and none would last long enough to see the
-        // failure.
+
+    match execute_and_commit(&target, execute, &commit_id, &mut permit).await {
+        // The failure is stored as the reply. Otherwise each attempt would begin anew, and none
+        // would last long enough to see it.
         Err(failure) if failure.advice() == Advice::FixRequest => {
-            target
-                .send(Step::Abort(Done {}), &id, failure_reply(failure).kind)
-                .await
+            let reply = failure_reply(failure).kind;
+            target.send(Step::Abort(Done {}), &commit_id, reply).await
         }
         outcome => outcome,
     }
+}
+
+/// The caller must hold the database's lock.
+async fn execute_and_commit(
+    target: &Target,
+    execute: SqlExecute,
+    commit_id: &CommitId,
+    permit: &mut CopyPermit,
+) -> Result<Option<reply::Kind>, Failure> {
+    let pending = target
+        .blocking(move |target| execute_on_copy(target, execute))
+        .await?;
+    permit.memory.try_resize(pending.memory_bytes)?;
+
+    let reply = Some(reply::Kind::SqlExecute(pending.response));
+    match pending.change {
+        Some(change) => target.commit(change, commit_id, reply).await,
+        // This step stores only the reply.
+        None => target.send(Step::Abort(Done {}), commit_id, reply).await,
+    }
+}
+
+/// Makes a copy, upgrades it, and runs the statements on it. Blocks.
+fn execute_on_copy(target: &Target, execute: SqlExecute) -> Result<PendingExecute, Failure> {
+    let CopyAndSchema { mut copy, schema } = target.copy()?;
+    if let Some(schema) = &schema {
+        copy.upgrade(schema)?;
+    }
+
+    let statements = statements(
+        &execute.request.unwrap_or_default().statements,
+        execute.scripts,
+    )?;
+    let request = Request {
+        schema: schema.as_deref(),
+        types_as_written: execute.types_as_written,
+        ..Request::new(&target.id, &statements)
+    };
+    let result_sets = copy.execute(request)?;
+
+    let response = SqlExecuteResponse {
+        results: results(result_sets),
+    };
+    let memory_bytes = copy.memory_bytes();
+    let (change, _) = copy.finish();
+    Ok(PendingExecute {
+        response,
+        memory_bytes,
+        change,
+    })
 }

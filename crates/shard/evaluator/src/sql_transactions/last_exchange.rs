@@ -5,10 +5,9 @@ use cirrus_proto::Failure;
 use cirrus_proto::v1::{SqlConnection, SqlRunRequest, SqlRunResponse};
 use prost::Message as _;
 
-#[derive(Default)]
 pub(super) struct LastExchange {
-    /// The state that the client has got. `None` before the first response.
-    pub(super) state: Option<SqlConnection>,
+    /// The state that the client has got.
+    pub(super) state: SqlConnection,
     repeatable: Option<Encoded>,
 }
 
@@ -20,20 +19,19 @@ struct Encoded {
 }
 
 impl LastExchange {
-    pub(super) fn new(request: &SqlRunRequest, response: &SqlRunResponse) -> LastExchange {
+    /// Returns `None` if the response has no state.
+    pub(super) fn new(request: &SqlRunRequest, response: &SqlRunResponse) -> Option<LastExchange> {
+        let mut state = response.connection.clone()?;
         // A slice would keep the request's whole buffer.
-        let state = response.connection.clone().map(|state| SqlConnection {
-            handle: Bytes::copy_from_slice(&state.handle),
-            ..state
-        });
+        state.handle = Bytes::copy_from_slice(&state.handle);
 
         // A refused request has left the state as it was, and no memory is counted for it. It
         // simply runs again.
-        let repeatable = leads_to(request, state.as_ref()).then(|| Encoded {
+        let repeatable = leads_to(request, &state).then(|| Encoded {
             request: request.encode_to_vec(),
             response: response.encode_to_vec(),
         });
-        LastExchange { state, repeatable }
+        Some(LastExchange { state, repeatable })
     }
 
     /// Returns the response again if this is a repetition of the request.
@@ -41,28 +39,28 @@ impl LastExchange {
         &self,
         request: &SqlRunRequest,
     ) -> Result<Option<SqlRunResponse>, Failure> {
-        let Some(encoded) = self
-            .repeatable
-            .as_ref()
-            .filter(|_| leads_to(request, self.state.as_ref()))
-        else {
+        let Some(encoded) = &self.repeatable else {
             return Ok(None);
         };
+        if !leads_to(request, &self.state) {
+            return Ok(None);
+        }
+
         let earlier = SqlRunRequest::decode(&encoded.request[..]).map_err(Failure::internal)?;
         if earlier.action != request.action {
             return Ok(None);
         }
-        SqlRunResponse::decode(&encoded.response[..])
-            .map(Some)
-            .map_err(Failure::internal)
+
+        let response = SqlRunResponse::decode(&encoded.response[..]).map_err(Failure::internal)?;
+        Ok(Some(response))
     }
 }
 
 /// Whether a state is the next one after that of a request.
-fn leads_to(request: &SqlRunRequest, state: Option<&SqlConnection>) -> bool {
-    let sequence = request
-        .connection
-        .as_ref()
-        .map_or(0, |before| before.sequence);
-    state.is_some_and(|state| state.sequence == sequence.wrapping_add(1))
+fn leads_to(request: &SqlRunRequest, state: &SqlConnection) -> bool {
+    let sequence_before = match &request.connection {
+        Some(before) => before.sequence,
+        None => 0,
+    };
+    state.sequence == sequence_before.wrapping_add(1)
 }

@@ -12,7 +12,7 @@ use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{Caller, Command, Done, Reply, SqlCommit, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::key_of_user;
-use cirrus_proto::v1::RequestId;
+use cirrus_proto::v1::{RequestId, SlotRange};
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::{Code, Quarantine};
 use cirrus_replication::{Executed, LocalLock, LockOutcome, OwnedSnapshot, Shard};
@@ -29,6 +29,7 @@ use crate::rights::Rights;
 const THREADS_PER_CORE: usize = 8;
 /// A waiter gives up this long before its deadline, so that its client learns why.
 const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
+/// The longest pause between two staged parts.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// A simulation's databases are small, so one of this many changes is staged all the same.
@@ -57,15 +58,12 @@ impl CopyContext {
         stored: &Arc<StoredBytes>,
         quarantine: &Arc<Quarantine>,
     ) -> Arc<Self> {
-        let catalog = catalog.clone();
-        let rights = rights.clone();
-        let shares = shares.clone();
         let pool = ReadPool::with_size("statement", THREADS_PER_CORE);
         Arc::new(CopyContext {
             limits,
-            catalog,
-            rights,
-            shares,
+            catalog: catalog.clone(),
+            rights: rights.clone(),
+            shares: shares.clone(),
             stored: stored.clone(),
             quarantine: quarantine.clone(),
             copies: Limiter::new("SQL transactions", limits.transactions),
@@ -79,9 +77,10 @@ impl CopyContext {
 fn memory_capacity_bytes(limits: &SqlLimits) -> usize {
     let largest_copy_bytes =
         limits.database_bytes + limits.scaled_to(limits.database_bytes).memory_bytes;
+    let bytes_for_others = limits.transaction_bytes / 4 * 3;
     limits
         .transaction_bytes
-        .max(largest_copy_bytes + limits.transaction_bytes / 4 * 3)
+        .max(largest_copy_bytes + bytes_for_others)
 }
 
 /// Counts one private copy, or one connection that the leader keeps.
@@ -93,10 +92,10 @@ pub(super) struct CopyPermit {
 
 /// Returns how often a user has been erased.
 pub(crate) fn erasures_of(rights: &Rights, user: &[u8]) -> Result<u32, Failure> {
-    Ok(rights
-        .keys()
-        .ring()?
-        .map_or(0, |ring| ring.generation(ring.leaf(user))))
+    let Some(ring) = rights.keys().ring()? else {
+        return Ok(0);
+    };
+    Ok(ring.generation(ring.leaf(user)))
 }
 
 /// A database on its shard's leader, and for whom and until when it is used.
@@ -108,7 +107,21 @@ pub(super) struct Target {
     /// `None` for an upgrade, which is the cluster's own work.
     pub(super) caller: Option<Caller>,
     pub(super) deadline: Instant,
+    /// How often the user had been erased when the work began.
     pub(super) erasures: u32,
+}
+
+/// A database that is locked until this is dropped.
+pub(super) struct Locked {
+    pub(super) lock: LocalLock,
+    /// The reply that is stored with the commit's id, if that has been used.
+    pub(super) earlier_reply: Option<reply::Kind>,
+}
+
+/// A new copy of a database, and the schema of its dbname.
+pub(super) struct CopyAndSchema {
+    pub(super) copy: PrivateCopy,
+    pub(super) schema: Option<Arc<Schema>>,
 }
 
 /// What makes a commit happen once.
@@ -149,6 +162,10 @@ impl Target {
         })
     }
 
+    fn is_upgrade(&self) -> bool {
+        self.caller.is_none()
+    }
+
     pub(super) fn claim(&self) -> Claim<'_> {
         Claim::of_caller(self.caller.as_ref(), &self.id.user)
     }
@@ -167,30 +184,32 @@ impl Target {
         &self,
         work: impl FnOnce(&Target) -> Result<R, Failure> + Send + 'static,
     ) -> Result<R, Failure> {
-        let this = self.clone();
+        let target = self.clone();
         let measured = move |(): &mut (), _: &_| {
-            let code = if this.caller.is_some() {
-                Code::Sql(&[])
+            let context = &target.context;
+            let code = if target.is_upgrade() {
+                Code::Upgrade(&target.id.dbname)
             } else {
-                Code::Upgrade(&this.id.dbname)
+                Code::Sql(&[])
             };
             let supervised = || {
-                this.context
+                let claim = target.claim();
+                context
                     .quarantine
-                    .run(&this.claim().suspect(code), || work(&this))?
+                    .run(&claim.suspect(code), || work(&target))?
             };
-            this.context.shares.measure(this.claim(), supervised)
+            context.shares.measure(target.claim(), supervised)
         };
-        self.context
-            .pool
-            .run_without_snapshot(
-                &self.shard,
-                &self.id.user,
-                self.deadline,
-                || Ok(()),
-                measured,
-            )
-            .await
+
+        let pool = &self.context.pool;
+        pool.run_without_snapshot(
+            &self.shard,
+            &self.id.user,
+            self.deadline,
+            || Ok(()),
+            measured,
+        )
+        .await
     }
 
     /// Waits for work that has the database. Fails with DATABASE_BUSY shortly before the deadline.
@@ -200,20 +219,17 @@ impl Target {
             .map_err(|_| busy())
     }
 
-    /// Locks the database, and waits until all earlier writes are applied. Also returns the earlier
-    /// reply, if the id has one.
-    pub(super) async fn lock(
-        &self,
-        id: &CommitId,
-    ) -> Result<(LocalLock, Option<reply::Kind>), Failure> {
-        let begin = self.command(Step::Begin(Done {}), id, None);
+    /// Locks the database, and waits until all earlier writes are applied.
+    pub(super) async fn lock(&self, commit_id: &CommitId) -> Result<Locked, Failure> {
+        let begin = self.command(Step::Begin(Done {}), commit_id, None);
         let key = cirrus_sql::entry_key(&self.id).into();
-        match self
-            .shard
-            .execute_locking(begin, key, self.deadline - REFUSAL_MARGIN)
-            .await
-        {
-            Ok(LockOutcome::Granted(lock, executed)) => Ok((lock, stored_reply(*executed))),
+        let deadline = self.deadline - REFUSAL_MARGIN;
+
+        match self.shard.execute_locking(begin, key, deadline).await {
+            Ok(LockOutcome::Granted(lock, executed)) => Ok(Locked {
+                lock,
+                earlier_reply: stored_reply(*executed),
+            }),
             Ok(LockOutcome::Busy) => Err(busy()),
             // This step changes nothing, so the request can simply be retried.
             Err(failure) if failure.reason == Reason::OutcomeUnknown => Err(Failure {
@@ -227,143 +243,134 @@ impl Target {
     /// Waits until a copy has all acknowledged writes.
     pub(super) async fn await_readable(&self) -> Result<(), Failure> {
         self.shard.read_barrier(self.deadline).await?;
+
+        // A transaction across shards that has locked the user may have been acknowledged already.
         if self.shard.may_have_locks() {
-            self.shard
-                .await_unlocked(
-                    Footprint::of_key(&key_of_user(&self.id.user)),
-                    self.deadline,
-                )
-                .await?;
+            let footprint = Footprint::of_key(&key_of_user(&self.id.user));
+            self.shard.await_unlocked(footprint, self.deadline).await?;
         }
         Ok(())
     }
 
-    /// Makes a copy, and returns the dbname's schema with it. Blocks.
-    pub(super) fn copy(&self) -> Result<(PrivateCopy, Option<Arc<Schema>>), Failure> {
-        let CopyContext {
-            catalog, limits, ..
-        } = &*self.context;
+    /// Makes a copy. Blocks.
+    pub(super) fn copy(&self) -> Result<CopyAndSchema, Failure> {
+        let catalog = &self.context.catalog;
+        let limits = &self.context.limits;
+
         let snapshot = OwnedSnapshot::of(self.shard.state());
         let head = self.shard.clock().head_now(&snapshot)?;
-        head.own_slots.map_or(Ok(()), |own| {
-            own.check([cirrus_proto::v1::SlotRange::of_user(&self.id.user)])
-        })?;
+        if let Some(own_slots) = head.own_slots {
+            own_slots.check([SlotRange::of_user(&self.id.user)])?;
+        }
+
         let schema = catalog.schema(&self.id.dbname, head.catalog_index, CATALOG_WAIT, limits)?;
-        Ok((
-            PrivateCopy::open(Arc::new(snapshot), self.id.clone(), *limits, head.clock_ms)?,
-            schema,
-        ))
+        let copy = PrivateCopy::open(Arc::new(snapshot), self.id.clone(), *limits, head.clock_ms)?;
+        Ok(CopyAndSchema { copy, schema })
     }
 
     /// Stores a change. Returns `reply`, or what was stored earlier with this id.
     pub(super) async fn commit(
         &self,
-        mut change: PendingChange,
-        id: &CommitId,
+        change: PendingChange,
+        commit_id: &CommitId,
         reply: Option<reply::Kind>,
     ) -> Result<Option<reply::Kind>, Failure> {
         let page_set = rand::random::<u64>().max(1);
-        let bytes_max = self.shard.limits().write_set_bytes;
-        let is_staged = !change.fits(bytes_max)
-            || threads::are_simulated() && page_set.is_multiple_of(SIMULATED_STAGING_INTERVAL);
-        if is_staged {
-            change = self.check_quota(change).await?;
+        let write_set_bytes = self.shard.limits().write_set_bytes;
+        let needs_staging = !change.fits(write_set_bytes)
+            || (threads::are_simulated() && page_set.is_multiple_of(SIMULATED_STAGING_INTERVAL));
+        if !needs_staging {
+            let step = Step::Change(Box::new(change.into_message(page_set)));
+            return self.send(step, commit_id, reply).await;
         }
 
-        let staged = is_staged.then(|| StagedSet {
+        let change = self.check_quota(change).await?;
+
+        // This must outlive the last step, since dropping it discards pages that are not in use.
+        let staged_set = StagedSet {
             target: self.clone(),
             page_set,
-        });
-        while let Some(staged) = &staged {
-            let part;
-            (part, change) = self
-                .blocking(move |_| Ok((change.next_part(bytes_max)?, change)))
-                .await?;
-            let Some(part) = part else { break };
-            self.context
-                .shares
-                .charge_bytes(self.claim(), part.encoded_len(), true);
-            let began = Instant::now();
-            self.shard
-                .execute(staged.command(Step::Stage(part)), self.deadline)
-                .await?;
-            // Parts without a pause between them leave the replicas no time to flush, and then
-            // other users wait.
-            tokio::time::sleep((began.elapsed() / 2).min(PAUSE_MAX)).await;
-        }
-        self.send(
-            Step::Change(Box::new(change.into_message(page_set))),
-            id,
-            reply,
-        )
-        .await
+        };
+        let change = staged_set.stage(change, write_set_bytes).await?;
+
+        let step = Step::Change(Box::new(change.into_message(page_set)));
+        self.send(step, commit_id, reply).await
     }
 
     /// Refuses a change before its pages are replicated, if the executor would refuse the switch to
     /// them.
     async fn check_quota(&self, change: PendingChange) -> Result<PendingChange, Failure> {
-        let limit = self
-            .context
-            .rights
-            .policy()
-            .quota(&self.id.user)
-            .map_or(0, |quota| quota.stored_bytes);
-        let is_upgrade = self.caller.is_none();
-        if limit == 0 || is_upgrade {
+        let limit_bytes = self.quota_bytes();
+        if limit_bytes == 0 || self.is_upgrade() {
             return Ok(change);
         }
 
-        self.blocking(move |target| {
-            let growth = change.staged_growth_bytes()?;
-            target.context.stored.check_growth(
+        let check = move |target: &Target| {
+            let growth_bytes = change.staged_growth_bytes()?;
+            let stored = &target.context.stored;
+            stored.check_growth(
                 target.shard.id(),
                 &target.id.user,
-                growth,
-                limit,
+                growth_bytes,
+                limit_bytes,
             )?;
             Ok(change)
-        })
-        .await
+        };
+        self.blocking(check).await
+    }
+
+    /// Returns how much the user may store, or 0 if there is no limit.
+    fn quota_bytes(&self) -> u64 {
+        let policy = self.context.rights.policy();
+        policy
+            .quota(&self.id.user)
+            .map_or(0, |quota| quota.stored_bytes)
+    }
+
+    /// Records in the database's entry why its upgrade has failed.
+    pub(super) async fn record_upgrade_failure(&self, failure: Failure) -> Result<(), Failure> {
+        let step = Step::UpgradeFailure(failure.into());
+        self.send(step, &CommitId::default(), None).await?;
+        Ok(())
     }
 
     /// Has the executor take a step. Returns `reply`, or what was stored earlier with this id.
     pub(super) async fn send(
         &self,
         step: Step,
-        id: &CommitId,
+        commit_id: &CommitId,
         reply: Option<reply::Kind>,
     ) -> Result<Option<reply::Kind>, Failure> {
-        self.shard
-            .execute(self.command(step, id, reply), self.deadline)
-            .await
-            .map(stored_reply)
+        let command = self.command(step, commit_id, reply);
+        let executed = self.shard.execute(command, self.deadline).await?;
+        Ok(stored_reply(executed))
     }
 
-    fn command(&self, step: Step, id: &CommitId, reply: Option<reply::Kind>) -> Command {
-        let commit = SqlCommit {
-            request_id: id.request_id.clone(),
-            origin: Command {
-                kind: id.origin.clone(),
-                caller: None,
-            }
-            .encode_to_vec()
-            .into(),
-            reply: Reply { kind: reply }.encode_to_vec().into(),
-            ..self.step(step)
+    fn command(&self, step: Step, commit_id: &CommitId, reply: Option<reply::Kind>) -> Command {
+        let origin = Command {
+            kind: commit_id.origin.clone(),
+            caller: None,
         };
+        let reply = Reply { kind: reply };
+        let commit = SqlCommit {
+            request_id: commit_id.request_id.clone(),
+            origin: origin.encode_to_vec().into(),
+            reply: reply.encode_to_vec().into(),
+            ..self.step_message(step)
+        };
+
         Command {
             kind: Some(Kind::SqlCommit(Box::new(commit))),
             caller: self.caller.clone(),
         }
     }
 
-    fn step(&self, step: Step) -> SqlCommit {
-        let database = Some(database_message(&self.id));
-        let is_upgrade = self.caller.is_none();
+    /// Returns a message with the fields that all steps have.
+    fn step_message(&self, step: Step) -> SqlCommit {
         SqlCommit {
-            database,
+            database: Some(database_message(&self.id)),
             step: Some(step),
-            is_upgrade,
+            is_upgrade: self.is_upgrade(),
             erasures: self.erasures,
             ..Default::default()
         }
@@ -379,10 +386,10 @@ fn busy() -> Failure {
 
 /// Returns the client's reply that a step has stored or found, if any.
 fn stored_reply(executed: Executed) -> Option<reply::Kind> {
-    executed
-        .reply
-        .kind
-        .filter(|kind| !matches!(kind, reply::Kind::Done(_)))
+    match executed.reply.kind {
+        Some(reply::Kind::Done(_)) => None,
+        kind => kind,
+    }
 }
 
 /// Pages that are being staged. However their commit ends, they are deleted unless the database
@@ -393,13 +400,47 @@ struct StagedSet {
 }
 
 impl StagedSet {
+    /// Replicates all pages of the changed database, part by part. Returns what remains of the
+    /// change: the switch to them.
+    async fn stage(
+        &self,
+        mut change: PendingChange,
+        write_set_bytes: usize,
+    ) -> Result<PendingChange, Failure> {
+        let target = &self.target;
+        loop {
+            let take_part = move |_: &Target| {
+                let part = change.next_part(write_set_bytes)?;
+                Ok((part, change))
+            };
+            let (part, remainder) = target.blocking(take_part).await?;
+            change = remainder;
+            let Some(part) = part else {
+                return Ok(change);
+            };
+
+            let shares = &target.context.shares;
+            shares.charge_bytes(target.claim(), part.encoded_len(), true);
+
+            let began = Instant::now();
+            let command = self.command(Step::Stage(part));
+            target.shard.execute(command, target.deadline).await?;
+
+            // Parts without a pause between them leave the replicas no time to flush, and then
+            // other users wait.
+            let pause = (began.elapsed() / 2).min(PAUSE_MAX);
+            tokio::time::sleep(pause).await;
+        }
+    }
+
     /// The command has no caller, since the pages count towards a quota only once the database uses
     /// them.
     fn command(&self, step: Step) -> Command {
-        Command::own(Kind::SqlCommit(Box::new(SqlCommit {
+        let commit = SqlCommit {
             page_set: self.page_set,
-            ..self.target.step(step)
-        })))
+            ..self.target.step_message(step)
+        };
+        Command::own(Kind::SqlCommit(Box::new(commit)))
     }
 }
 
@@ -407,12 +448,12 @@ impl Drop for StagedSet {
     fn drop(&mut self) {
         let shard = self.target.shard.clone();
         let command = self.command(Step::Discard(Done {}));
+
         // If this fails, the leader deletes the pages later, as abandoned ones.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
-                shard
-                    .execute(command, Instant::now() + DISCARD_TIMEOUT)
-                    .await
+                let deadline = Instant::now() + DISCARD_TIMEOUT;
+                shard.execute(command, deadline).await
             });
         }
     }

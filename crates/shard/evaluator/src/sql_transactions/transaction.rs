@@ -1,15 +1,13 @@
 //! One transaction of a client's connection. A statement outside BEGIN and COMMIT is one, too.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cirrus_proto::internal::v1::reply;
-use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::sql_run_request::Action;
-use cirrus_proto::v1::{SqlConnection, SqlResult, SqlRunResponse};
+use cirrus_proto::v1::{SqlConnection, SqlResult, SqlRunResponse, SqlTransactionMode};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::LocalLock;
 use cirrus_sql::{Described, PrivateCopy, TemporaryTables, blame_upgrade};
@@ -17,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::large::LargeChanges;
-use super::target::{CommitId, Target};
+use super::target::{CommitId, CopyAndSchema, Target};
 use crate::databases::messages::{column_message, results, statement};
 use crate::reads::KillOnDrop;
 
@@ -29,8 +27,9 @@ const CONTENTION_CHECK: Duration = Duration::from_millis(100);
 
 /// A connection's temporary tables. A transaction works on a copy, so they stay as they are if it
 /// fails.
-pub(super) type Temporary = Option<Arc<Mutex<TemporaryTables>>>;
+pub(super) type SharedTemporaryTables = Arc<Mutex<TemporaryTables>>;
 
+/// A private copy of a database, and the database's lock. Dropping this rolls the transaction back.
 pub(super) struct SqlTransaction {
     pub(super) copy: Box<PrivateCopy>,
     /// `None` if the transaction only reads.
@@ -42,90 +41,150 @@ pub(super) struct SqlTransaction {
 
 /// What a transaction begins with.
 #[derive(Clone)]
-pub(super) struct Beginning {
+pub(super) struct BeginOptions {
     pub(super) state: SqlConnection,
-    pub(super) temporary: Temporary,
-    pub(super) repairs: bool,
+    pub(super) temporary_tables: Option<SharedTemporaryTables>,
+    /// Whether a database whose upgrade has failed may be changed at its old version.
+    pub(super) is_repair: bool,
+}
+
+pub(super) enum BeginOutcome {
+    Begun(SqlTransaction),
+    /// The commit's id has been used, and this reply is stored with it.
+    AlreadyAnswered(Box<reply::Kind>),
+}
+
+/// A transaction that has run a statement.
+pub(super) struct AfterStatement {
+    pub(super) transaction: SqlTransaction,
+    /// The statement's own outcome. A response has no connection state yet.
+    pub(super) outcome: Result<SqlRunResponse, Failure>,
+}
+
+impl AfterStatement {
+    /// Whether the statement has failed because it writes.
+    pub(super) fn is_refused_write(&self) -> bool {
+        matches!(&self.outcome, Err(failure) if failure.reason == Reason::SqlReadOnly)
+    }
+}
+
+/// What to do about an upgrade that should be stored before a transaction uses the database.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UpgradeMode {
+    StoreFirst,
+    /// The upgrade cannot be stored, so it runs on the transaction's copy like any other.
+    OnCopy,
 }
 
 impl SqlTransaction {
-    /// Begins a transaction that writes if it has an id, and otherwise only reads. Breaks with the
-    /// earlier reply if the id has one.
+    /// Begins a transaction that writes if it has a commit id, and otherwise only reads.
     pub(super) async fn begin(
-        large: &Arc<LargeChanges>,
+        large_changes: &Arc<LargeChanges>,
         target: &Target,
-        id: Option<&CommitId>,
-        beginning: &Beginning,
-    ) -> Result<ControlFlow<reply::Kind, Self>, Failure> {
-        let mut stores = true;
+        commit_id: Option<&CommitId>,
+        options: &BeginOptions,
+    ) -> Result<BeginOutcome, Failure> {
+        let mut upgrade_mode = UpgradeMode::StoreFirst;
         loop {
-            let lock = match id {
-                Some(id) => match target.lock(id).await? {
-                    (_, Some(earlier)) => return Ok(ControlFlow::Break(earlier)),
-                    (lock, None) => Some(lock),
-                },
-                None => target.await_readable().await.map(|()| None)?,
+            let lock = if let Some(commit_id) = commit_id {
+                let locked = target.lock(commit_id).await?;
+                if let Some(earlier_reply) = locked.earlier_reply {
+                    return Ok(BeginOutcome::AlreadyAnswered(Box::new(earlier_reply)));
+                }
+                Some(locked.lock)
+            } else {
+                target.await_readable().await?;
+                None
             };
-            let moved = beginning.clone();
-            let Some(mut transaction) = target
-                .blocking(move |target| Self::open(target, &moved, stores))
-                .await?
-            else {
-                // The upgrade needs the lock.
-                drop(lock);
-                stores = target
-                    .wait_for(large.upgrade_for_reader(target.shard.id(), &target.id))
-                    .await??;
-                continue;
-            };
-            transaction.lock = lock;
-            if let Some(failure) = transaction.failed_upgrade.clone().filter(|_| id.is_some()) {
-                target
-                    .send(
-                        Step::UpgradeFailure(failure.into()),
-                        &CommitId::default(),
-                        None,
-                    )
-                    .await?;
-                transaction.lock.take_if(|_| !beginning.repairs);
+
+            let owned_options = options.clone();
+            let open = move |target: &Target| Self::open(target, &owned_options, upgrade_mode);
+            if let Some(mut transaction) = target.blocking(open).await? {
+                transaction.lock = lock;
+                transaction.record_failed_upgrade(target, options).await?;
+                return Ok(BeginOutcome::Begun(transaction));
             }
-            return Ok(ControlFlow::Continue(transaction));
+
+            // The upgrade needs the lock.
+            drop(lock);
+            let upgrade = large_changes.upgrade_for_reader(target.shard.id(), &target.id);
+            let is_stored = target.wait_for(upgrade).await??;
+            upgrade_mode = if is_stored {
+                UpgradeMode::StoreFirst
+            } else {
+                UpgradeMode::OnCopy
+            };
         }
     }
 
-    /// Returns `None` if an upgrade must be stored first. Any other belongs to the transaction.
-    fn open(target: &Target, beginning: &Beginning, stores: bool) -> Result<Option<Self>, Failure> {
-        let (mut copy, schema) = target.copy()?;
-        if copy
-            .stored()
-            .zip(schema.as_deref())
-            .is_some_and(|(entry, schema)| {
-                stores && schema.needs_stored_upgrade(entry, copy.now_ms)
-            })
-        {
-            return Ok(None);
-        }
-        let failed_upgrade = match schema.as_deref().map(|schema| copy.upgrade(schema)) {
-            Some(Err(failure)) if failure.reason != Reason::SchemaUpgradeFailed => {
-                return Err(failure);
+    /// Makes the copy, for a transaction that has no lock yet. Returns `None` if an upgrade must be
+    /// stored first. Any other belongs to the transaction. Blocks.
+    fn open(
+        target: &Target,
+        options: &BeginOptions,
+        upgrade_mode: UpgradeMode,
+    ) -> Result<Option<Self>, Failure> {
+        let CopyAndSchema { mut copy, schema } = target.copy()?;
+
+        let mut failed_upgrade = None;
+        if let Some(schema) = &schema {
+            if upgrade_mode == UpgradeMode::StoreFirst
+                && let Some(entry) = copy.stored()
+                && schema.needs_stored_upgrade(entry, copy.now_ms)
+            {
+                return Ok(None);
             }
-            outcome => outcome.and_then(Result::err),
-        };
-        copy.resume(
-            &beginning.state,
-            schema.as_deref(),
-            beginning
-                .temporary
-                .as_ref()
-                .map(|tables| tables.lock())
-                .as_deref(),
-        )?;
+
+            match copy.upgrade(schema) {
+                Ok(_) => {}
+                Err(failure) if failure.reason == Reason::SchemaUpgradeFailed => {
+                    failed_upgrade = Some(failure);
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+
+        let tables = options
+            .temporary_tables
+            .as_ref()
+            .map(|shared| shared.lock());
+        copy.resume(&options.state, schema.as_deref(), tables.as_deref())?;
+        drop(tables);
+
         Ok(Some(SqlTransaction {
             copy: Box::new(copy),
             lock: None,
             failed_upgrade,
             began: Instant::now(),
         }))
+    }
+
+    /// If a writer's upgrade has failed, records that in the database's entry. The transaction then
+    /// only reads, unless it is a repair.
+    async fn record_failed_upgrade(
+        &mut self,
+        target: &Target,
+        options: &BeginOptions,
+    ) -> Result<(), Failure> {
+        if self.lock.is_none() {
+            return Ok(());
+        }
+        let Some(failure) = self.failed_upgrade.clone() else {
+            return Ok(());
+        };
+
+        target.record_upgrade_failure(failure).await?;
+        if !options.is_repair {
+            self.lock = None;
+        }
+        Ok(())
+    }
+
+    pub(super) fn mode(&self) -> SqlTransactionMode {
+        match self.lock {
+            Some(_) => SqlTransactionMode::Write,
+            None => SqlTransactionMode::Read,
+        }
     }
 
     /// Returns until when the transaction may go on without another request. Ask again then, since
@@ -138,68 +197,59 @@ impl SqlTransaction {
             Some(lock) if lock.is_contended() => if_contended,
             Some(_) => (Instant::now() + CONTENTION_CHECK).clamp(if_contended, if_alone),
         };
-        idle_end.min(self.began + Duration::from_millis(limits.transaction_ms))
+
+        let latest_end = self.began + Duration::from_millis(limits.transaction_ms);
+        idle_end.min(latest_end)
     }
 
-    /// Runs or describes a statement. The inner result is the statement's own.
+    /// Runs or describes a statement. If this itself fails, the transaction is gone.
     pub(super) async fn run(
         mut self,
         target: &Target,
         action: Action,
-    ) -> Result<(Self, Result<SqlRunResponse, Failure>), Failure> {
+    ) -> Result<AfterStatement, Failure> {
         // The lock stays here, so that it is released even if the statement is aborted.
+        let mode = self.mode();
         let lock = self.lock.take();
-        let is_read_only = lock.is_none();
+
         // If this future is dropped, the transaction is gone, so its statement stops.
         let guard = KillOnDrop::default();
         let killed = guard.flag();
+
         let run = move |target: &Target| {
-            self.copy.now_ms = self.copy.now_ms.max(target.shard.clock().now().now_ms);
-            let outcome = self.act(&action, is_read_only, &killed);
-            Ok((self, outcome))
+            let shard_now_ms = target.shard.clock().now().now_ms;
+            self.copy.now_ms = self.copy.now_ms.max(shard_now_ms);
+            let outcome = self.perform(&action, mode, &killed);
+            Ok(AfterStatement {
+                transaction: self,
+                outcome,
+            })
         };
-        let (transaction, outcome) = target.blocking(run).await?;
-        Ok((
-            SqlTransaction {
-                lock,
-                ..transaction
-            },
-            outcome,
-        ))
+        let mut after = target.blocking(run).await?;
+
+        after.transaction.lock = lock;
+        Ok(after)
     }
 
-    fn act(
+    fn perform(
         &mut self,
         action: &Action,
-        is_read_only: bool,
+        mode: SqlTransactionMode,
         killed: &AtomicBool,
     ) -> Result<SqlRunResponse, Failure> {
         match action {
             Action::Statement(message) => {
-                let result = self
-                    .copy
-                    .run(&statement(message, false)?, is_read_only, killed)?;
+                let statement = statement(message, false)?;
+                let is_read_only = mode == SqlTransactionMode::Read;
+                let result = self.copy.run(&statement, is_read_only, killed)?;
                 Ok(SqlRunResponse {
                     result: results(vec![result]).pop(),
                     ..Default::default()
                 })
             }
             Action::Describe(sql) => {
-                let Described {
-                    columns,
-                    parameters,
-                    is_read_only,
-                } = self.copy.describe(sql, killed)?;
-                let result = Some(SqlResult {
-                    columns: columns.into_iter().map(column_message).collect(),
-                    ..Default::default()
-                });
-                Ok(SqlRunResponse {
-                    result,
-                    parameters,
-                    is_read_only,
-                    ..Default::default()
-                })
+                let described = self.copy.describe(sql, killed)?;
+                Ok(description_response(described))
             }
             Action::Close(_) => Ok(SqlRunResponse::default()),
         }
@@ -207,9 +257,25 @@ impl SqlTransaction {
 
     /// Returns the error of the failed upgrade, if that is why a statement has failed.
     pub(super) fn explain(&self, failure: Failure) -> Failure {
-        match self.failed_upgrade.clone().filter(|_| self.lock.is_none()) {
-            Some(upgrade) => blame_upgrade(upgrade, failure),
-            None => failure,
+        match &self.failed_upgrade {
+            // A transaction that still has its lock is a repair, which expects the old version.
+            Some(upgrade_failure) if self.lock.is_none() => {
+                blame_upgrade(upgrade_failure.clone(), failure)
+            }
+            _ => failure,
         }
+    }
+}
+
+fn description_response(described: Described) -> SqlRunResponse {
+    let result = SqlResult {
+        columns: described.columns.into_iter().map(column_message).collect(),
+        ..Default::default()
+    };
+    SqlRunResponse {
+        result: Some(result),
+        parameters: described.parameters,
+        is_read_only: described.is_read_only,
+        ..Default::default()
     }
 }

@@ -1,0 +1,575 @@
+//! Serves one request of a client's connection.
+//!
+//! ```text
+//! serve ─┬─ a repetition ────────► the last response again
+//!        ├─ no longer intact ────► answer_lost
+//!        ├─ in a transaction ────► continue_transaction ─┬─► conclude ─┬─► keep_transaction
+//!        └─ outside one ─────────► begin_transaction ────┘             └─► end_transaction
+//! ```
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cirrus_auth::{Action as Access, Resource, needs};
+use cirrus_kv::named_database;
+use cirrus_proto::internal::v1::sql_commit::Step;
+use cirrus_proto::internal::v1::{Caller, Command, Done, reply};
+use cirrus_proto::v1::sql_run_request::Action;
+use cirrus_proto::v1::{
+    ReadConsistency, RequestId, SqlConnection, SqlRunRequest, SqlRunResponse, SqlTransactionMode,
+};
+use cirrus_proto::{Advice, Failure, Reason};
+use cirrus_replication::Shard;
+use cirrus_sql::text::StatementKind;
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::time::Instant;
+
+use super::large::LargeChanges;
+use super::last_exchange::LastExchange;
+use super::server_connection::{Epoch, ServerConnection};
+use super::target::{CommitId, Target};
+use super::transaction::{
+    AfterStatement, BeginOptions, BeginOutcome, SharedTemporaryTables, SqlTransaction,
+    UNCONTENDED_IDLE_MAX,
+};
+use crate::databases::messages::database_id;
+
+/// Ends the message of a failure that has cost the client its transaction.
+const ROLLED_BACK_SUFFIX: &str = "; the transaction is rolled back";
+
+/// A request that is being served.
+pub(super) struct ConnectionRequest<'r> {
+    large_changes: &'r Arc<LargeChanges>,
+    pub(super) target: Target,
+    command: &'r Command,
+    message: &'r SqlRunRequest,
+    pub(super) caller: Caller,
+    /// The connection as the client has sent it.
+    pub(super) client_state: SqlConnection,
+    kind: StatementKind,
+}
+
+impl<'r> ConnectionRequest<'r> {
+    pub(super) fn new(
+        large_changes: &'r Arc<LargeChanges>,
+        shard: &Arc<Shard>,
+        command: &'r Command,
+        message: &'r SqlRunRequest,
+        deadline: Instant,
+    ) -> Result<Self, Failure> {
+        let id = database_id(named_database(message.database.as_ref())?);
+        let caller = command.caller.clone().unwrap_or_default();
+        let kind = match &message.action {
+            Some(Action::Statement(statement)) => StatementKind::of(&statement.sql),
+            Some(Action::Close(_)) => StatementKind::Rollback,
+            Some(Action::Describe(_)) | None => StatementKind::Other,
+        };
+        let context = &large_changes.context;
+        let target = Target::new(context, shard, id, Some(caller.clone()), deadline)?;
+
+        Ok(ConnectionRequest {
+            large_changes,
+            target,
+            command,
+            message,
+            caller,
+            client_state: message.connection.clone().unwrap_or_default(),
+            kind,
+        })
+    }
+
+    /// Serves the request on the connection that its handle names, or on a new one.
+    pub(super) async fn serve(
+        &self,
+        connection: &mut ServerConnection,
+    ) -> Result<SqlRunResponse, Failure> {
+        if connection.transaction.is_some() {
+            self.admit_in_transaction().await?;
+        } else {
+            self.admit_outside_transaction().await?;
+        }
+
+        if let Some(last_exchange) = &connection.last_exchange {
+            let current_epoch = Epoch::current(&self.target);
+            let is_intact = connection.is_intact(&last_exchange.state, current_epoch);
+            if is_intact && let Some(response) = last_exchange.response_to(self.message)? {
+                self.check_may_read().await?;
+                return Ok(response);
+            }
+
+            // A client that has missed a response does not know what its transaction contains.
+            if !is_intact || last_exchange.state != self.client_state {
+                connection.clear();
+                return self.answer_lost().await;
+            }
+        }
+
+        let response = match &self.message.action {
+            // Such a request only keeps a transaction from becoming idle.
+            None => return Ok(success(self.client_state.clone())),
+            Some(Action::Close(_)) => {
+                connection.clear();
+                success(self.detached_state())
+            }
+            Some(action) => {
+                self.check_may_continue(connection).await?;
+                match connection.transaction.take() {
+                    Some(transaction) => {
+                        self.continue_transaction(connection, transaction, action)
+                            .await?
+                    }
+                    None => self.begin_transaction(connection, action).await?,
+                }
+            }
+        };
+
+        let shares = &self.target.context.shares;
+        shares.charge_bytes(self.target.claim(), response.encoded_len(), false);
+        if !connection.is_empty() {
+            connection.last_exchange = LastExchange::new(self.message, &response);
+        }
+        Ok(response)
+    }
+
+    /// Whether the client takes a transaction to be open. The leader may have lost it.
+    fn client_in_transaction(&self) -> bool {
+        self.client_state.transaction != 0
+    }
+
+    /// Returns the part of the client's state that needs nothing on the leader.
+    fn detached_state(&self) -> SqlConnection {
+        SqlConnection {
+            transaction: 0,
+            handle: Bytes::new(),
+            ..self.client_state.clone()
+        }
+    }
+
+    /// Returns the id of the commit: the transaction's handle, or outside a transaction, the
+    /// request's own id.
+    fn commit_id(&self) -> CommitId {
+        if !self.client_in_transaction() {
+            return CommitId::of(self.command);
+        }
+
+        let request_id = RequestId {
+            client_id: self.client_state.handle.clone(),
+            sequence: 1,
+            acknowledged_below: 0,
+            sent_at_ms: self.client_state.used_at_ms,
+        };
+        CommitId {
+            request_id: Some(request_id),
+            origin: None,
+        }
+    }
+}
+
+/// Admission and rights.
+impl ConnectionRequest<'_> {
+    /// Counts the request, after waiting for its turn.
+    pub(super) async fn admit_outside_transaction(&self) -> Result<(), Failure> {
+        let context = &self.target.context;
+        let claim = self.target.claim();
+        context
+            .shares
+            .enter(claim, &context.rights.policy(), self.target.deadline)
+            .await?;
+        Ok(())
+    }
+
+    /// Counts the request. One that ends a transaction always runs, and the others of a transaction
+    /// do not queue behind those who wait for its lock.
+    async fn admit_in_transaction(&self) -> Result<(), Failure> {
+        if matches!(self.kind, StatementKind::Commit | StatementKind::Rollback) {
+            return Ok(());
+        }
+
+        let context = &self.target.context;
+        let claim = self.target.claim();
+        let deadline = self.target.deadline;
+        context.shares.await_credit(claim, deadline).await?;
+        context.shares.enter_now(claim, &context.rights.policy())?;
+        Ok(())
+    }
+
+    /// Checks that the caller still has the rights for its open transaction, if there is one.
+    async fn check_may_continue(&self, connection: &mut ServerConnection) -> Result<(), Failure> {
+        let Some(transaction) = &connection.transaction else {
+            return Ok(());
+        };
+        let has_lock = transaction.lock.is_some();
+        let read_check = self.check_may_read().await;
+
+        // Whoever may no longer write must not keep the others from it, even if it may no longer
+        // read either.
+        if has_lock
+            && self.kind != StatementKind::Rollback
+            && !self.may_write()
+            && let Err(denial) = self.check_may_write()
+        {
+            connection.clear();
+            return Err(denial);
+        }
+        read_check
+    }
+
+    async fn check_may_read(&self) -> Result<(), Failure> {
+        let target = &self.target;
+        let rights = &target.context.rights;
+        let policy = rights
+            .for_read(
+                &target.shard,
+                ReadConsistency::Linearizable,
+                target.deadline,
+            )
+            .await?;
+        rights.check_quietly(&policy, &self.caller, |check| {
+            needs::of_command(self.command, check)
+        })
+    }
+
+    fn check_may_write(&self) -> Result<(), Failure> {
+        let rights = &self.target.context.rights;
+        rights.check(&self.caller, |check| check(Access::Write, self.resource()))
+    }
+
+    /// Unlike [`Self::check_may_write`], this leaves nothing in the audit log.
+    fn may_write(&self) -> bool {
+        let policy = self.target.context.rights.policy();
+        let decision = policy.decide(&self.caller, Access::Write, &self.resource());
+        decision.allowed
+    }
+
+    fn resource(&self) -> Resource<'_> {
+        Resource::Database(&self.target.id.user, &self.target.id.dbname)
+    }
+}
+
+/// Running a statement.
+impl ConnectionRequest<'_> {
+    /// Runs the action in a new transaction. That ends with it, unless the action is a BEGIN.
+    async fn begin_transaction(
+        &self,
+        connection: &mut ServerConnection,
+        action: &Action,
+    ) -> Result<SqlRunResponse, Failure> {
+        let mut needs_lock = match self.kind {
+            StatementKind::Modification | StatementKind::Vacuum => true,
+            // Even a deferred BEGIN takes the lock. SQLite would take it at the first write, and
+            // fail if somebody has written since.
+            StatementKind::Begin => self.may_write(),
+            _ => false,
+        };
+        let options = BeginOptions {
+            state: self.detached_state(),
+            temporary_tables: connection.temporary_tables.clone(),
+            is_repair: self.message.repair,
+        };
+
+        loop {
+            let commit_id = if needs_lock {
+                self.check_may_write()?;
+                Some(self.commit_id())
+            } else {
+                None
+            };
+            let begin = SqlTransaction::begin(
+                self.large_changes,
+                &self.target,
+                commit_id.as_ref(),
+                &options,
+            );
+            let transaction = match begin.await? {
+                BeginOutcome::Begun(transaction) => transaction,
+                BeginOutcome::AlreadyAnswered(earlier_reply) => {
+                    return Ok(self.replay(connection, Some(*earlier_reply)));
+                }
+            };
+
+            self.check_may_read().await?;
+            let after = transaction.run(&self.target, action.clone()).await?;
+
+            // For some statements, only SQLite knows whether they write. They are tried without
+            // the lock first.
+            if !needs_lock && after.is_refused_write() {
+                needs_lock = true;
+                continue;
+            }
+            return self.conclude(connection, after).await;
+        }
+    }
+
+    /// Runs the action in the transaction that has been taken out of the connection.
+    async fn continue_transaction(
+        &self,
+        connection: &mut ServerConnection,
+        transaction: SqlTransaction,
+        action: &Action,
+    ) -> Result<SqlRunResponse, Failure> {
+        debug_assert!(
+            self.client_in_transaction(),
+            "a transaction only goes on for a client that has its last state"
+        );
+
+        match transaction.run(&self.target, action.clone()).await {
+            Ok(after) => self.conclude(connection, after).await,
+            // Nobody retries this, so the client must learn now that its transaction is gone.
+            Err(mut failure) if failure.advice() == Advice::FixRequest => {
+                failure.message += ROLLED_BACK_SUFFIX;
+                Ok(refusal(self.client_state.clone(), failure))
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Keeps a transaction that is still open after a statement, and commits one that SQLite has
+    /// committed.
+    async fn conclude(
+        &self,
+        connection: &mut ServerConnection,
+        after: AfterStatement,
+    ) -> Result<SqlRunResponse, Failure> {
+        let transaction = after.transaction;
+        let response = match after.outcome {
+            Ok(response) => response,
+            Err(failure) => SqlRunResponse {
+                failure: Some(transaction.explain(failure).into()),
+                ..Default::default()
+            },
+        };
+
+        // The request and the response count, too, since they are kept as the last exchange.
+        let memory_bytes = connection.temporary_bytes()
+            + transaction.copy.memory_bytes()
+            + self.message.encoded_len()
+            + response.encoded_len();
+        if let Err(failure) = connection.permit.memory.try_resize(memory_bytes) {
+            return Ok(self.answer_abandoned(failure.into()));
+        }
+        if transaction.copy.is_broken() {
+            return Ok(self.answer_abandoned(response.failure.unwrap_or_default()));
+        }
+
+        let state = SqlConnection {
+            sequence: self.client_state.sequence.wrapping_add(1),
+            used_at_ms: transaction.copy.now_ms,
+            ..transaction.copy.state()
+        };
+        if transaction.copy.in_transaction() {
+            return Ok(self.keep_transaction(connection, transaction, state, response));
+        }
+        self.end_transaction(connection, transaction, state, response)
+            .await
+    }
+
+    /// Puts an open transaction into the connection, and names it in the response.
+    fn keep_transaction(
+        &self,
+        connection: &mut ServerConnection,
+        transaction: SqlTransaction,
+        mut state: SqlConnection,
+        mut response: SqlRunResponse,
+    ) -> SqlRunResponse {
+        state.handle = if self.client_in_transaction() {
+            self.client_state.handle.clone()
+        } else {
+            new_handle()
+        };
+        state.set_transaction(transaction.mode());
+
+        debug_assert!(
+            connection.transaction.is_none(),
+            "a transaction is outside its connection while a statement runs"
+        );
+        connection.transaction = Some(transaction);
+
+        response.connection = Some(state);
+        response
+    }
+
+    /// Stores the change of a transaction that SQLite has committed, and drops any other. The lock
+    /// is held until this returns.
+    async fn end_transaction(
+        &self,
+        connection: &mut ServerConnection,
+        transaction: SqlTransaction,
+        state: SqlConnection,
+        mut response: SqlRunResponse,
+    ) -> Result<SqlRunResponse, Failure> {
+        let SqlTransaction { copy, lock, .. } = transaction;
+
+        // After a rollback, free pages may still have the transaction's rows, so its pages are
+        // never stored.
+        let is_committed =
+            lock.is_some() && response.failure.is_none() && self.kind != StatementKind::Rollback;
+        if !is_committed {
+            let old_tables = connection.temporary_tables.as_ref();
+            response.connection = Some(between_transactions(&state, old_tables));
+            return Ok(response);
+        }
+
+        let (change, new_tables) = copy.finish();
+        let new_tables = new_tables.map(|tables| Arc::new(Mutex::new(tables)));
+        response.connection = Some(between_transactions(&state, new_tables.as_ref()));
+        let Some(change) = change else {
+            connection.temporary_tables = new_tables;
+            return Ok(response);
+        };
+
+        let commit_id = self.commit_id();
+        let reply = reply::Kind::SqlRun(Box::new(response.clone()));
+        match self.target.commit(change, &commit_id, Some(reply)).await {
+            Ok(Some(reply::Kind::SqlRun(stored))) if stored.connection == response.connection => {
+                connection.temporary_tables = new_tables;
+                Ok(*stored)
+            }
+            // Any other reply is that of an earlier attempt, which has used the id first.
+            Ok(earlier_reply) => Ok(self.replay(connection, earlier_reply)),
+            Err(failure)
+                if failure.advice() == Advice::FixRequest || failure.reason == Reason::DiskFull =>
+            {
+                let old_tables = connection.temporary_tables.as_ref();
+                Ok(refusal(between_transactions(&state, old_tables), failure))
+            }
+            // Whoever asks again learns whether it has committed.
+            Err(failure) => Err(failure),
+        }
+    }
+}
+
+/// Answers for a connection whose transaction or temporary tables are gone.
+impl ConnectionRequest<'_> {
+    /// Answers a request whose copy cannot be used any more. The client's state stays as it is, so
+    /// the rest of its transaction fails, too.
+    fn answer_abandoned(&self, mut failure: cirrus_proto::v1::Failure) -> SqlRunResponse {
+        if self.client_in_transaction() {
+            failure.message += ROLLED_BACK_SUFFIX;
+        }
+        refusal(self.client_state.clone(), failure.into())
+    }
+
+    /// Answers with what an earlier attempt has stored.
+    fn replay(
+        &self,
+        connection: &mut ServerConnection,
+        earlier_reply: Option<reply::Kind>,
+    ) -> SqlRunResponse {
+        connection.clear();
+        match earlier_reply {
+            Some(reply::Kind::SqlRun(response)) => *response,
+            _ => refusal(self.detached_state(), self.aborted()),
+        }
+    }
+
+    /// Answers a request whose handle names nothing any more.
+    pub(super) async fn answer_lost(&self) -> Result<SqlRunResponse, Failure> {
+        if matches!(self.message.action, Some(Action::Close(_))) {
+            return Ok(success(self.detached_state()));
+        }
+
+        let may_have_written = self.client_state.transaction() != SqlTransactionMode::Read;
+        if may_have_written && let Some(response) = self.use_up_commit_id().await? {
+            return Ok(response);
+        }
+
+        if !self.client_in_transaction() {
+            return Ok(refusal(self.detached_state(), self.aborted()));
+        }
+        Ok(match self.kind {
+            StatementKind::Rollback => success(self.detached_state()),
+            StatementKind::Commit => refusal(self.detached_state(), self.aborted()),
+            // The client stays in its transaction, so that its next statements fail, too, instead
+            // of committing one by one.
+            _ => refusal(self.client_state.clone(), self.aborted()),
+        })
+    }
+
+    /// Makes sure that no commit of a lost connection can follow. Returns the response if one has
+    /// happened already, or if nobody can tell any more.
+    async fn use_up_commit_id(&self) -> Result<Option<SqlRunResponse>, Failure> {
+        // Only such a request can be a repetition of the one that has committed.
+        let may_commit = matches!(self.kind, StatementKind::Commit | StatementKind::Release)
+            || !self.client_in_transaction();
+
+        let abort = Step::Abort(Done {});
+        match self.target.send(abort, &self.commit_id(), None).await {
+            Ok(None) => Ok(None),
+            Ok(Some(reply::Kind::SqlRun(response))) if may_commit => Ok(Some(*response)),
+            Ok(Some(_)) => {
+                let text = "the transaction has committed already";
+                let failure = Failure::new(Reason::SqlInvalid, text);
+                Ok(Some(refusal(self.detached_state(), failure)))
+            }
+            Err(failure) if failure.reason == Reason::RequestIdExpired && may_commit => {
+                let text = "the transaction has ended long ago: it has only committed if its \
+                            COMMIT was sent before";
+                let failure = Failure::new(Reason::OutcomeUnknown, text);
+                Ok(Some(refusal(self.detached_state(), failure)))
+            }
+            Err(failure) if failure.advice() == Advice::FixRequest && !may_commit => Ok(None),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Returns the failure that tells the client what it has lost, and the possible reasons.
+    fn aborted(&self) -> Failure {
+        let limits = &self.target.context.limits;
+        let idle_ms = limits.transaction_idle_ms;
+        let uncontended_idle_ms = UNCONTENDED_IDLE_MAX.as_millis().max(idle_ms.into());
+        let longest_ms = limits.transaction_ms;
+
+        let text = if self.client_in_transaction() {
+            format!(
+                "the transaction is rolled back, and nothing of it is written: the shard's leader \
+                 has changed, a request was lost or exceeded a limit, or it was idle for \
+                 {idle_ms} ms while others waited, idle for {uncontended_idle_ms} ms, or open for \
+                 {longest_ms} ms"
+            )
+        } else {
+            format!(
+                "the temporary tables are gone: the shard's leader has changed, or they were not \
+                 used for {longest_ms} ms"
+            )
+        };
+        Failure::new(Reason::TransactionAborted, text)
+    }
+}
+
+fn new_handle() -> Bytes {
+    Bytes::copy_from_slice(&rand::random::<[u8; 16]>())
+}
+
+/// Returns the state after a transaction's end. It has a new handle if there are temporary tables
+/// to keep, and otherwise none.
+fn between_transactions(
+    state: &SqlConnection,
+    temporary_tables: Option<&SharedTemporaryTables>,
+) -> SqlConnection {
+    let handle = match temporary_tables {
+        Some(_) => new_handle(),
+        None => Bytes::new(),
+    };
+    SqlConnection {
+        handle,
+        ..state.clone()
+    }
+}
+
+/// Returns a response without a result.
+fn success(state: SqlConnection) -> SqlRunResponse {
+    SqlRunResponse {
+        connection: Some(state),
+        ..Default::default()
+    }
+}
+
+/// Returns a failure as a response, which also has the state for the client's next request.
+fn refusal(state: SqlConnection, failure: Failure) -> SqlRunResponse {
+    SqlRunResponse {
+        connection: Some(state),
+        failure: Some(failure.into()),
+        ..Default::default()
+    }
+}
