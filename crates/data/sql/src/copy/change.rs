@@ -21,11 +21,14 @@ const PART_BYTES: usize = 512 << 10;
 pub struct PendingChange {
     snapshot: Arc<dyn View + Send + Sync>,
     id: DatabaseId,
-    before: Option<StoredDatabase>,
+    /// The database's entry in the snapshot. `None` if the database is missing.
+    stored_entry: Option<StoredDatabase>,
+    /// The copy's entry. It has the new schema version, but still the old pages and their count.
     entry: StoredDatabase,
     written: Written,
-    /// Number and size of the pages in the parts so far.
+    /// The parts so far have the pages `1..=staged_pages`, which are no longer in `written`.
     staged_pages: u32,
+    /// The size of those pages in their stored form.
     staged_bytes: u64,
 }
 
@@ -34,17 +37,23 @@ impl PendingChange {
     pub(super) fn new(
         snapshot: Arc<dyn View + Send + Sync>,
         id: DatabaseId,
-        (before, entry): (Option<StoredDatabase>, StoredDatabase),
+        stored_entry: Option<StoredDatabase>,
+        entry: StoredDatabase,
         written: Written,
     ) -> Option<Self> {
-        let is_upgraded =
-            entry.schema_version != before.as_ref().map_or(0, |before| before.schema_version);
-        let has_changed =
-            is_upgraded || !written.pages.is_empty() || written.page_count != entry.page_count;
-        has_changed.then_some(PendingChange {
+        let stored_version = stored_entry
+            .as_ref()
+            .map_or(0, |stored| stored.schema_version);
+        let is_upgraded = entry.schema_version != stored_version;
+        let is_resized = written.page_count != entry.page_count;
+        if !is_upgraded && !is_resized && written.pages.is_empty() {
+            return None;
+        }
+
+        Some(PendingChange {
             snapshot,
             id,
-            before,
+            stored_entry,
             entry,
             written,
             staged_pages: 0,
@@ -73,7 +82,7 @@ impl PendingChange {
             bytes_after += key_bytes + page.len() as i64;
         }
 
-        let bytes_before = self.before.as_ref().map_or(0, |entry| {
+        let bytes_before = self.stored_entry.as_ref().map_or(0, |entry| {
             entry.stored_bytes as i64 + i64::from(entry.page_count) * key_bytes
         });
         Ok(bytes_after - bytes_before)
@@ -89,19 +98,31 @@ impl PendingChange {
     /// Returns the database's next pages; `None` after the last one. Blocks.
     pub fn next_part(&mut self, write_set_bytes: usize) -> Result<Option<StagedPages>, Failure> {
         let prefix = page_prefix(&self.id, self.entry.page_set);
+        let part_bytes = PART_BYTES.min(write_set_bytes / 2);
+        let bytes_per_page = self.entry.page_bytes as usize + prefix.len();
+        let pages_per_part = (part_bytes / bytes_per_page).max(1) as u32;
+
         let first_page = self.staged_pages + 1;
-        let count = (PART_BYTES.min(write_set_bytes / 2)
-            / (self.entry.page_bytes as usize + prefix.len()))
-        .max(1) as u32;
-        self.staged_pages = self.written.page_count.min(self.staged_pages + count);
-        let numbers = first_page..=self.staged_pages;
-        let stored = |number| match self.written.pages.remove(&number) {
-            Some(written) => Ok(page::encode(&written)),
-            None => self.stored_page(&prefix, number),
-        };
-        let pages: Vec<Bytes> = numbers.map(stored).collect::<Result<_, Failure>>()?;
+        let last_page = self
+            .written
+            .page_count
+            .min(self.staged_pages + pages_per_part);
+        self.staged_pages = last_page;
+        if last_page < first_page {
+            return Ok(None);
+        }
+
+        let mut pages = Vec::new();
+        for number in first_page..=last_page {
+            let page = match self.written.pages.remove(&number) {
+                Some(written) => page::encode(&written),
+                None => self.stored_page(&prefix, number)?,
+            };
+            pages.push(page);
+        }
         self.staged_bytes += pages.iter().map(|page| page.len() as u64).sum::<u64>();
-        Ok((!pages.is_empty()).then_some(StagedPages {
+
+        Ok(Some(StagedPages {
             database: None,
             first_page,
             pages,
@@ -111,15 +132,22 @@ impl PendingChange {
     /// Returns what [`Databases::commit`](crate::Databases::commit) takes. `page_set` names the
     /// staged parts, if there are any.
     pub fn into_message(self, page_set: u64) -> SqlChange {
+        let is_staged = self.staged_pages > 0;
+        debug_assert!(
+            !is_staged || self.staged_pages == self.written.page_count,
+            "a database is staged as a whole, or not at all"
+        );
+
         let mut after = StoredDatabase {
             page_count: self.written.page_count,
             ..self.entry
         };
-        if self.staged_pages > 0 {
+        if is_staged {
             after.page_set = page_set;
             after.stored_bytes = self.staged_bytes;
             after.generation = new_generation();
         }
+
         let pages = self
             .written
             .pages
@@ -127,7 +155,7 @@ impl PendingChange {
             .map(|(number, page)| (number, page.into()))
             .collect();
         SqlChange {
-            before: self.before,
+            before: self.stored_entry,
             after: Some(after),
             pages,
         }

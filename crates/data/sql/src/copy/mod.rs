@@ -2,10 +2,12 @@
 //! else sees them until they are committed.
 //!
 //! ```text
-//! open ─► upgrade ─► resume ─► run, run, … ─► finish ─► PendingChange ─► one entry, or staged parts and one entry
+//! open ─► upgrade ─► resume ─► run, run, … ─► finish ─► PendingChange ─┬─► one entry
+//!                                                                      └─► staged parts, one entry
 //! ```
 
 mod change;
+mod plan;
 mod state;
 
 use std::cell::Cell;
@@ -22,13 +24,14 @@ use cirrus_proto::{Failure, Reason};
 use rusqlite::Connection;
 
 pub use self::change::PendingChange;
+use self::plan::{Plan, StatementOutcome};
 use self::state::ConnectionState;
 pub use self::state::TemporaryTables;
 use crate::DatabaseId;
 use crate::limits::budget::Budget;
 use crate::limits::memory::Allowance;
 use crate::request::{NEVER_KILLED, Request};
-use crate::schema::{Schema, alteration, failure};
+use crate::schema::{Schema, failure};
 use crate::sqlite::authorizer::{Authorizer, Mode};
 use crate::sqlite::connection::{self, OwnedConnection, Purpose};
 use crate::sqlite::errors;
@@ -38,7 +41,7 @@ use crate::sqlite::session::Session;
 use crate::statement::{Column, ResultSet, Statement};
 use crate::storage::keys::page_prefix;
 use crate::storage::stored::{live_entry, new_entry, size_bytes};
-use crate::text::{StatementKind, is_blank};
+use crate::text::StatementKind;
 
 /// A private copy of a database. Its methods block, and its limits grow with its size
 /// ([`SqlLimits::scaled_to`]).
@@ -46,8 +49,9 @@ pub struct PrivateCopy {
     snapshot: Arc<dyn View + Send + Sync>,
     id: DatabaseId,
     limits: SqlLimits,
-    /// The entry in the snapshot, and the one after an upgrade.
-    before: Option<StoredDatabase>,
+    /// The database's entry in the snapshot. `None` if the database is missing.
+    stored_entry: Option<StoredDatabase>,
+    /// That entry or a new one, as an upgrade has left it. Statements do not change it.
     entry: StoredDatabase,
     file: File,
     /// Opened by the first statement.
@@ -81,24 +85,25 @@ impl PrivateCopy {
     ) -> Result<Self, Failure> {
         crate::initialize()?;
         id.check(&limits)?;
-        let before = live_entry(&Committed(&*snapshot), &id)?;
-        let entry = before.clone().unwrap_or_else(|| new_entry(&limits));
+
+        let stored_entry = live_entry(&Committed(&*snapshot), &id)?;
+        let entry = stored_entry.clone().unwrap_or_else(|| new_entry(&limits));
         let file = File::pages(
             page_prefix(&id, entry.page_set),
             entry.page_bytes as usize,
             entry.page_count,
         );
-        let state = ConnectionState::default();
+
         Ok(PrivateCopy {
             snapshot,
             id,
             limits,
-            before,
+            stored_entry,
             entry,
             file,
             connection: None,
             held_bytes: 0,
-            state,
+            state: ConnectionState::default(),
             is_broken: false,
             now_ms,
         })
@@ -106,7 +111,7 @@ impl PrivateCopy {
 
     /// Returns the database's entry in the snapshot; `None` if it is missing.
     pub fn stored(&self) -> Option<&StoredDatabase> {
-        self.before.as_ref()
+        self.stored_entry.as_ref()
     }
 
     /// Returns the copy's size as a file, in bytes.
@@ -116,7 +121,12 @@ impl PrivateCopy {
 
     /// Returns the memory that the copy takes, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.file.written_bytes() + self.held_bytes.max(0) as usize
+        self.file.written_bytes() + self.sqlite_bytes()
+    }
+
+    /// Returns the part of that memory that SQLite holds.
+    fn sqlite_bytes(&self) -> usize {
+        self.held_bytes.max(0) as usize
     }
 
     /// Whether a transaction is open.
@@ -134,64 +144,77 @@ impl PrivateCopy {
     /// Upgrades the copy, before any statement. Returns whether it was outdated. After
     /// `SCHEMA_UPGRADE_FAILED`, it is as it was.
     pub fn upgrade(&mut self, schema: &Schema) -> Result<bool, Failure> {
+        debug_assert!(
+            self.connection.is_none(),
+            "an upgrade comes before any statement"
+        );
+
         let entry = self.entry.clone();
         let version = schema.version();
         if entry.schema_version >= version {
             return Ok(false);
         }
-        failure::recent(&entry, version, self.now_ms).map_or(Ok(()), Err)?;
-        let limits = self.limits.scaled_to(size_bytes(&entry));
-        let limits = SqlLimits {
-            cpu_ms: limits.upgrade_cpu_ms,
-            ..limits
-        };
-        if let Err(cause) = self.enter(&limits, &NEVER_KILLED, |session, _| {
-            schema.upgrade(session, &entry)
-        }) {
-            *self = PrivateCopy::open(
-                self.snapshot.clone(),
-                self.id.clone(),
-                self.limits,
-                self.now_ms,
-            )?;
-            let has_step = cause.reason == Reason::SchemaUpgradeFailed;
-            return Err(if has_step {
-                cause
-            } else {
-                failure::of_step(version, "the upgrade", cause)
-            });
+        if let Some(recent_failure) = failure::recent(&entry, version, self.now_ms) {
+            return Err(recent_failure);
         }
+
+        let mut limits = self.limits.scaled_to(size_bytes(&entry));
+        limits.cpu_ms = limits.upgrade_cpu_ms;
+        let outcome = self.with_connection(&limits, &NEVER_KILLED, |connection, running, _| {
+            let session = Session::new(connection, running, &limits);
+            schema.upgrade(&session, &entry)
+        });
+
+        if let Err(cause) = outcome {
+            self.reset()?;
+            if cause.reason == Reason::SchemaUpgradeFailed {
+                // Such a cause already names its step.
+                return Err(cause);
+            }
+            return Err(failure::of_step(version, "the upgrade", cause));
+        }
+
         self.connection = None;
         self.held_bytes = 0;
         schema.stamp(&mut self.entry);
         Ok(true)
     }
 
+    /// Drops the connection and all written pages.
+    fn reset(&mut self) -> Result<(), Failure> {
+        let snapshot = self.snapshot.clone();
+        *self = PrivateCopy::open(snapshot, self.id.clone(), self.limits, self.now_ms)?;
+        Ok(())
+    }
+
     /// Continues a client's connection on this copy. Fails with `INVALID_FIELD` if it has a pragma
     /// that connections do not remember.
     pub fn resume(
         &mut self,
-        state: &SqlConnection,
+        remembered: &SqlConnection,
         schema: Option<&Schema>,
-        temporary: Option<&TemporaryTables>,
+        temporary_tables: Option<&TemporaryTables>,
     ) -> Result<(), Failure> {
-        let foreign_keys = schema.is_some_and(|schema| schema.has_foreign_keys(&self.entry));
-        self.with_connection(
-            &{ self.limits },
-            &NEVER_KILLED,
-            |connection, running, own, limits| {
-                temporary
-                    .map_or(Ok(()), |tables| tables.copy_to(connection))
-                    .map_err(|error| errors::failure(&error, running, limits))?;
-                *own = ConnectionState::restore(
-                    &Session::new(connection, running, limits),
-                    state,
-                    foreign_keys,
-                    temporary.is_some(),
-                )?;
-                Ok(())
-            },
-        )
+        debug_assert!(
+            self.connection.is_none(),
+            "a connection is resumed before any statement"
+        );
+
+        let foreign_keys = self.has_foreign_keys(schema);
+        let has_temporary = temporary_tables.is_some();
+        let limits = self.limits;
+
+        self.with_connection(&limits, &NEVER_KILLED, |connection, running, state| {
+            if let Some(tables) = temporary_tables {
+                tables
+                    .copy_to(connection)
+                    .map_err(|error| errors::failure(&error, running, &limits))?;
+            }
+
+            let session = Session::new(connection, running, &limits);
+            *state = ConnectionState::restore(&session, remembered, foreign_keys, has_temporary)?;
+            Ok(())
+        })
     }
 
     /// Returns what the connection remembers.
@@ -209,7 +232,9 @@ impl PrivateCopy {
     ) -> Result<ResultSet, Failure> {
         Request::new(&self.id, std::slice::from_ref(statement)).check(&self.limits)?;
         let kind = StatementKind::of(&statement.sql);
-        let was_open = self.in_transaction();
+        let was_in_transaction = self.in_transaction();
+
+        // For a read, only the time grows with the database.
         let scaled = self.limits.scaled_to(self.size_bytes());
         let limits = if read_only {
             SqlLimits {
@@ -219,49 +244,39 @@ impl PrivateCopy {
         } else {
             scaled
         };
-        let outcome =
-            self.with_connection(&limits, killed, |connection, running, state, limits| {
-                let session = Session::new(connection, running, limits);
-                let outcome = match kind {
-                    _ if is_blank(&statement.sql) => Ok(ResultSet::default()),
-                    StatementKind::BeginReadOnly => {
-                        session.internal("BEGIN").map(|()| ResultSet::default())
-                    }
-                    StatementKind::Vacuum if !read_only => {
-                        session.vacuum().map(|()| ResultSet::default())
-                    }
-                    _ if read_only && alteration::alters_column(&statement.sql) => {
-                        Err(Failure::new(Reason::SqlReadOnly, "ALTER TABLE writes"))
-                    }
-                    _ if !read_only && alteration::run(&session, &statement.sql)? => {
-                        Ok(ResultSet::default())
-                    }
-                    // BEGIN IMMEDIATE counts as a write, but changes nothing.
-                    _ => session.run_alone(statement, read_only && kind != StatementKind::Begin),
-                };
-                let noted = state.update(
-                    &session,
-                    running.authorizer.facts(),
-                    kind == StatementKind::Modification
-                        && outcome
-                            .as_ref()
-                            .err()
-                            .is_none_or(|failure| failure.reason == Reason::SqlConstraint),
-                );
-                outcome.and_then(|result| noted.map(|()| result))
-            });
+
+        let outcome = self.with_connection(&limits, killed, |connection, running, state| {
+            let session = Session::new(connection, running, &limits);
+            let plan = if read_only {
+                Plan::for_reader(&statement.sql, kind)
+            } else {
+                Plan::for_writer(&statement.sql, kind)
+            };
+            let outcome = plan.run(&session, statement)?;
+
+            // A statement that has failed may have changed the connection's state, too.
+            if kind == StatementKind::Modification && !is_non_constraint_failure(&outcome) {
+                state.forget_earlier_changes();
+            }
+            let updated = state.update(&session, running.authorizer.facts());
+
+            let result = outcome?;
+            updated?;
+            Ok(result)
+        });
+
         // Only a statement's own OR ROLLBACK may end a transaction quietly.
-        self.is_broken |= was_open
-            && !self.in_transaction()
-            && outcome
-                .as_ref()
-                .is_err_and(|failure| failure.reason != Reason::SqlConstraint);
+        if was_in_transaction && !self.in_transaction() && is_non_constraint_failure(&outcome) {
+            self.is_broken = true;
+        }
         outcome
     }
 
     /// Compiles a statement without running it, unless another thread sets `killed`.
     pub fn describe(&mut self, sql: &str, killed: &AtomicBool) -> Result<Described, Failure> {
-        self.enter(&{ self.limits }, killed, |session, running| {
+        let limits = self.limits;
+        self.with_connection(&limits, killed, |connection, running, _| {
+            let session = Session::new(connection, running, &limits);
             running.authorizer.enter(Mode::Connection);
             let compiled = session
                 .connection()
@@ -272,13 +287,10 @@ impl PrivateCopy {
             for index in 1..=compiled.parameter_count() {
                 // SQLite searches all names for each one.
                 session.check_time()?;
-                parameters.push(
-                    compiled
-                        .parameter_name(index)
-                        .unwrap_or_default()
-                        .to_owned(),
-                );
+                let name = compiled.parameter_name(index).unwrap_or_default();
+                parameters.push(name.to_owned());
             }
+
             Ok(Described {
                 columns: session.columns(&compiled)?,
                 parameters,
@@ -289,105 +301,105 @@ impl PrivateCopy {
 
     /// Runs a whole request, like [`Databases::execute`](crate::Databases::execute).
     pub fn execute(&mut self, request: Request<'_>) -> Result<Vec<ResultSet>, Failure> {
-        let foreign_keys = request
-            .schema
-            .is_some_and(|schema| schema.has_foreign_keys(&self.entry));
+        let foreign_keys = self.has_foreign_keys(request.schema);
         let limits = self.limits.scaled_to(self.size_bytes());
-        self.with_connection(&limits, request.killed, |connection, running, _, limits| {
-            let session = Session::new(connection, running, limits).with_options(
+
+        self.with_connection(&limits, request.killed, |connection, running, _| {
+            let session = Session::new(connection, running, &limits).with_options(
                 request.types_as_written,
                 request.distinct_columns,
                 request.spent,
             );
             session.enforce_foreign_keys(foreign_keys)?;
-            match request.is_vacuum() {
-                true => session.vacuum().map(|()| vec![ResultSet::default()]),
-                false => session.run(request.statements, false, |_| Ok(())),
+
+            if request.is_vacuum() {
+                session.vacuum()?;
+                return Ok(vec![ResultSet::default()]);
             }
+            session.run(request.statements, false, |_| Ok(()))
         })
     }
 
     /// Ends the copy. Returns what has changed, which must be dropped unless SQLite has committed
     /// it, and the temporary tables.
     pub fn finish(self) -> (Option<PendingChange>, Option<TemporaryTables>) {
-        let held_bytes = self.held_bytes.max(0) as usize;
-        let temporary = self
-            .connection
-            .filter(|_| self.state.has_temporary)
-            .map(|connection| TemporaryTables {
-                connection,
-                held_bytes,
-            });
+        // Temporary tables live in their connection. Without any, it is closed here.
+        let held_bytes = self.sqlite_bytes();
+        let connection = self.connection.filter(|_| self.state.has_temporary);
+        let temporary_tables = connection.map(|connection| TemporaryTables {
+            connection,
+            held_bytes,
+        });
+
         let File::Pages(pages) = self.file else {
-            return (None, temporary);
+            return (None, temporary_tables);
         };
-        (
-            PendingChange::new(
-                self.snapshot,
-                self.id,
-                (self.before, self.entry),
-                pages.into_written(),
-            ),
-            temporary,
-        )
+        let written = pages.into_written();
+        let change = PendingChange::new(
+            self.snapshot,
+            self.id,
+            self.stored_entry,
+            self.entry,
+            written,
+        );
+        (change, temporary_tables)
     }
 
-    fn enter<R>(
+    /// Whether the schema switches foreign keys on for this database.
+    fn has_foreign_keys(&self, schema: Option<&Schema>) -> bool {
+        schema.is_some_and(|schema| schema.has_foreign_keys(&self.entry))
+    }
+
+    /// Runs work on the connection, which is opened if need be. Meanwhile, the copy is lent to
+    /// SQLite's callbacks.
+    fn with_connection<R, W>(
         &mut self,
         limits: &SqlLimits,
         killed: &AtomicBool,
-        work: impl FnOnce(&Session<'_>, &Running<'_>) -> Result<R, Failure>,
-    ) -> Result<R, Failure> {
-        self.with_connection(limits, killed, |connection, running, _, limits| {
-            work(&Session::new(connection, running, limits), running)
-        })
-    }
-
-    /// Lends the copy to SQLite's callbacks.
-    fn with_connection<R>(
-        &mut self,
-        limits: &SqlLimits,
-        killed: &AtomicBool,
-        work: impl FnOnce(
-            &mut Connection,
-            &Running<'_>,
-            &mut ConnectionState,
-            &SqlLimits,
-        ) -> Result<R, Failure>,
-    ) -> Result<R, Failure> {
+        work: W,
+    ) -> Result<R, Failure>
+    where
+        W: FnOnce(&mut Connection, &Running<'_>, &mut ConnectionState) -> Result<R, Failure>,
+    {
+        let file = std::mem::replace(&mut self.file, File::Image(Vec::new()));
         let running = Running {
             reads: &Committed(&*self.snapshot),
-            file: std::mem::replace(&mut self.file, File::Image(Vec::new())).into(),
+            file: file.into(),
             budget: Budget::new(Duration::from_millis(limits.cpu_ms), killed),
             authorizer: Authorizer::new(),
             now_ms: self.now_ms,
             spent: Cell::default(),
         };
-        let allowance = Allowance::begin(
-            limits
-                .memory_bytes
-                .saturating_sub(self.held_bytes.max(0) as usize),
-        );
-        let connected = || {
-            let open =
-                || connection::open(self.entry.page_bytes as usize, Purpose::Requests, limits);
-            let connection = self
-                .connection
-                .take()
-                .map_or_else(open, Ok)
-                .map_err(|error| errors::failure(&error, &running, limits))?;
+        // What SQLite still holds from earlier statements counts towards the limit.
+        let allowance = Allowance::begin(limits.memory_bytes.saturating_sub(self.sqlite_bytes()));
+
+        let connect_and_work = || {
+            let page_bytes = self.entry.page_bytes as usize;
+            let connection = match self.connection.take() {
+                Some(connection) => connection,
+                None => connection::open(page_bytes, Purpose::Requests, limits)
+                    .map_err(|error| errors::failure(&error, &running, limits))?,
+            };
             let connection = self.connection.insert(connection);
-            work(connection, &running, &mut self.state, limits)
+            work(connection, &running, &mut self.state)
         };
-        let outcome =
-            catch_unwind(AssertUnwindSafe(|| run(&running, connected))).unwrap_or_else(|_| {
-                Err(Failure::internal(
-                    "the request hit a fault in the SQL runtime",
-                ))
-            });
+        let caught = catch_unwind(AssertUnwindSafe(|| run(&running, connect_and_work)));
+        let outcome = caught.unwrap_or_else(|_| {
+            Err(Failure::internal(
+                "the request hit a fault in the SQL runtime",
+            ))
+        });
+
         self.held_bytes += allowance.held();
         self.file = running.file.into_inner();
-        self.is_broken |= outcome.as_ref().is_err_and(errors::spoils_connection);
+        if outcome.as_ref().is_err_and(errors::spoils_connection) {
+            self.is_broken = true;
+        }
         outcome
     }
+}
+
+/// Whether a statement has failed for another reason than a constraint.
+fn is_non_constraint_failure(outcome: &StatementOutcome) -> bool {
+    matches!(outcome, Err(failure) if failure.reason != Reason::SqlConstraint)
 }

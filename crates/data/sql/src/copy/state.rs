@@ -14,6 +14,9 @@ use crate::sqlite::authorizer::{CONNECTION_PRAGMAS, StatementFacts};
 use crate::sqlite::connection::{OwnedConnection, set_last_insert_rowid};
 use crate::sqlite::session::Session;
 
+/// Makes one step of a backup copy everything.
+const ALL_PAGES: i32 = -1;
+
 /// A connection's temporary tables, views and triggers, between two transactions.
 pub struct TemporaryTables {
     pub(super) connection: OwnedConnection,
@@ -23,58 +26,67 @@ pub struct TemporaryTables {
 
 impl TemporaryTables {
     pub(super) fn copy_to(&self, next: &mut Connection) -> rusqlite::Result<()> {
-        Backup::new_with_names(&self.connection, TEMP_DB, next, TEMP_DB)?
-            .step(-1)
-            .map(drop)
+        let backup = Backup::new_with_names(&self.connection, TEMP_DB, next, TEMP_DB)?;
+        backup.step(ALL_PAGES)?;
+        Ok(())
     }
 }
 
+/// The state of a client's connection, while one of its transactions runs.
 #[derive(Default)]
 pub(super) struct ConnectionState {
+    /// What the client carries to its next transaction.
     pub(super) remembered: SqlConnection,
+    /// Whether there are temporary objects, apart from what an open transaction has done.
     pub(super) has_temporary: bool,
+    /// Whether a temporary object was carried over or created. Otherwise nobody looks for any.
     may_have_temporary: bool,
+    /// Whether foreign keys are on unless the client has set the pragma.
     default_foreign_keys: bool,
     /// What `changes()` returns until SQLite has counted some itself.
     earlier_changes: Arc<AtomicI64>,
-    earlier_total: i64,
+    /// What `total_changes()` adds to SQLite's own count.
+    earlier_total_changes: i64,
 }
 
 impl ConnectionState {
+    /// Carries what a client's connection remembers over to a new connection to SQLite.
     pub(super) fn restore(
         session: &Session<'_>,
-        state: &SqlConnection,
-        foreign_keys: bool,
+        remembered: &SqlConnection,
+        default_foreign_keys: bool,
         has_temporary: bool,
     ) -> Result<Self, Failure> {
-        session.enforce_foreign_keys(foreign_keys)?;
-        for (name, value) in &state.pragmas {
-            if !CONNECTION_PRAGMAS.contains(&&name[..]) {
-                return Err(Failure::invalid_field(
-                    "connection.pragmas",
-                    format!("may only have {}", CONNECTION_PRAGMAS.join(", ")),
-                ));
-            }
-            session.internal(&format!("PRAGMA {name} = {value}"))?;
-        }
-        set_last_insert_rowid(session.connection(), state.last_insert_rowid);
-        let earlier_changes = Arc::new(AtomicI64::new(state.changes));
-        let earlier_total = state.total_changes;
-        let earlier = earlier_changes.clone();
+        // The default comes first, so that a remembered pragma overrides it.
+        session.enforce_foreign_keys(default_foreign_keys)?;
+        restore_pragmas(session, remembered)?;
+        set_last_insert_rowid(session.connection(), remembered.last_insert_rowid);
+
+        let earlier_changes = Arc::new(AtomicI64::new(remembered.changes));
+        let shared_changes = earlier_changes.clone();
         redefine(session, "changes", move |connection| {
-            changes(connection, &earlier)
+            changes(connection, &shared_changes)
         })?;
+
+        let earlier_total_changes = remembered.total_changes;
         redefine(session, "total_changes", move |connection| {
-            earlier_total.saturating_add_unsigned(connection.total_changes())
+            total_changes(connection, earlier_total_changes)
         })?;
+
         Ok(ConnectionState {
-            remembered: state.clone(),
+            remembered: remembered.clone(),
             has_temporary,
             may_have_temporary: has_temporary,
-            default_foreign_keys: foreign_keys,
+            default_foreign_keys,
             earlier_changes,
-            earlier_total,
+            earlier_total_changes,
         })
+    }
+
+    /// Call this after an INSERT, UPDATE or DELETE. If that has changed no row, SQLite has still
+    /// counted nothing, but `changes()` must now return 0.
+    pub(super) fn forget_earlier_changes(&self) {
+        self.earlier_changes.store(0, Relaxed);
     }
 
     /// Notes what a statement has left.
@@ -82,39 +94,59 @@ impl ConnectionState {
         &mut self,
         session: &Session<'_>,
         facts: StatementFacts,
-        counts_changes: bool,
     ) -> Result<(), Failure> {
         let connection = session.connection();
-        let remembered = &mut self.remembered;
-        if counts_changes {
-            self.earlier_changes.store(0, Relaxed);
-        }
-        remembered.last_insert_rowid = connection.last_insert_rowid();
-        remembered.changes = changes(connection, &self.earlier_changes);
-        remembered.total_changes = self
-            .earlier_total
-            .saturating_add_unsigned(connection.total_changes());
+        self.remembered.last_insert_rowid = connection.last_insert_rowid();
+        self.remembered.changes = changes(connection, &self.earlier_changes);
+        self.remembered.total_changes = total_changes(connection, self.earlier_total_changes);
+
         // SQLite resets `defer_foreign_keys` when a transaction ends.
-        if facts.pragma || remembered.pragmas.get("defer_foreign_keys") == Some(&1) {
-            for &name in CONNECTION_PRAGMAS {
-                let value = session
-                    .rows(&format!("PRAGMA {name}"), [], |row| row.get(0))?
-                    .pop()
-                    .unwrap_or(0);
-                if value != i64::from(name == "foreign_keys" && self.default_foreign_keys)
-                    || remembered.pragmas.contains_key(name)
-                {
-                    remembered.pragmas.insert(name.to_owned(), value);
-                }
-            }
+        if facts.pragma || self.remembered.pragmas.get("defer_foreign_keys") == Some(&1) {
+            self.update_pragmas(session)?;
         }
+
         self.may_have_temporary |= facts.temporary;
         if self.may_have_temporary && connection.is_autocommit() {
-            let any = "SELECT 1 FROM temp.sqlite_schema WHERE name NOT GLOB 'sqlite_*' LIMIT 1";
-            self.has_temporary = !session.rows(any, [], |_| Ok(()))?.is_empty();
+            self.has_temporary = has_temporary_objects(session)?;
         }
         Ok(())
     }
+
+    /// Remembers each pragma that differs from its default, or has been remembered before.
+    fn update_pragmas(&mut self, session: &Session<'_>) -> Result<(), Failure> {
+        let pragmas = &mut self.remembered.pragmas;
+        for &name in CONNECTION_PRAGMAS {
+            let mut rows = session.rows(&format!("PRAGMA {name}"), [], |row| row.get(0))?;
+            let value: i64 = rows.pop().unwrap_or(0);
+            let default = match name {
+                "foreign_keys" => i64::from(self.default_foreign_keys),
+                _ => 0,
+            };
+
+            if value != default || pragmas.contains_key(name) {
+                pragmas.insert(name.to_owned(), value);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn restore_pragmas(session: &Session<'_>, remembered: &SqlConnection) -> Result<(), Failure> {
+    for (name, value) in &remembered.pragmas {
+        // The name comes from the client, and becomes part of a statement.
+        if !CONNECTION_PRAGMAS.contains(&name.as_str()) {
+            let problem = format!("may only have {}", CONNECTION_PRAGMAS.join(", "));
+            return Err(Failure::invalid_field("connection.pragmas", problem));
+        }
+        session.internal(&format!("PRAGMA {name} = {value}"))?;
+    }
+    Ok(())
+}
+
+fn has_temporary_objects(session: &Session<'_>) -> Result<bool, Failure> {
+    let query = "SELECT 1 FROM temp.sqlite_schema WHERE name NOT GLOB 'sqlite_*' LIMIT 1";
+    let rows = session.rows(query, [], |_| Ok(()))?;
+    Ok(!rows.is_empty())
 }
 
 fn changes(connection: &Connection, earlier: &AtomicI64) -> i64 {
@@ -123,6 +155,10 @@ fn changes(connection: &Connection, earlier: &AtomicI64) -> i64 {
     } else {
         connection.changes() as i64
     }
+}
+
+fn total_changes(connection: &Connection, earlier: i64) -> i64 {
+    earlier.saturating_add_unsigned(connection.total_changes())
 }
 
 /// SQLite has no way to set its counts of changes.
