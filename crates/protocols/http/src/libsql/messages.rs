@@ -1,11 +1,13 @@
-//! Hrana's messages in JSON, from `docs/HRANA_3_SPEC.md` in tursodatabase/libsql.
+//! Hrana's messages in JSON, from `docs/HRANA_3_SPEC.md` in tursodatabase/libsql. The fields
+//! have the specification's names, such as `stmt` and `cols`.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
 use cirrus_proto::v1::sql_cell::Kind;
-use cirrus_proto::v1::{SqlCell, SqlColumn, SqlNull, SqlResult};
+use cirrus_proto::v1::{SqlCell, SqlColumn, SqlNamedParameter, SqlNull, SqlResult, SqlRow};
 use cirrus_proto::{Failure, Reason};
 use serde::{Deserialize, Serialize, Serializer};
+use serde_json::value::RawValue;
 
 #[derive(Deserialize)]
 pub(super) struct PipelineRequest {
@@ -32,6 +34,7 @@ pub(super) enum Request {
     GetAutocommit,
 }
 
+/// SQL, or the id of a text that the stream has stored. Exactly one must be set.
 #[derive(Deserialize)]
 pub(super) struct Text {
     pub(super) sql: Option<String>,
@@ -47,10 +50,25 @@ pub(super) struct Statement {
     pub(super) want_rows: Option<bool>,
 }
 
+impl Statement {
+    pub(super) fn wants_rows(&self) -> bool {
+        self.want_rows.unwrap_or(true)
+    }
+}
+
 #[derive(Deserialize)]
 pub(super) struct NamedArgument {
-    pub(super) name: String,
-    pub(super) value: Cell,
+    name: String,
+    value: Cell,
+}
+
+impl NamedArgument {
+    pub(super) fn into_message(self) -> SqlNamedParameter {
+        SqlNamedParameter {
+            name: self.name,
+            value: Some(self.value.into_message()),
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -78,7 +96,14 @@ pub(super) enum Condition {
 /// A cell, which becomes a [`Value`] only while it is written.
 #[derive(Clone, Deserialize, Serialize)]
 #[serde(try_from = "Value", into = "Value")]
-pub(super) struct Cell(pub(super) SqlCell);
+pub(super) struct Cell(SqlCell);
+
+impl Cell {
+    pub(super) fn into_message(self) -> SqlCell {
+        let Cell(message) = self;
+        message
+    }
+}
 
 #[derive(Deserialize, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
@@ -88,7 +113,7 @@ enum Value {
         value: String,
     },
     Float {
-        #[serde(serialize_with = "float")]
+        #[serde(serialize_with = "serialize_float")]
         value: f64,
     },
     Text {
@@ -100,16 +125,14 @@ enum Value {
 }
 
 /// JSON has no infinity. Like SQLite, this writes a number that is too large for a double.
-fn float<S: Serializer>(value: &f64, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_float<S: Serializer>(value: &f64, serializer: S) -> Result<S::Ok, S::Error> {
     if value.is_finite() {
         return serializer.serialize_f64(*value);
     }
-    let number = serde_json::value::RawValue::from_string(
-        if *value < 0.0 { "-9e999" } else { "9e999" }.to_owned(),
-    );
-    number
-        .map_err(serde::ser::Error::custom)?
-        .serialize(serializer)
+
+    let text = if *value < 0.0 { "-9e999" } else { "9e999" };
+    let number = RawValue::from_string(text.to_owned()).map_err(serde::ser::Error::custom)?;
+    number.serialize(serializer)
 }
 
 impl TryFrom<Value> for Cell {
@@ -118,19 +141,19 @@ impl TryFrom<Value> for Cell {
     fn try_from(value: Value) -> Result<Cell, Self::Error> {
         let kind = match value {
             Value::Null => Kind::Null(SqlNull {}),
-            Value::Integer { value } => Kind::Int64(
-                value
-                    .parse()
-                    .map_err(|_| "an integer's value must be a number of 64 bits")?,
-            ),
+            Value::Integer { value } => {
+                let problem = "an integer's value must be a number of 64 bits";
+                Kind::Int64(value.parse().map_err(|_| problem)?)
+            }
             Value::Float { value } => Kind::Double(value),
             Value::Text { value } => Kind::Text(value),
-            Value::Blob { base64 } => Kind::Blob(
-                BASE64_STANDARD_NO_PAD
-                    .decode(base64.trim_end_matches('='))
-                    .map_err(|_| "a blob must be Base64")?
-                    .into(),
-            ),
+            Value::Blob { base64 } => {
+                let unpadded = base64.trim_end_matches('=');
+                let blob = BASE64_STANDARD_NO_PAD
+                    .decode(unpadded)
+                    .map_err(|_| "a blob must be Base64")?;
+                Kind::Blob(blob.into())
+            }
         };
         Ok(Cell(SqlCell { kind: Some(kind) }))
     }
@@ -196,32 +219,38 @@ pub(super) struct Column {
     decltype: Option<String>,
 }
 
+impl From<SqlColumn> for Column {
+    fn from(column: SqlColumn) -> Self {
+        let decltype = if column.declared_type.is_empty() {
+            None
+        } else {
+            Some(column.declared_type)
+        };
+        Column {
+            name: column.name,
+            decltype,
+        }
+    }
+}
+
 impl From<SqlResult> for StatementResult {
     fn from(result: SqlResult) -> Self {
-        let column = |SqlColumn {
-                          name,
-                          declared_type,
-                      }| Column {
-            name,
-            decltype: Some(declared_type).filter(|text| !text.is_empty()),
-        };
+        let cells_of = |row: SqlRow| row.cells.into_iter().map(Cell).collect();
         StatementResult {
-            cols: result.columns.into_iter().map(column).collect(),
-            rows: result
-                .rows
-                .into_iter()
-                .map(|row| row.cells.into_iter().map(Cell).collect())
-                .collect(),
+            cols: result.columns.into_iter().map(Column::from).collect(),
+            rows: result.rows.into_iter().map(cells_of).collect(),
             affected_row_count: result.affected_rows,
             last_insert_rowid: result.last_insert_rowid.to_string(),
         }
     }
 }
 
+/// Both lists have one element for each step. A step that was skipped has neither a result nor an
+/// error.
 #[derive(Default, Serialize)]
 pub(super) struct BatchResult {
-    pub(super) step_results: Vec<Option<StatementResult>>,
-    pub(super) step_errors: Vec<Option<Error>>,
+    step_results: Vec<Option<StatementResult>>,
+    step_errors: Vec<Option<Error>>,
 }
 
 #[derive(Serialize)]
@@ -245,29 +274,61 @@ pub(super) enum CursorEntry {
 }
 
 impl BatchResult {
-    pub(super) fn into_entries(self) -> Vec<CursorEntry> {
-        let mut entries = Vec::new();
-        for (step, (result, error)) in self
-            .step_results
-            .into_iter()
-            .zip(self.step_errors)
-            .enumerate()
-        {
-            entries.extend(error.map(|error| CursorEntry::StepError { step, error }));
-            if let Some(StatementResult {
-                cols,
-                rows,
-                affected_row_count,
-                last_insert_rowid,
-            }) = result
-            {
-                entries.push(CursorEntry::StepBegin { step, cols });
-                entries.extend(rows.into_iter().map(|row| CursorEntry::Row { row }));
-                entries.push(CursorEntry::StepEnd {
-                    affected_row_count,
-                    last_insert_rowid,
-                });
+    /// Adds a step that has run.
+    pub(super) fn push(&mut self, outcome: Result<StatementResult, Error>) {
+        match outcome {
+            Ok(result) => {
+                self.step_results.push(Some(result));
+                self.step_errors.push(None);
             }
+            Err(error) => {
+                self.step_results.push(None);
+                self.step_errors.push(Some(error));
+            }
+        }
+    }
+
+    /// Adds a step whose condition did not hold.
+    pub(super) fn push_skipped(&mut self) {
+        self.step_results.push(None);
+        self.step_errors.push(None);
+    }
+
+    pub(super) fn has_succeeded(&self, step: usize) -> bool {
+        matches!(self.step_results.get(step), Some(Some(_)))
+    }
+
+    pub(super) fn has_failed(&self, step: usize) -> bool {
+        matches!(self.step_errors.get(step), Some(Some(_)))
+    }
+
+    /// Returns the results as the lines of a cursor.
+    pub(super) fn into_entries(self) -> Vec<CursorEntry> {
+        debug_assert_eq!(
+            self.step_results.len(),
+            self.step_errors.len(),
+            "both lists have one element for each step"
+        );
+        let steps = self.step_results.into_iter().zip(self.step_errors);
+
+        let mut entries = Vec::new();
+        for (step, (result, error)) in steps.enumerate() {
+            if let Some(error) = error {
+                entries.push(CursorEntry::StepError { step, error });
+            }
+            let Some(result) = result else {
+                continue;
+            };
+
+            entries.push(CursorEntry::StepBegin {
+                step,
+                cols: result.cols,
+            });
+            entries.extend(result.rows.into_iter().map(|row| CursorEntry::Row { row }));
+            entries.push(CursorEntry::StepEnd {
+                affected_row_count: result.affected_row_count,
+                last_insert_rowid: result.last_insert_rowid,
+            });
         }
         entries
     }
@@ -289,32 +350,35 @@ impl Error {
 }
 
 impl From<Failure> for Error {
-    /// What has no counterpart in SQLite keeps its reason from docs/errors.md.
     fn from(failure: Failure) -> Error {
-        let code = match (
-            failure.reason,
-            failure.metadata.get("sqlite_code").map(String::as_str),
-        ) {
-            (Reason::SqlInvalid, Some("6")) => "SQLITE_LOCKED",
-            (Reason::SqlInvalid, Some("20")) => "SQLITE_MISMATCH",
-            (Reason::SqlInvalid, Some("8")) | (Reason::SqlReadOnly, _) => "SQLITE_READONLY",
-            (Reason::SqlInvalid, _) => "SQLITE_ERROR",
-            (Reason::SqlConstraint, _) => "SQLITE_CONSTRAINT",
-            (Reason::SqlNotAllowed | Reason::PermissionDenied, _) => "SQLITE_AUTH",
-            (Reason::SqlTimeout | Reason::SqlKilled, _) => "SQLITE_INTERRUPT",
-            (Reason::SqlMemory, _) => "SQLITE_NOMEM",
-            (Reason::SqlTooLarge | Reason::SqlReplyTooLarge, _) => "SQLITE_TOOBIG",
-            (Reason::DatabaseTooLarge | Reason::StorageQuotaExceeded | Reason::DiskFull, _) => {
-                "SQLITE_FULL"
-            }
-            (Reason::DatabaseBusy, _) => "SQLITE_BUSY",
-            (Reason::DatabaseDamaged, _) => "SQLITE_CORRUPT",
-            (Reason::TransactionAborted, _) => "SQLITE_ABORT",
-            (reason, _) => reason.as_str(),
-        };
         Error {
+            code: error_code(&failure),
             message: failure.message,
-            code,
         }
+    }
+}
+
+/// Returns the name of SQLite's code for a failure. What has no counterpart in SQLite keeps its
+/// reason from docs/errors.md.
+fn error_code(failure: &Failure) -> &'static str {
+    match failure.reason {
+        // This reason stands for several of SQLite's codes, whose number is in the metadata.
+        Reason::SqlInvalid => match failure.metadata.get("sqlite_code").map(String::as_str) {
+            Some("6") => "SQLITE_LOCKED",
+            Some("8") => "SQLITE_READONLY",
+            Some("20") => "SQLITE_MISMATCH",
+            _ => "SQLITE_ERROR",
+        },
+        Reason::SqlReadOnly => "SQLITE_READONLY",
+        Reason::SqlConstraint => "SQLITE_CONSTRAINT",
+        Reason::SqlNotAllowed | Reason::PermissionDenied => "SQLITE_AUTH",
+        Reason::SqlTimeout | Reason::SqlKilled => "SQLITE_INTERRUPT",
+        Reason::SqlMemory => "SQLITE_NOMEM",
+        Reason::SqlTooLarge | Reason::SqlReplyTooLarge => "SQLITE_TOOBIG",
+        Reason::DatabaseTooLarge | Reason::StorageQuotaExceeded | Reason::DiskFull => "SQLITE_FULL",
+        Reason::DatabaseBusy => "SQLITE_BUSY",
+        Reason::DatabaseDamaged => "SQLITE_CORRUPT",
+        Reason::TransactionAborted => "SQLITE_ABORT",
+        reason => reason.as_str(),
     }
 }

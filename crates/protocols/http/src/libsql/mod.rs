@@ -11,13 +11,13 @@ use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderValue, Method};
 use axum::response::{IntoResponse as _, Response};
 use cirrus_proto::json::count_values;
-use cirrus_proto::v1::SqlDatabase;
+use cirrus_proto::v1::{SqlDatabase, SqlRunRequest};
 use cirrus_proto::{Failure, Reason};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::messages::{CursorEntry, CursorRequest, Error, Head, Outcome, PipelineRequest};
-use self::stream::Stream;
+use self::messages::{CursorRequest, Error, Head, Outcome, PipelineRequest};
+use self::stream::{Stream, Version};
 use super::ingress::Ingress;
 use super::problem::Problem;
 use super::request::ApiRequest;
@@ -26,6 +26,7 @@ use super::sql;
 
 const PATH: &str = "/v1/libsql/{user}/{dbname}/{*endpoint}";
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
+const JSON_LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 /// Maximum number of JSON values in a body. Each argument takes three.
 const VALUES_MAX: usize = 2 * cirrus_proto::json::VALUES_MAX;
 
@@ -39,118 +40,145 @@ pub fn router(ingress: Arc<Ingress>) -> Router {
     routes().into_router().with_state(ingress)
 }
 
+enum Endpoint {
+    /// A client asks whether a version of the protocol is supported.
+    VersionCheck,
+    Pipeline(Version),
+    Cursor,
+}
+
+impl Endpoint {
+    fn parse(method: &Method, path: &str) -> Result<Endpoint, Failure> {
+        // The endpoint follows the fifth slash. Some clients add a slash to a URL that ends with
+        // one.
+        let rest = path.splitn(6, '/').last().unwrap_or_default();
+        let name = rest.trim_start_matches('/');
+
+        let is_post = method == Method::POST;
+        match name {
+            "v2" | "v3" if !is_post => Ok(Endpoint::VersionCheck),
+            "v2/pipeline" if is_post => Ok(Endpoint::Pipeline(Version::V2)),
+            "v3/pipeline" if is_post => Ok(Endpoint::Pipeline(Version::V3)),
+            "v3/cursor" if is_post => Ok(Endpoint::Cursor),
+            _ => Err(Failure::new(
+                Reason::PathNotFound,
+                "libSQL's endpoints are v2/pipeline, v3/pipeline and v3/cursor; a client's URL \
+                 must end with a slash: /v1/libsql/USER/DBNAME/",
+            )),
+        }
+    }
+}
+
 async fn serve(method: Method, request: Result<ApiRequest, Problem>) -> Response {
-    let answered = async { dispatch(method, request.map_err(|Problem(failure)| failure)?).await };
-    answered.await.unwrap_or_else(|failure| {
-        // The status and the headers are those of the other paths, and the body is Hrana's.
-        let (mut head, _) = Problem(failure.clone()).into_response().into_parts();
-        head.headers.insert(CONTENT_TYPE, JSON);
-        head.headers.remove(CONTENT_LENGTH);
-        Response::from_parts(head, line(&Error::from(failure)).into())
-    })
+    let outcome = match request {
+        Ok(request) => dispatch(method, request).await,
+        Err(Problem(failure)) => Err(failure),
+    };
+    outcome.unwrap_or_else(error_response)
+}
+
+/// The status and the headers are those of the other paths, and the body is Hrana's.
+fn error_response(failure: Failure) -> Response {
+    let (mut head, _) = Problem(failure.clone()).into_response().into_parts();
+    head.headers.insert(CONTENT_TYPE, JSON);
+    head.headers.remove(CONTENT_LENGTH);
+
+    let body = json_line(&Error::from(failure));
+    Response::from_parts(head, body.into())
 }
 
 async fn dispatch(method: Method, mut request: ApiRequest) -> Result<Response, Failure> {
     let database = sql::database(&mut request)?;
     request.parameters.end()?;
-    // Some clients add a slash to a URL that ends with one.
-    let endpoint = request
-        .uri
-        .path()
-        .splitn(6, '/')
-        .last()
-        .unwrap_or_default()
-        .trim_start_matches('/');
-    match (method == Method::POST, endpoint) {
-        (true, "v2/pipeline" | "v3/pipeline") => pipeline(&request, database).await,
-        (true, "v3/cursor") => cursor(&request, database).await,
-        (false, "v2" | "v3") => {
-            // This tells a client at once whether it may use the database.
-            request
-                .serve(cirrus_proto::v1::SqlRunRequest {
-                    database: Some(database),
-                    ..Default::default()
-                })
-                .await?;
-            Ok("Hrana over HTTP, in JSON\n".into_response())
-        }
-        _ => Err(Failure::new(
-            Reason::PathNotFound,
-            "libSQL's endpoints are v2/pipeline, v3/pipeline and v3/cursor; a client's URL must \
-             end with a slash: /v1/libsql/USER/DBNAME/",
-        )),
+
+    match Endpoint::parse(&method, request.uri.path())? {
+        Endpoint::VersionCheck => check_version(&request, database).await,
+        Endpoint::Pipeline(version) => pipeline(&request, database, version).await,
+        Endpoint::Cursor => cursor(&request, database).await,
     }
 }
 
-async fn pipeline(request: &ApiRequest, database: SqlDatabase) -> Result<Response, Failure> {
-    let PipelineRequest { baton, requests } = request.parse_body(parse).await?;
-    let mut stream = Stream::open(request, database.clone(), baton).await?;
+async fn check_version(request: &ApiRequest, database: SqlDatabase) -> Result<Response, Failure> {
+    // This tells a client at once whether it may use the database.
+    let without_action = SqlRunRequest {
+        database: Some(database),
+        ..Default::default()
+    };
+    request.serve(without_action).await?;
+    Ok("Hrana over HTTP, in JSON\n".into_response())
+}
+
+/// Answers each request of a pipeline, even after one has failed.
+async fn pipeline(
+    request: &ApiRequest,
+    database: SqlDatabase,
+    version: Version,
+) -> Result<Response, Failure> {
+    let PipelineRequest { baton, requests } = request.parse_body(parse_json).await?;
+    let mut stream = Stream::open(request, database.clone(), version, baton).await?;
+
     let mut results = Vec::new();
-    stream.is_version_2 = request.uri.path().ends_with("v2/pipeline");
-    for one in requests {
-        results.push(match stream.answer(one).await {
+    for stream_request in requests {
+        let outcome = match stream.answer(stream_request).await {
             Ok(response) => Outcome::Ok { response },
             Err(failure) => Outcome::Error {
                 error: failure.into(),
             },
-        });
+        };
+        results.push(outcome);
     }
-    respond(request, &database, &stream, Some(results), Vec::new()).await
+
+    let head = Head {
+        baton: stream.baton(),
+        base_url: (),
+        results: Some(results),
+    };
+    let render = move || json_line(&head);
+    let converter = request.converter(&database.user);
+    let body = converter
+        .text_of_size(stream.answer_bytes(), render)
+        .await?;
+    Ok(([(CONTENT_TYPE, JSON)], body).into_response())
 }
 
 /// The baton comes first and has the state after the batch, so the batch runs before anything is
 /// sent.
 async fn cursor(request: &ApiRequest, database: SqlDatabase) -> Result<Response, Failure> {
-    let CursorRequest { baton, batch } = request.parse_body(parse).await?;
-    let mut stream = Stream::open(request, database.clone(), baton).await?;
+    let CursorRequest { baton, batch } = request.parse_body(parse_json).await?;
+    let mut stream = Stream::open(request, database.clone(), Version::V3, baton).await?;
     let entries = stream.batch(batch).await?.into_entries();
-    respond(request, &database, &stream, None, entries).await
-}
 
-async fn respond(
-    request: &ApiRequest,
-    database: &SqlDatabase,
-    stream: &Stream<'_>,
-    results: Option<Vec<Outcome>>,
-    entries: Vec<CursorEntry>,
-) -> Result<Response, Failure> {
-    let kind = if results.is_some() {
-        JSON
-    } else {
-        HeaderValue::from_static("application/x-ndjson")
-    };
     let head = Head {
         baton: stream.baton(),
         base_url: (),
-        results,
+        results: None,
     };
-    let convert = move || {
-        std::iter::once(line(&head))
-            .chain(entries.iter().map(line))
-            .collect()
+    let render = move || {
+        let mut lines = json_line(&head);
+        for entry in &entries {
+            lines.push_str(&json_line(entry));
+        }
+        lines
     };
-    Ok((
-        [(CONTENT_TYPE, kind)],
-        request
-            .converter(&database.user)
-            .text_of_size(stream.answer_bytes, convert)
-            .await?,
-    )
-        .into_response())
+    let converter = request.converter(&database.user);
+    let body = converter
+        .text_of_size(stream.answer_bytes(), render)
+        .await?;
+    Ok(([(CONTENT_TYPE, JSON_LINES)], body).into_response())
 }
 
-fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
-    match count_values(body) {
-        count @ VALUES_MAX.. => Err(Failure::invalid_field(
-            "body",
-            format!("{count} values, and must have fewer than {VALUES_MAX}"),
-        )),
-        _ => serde_json::from_slice(body).map_err(|error| Failure::invalid_field("body", error)),
+fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
+    let count = count_values(body);
+    if count >= VALUES_MAX {
+        let problem = format!("{count} values, and must have fewer than {VALUES_MAX}");
+        return Err(Failure::invalid_field("body", problem));
     }
+    serde_json::from_slice(body).map_err(|error| Failure::invalid_field("body", error))
 }
 
-fn line(message: &impl Serialize) -> String {
-    serde_json::to_string(message)
-        .expect("invariant: these messages have only keys that are strings")
-        + "\n"
+fn json_line(message: &impl Serialize) -> String {
+    let mut line = serde_json::to_string(message)
+        .expect("invariant: these messages have only keys that are strings");
+    line.push('\n');
+    line
 }

@@ -7,16 +7,14 @@ use std::sync::Arc;
 
 use cirrus_gateway::{BatonKeys, LARGE_REQUEST_BYTES};
 use cirrus_proto::v1::sql_run_request::Action;
-use cirrus_proto::v1::{
-    SqlConnection, SqlDatabase, SqlNamedParameter, SqlRunRequest, SqlRunResponse, SqlStatement,
-};
+use cirrus_proto::v1::{SqlConnection, SqlDatabase, SqlRunRequest, SqlRunResponse, SqlStatement};
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::text::{StatementKind, statements, tokens};
 use prost::Message;
 use serde_json::json;
 
 use super::messages::{
-    Batch, BatchResult, Condition, Error, NamedArgument, Request, Response, Statement,
+    Batch, BatchResult, Cell, Condition, Error, NamedArgument, Request, Response, Statement,
     StatementResult, Text,
 };
 use crate::request::ApiRequest;
@@ -31,35 +29,70 @@ const USED_BYTES_MAX: usize = 16 << 20;
 /// What a statement counts towards the size of an answer, even without rows. This also bounds the
 /// number of statements.
 const STATEMENT_BYTES: usize = 128;
+/// What each request of a pipeline counts towards the size of an answer.
+const REQUEST_BYTES: usize = STATEMENT_BYTES / 8;
 
+/// The version of Hrana that an HTTP request uses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Version {
+    V2,
+    V3,
+}
+
+/// What a baton carries from one HTTP request to the next.
 #[derive(Message)]
 struct State {
     #[prost(message, required, tag = "1")]
     connection: SqlConnection,
     #[prost(btree_map = "int32, string", tag = "2")]
-    stored: BTreeMap<i32, String>,
+    stored_texts: BTreeMap<i32, String>,
     /// Whether a driver has begun a transaction, and takes it to be open. See [`Stream::step`].
     #[prost(bool, tag = "3")]
     is_guarded: bool,
+}
+
+impl State {
+    fn of_new_stream() -> State {
+        // libSQL has foreign keys on by default, and its clients rely on that.
+        let connection = SqlConnection {
+            pragmas: [("foreign_keys".to_owned(), 1)].into(),
+            ..Default::default()
+        };
+        State {
+            connection,
+            ..Default::default()
+        }
+    }
+
+    fn from_baton(baton: &str, keys: &BatonKeys) -> Result<State, Failure> {
+        let invalid = || {
+            let problem = "is not one that this cluster gave to this caller for this database";
+            Failure::invalid_field("baton", problem)
+        };
+        let encoded = keys.verify(baton).ok_or_else(invalid)?;
+        State::decode(&encoded[..]).map_err(|_| invalid())
+    }
 }
 
 /// A stream, during one HTTP request.
 pub(super) struct Stream<'r> {
     http: &'r ApiRequest,
     database: SqlDatabase,
+    version: Version,
     keys: BatonKeys,
     state: State,
     is_closed: bool,
-    used_bytes: usize,
-    pub(super) is_version_2: bool,
-    /// The size of the results so far.
-    pub(super) answer_bytes: usize,
+    /// The size of the stored texts that have been used so far, counted for each use.
+    used_text_bytes: usize,
+    answer_bytes: usize,
 }
 
 impl<'r> Stream<'r> {
+    /// Continues the stream of a baton, or begins a new one.
     pub(super) async fn open(
         http: &'r ApiRequest,
         database: SqlDatabase,
+        version: Version,
         baton: Option<String>,
     ) -> Result<Self, Failure> {
         let keys = http
@@ -67,106 +100,126 @@ impl<'r> Stream<'r> {
             .baton_keys(&http.head.client, &database.encode_to_vec())
             .await?;
         let state = match baton {
-            Some(baton) => keys
-                .verify(&baton)
-                .and_then(|state| State::decode(&state[..]).ok())
-                .ok_or_else(|| {
-                    Failure::invalid_field(
-                        "baton",
-                        "is not one that this cluster gave to this caller for this database",
-                    )
-                })?,
-            None => {
-                // libSQL has foreign keys on by default, and its clients rely on that.
-                let connection = SqlConnection {
-                    pragmas: [("foreign_keys".to_owned(), 1)].into(),
-                    ..Default::default()
-                };
-                State {
-                    connection,
-                    ..Default::default()
-                }
-            }
+            Some(baton) => State::from_baton(&baton, &keys)?,
+            None => State::of_new_stream(),
         };
+
         Ok(Stream {
             http,
             database,
+            version,
             keys,
             state,
             is_closed: false,
-            used_bytes: 0,
-            is_version_2: false,
+            used_text_bytes: 0,
             answer_bytes: 0,
         })
     }
 
+    /// Returns the baton for the next HTTP request. A closed stream has none.
     pub(super) fn baton(&self) -> Option<String> {
-        (!self.is_closed).then(|| self.keys.sign(self.state.encode_to_vec()))
+        if self.is_closed {
+            return None;
+        }
+        Some(self.keys.sign(self.state.encode_to_vec()))
     }
 
+    /// Returns the size of the results so far.
+    pub(super) fn answer_bytes(&self) -> usize {
+        self.answer_bytes
+    }
+
+    /// Answers one request of a pipeline.
     pub(super) async fn answer(&mut self, request: Request) -> Result<Response, Failure> {
         // Some requests never wait, and there may be a hundred thousand of them.
         tokio::task::consume_budget().await;
-        self.answer_bytes += STATEMENT_BYTES / 8;
-        Ok(match request {
-            _ if self.is_closed => {
-                return Err(Failure::invalid_field("requests", "the stream is closed"));
-            }
+
+        self.answer_bytes += REQUEST_BYTES;
+        if self.is_closed {
+            return Err(Failure::invalid_field("requests", "the stream is closed"));
+        }
+
+        match request {
             Request::Close => {
-                self.is_closed = true;
-                if !self.state.connection.handle.is_empty() {
-                    self.run(Action::Close(true)).await?;
-                }
-                Response::Close
+                self.close().await?;
+                Ok(Response::Close)
             }
-            Request::Execute { stmt } => Response::Execute {
-                result: self.execute(stmt).await?,
-            },
-            Request::Batch { batch } => Response::Batch {
-                result: self.batch(batch).await?,
-            },
+            Request::Execute { stmt } => {
+                let result = self.execute(stmt).await?;
+                Ok(Response::Execute { result })
+            }
+            Request::Batch { batch } => {
+                let result = self.batch(batch).await?;
+                Ok(Response::Batch { result })
+            }
             Request::Sequence(text) => {
                 self.sequence(text).await?;
-                Response::Sequence
+                Ok(Response::Sequence)
             }
             Request::Describe(text) => {
-                let sql = self.text(text)?;
-                let is_explain = tokens(&sql).next().is_some_and(|word| word.is("explain"));
-                let described = self.run(Action::Describe(sql)).await?;
-                self.answer_bytes +=
-                    described.encoded_len() + STATEMENT_BYTES * described.parameters.len();
-                let params: Vec<_> = described
-                    .parameters
-                    .iter()
-                    .map(|name| json!({ "name": (!name.is_empty()).then_some(name) }))
-                    .collect();
-                let cols = StatementResult::from(described.result.unwrap_or_default()).cols;
-                let result = json!({ "params": params, "cols": cols, "is_explain": is_explain, "is_readonly": described.is_read_only });
-                Response::Describe { result }
+                let result = self.describe(text).await?;
+                Ok(Response::Describe { result })
             }
             Request::StoreSql { sql_id, sql } => {
-                self.store(sql_id, sql).map(|()| Response::StoreSql)?
+                self.store_text(sql_id, sql)?;
+                Ok(Response::StoreSql)
             }
             Request::CloseSql { sql_id } => {
-                self.state.stored.remove(&sql_id);
-                Response::CloseSql
+                self.state.stored_texts.remove(&sql_id);
+                Ok(Response::CloseSql)
             }
-            Request::GetAutocommit => Response::GetAutocommit {
+            Request::GetAutocommit => Ok(Response::GetAutocommit {
                 is_autocommit: self.is_autocommit(),
-            },
-        })
+            }),
+        }
     }
 
+    async fn close(&mut self) -> Result<(), Failure> {
+        self.is_closed = true;
+
+        // Without a handle, the leader keeps nothing of the connection.
+        if !self.state.connection.handle.is_empty() {
+            self.run(Action::Close(true)).await?;
+        }
+        Ok(())
+    }
+
+    async fn describe(&mut self, text: Text) -> Result<serde_json::Value, Failure> {
+        let sql = self.resolve_text(text)?;
+        let is_explain = tokens(&sql).next().is_some_and(|word| word.is("explain"));
+
+        let described = self.run(Action::Describe(sql)).await?;
+        self.answer_bytes += described.encoded_len() + STATEMENT_BYTES * described.parameters.len();
+
+        let mut parameters = Vec::with_capacity(described.parameters.len());
+        for name in &described.parameters {
+            // The parameter `?` has an empty name here, and null in Hrana.
+            let name = if name.is_empty() { None } else { Some(name) };
+            parameters.push(json!({ "name": name }));
+        }
+        let columns = StatementResult::from(described.result.unwrap_or_default()).cols;
+
+        Ok(json!({
+            "params": parameters,
+            "cols": columns,
+            "is_explain": is_explain,
+            "is_readonly": described.is_read_only,
+        }))
+    }
+
+    /// Runs the statements of a script, until one fails.
     async fn sequence(&mut self, text: Text) -> Result<(), Failure> {
-        let script: Arc<str> = self.text(text)?.into();
+        let script: Arc<str> = self.resolve_text(text)?.into();
 
         // A small stored text that is used again and again is as much work as a large one.
-        let bytes = script.len().max(self.used_bytes.min(LARGE_REQUEST_BYTES));
-        let to_split = script.clone();
-        let ranges = self
-            .http
-            .gateway
-            .parse_request(&self.http.head, bytes, move || statement_ranges(&to_split))
+        let work_bytes = script
+            .len()
+            .max(self.used_text_bytes.min(LARGE_REQUEST_BYTES));
+        let shared_script = script.clone();
+        let split = move || statement_ranges(&shared_script);
+        let gateway = &self.http.gateway;
+        let ranges = gateway
+            .parse_request(&self.http.head, work_bytes, split)
             .await?;
 
         for range in ranges {
@@ -174,70 +227,63 @@ impl<'r> Stream<'r> {
                 sql: Some(script[range].to_owned()),
                 sql_id: None,
             };
-            self.execute(Statement {
+            let statement = Statement {
                 text,
                 args: None,
                 named_args: None,
                 want_rows: Some(false),
-            })
-            .await?;
+            };
+            self.execute(statement).await?;
         }
         Ok(())
     }
 
+    /// Runs each step whose condition holds. A step's failure is part of the result.
     pub(super) async fn batch(&mut self, batch: Batch) -> Result<BatchResult, Failure> {
-        if let Some(index) = (0..batch.steps.len()).find(|index| {
-            batch.steps[*index]
-                .condition
-                .as_ref()
-                .is_some_and(|one| looks_ahead(one, *index))
-        }) {
-            return Err(Failure::invalid_field(
-                &format!("steps[{index}].condition"),
-                "may only name earlier steps",
-            ));
-        }
-        let mut done = BatchResult::default();
+        check_conditions(&batch)?;
+
+        let mut results = BatchResult::default();
         for step in batch.steps {
-            let (result, error) = match step
-                .condition
-                .is_none_or(|condition| self.holds(&condition, &done))
+            if let Some(condition) = step.condition
+                && !self.holds(&condition, &results)
             {
-                true => self
-                    .step(step.stmt)
-                    .await
-                    .map_or_else(|error| (None, Some(error)), |result| (Some(result), None)),
-                false => (None, None),
-            };
-            done.step_results.push(result);
-            done.step_errors.push(error);
+                results.push_skipped();
+                continue;
+            }
+
+            let outcome = self.step(step.stmt).await;
+            results.push(outcome);
         }
-        Ok(done)
+        Ok(results)
     }
 
     /// Runs a batch's statement. In version 2, `@libsql/client` cannot ask whether SQLite has
     /// rolled its transaction back, so the rest of the transaction would commit statement by
-    /// statement. It gets the error that it would raise itself in version 3. The driver wants rows
-    /// from the application's statements, and none from its own.
+    /// statement. It gets the error that it would raise itself in version 3.
     async fn step(&mut self, statement: Statement) -> Result<StatementResult, Error> {
-        let is_drivers = statement.want_rows == Some(false);
+        // The driver wants rows from the application's statements, and none from its own.
+        let is_from_driver = !statement.wants_rows();
         let was_autocommit = self.is_autocommit();
-        if self.state.is_guarded && was_autocommit && !is_drivers {
+        if self.state.is_guarded && was_autocommit && !is_from_driver {
             return Err(Error::transaction_closed());
         }
+
         let result = self.execute(statement).await?;
-        self.state.is_guarded |=
-            self.is_version_2 && is_drivers && was_autocommit && !self.is_autocommit();
+
+        let has_begun_transaction = was_autocommit && !self.is_autocommit();
+        if self.version == Version::V2 && is_from_driver && has_begun_transaction {
+            self.state.is_guarded = true;
+        }
         Ok(result)
     }
 
-    fn holds(&self, condition: &Condition, done: &BatchResult) -> bool {
+    fn holds(&self, condition: &Condition, results: &BatchResult) -> bool {
         match condition {
-            Condition::Ok { step } => done.step_results.get(*step).is_some_and(Option::is_some),
-            Condition::Error { step } => done.step_errors.get(*step).is_some_and(Option::is_some),
-            Condition::Not { cond } => !self.holds(cond, done),
-            Condition::And { conds } => conds.iter().all(|one| self.holds(one, done)),
-            Condition::Or { conds } => conds.iter().any(|one| self.holds(one, done)),
+            Condition::Ok { step } => results.has_succeeded(*step),
+            Condition::Error { step } => results.has_failed(*step),
+            Condition::Not { cond } => !self.holds(cond, results),
+            Condition::And { conds } => conds.iter().all(|operand| self.holds(operand, results)),
+            Condition::Or { conds } => conds.iter().any(|operand| self.holds(operand, results)),
             Condition::IsAutocommit => self.is_autocommit(),
         }
     }
@@ -247,41 +293,75 @@ impl<'r> Stream<'r> {
     }
 
     async fn execute(&mut self, statement: Statement) -> Result<StatementResult, Failure> {
-        let named = |NamedArgument { name, value }| SqlNamedParameter {
-            name,
-            value: Some(value.0),
-        };
-        let message = SqlStatement {
-            sql: self.text(statement.text)?,
-            parameters: statement
-                .args
-                .into_iter()
-                .flatten()
-                .map(|cell| cell.0)
-                .collect(),
-            named_parameters: statement
-                .named_args
-                .into_iter()
-                .flatten()
-                .map(named)
-                .collect(),
-        };
-        let ends_guard = statement.want_rows == Some(false)
-            || StatementKind::of(&message.sql) == StatementKind::Commit;
+        let wants_rows = statement.wants_rows();
+        let message = self.statement_message(statement)?;
+
+        // After its own statement or a COMMIT, even a failed one, the driver no longer counts on a
+        // transaction that has ended.
+        let may_end_guard = !wants_rows || StatementKind::of(&message.sql) == StatementKind::Commit;
         let outcome = self.run(Action::Statement(message)).await;
-        self.state.is_guarded &= !(ends_guard && self.is_autocommit());
+        if may_end_guard && self.is_autocommit() {
+            self.state.is_guarded = false;
+        }
+
         let mut result = outcome?.result.unwrap_or_default();
-        if statement.want_rows == Some(false) {
+        if !wants_rows {
             result.rows = Vec::new();
         }
         self.answer_bytes += result.encoded_len();
         Ok(result.into())
     }
 
+    fn statement_message(&mut self, statement: Statement) -> Result<SqlStatement, Failure> {
+        let sql = self.resolve_text(statement.text)?;
+
+        let arguments = statement.args.unwrap_or_default();
+        let named_arguments = statement.named_args.unwrap_or_default();
+        Ok(SqlStatement {
+            sql,
+            parameters: arguments.into_iter().map(Cell::into_message).collect(),
+            named_parameters: named_arguments
+                .into_iter()
+                .map(NamedArgument::into_message)
+                .collect(),
+        })
+    }
+
+    /// Sends one `Sql.Run`, and keeps the connection's new state.
     async fn run(&mut self, action: Action) -> Result<SqlRunResponse, Failure> {
         // A statement that is refused at once never waits, and there may be thousands of them.
         tokio::task::consume_budget().await;
-        let gives_up = match &action {
+        self.check_answer_size(&action)?;
+
+        let request = SqlRunRequest {
+            database: Some(self.database.clone()),
+            connection: Some(self.state.connection.clone()),
+            action: Some(action),
+            ..Default::default()
+        };
+        let outcome = match self.http.serve(request).await {
+            Ok(mut response) => {
+                // The state counts even if the statement has failed.
+                self.state.connection = response.connection.take().unwrap_or_default();
+                match response.failure.take() {
+                    Some(failure) => Err(Failure::from(failure)),
+                    None => Ok(response),
+                }
+            }
+            Err(failure) => Err(failure),
+        };
+
+        self.answer_bytes += STATEMENT_BYTES;
+        if let Err(failure) = &outcome {
+            self.answer_bytes += failure.message.len();
+        }
+        outcome
+    }
+
+    /// Refuses an action once the answer is too large. A client can still roll its transaction
+    /// back, and close its connection.
+    fn check_answer_size(&self, action: &Action) -> Result<(), Failure> {
+        let is_always_allowed = match action {
             Action::Statement(statement) => {
                 !self.is_autocommit()
                     && StatementKind::of(&statement.sql) == StatementKind::Rollback
@@ -289,57 +369,24 @@ impl<'r> Stream<'r> {
             Action::Describe(_) => false,
             Action::Close(_) => true,
         };
-        let limit = 2 * self.http.gateway.sql_limits().reply_bytes;
-        if self.answer_bytes > limit && !gives_up {
+
+        let limit_bytes = 2 * self.http.gateway.sql_limits().reply_bytes;
+        if self.answer_bytes > limit_bytes && !is_always_allowed {
             return Err(Failure::too_large(
                 Reason::SqlReplyTooLarge,
                 "the earlier results of this request",
                 self.answer_bytes,
-                limit,
+                limit_bytes,
             ));
         }
-        let database = Some(self.database.clone());
-        let connection = Some(self.state.connection.clone());
-        let served = self
-            .http
-            .serve(SqlRunRequest {
-                database,
-                connection,
-                action: Some(action),
-                ..Default::default()
-            })
-            .await;
-        let outcome = served.and_then(|mut response| {
-            self.state.connection = response.connection.take().unwrap_or_default();
-            response
-                .failure
-                .take()
-                .map_or(Ok(response), |failure| Err(failure.into()))
-        });
-        self.answer_bytes += STATEMENT_BYTES
-            + outcome
-                .as_ref()
-                .map_or_else(|failure| failure.message.len(), |_| 0);
-        outcome
+        Ok(())
     }
 
-    fn text(&mut self, text: Text) -> Result<String, Failure> {
+    /// Returns the SQL that a request contains, or names by its id.
+    fn resolve_text(&mut self, text: Text) -> Result<String, Failure> {
         match (text.sql, text.sql_id) {
             (Some(sql), None) => Ok(sql),
-            (None, Some(id)) => {
-                let missing = || Failure::invalid_field("sql_id", format!("{id} is not stored"));
-                let sql = self.state.stored.get(&id).ok_or_else(missing)?;
-                self.used_bytes += sql.len();
-                if self.used_bytes > USED_BYTES_MAX {
-                    return Err(Failure::too_large(
-                        Reason::SqlTooLarge,
-                        "the texts of this request",
-                        self.used_bytes,
-                        USED_BYTES_MAX,
-                    ));
-                }
-                Ok(sql.clone())
-            }
+            (None, Some(id)) => self.use_stored_text(id),
             _ => Err(Failure::invalid_field(
                 "sql",
                 "exactly one of sql and sql_id must be set",
@@ -347,30 +394,47 @@ impl<'r> Stream<'r> {
         }
     }
 
-    fn store(&mut self, id: i32, sql: String) -> Result<(), Failure> {
-        let stored = &mut self.state.stored;
-        if stored.contains_key(&id) {
-            return Err(Failure::invalid_field(
-                "sql_id",
-                format!("{id} is stored already"),
+    fn use_stored_text(&mut self, id: i32) -> Result<String, Failure> {
+        let Some(sql) = self.state.stored_texts.get(&id) else {
+            let problem = format!("{id} is not stored");
+            return Err(Failure::invalid_field("sql_id", problem));
+        };
+
+        self.used_text_bytes += sql.len();
+        if self.used_text_bytes > USED_BYTES_MAX {
+            return Err(Failure::too_large(
+                Reason::SqlTooLarge,
+                "the texts of this request",
+                self.used_text_bytes,
+                USED_BYTES_MAX,
             ));
         }
-        if stored.len() >= STORED_MAX {
-            return Err(Failure::invalid_field(
-                "sql_id",
-                format!("{STORED_MAX} texts are stored, the limit"),
-            ));
+        Ok(sql.clone())
+    }
+
+    fn store_text(&mut self, id: i32, sql: String) -> Result<(), Failure> {
+        let stored_texts = &mut self.state.stored_texts;
+        if stored_texts.contains_key(&id) {
+            let problem = format!("{id} is stored already");
+            return Err(Failure::invalid_field("sql_id", problem));
         }
-        let bytes = sql.len() + stored.values().map(String::len).sum::<usize>();
-        if bytes > STORED_BYTES_MAX {
+        if stored_texts.len() >= STORED_MAX {
+            let problem = format!("{STORED_MAX} texts are stored, the limit");
+            return Err(Failure::invalid_field("sql_id", problem));
+        }
+
+        let stored_bytes: usize = stored_texts.values().map(String::len).sum();
+        let total_bytes = stored_bytes + sql.len();
+        if total_bytes > STORED_BYTES_MAX {
             return Err(Failure::too_large(
                 Reason::SqlTooLarge,
                 "the stored texts",
-                bytes,
+                total_bytes,
                 STORED_BYTES_MAX,
             ));
         }
-        stored.insert(id, sql);
+
+        stored_texts.insert(id, sql);
         Ok(())
     }
 }
@@ -385,12 +449,29 @@ fn statement_ranges(script: &str) -> Vec<Range<usize>> {
     statements(script).into_iter().map(range_of).collect()
 }
 
+/// Checks that the conditions of a batch only name earlier steps.
+fn check_conditions(batch: &Batch) -> Result<(), Failure> {
+    for (index, step) in batch.steps.iter().enumerate() {
+        if let Some(condition) = &step.condition
+            && looks_ahead(condition, index)
+        {
+            let field = format!("steps[{index}].condition");
+            return Err(Failure::invalid_field(
+                &field,
+                "may only name earlier steps",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Whether a condition names the step with this index, or a later one.
 fn looks_ahead(condition: &Condition, index: usize) -> bool {
     match condition {
         Condition::Ok { step } | Condition::Error { step } => *step >= index,
         Condition::Not { cond } => looks_ahead(cond, index),
         Condition::And { conds } | Condition::Or { conds } => {
-            conds.iter().any(|one| looks_ahead(one, index))
+            conds.iter().any(|operand| looks_ahead(operand, index))
         }
         Condition::IsAutocommit => false,
     }
