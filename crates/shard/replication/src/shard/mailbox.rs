@@ -66,8 +66,9 @@ pub(crate) struct Envelope {
     pub(crate) place: Option<Place>,
     /// The local lock that the command takes when it is done.
     pub(crate) acquires: Option<Arc<LockRequest>>,
-    /// How often the command has yielded, and its last preparation, once that has run.
+    /// How often the command has yielded.
     pub(crate) yields: u8,
+    /// The command's last preparation, once that has run.
     pub(crate) preparation: Option<Box<dyn Preparation>>,
     /// Where the shard ended when the command was last evaluated, if it can use other shards.
     pub(crate) boundary: Option<Boundary>,
@@ -85,6 +86,7 @@ impl Envelope {
     ) -> (Box<Envelope>, Submitted) {
         let (reply_to, reply) = oneshot::channel();
         let ticket = Arc::new(Ticket::default());
+
         let envelope = Box::new(Envelope {
             command,
             deadline,
@@ -101,24 +103,23 @@ impl Envelope {
             boundary: None,
             run: None,
         });
-        (
-            envelope,
-            Submitted {
-                shard_id,
-                reply,
-                ticket,
-                deadline,
-            },
-        )
+        let submitted = Submitted {
+            shard_id,
+            reply,
+            ticket,
+            deadline,
+        };
+        (envelope, submitted)
     }
 
     /// Returns the user for whom the command counts: that of its first key or database. Empty if it
     /// has none.
     #[inline]
     pub(crate) fn user(&self) -> &[u8] {
-        self.on_behalf_of
-            .as_deref()
-            .unwrap_or_else(|| cirrus_kv::describe(&self.command).scope().user())
+        match &self.on_behalf_of {
+            Some(user) => user,
+            None => cirrus_kv::describe(&self.command).scope().user(),
+        }
     }
 
     /// Whether this is a later step of a SQL transaction. The commands that fill its user's share
@@ -186,26 +187,24 @@ pub(crate) fn mailbox_full(refusal: Failure, doing: &str) -> Failure {
         number("actual"),
         number("limit"),
     );
-    Failure {
+
+    let failure = Failure {
         reason: Reason::MailboxFull,
         message,
         ..refusal
-    }
-    .retry_after(RETRY_DELAY)
+    };
+    failure.retry_after(RETRY_DELAY)
 }
 
 impl Mailbox {
     pub(crate) fn new(capacity: usize) -> (Mailbox, Inbox) {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let limiter = Limiter::new("commands for a shard", capacity);
-        (
-            Mailbox {
-                sender,
-                limiter,
-                capacity,
-            },
-            Inbox { receiver },
-        )
+        let mailbox = Mailbox {
+            sender,
+            limiter: Limiter::new("commands for a shard", capacity),
+            capacity,
+        };
+        (mailbox, Inbox { receiver })
     }
 
     /// Queues a command. Fails immediately if the mailbox is full, or the command's user has its
@@ -217,6 +216,7 @@ impl Mailbox {
         } else {
             Tenant::NONE
         };
+
         let permit = self
             .limiter
             .try_acquire(tenant)
@@ -233,10 +233,9 @@ impl Mailbox {
     #[inline]
     fn send(&self, mut envelope: Box<Envelope>, permit: Permit) -> Result<(), Failure> {
         envelope.permit = Some(permit);
-        let stopped = |_| Failure::new(Reason::ShuttingDown, "the shard's executor has stopped");
         self.sender
             .send(Message::Command(envelope))
-            .map_err(stopped)
+            .map_err(|_| Failure::new(Reason::ShuttingDown, "the shard's executor has stopped"))
     }
 
     /// Tells the scheduler of an event, unless the executor has stopped.
@@ -254,6 +253,7 @@ impl Mailbox {
         self.sender.closed().await;
     }
 
+    /// Returns the number of commands that take room in the mailbox.
     pub(crate) fn waiting(&self) -> usize {
         self.limiter.in_use()
     }

@@ -18,10 +18,18 @@ use crate::errors::no_quorum;
 use crate::raft::state_hash::{Pause, hash_paused};
 use crate::state_view::MemoryView;
 
+/// How often a read checks whether the split for which it waits has ended.
 const SPLIT_POLL: Duration = Duration::from_millis(2);
 
+/// The head that [`Shard::head_in_memory`] has loaded last.
+pub(super) type CachedHead = Mutex<Option<LoadedHead>>;
+
 /// The state's applied log id, and the head that was read right after it.
-pub(super) type CachedHead = Mutex<Option<(Option<LogId>, ShardHead)>>;
+#[derive(Clone, Copy)]
+pub(super) struct LoadedHead {
+    applied: Option<LogId>,
+    head: ShardHead,
+}
 
 impl Shard {
     /// Returns the state's head; `None` if reading it would need the disk, or fails. The head is
@@ -30,12 +38,15 @@ impl Shard {
     pub fn head_in_memory(&self) -> Option<ShardHead> {
         // The log id is read first, so that the head is at least as new.
         let applied = self.state.applied_log_id();
-        let cached = self.head.lock().filter(|(log_id, _)| *log_id == applied);
-        cached.map(|(_, head)| head).or_else(|| {
-            let head = ShardHead::load(&MemoryView::new(&self.state)).ok()?;
-            *self.head.lock() = Some((applied, head));
-            Some(head)
-        })
+        if let Some(cached) = &*self.head.lock()
+            && cached.applied == applied
+        {
+            return Some(cached.head);
+        }
+
+        let head = ShardHead::load(&MemoryView::new(&self.state)).ok()?;
+        *self.head.lock() = Some(LoadedHead { applied, head });
+        Some(head)
     }
 
     /// Returns once reads of [`Shard::view`] are linearizable.
@@ -52,18 +63,20 @@ impl Shard {
         }
 
         // Boxed, since this is rare, and each read would otherwise need the memory for this future.
-        match Box::pin(self.wait_applied(commit_index, deadline)).await {
-            Ok(()) => Ok(()),
-            // The replica has stopped.
-            Err(_) if Instant::now() < deadline => Err(self.elsewhere()),
-            Err(_) => {
-                let text = format!(
-                    "the leader of shard {} did not apply entry {commit_index} before the deadline",
-                    self.id
-                );
-                Err(Failure::new(Reason::DeadlineExceeded, text))
-            }
+        let caught_up = Box::pin(self.wait_applied(commit_index, deadline)).await;
+        if caught_up.is_ok() {
+            return Ok(());
         }
+
+        // A wait that fails before the deadline means that the replica has stopped.
+        if Instant::now() < deadline {
+            return Err(self.elsewhere());
+        }
+        let text = format!(
+            "the leader of shard {} did not apply entry {commit_index} before the deadline",
+            self.id
+        );
+        Err(Failure::new(Reason::DeadlineExceeded, text))
     }
 
     /// Returns once the leader's lease covers reads. This is cheaper than [`Shard::read_barrier`],
@@ -75,6 +88,7 @@ impl Shard {
         Box::pin(async move {
             // Only the group's own heartbeats renew the lease.
             self.sleep.stay_awake();
+
             let confirmed = async {
                 self.lease
                     .confirm(self.id, &self.group, &self.applied)
@@ -177,6 +191,7 @@ impl Shard {
             .await
     }
 
+    /// Waits for `barrier` on a leader that is not being split, but not beyond the deadline.
     async fn bounded_read(
         &self,
         deadline: Instant,
@@ -197,16 +212,17 @@ impl Shard {
         if !self.leads() {
             return Err(self.elsewhere());
         }
+
         match tokio::time::timeout_at(deadline, barrier).await {
             Ok(Err(failure)) if failure.reason == Reason::NotLeader => Err(self.elsewhere()),
             Ok(result) => result,
-            Err(_) => Err(Failure::new(
-                Reason::DeadlineExceeded,
-                format!(
+            Err(_elapsed) => {
+                let text = format!(
                     "the leader of shard {} did not reach a quorum before the deadline",
                     self.id
-                ),
-            )),
+                );
+                Err(Failure::new(Reason::DeadlineExceeded, text))
+            }
         }
     }
 

@@ -1,4 +1,12 @@
 //! A command on its way through a shard's executor, as its sender sees it.
+//!
+//! At the deadline, the sender and the executor race for the command's [`Ticket`]:
+//!
+//! ```text
+//! who has claimed it    the executor            the sender gets
+//! the sender            skips the command       DEADLINE_EXCEEDED: the command has no effect
+//! the executor          evaluates the command   OUTCOME_UNKNOWN: the command may yet take effect
+//! ```
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,13 +28,15 @@ pub(crate) struct Ticket {
     is_claimed: AtomicBool,
     /// Set once the command waits for something other than the executor, such as a lock.
     is_blocked: AtomicBool,
-    sender: AtomicWaker,
+    /// Wakes the sender when `is_blocked` is set.
+    sender_waker: AtomicWaker,
 }
 
 impl Ticket {
     /// Claims the command. Returns false if the other side has it.
     pub(crate) fn claim(&self) -> bool {
-        !self.is_claimed.swap(true, Ordering::AcqRel)
+        let was_claimed = self.is_claimed.swap(true, Ordering::AcqRel);
+        !was_claimed
     }
 
     /// Releases the executor's claim, because the command will be evaluated later. Until then, its
@@ -37,7 +47,7 @@ impl Ticket {
 
     pub(crate) fn mark_blocked(&self) {
         self.is_blocked.store(true, Ordering::Release);
-        self.sender.wake();
+        self.sender_waker.wake();
     }
 
     pub(crate) fn is_blocked(&self) -> bool {
@@ -72,7 +82,9 @@ impl Submitted {
         let reply = std::future::poll_fn(|context| {
             let reply = Pin::new(&mut self.reply).poll(context);
             if reply.is_pending() {
-                self.ticket.sender.register(context.waker());
+                // The waker is registered before the check, so that no change of the flag is
+                // missed.
+                self.ticket.sender_waker.register(context.waker());
                 if self.ticket.is_blocked() {
                     drop(permit.take());
                 }
@@ -82,11 +94,13 @@ impl Submitted {
 
         match tokio::time::timeout_at(self.deadline, reply).await {
             Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(outcome_unknown(self.shard_id)),
-            Err(_) => Err(self.give_up()),
+            // The command was dropped without an answer, perhaps after it had been proposed.
+            Ok(Err(_closed)) => Err(outcome_unknown(self.shard_id)),
+            Err(_elapsed) => Err(self.give_up()),
         }
     }
 
+    /// Withdraws the command if that is still possible, and returns the error for its client.
     fn give_up(&self) -> Failure {
         let shard_id = self.shard_id;
         let is_withdrawn = self.ticket.claim();
@@ -94,6 +108,7 @@ impl Submitted {
             let text = format!("the deadline passed while the request waited for shard {shard_id}");
             return Failure::new(Reason::DeadlineExceeded, text);
         }
+
         let text = format!(
             "shard {shard_id} did not commit the request before its deadline; it may yet do so"
         );

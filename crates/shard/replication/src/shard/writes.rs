@@ -85,10 +85,9 @@ impl Shard {
         let (mut envelope, submitted) = Envelope::new(self.id, Arc::new(command), deadline);
         envelope.on_behalf_of = Some(Bytes::copy_from_slice(user));
         self.enqueue(envelope)?;
-        submitted
-            .outcome()
-            .await
-            .map_err(|failure| self.name_leader(failure))
+
+        let result = submitted.outcome().await;
+        result.map_err(|failure| self.name_leader(failure))
     }
 
     /// Like [`Shard::execute`], with the same errors. The command waits for its turn at the local
@@ -123,29 +122,35 @@ impl Shard {
         }
     }
 
+    /// Puts a command into the mailbox, with the errors of [`Shard::submit`].
     fn enqueue(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
         if !self.leads() {
             return Err(self.elsewhere());
         }
         self.check_space(&envelope.command)?;
 
-        let queued = match envelope.command.kind {
-            Some(
-                Kind::Release(Release { clock_ms, .. })
-                | Kind::ForgetCommit(ForgetCommit { clock_ms, .. }),
-            ) => {
-                // A batch has one time, so the clock must move before the command can become part
-                // of one.
-                self.clock.catch_up(clock_ms);
-                self.mailbox.submit_beyond_bound(envelope)
-            }
-            Some(Kind::Resolve(_)) => self.mailbox.submit_beyond_bound(envelope),
-            _ if envelope.continues_sql_transaction() => self.mailbox.submit_beyond_bound(envelope),
-            _ => self.mailbox.submit(envelope),
+        // A batch has one time, so the clock must move before the command can become part of one.
+        if let Some(
+            Kind::Release(Release { clock_ms, .. })
+            | Kind::ForgetCommit(ForgetCommit { clock_ms, .. }),
+        ) = envelope.command.kind
+        {
+            self.clock.catch_up(clock_ms);
+        }
+
+        let queued = if continues_transaction(&envelope) {
+            self.mailbox.submit_beyond_bound(envelope)
+        } else {
+            self.mailbox.submit(envelope)
         };
-        queued.map_err(|failure| match failure.reason {
-            Reason::ShuttingDown if self.lifecycle.will_be_back() => self.elsewhere(),
-            _ => failure,
+        queued.map_err(|failure| {
+            // If only the group restarts, and the node stays, the caller should look for the
+            // leader.
+            if failure.reason == Reason::ShuttingDown && self.lifecycle.will_be_back() {
+                self.elsewhere()
+            } else {
+                failure
+            }
         })
     }
 
@@ -155,16 +160,18 @@ impl Shard {
         let peers = self.links().peers();
         let space = peers.space();
         let own_id = peers.own().node_id;
-        if space.low_nodes(own_id).is_empty()
-            || describe(command).properties().space == Space::NotNeeded
-        {
+        if space.low_nodes(own_id).is_empty() {
             return Ok(());
         }
-        if !space.is_low() && !peers.is_majority_short_of_space(&self.report().voters)
-            || self.has_reply(command)
-        {
+        if describe(command).properties().space == Space::NotNeeded {
             return Ok(());
         }
+
+        let lacks_space = space.is_low() || peers.is_majority_short_of_space(&self.report().voters);
+        if !lacks_space || self.has_reply(command) {
+            return Ok(());
+        }
+
         let text = format!(
             "the disks of the nodes with shard {} are nearly full; this attempt wrote nothing, \
              and deletions are still possible",
@@ -180,10 +187,19 @@ impl Shard {
         let Ok(head) = ShardHead::load(&view) else {
             return false;
         };
-        let admitted = sessions::admit(
-            &mut Transaction::new(&view, head, &self.limits.get()),
-            command,
-        );
-        matches!(admitted, Ok(Admission::Repeat(_)))
+
+        let limits = self.limits.get();
+        let mut transaction = Transaction::new(&view, head, &limits);
+        let admission = sessions::admit(&mut transaction, command);
+        matches!(admission, Ok(Admission::Repeat(_)))
+    }
+}
+
+/// Whether a command is a later step of a transaction, which a full mailbox must not refuse.
+#[inline]
+fn continues_transaction(envelope: &Envelope) -> bool {
+    match envelope.command.kind {
+        Some(Kind::Release(_) | Kind::ForgetCommit(_) | Kind::Resolve(_)) => true,
+        _ => envelope.continues_sql_transaction(),
     }
 }
