@@ -32,6 +32,7 @@ const INTERVAL_MIN: Duration = Duration::from_millis(2);
 /// A shorter round trip may be nothing but the time for which a ping waits on a busy node. Further
 /// proposals would make that worse.
 const DISTANT_FROM: Duration = Duration::from_millis(5);
+/// How long a round trip is used before it is looked up again.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// When the next proposal may leave.
@@ -47,11 +48,17 @@ pub(crate) enum Departure {
 pub(crate) struct Window {
     group: Group,
     links: Arc<Links>,
-    /// The round trip to a quorum, and when it was looked up.
-    measured: Option<(Duration, Instant)>,
+    measured: Option<Measurement>,
     last_proposed: Instant,
     /// Number of commands in the last proposal.
     last_commands: usize,
+}
+
+/// The round trip to a quorum, and when it was looked up.
+#[derive(Clone, Copy)]
+struct Measurement {
+    round_trip: Duration,
+    taken_at: Instant,
 }
 
 impl Window {
@@ -70,27 +77,52 @@ impl Window {
         self.last_commands = commands;
     }
 
-    /// `bytes` is the size of the effects in flight, and `waiting` the number of commands that
-    /// could be proposed.
+    /// Returns when the next proposal may leave. `bytes` is the size of the effects in flight, and
+    /// `waiting` the number of commands that could be proposed.
     pub(crate) fn departure(
         &mut self,
         in_flight: usize,
         bytes: usize,
         waiting: usize,
     ) -> Departure {
-        if in_flight == 0 || in_flight < IN_FLIGHT_MIN && waiting >= self.last_commands {
+        if in_flight == 0 {
             return Departure::Now;
         }
-        let now = Instant::now();
-        let (round_trip, _) = match self.measured {
-            Some(measured) if now - measured.1 < MEASURE_INTERVAL => measured,
-            _ => *self.measured.insert((self.round_trip_to_quorum(), now)),
-        };
-        match interval(round_trip, in_flight).filter(|_| bytes < IN_FLIGHT_BYTES_MAX) {
-            None => Departure::AfterOne,
-            Some(interval) if self.last_proposed + interval <= now => Departure::Now,
-            Some(interval) => Departure::At(self.last_proposed + interval),
+        if in_flight < IN_FLIGHT_MIN && waiting >= self.last_commands {
+            return Departure::Now;
         }
+
+        let now = Instant::now();
+        let round_trip = self.recent_round_trip(now);
+        let Some(interval) = interval(round_trip, in_flight) else {
+            return Departure::AfterOne;
+        };
+        if bytes >= IN_FLIGHT_BYTES_MAX {
+            return Departure::AfterOne;
+        }
+
+        let opens_at = self.last_proposed + interval;
+        if opens_at <= now {
+            Departure::Now
+        } else {
+            Departure::At(opens_at)
+        }
+    }
+
+    /// Returns the round trip to a quorum, and looks it up again if the last one is too old.
+    fn recent_round_trip(&mut self, now: Instant) -> Duration {
+        if let Some(measured) = self.measured
+            && now - measured.taken_at < MEASURE_INTERVAL
+        {
+            return measured.round_trip;
+        }
+
+        let round_trip = self.round_trip_to_quorum();
+        self.measured = Some(Measurement {
+            round_trip,
+            taken_at: now,
+        });
+        round_trip
     }
 
     /// Returns the distance of the farthest voter that a quorum needs.
@@ -102,28 +134,36 @@ impl Window {
             .membership_config
             .clone();
         let voters: Vec<u64> = members.voter_ids().collect();
-        let nodes = voters
-            .iter()
-            .filter_map(|id| members.membership().get_node(id));
-        // This node itself has no distance.
-        let mut others: Vec<Duration> = nodes
-            .filter_map(|node| self.links.peers().distance(node.node_id))
-            .collect();
-        others.sort_unstable();
-        others
-            .into_iter()
-            .take(voters.len() / 2)
-            .next_back()
-            .unwrap_or_default()
+
+        let mut distances = Vec::new();
+        for voter in &voters {
+            // This node itself has no distance.
+            if let Some(node) = members.membership().get_node(voter)
+                && let Some(distance) = self.links.peers().distance(node.node_id)
+            {
+                distances.push(distance);
+            }
+        }
+
+        // Together with this node, the nearest half of the voters is a quorum.
+        distances.sort_unstable();
+        distances.truncate(voters.len() / 2);
+        distances.last().copied().unwrap_or_default()
     }
 }
 
 /// Returns how long after the last proposal a further one may leave; `None` if the window is full.
 fn interval(round_trip: Duration, in_flight: usize) -> Option<Duration> {
-    let further =
-        (round_trip.as_micros() / INTERVAL_MIN.as_micros()).min(FURTHER_MAX.into()) as u32;
-    (round_trip >= DISTANT_FROM && in_flight < IN_FLIGHT_MIN + further as usize)
-        .then(|| round_trip / further)
+    if round_trip < DISTANT_FROM {
+        return None;
+    }
+
+    let intervals_per_round_trip = round_trip.as_micros() / INTERVAL_MIN.as_micros();
+    let further = intervals_per_round_trip.min(FURTHER_MAX.into()) as u32;
+    if in_flight >= IN_FLIGHT_MIN + further as usize {
+        return None;
+    }
+    Some(round_trip / further)
 }
 
 #[cfg(test)]
