@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use futures::{Stream, StreamExt as _};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
 use crate::raft::applied_index::AppliedIndex;
 use crate::raft::completions::Completions;
@@ -60,26 +61,30 @@ impl LogStore {
         }
     }
 
+    /// Reads entries from `start` up to, but not including, `end`.
     async fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         if start >= end {
             return Ok(Vec::new());
         }
+
         let encoded = match self.log.read_cached(start..end, max_bytes) {
             Some(cached) => cached,
             // The disk may be slow or hang, so do not read it on a thread that carries heartbeats.
             None => {
                 let log = self.log.clone();
                 let reading = threads::spawn_blocking(move || log.read(start..end, max_bytes));
-                reading.await.map_err(io::Error::other)?.map_err(into_io)?
+                join_blocking(reading).await?
             }
         };
+
         encoded
             .iter()
             .map(|entry| Ok(entry_from_bytes(entry.bytes.clone())?))
             .collect()
     }
 
-    fn bounds(&self, range: &impl RangeBounds<u64>) -> (u64, u64) {
+    /// Turns any kind of range into a half-open one.
+    fn indexes(&self, range: &impl RangeBounds<u64>) -> Range<u64> {
         let start = match range.start_bound() {
             Bound::Included(index) => *index,
             Bound::Excluded(index) => index + 1,
@@ -90,14 +95,28 @@ impl LogStore {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => self.log.state().last.map_or(0, |last| last.index + 1),
         };
-        (start, end)
+        start..end
     }
-}
 
-/// Drops an entry's proposal from memory. [`DeferredReader`] reads it again.
-fn defer(entry: &mut Entry) {
-    if let Payload::Normal(proposal) = &mut entry.payload {
-        *proposal = ProposalBytes::Deferred;
+    /// Drops the proposals of a part that begins at `first_index` from memory, unless it will be
+    /// applied soon. [`DeferredReader`] reads them again.
+    fn defer_if_far_ahead(&self, first_index: u64, part: &mut [Entry]) {
+        if first_index < self.applied.next() + PREFETCH_DISTANCE_MAX {
+            return;
+        }
+        for entry in part {
+            if let Payload::Normal(proposal) = &mut entry.payload {
+                *proposal = ProposalBytes::Deferred;
+            }
+        }
+    }
+
+    /// Returns the highest index that this replica knows to be committed, from the log or the
+    /// state.
+    fn highest_committed_index(&self) -> Option<u64> {
+        let applied = self.state.applied().log_id.map(|log_id| log_id.index);
+        let committed = self.log.committed().map(|log_id| log_id.index);
+        committed.max(applied)
     }
 }
 
@@ -111,29 +130,26 @@ pub(super) struct DeferredReader {
 
 impl DeferredReader {
     /// Returns the entry with its proposal. Entries must come in the order of the log.
-    pub(super) async fn load(&mut self, log: &LogStore, entry: Entry) -> io::Result<Entry> {
+    pub(super) async fn load(&mut self, store: &LogStore, entry: Entry) -> io::Result<Entry> {
         if !matches!(entry.payload, Payload::Normal(ProposalBytes::Deferred)) {
             return Ok(entry);
         }
 
         let index = entry.log_id.index;
-        while self
-            .part
-            .front()
-            .is_some_and(|passed| passed.log_id.index < index)
+        while let Some(first) = self.part.front()
+            && first.log_id.index < index
         {
             self.part.pop_front();
         }
+
         if self.part.is_empty() {
             // Entries that are not committed may be truncated while they are read.
-            let last_index = log
-                .log
-                .committed()
-                .map_or(index, |committed| committed.index.max(index));
-            self.part = log
-                .read(index, last_index + 1, READ_BYTES_MAX)
-                .await?
-                .into();
+            let last_index = match store.log.committed() {
+                Some(committed) => committed.index.max(index),
+                None => index,
+            };
+            let part = store.read(index, last_index + 1, READ_BYTES_MAX).await?;
+            self.part = VecDeque::from(part);
         }
 
         match self.part.pop_front() {
@@ -151,7 +167,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
-        let (start, end) = self.bounds(&range);
+        let Range { start, end } = self.indexes(&range);
         self.read(start, end, usize::MAX).await
     }
 
@@ -162,26 +178,23 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend {
-        let (start, end) = self.bounds(&range);
-        let log = self.clone();
-        let parts = futures::stream::unfold(start, move |next| {
-            let log = log.clone();
+        let Range { start, end } = self.indexes(&range);
+        let store = self.clone();
+
+        let parts = futures::stream::unfold(start, move |first_index| {
+            let store = store.clone();
             async move {
-                let mut read = log.read(next, end, READ_BYTES_MAX).await;
-                if next >= log.applied.next() + PREFETCH_DISTANCE_MAX
-                    && let Ok(entries) = &mut read
-                {
-                    entries.iter_mut().for_each(defer);
-                }
-                let next = match &read {
-                    Ok(entries) => entries.last()?.log_id.index + 1,
-                    Err(_) => end,
+                let mut part = match store.read(first_index, end, READ_BYTES_MAX).await {
+                    Ok(part) => part,
+                    // The error is the stream's last item.
+                    Err(error) => return Some((futures::stream::iter(vec![Err(error)]), end)),
                 };
-                let entries: Vec<io::Result<Entry>> = match read {
-                    Ok(entries) => entries.into_iter().map(Ok).collect(),
-                    Err(error) => vec![Err(error)],
-                };
-                Some((futures::stream::iter(entries), next))
+                store.defer_if_far_ahead(first_index, &mut part);
+
+                // An empty part ends the stream.
+                let next_index = part.last()?.log_id.index + 1;
+                let items: Vec<io::Result<Entry>> = part.into_iter().map(Ok).collect();
+                Some((futures::stream::iter(items), next_index))
             }
         });
         parts.flatten()
@@ -197,14 +210,15 @@ impl RaftLogReader<TypeConfig> for LogStore {
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
         let entries = self.read(start, end, READ_BYTES_MAX).await?;
+
         // The first of these entries may just have been purged. The others would leave a gap in the
         // follower's log, but openraft only checks this in debug builds. Without entries, it sends
         // a heartbeat. This does not continue for long: openraft purges entries only after it has
         // decided to send a snapshot instead.
-        let continues = entries
-            .first()
-            .is_some_and(|first| first.log_id.index == start);
-        Ok(if continues { entries } else { Vec::new() })
+        match entries.first() {
+            Some(first) if first.log_id.index == start => Ok(entries),
+            _ => Ok(Vec::new()),
+        }
     }
 }
 
@@ -214,14 +228,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let state = self.log.state();
         let last_purged_log_id = state.last_purged.as_ref().map(log_id_from_pb);
-        let last_log_id = state
-            .last
-            .as_ref()
-            .map(log_id_from_pb)
-            .or(last_purged_log_id);
+        let last_stored_log_id = state.last.as_ref().map(log_id_from_pb);
         Ok(LogState {
             last_purged_log_id,
-            last_log_id,
+            last_log_id: last_stored_log_id.or(last_purged_log_id),
         })
     }
 
@@ -259,10 +269,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .map(|entry| EncodedEntry::encode(&entry_to_pb(entry)).map(Arc::new))
             .collect::<Result<Vec<_>, _>>()
             .map_err(into_io)?;
+
         let completions = self.completions.clone();
         let done = move |result: Result<(), StorageError>| {
             completions.run(move || callback.io_completed(result.map_err(into_io)));
         };
+
         let bytes = encoded.iter().map(|entry| entry.bytes.len()).sum();
         while self.log.is_full(bytes) {
             tokio::time::sleep(FULL_PAUSE).await;
@@ -271,26 +283,20 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
-        let applied = self.state.applied().log_id;
-        let committed = self
-            .log
-            .committed()
-            .into_iter()
-            .chain(applied)
-            .map(|log_id| log_id.index)
-            .max();
-        let kept = last_log_id.as_ref().map(|log_id| log_id.index);
+        let committed_index = self.highest_committed_index();
+        let last_kept_index = last_log_id.as_ref().map(|log_id| log_id.index);
+
         // Raft removes committed entries only if a majority of the voters lost them. Refuse that,
         // since this log may hold the last copy of them.
-        if kept < committed {
-            let kept = kept.unwrap_or(0);
-            let committed = committed.unwrap_or(0);
+        if last_kept_index < committed_index {
+            let first_lost = last_kept_index.unwrap_or(0) + 1;
+            let last_lost = committed_index.unwrap_or(0);
             return Err(io::Error::other(format!(
-                "the leader lacks entries {} to {committed}, which were committed: other nodes \
-                 lost acknowledged data, and this replica keeps its own",
-                kept + 1
+                "the leader lacks entries {first_lost} to {last_lost}, which were committed: other \
+                 nodes lost acknowledged data, and this replica keeps its own"
             )));
         }
+
         self.log
             .truncate_after(last_log_id.as_ref().map(log_id_to_pb))
             .map_err(into_io)
@@ -300,13 +306,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // Only entries that a snapshot includes are purged, and taking the snapshot has flushed the
         // state, so their effects should already be on disk. If not, flush the state first.
         let flushed = self.state.flushed().map_err(into_io)?;
-        if flushed.is_none_or(|flushed| flushed.index < log_id.index) {
+        let is_flushed = flushed.is_some_and(|flushed| flushed.index >= log_id.index);
+        if !is_flushed {
             let state = self.state.clone();
-            threads::spawn_blocking(move || state.flush())
-                .await
-                .map_err(io::Error::other)?
-                .map_err(into_io)?;
+            let flushing = threads::spawn_blocking(move || state.flush());
+            join_blocking(flushing).await?;
         }
+
         self.log.purge(log_id_to_pb(&log_id)).map_err(into_io)
     }
 }
@@ -316,9 +322,22 @@ pub(crate) async fn until_durable(
     queue: impl FnOnce(Done) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     let (sender, receiver) = oneshot::channel();
-    // If the receiver is gone, nobody is waiting any more.
-    queue(Box::new(move |result| drop(sender.send(result))))?;
-    receiver.await.map_err(|_| StorageError::Closed)?
+    let done: Done = Box::new(move |result| {
+        // If the receiver is gone, nobody is waiting any more.
+        let _ = sender.send(result);
+    });
+    queue(done)?;
+
+    match receiver.await {
+        Ok(result) => result,
+        Err(_closed) => Err(StorageError::Closed),
+    }
+}
+
+/// Waits for storage work that runs on a blocking thread. A panic there becomes an error, too.
+pub(super) async fn join_blocking<T>(work: JoinHandle<Result<T, StorageError>>) -> io::Result<T> {
+    let result = work.await.map_err(io::Error::other)?;
+    result.map_err(into_io)
 }
 
 pub(crate) fn into_io(error: StorageError) -> io::Error {
