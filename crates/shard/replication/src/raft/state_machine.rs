@@ -7,6 +7,26 @@
 //!    leader that appended it.
 //! 2. The proposal's sequence number directly follows the last one applied in that term. Everything
 //!    that the proposal was based on therefore took effect.
+//!
+//! The fence remembers the last proposal that took effect. For example, with 5/3 for term 5 and
+//! sequence number 3:
+//!
+//! ```text
+//! index   entry's term   proposal   outcome                                 fence afterwards
+//!  20          5           5/3      applied                                 5/3
+//!  21          5           5/5      skipped: 5/4 never reached the log      5/3
+//!  22          5           5/4      applied: the leader has begun again     5/4
+//!  23          6           5/5      skipped: evaluated in an earlier term   5/4
+//!  24          6           6/1      applied: each term counts from 1        6/1
+//! ```
+//!
+//! Entries are first staged, and then written to the state together.
+//!
+//! Invariants:
+//! - Entries are staged in the order of the log, and the applied index grows with each write.
+//! - The fence is stored in the same write as the effects of its proposal.
+//! - A proposal that changes the shard's slots is the last entry of its write.
+//! - An entry's outcome is sent only after its effects are readable.
 
 use std::io;
 use std::path::PathBuf;
@@ -28,7 +48,7 @@ use crate::raft::applied_index::AppliedIndex;
 use crate::raft::convert::{
     log_id_from_pb, log_id_to_pb, membership_to_pb, stored_membership_from_pb,
 };
-use crate::raft::log::{DeferredReader, LogStore, into_io};
+use crate::raft::log::{DeferredReader, LogStore, into_io, join_blocking};
 use crate::raft::positions::Positions;
 use crate::raft::splits::Splits;
 use crate::raft::state_hash::ApplyStops;
@@ -51,6 +71,7 @@ pub(crate) struct StateMachine {
     state: Arc<ShardState>,
     /// Has the proposals that were deferred.
     log: LogStore,
+    /// The fence after the last staged entry.
     fence: pb::StoredFence,
     snapshots: PathBuf,
     current: CurrentSnapshot,
@@ -79,10 +100,12 @@ impl StateMachine {
         let fence = read_fence(&state)?;
         splits.load(&state)?;
         applied.set_next(next_index(&state));
-        let shard = shard_id.to_string();
+
         let position = position_of(shard_id, &state, fence)?;
         let positions = Arc::new(Positions::default());
         positions.reset(position);
+
+        let shard = shard_id.to_string();
         Ok(StateMachine {
             position,
             positions,
@@ -105,7 +128,7 @@ impl StateMachine {
         self.positions.clone()
     }
 
-    fn own(&self) -> OwnState {
+    fn own_state(&self) -> OwnState {
         OwnState {
             state: self.state.clone(),
             folder: self.snapshots.clone(),
@@ -119,7 +142,17 @@ impl StateMachine {
         log_id: &LogId,
         payload: Payload,
     ) -> io::Result<ApplyOutcome> {
+        debug_assert!(
+            !staged.has_entries || staged.batch.applied.index < log_id.index,
+            "entries are staged in the order of the log"
+        );
+        debug_assert!(
+            staged.own_slots.is_none(),
+            "a change of the slots ends the batch"
+        );
+        staged.has_entries = true;
         staged.batch.applied = log_id_to_pb(log_id);
+
         match payload {
             Payload::Blank => {}
             Payload::Membership(membership) => {
@@ -135,95 +168,104 @@ impl StateMachine {
                 unreachable!("a proposal is loaded before it is staged")
             }
             Payload::Normal(ProposalBytes::Loaded(bytes)) => {
-                let size = bytes.len();
+                let size_bytes = bytes.len();
                 let proposal = pb::Proposal::decode(bytes)
                     .map_err(|error| Malformed::new("Proposal", error))?;
                 if !admits(&self.fence, log_id.leader_id.term, &proposal) {
-                    self.skipped.increment(1);
-                    tracing::warn!(
-                        shard = self.shard_id,
-                        index = log_id.index,
-                        term = log_id.leader_id.term,
-                        proposal_term = proposal.term,
-                        sequence = proposal.sequence,
-                        "fenced off a proposal"
-                    );
+                    self.report_skipped(log_id, &proposal);
                     return Ok(ApplyOutcome::Skipped);
                 }
-                self.fence = pb::StoredFence {
-                    term: proposal.term,
-                    sequence: proposal.sequence,
-                };
-                self.applied_proposals.increment(1);
-                if !proposal.effects.is_empty() {
-                    self.position.clock_ms = self.position.clock_ms.max(proposal.clock_ms);
-                }
-                self.position.slots = proposal
-                    .own_slots
-                    .map(pb::OwnSlots::range)
-                    .or(self.position.slots);
-                if let Some(published) = &mut staged.published {
-                    published.push(pb::LoggedProposal {
-                        index: log_id.index,
-                        proposal: Some(proposal.clone()),
-                    });
-                }
-                staged.batch.effects.extend(proposal.effects);
-                staged.proposals += 1;
-                staged.own_slots = proposal.own_slots;
-                staged.new_shard_head = proposal.new_shard_head;
-                staged.bytes += size;
+
+                self.advance_past(&proposal);
+                staged.add_proposal(log_id.index, proposal, size_bytes);
             }
         }
         Ok(ApplyOutcome::Applied)
     }
 
+    fn report_skipped(&self, log_id: &LogId, proposal: &pb::Proposal) {
+        self.skipped.increment(1);
+        tracing::warn!(
+            shard = self.shard_id,
+            index = log_id.index,
+            term = log_id.leader_id.term,
+            proposal_term = proposal.term,
+            sequence = proposal.sequence,
+            "fenced off a proposal"
+        );
+    }
+
+    /// Moves the fence and the position past a proposal that takes effect.
+    #[inline]
+    fn advance_past(&mut self, proposal: &pb::Proposal) {
+        self.fence = pb::StoredFence {
+            term: proposal.term,
+            sequence: proposal.sequence,
+        };
+        self.applied_proposals.increment(1);
+
+        // A proposal without effects stores no head, so the stored clock stays as it is.
+        if !proposal.effects.is_empty() {
+            self.position.clock_ms = self.position.clock_ms.max(proposal.clock_ms);
+        }
+        if let Some(own_slots) = proposal.own_slots {
+            self.position.slots = Some(own_slots.range());
+        }
+    }
+
     /// Writes the batch, and then sends the replies that waited for it.
-    async fn commit(&mut self, staged: Staged) -> io::Result<()> {
+    async fn write(&mut self, staged: Staged) -> io::Result<()> {
+        debug_assert!(
+            staged.has_entries,
+            "only a batch with entries has an applied index"
+        );
         self.make_room().await?;
+
         let Staged {
             mut batch,
             responses,
-            proposals,
+            has_proposals,
             own_slots,
             new_shard_head,
             published,
             bytes,
+            ..
         } = staged;
         let applied_index = batch.applied.index;
-        if proposals > 0 {
-            batch.effects.push(pb::Effect {
-                table: pb::Table::Meta.into(),
-                key: Bytes::from_static(FENCE_KEY),
-                change: Some(pb::effect::Change::Put(self.fence.encode_to_vec().into())),
-            });
+
+        if has_proposals {
+            batch.effects.push(fence_effect(&self.fence));
         }
-        if let Some(own) = own_slots {
+        if let Some(slots) = own_slots {
             if let Some(head) = new_shard_head {
                 self.splits
-                    .split_off(&self.state, &mut batch, own.shard_count, head)
+                    .split_off(&self.state, &mut batch, slots.shard_count, head)
                     .await?;
             }
             self.splits.set(own_slots);
         }
         self.state.apply(&batch).map_err(into_io)?;
+
         // The deleted leftovers of a split free their space only after a flush.
-        if own_slots.is_some_and(|own| !own.has_leftovers) {
-            self.flush().await?;
+        if own_slots.is_some_and(|slots| !slots.has_leftovers) {
+            self.start_flush().await?;
         }
         self.write_back_if_due().await?;
-        self.positions.advance(
-            pb::LogCursor {
-                index: applied_index,
-                fence: Some(self.fence),
-                ..self.position
-            },
-            bytes,
-            published,
+
+        let position = pb::LogCursor {
+            index: applied_index,
+            fence: Some(self.fence),
+            ..self.position
+        };
+        self.positions.advance(position, bytes, published);
+        debug_assert!(
+            self.applied.next() <= applied_index,
+            "the applied index grows with each write"
         );
         self.applied.set_next(applied_index + 1);
-        for (responder, outcome) in responses {
-            responder.send(outcome);
+
+        for response in responses {
+            response.responder.send(response.outcome);
         }
         Ok(())
     }
@@ -236,22 +278,26 @@ impl StateMachine {
             metrics::counter!("cirrus_state_write_stalls_total").increment(1);
             // If no write-back is running, an earlier one may have failed. Start another, which
             // will return the same error and so end this loop.
-            let running = self.write_back.take().unwrap_or_else(|| self.write_back());
-            running.await.map_err(io::Error::other)?.map_err(into_io)?;
+            let running = match self.write_back.take() {
+                Some(running) => running,
+                None => self.spawn_write_back(),
+            };
+            join_blocking(running).await?;
         }
         Ok(())
     }
 
-    fn write_back(&self) -> JoinHandle<Result<(), StorageError>> {
+    fn spawn_write_back(&self) -> JoinHandle<Result<(), StorageError>> {
         let state = self.state.clone();
         threads::spawn_blocking(move || state.write_back())
     }
 
     /// Starts a flush on a blocking thread, once the running write-back has ended.
-    async fn flush(&mut self) -> io::Result<()> {
+    async fn start_flush(&mut self) -> io::Result<()> {
         if let Some(running) = self.write_back.take() {
-            running.await.map_err(io::Error::other)?.map_err(into_io)?;
+            join_blocking(running).await?;
         }
+
         let state = self.state.clone();
         self.write_back = Some(threads::spawn_blocking(move || state.flush()));
         Ok(())
@@ -261,10 +307,11 @@ impl StateMachine {
     /// returns its error.
     async fn write_back_if_due(&mut self) -> io::Result<()> {
         if let Some(ended) = self.write_back.take_if(|running| running.is_finished()) {
-            ended.await.map_err(io::Error::other)?.map_err(into_io)?;
+            join_blocking(ended).await?;
         }
+
         if self.write_back.is_none() && self.state.is_write_back_due() {
-            self.write_back = Some(self.write_back());
+            self.write_back = Some(self.spawn_write_back());
         }
         Ok(())
     }
@@ -273,14 +320,23 @@ impl StateMachine {
 /// Entries that are collected for one write to the state.
 struct Staged {
     batch: ApplyBatch,
-    responses: Vec<(ApplyResponder<TypeConfig>, ApplyOutcome)>,
-    proposals: usize,
+    responses: Vec<PendingResponse>,
+    has_entries: bool,
+    /// Whether one of the entries has a proposal that takes effect, and so moves the fence.
+    has_proposals: bool,
     /// From the last proposal. One that sets these ends the batch.
     own_slots: Option<pb::OwnSlots>,
     new_shard_head: Option<pb::Effect>,
+    /// The encoded size of the proposals that take effect.
     bytes: usize,
     /// Copies of the proposals, if somebody watches this shard's changes.
     published: Option<Vec<pb::LoggedProposal>>,
+}
+
+/// An entry's outcome, which is sent once the entry is written.
+struct PendingResponse {
+    responder: ApplyResponder<TypeConfig>,
+    outcome: ApplyOutcome,
 }
 
 impl Staged {
@@ -294,63 +350,100 @@ impl Staged {
         Staged {
             batch,
             responses: Vec::new(),
-            proposals: 0,
+            has_entries: false,
+            has_proposals: false,
             own_slots: None,
             new_shard_head: None,
             bytes: 0,
             published,
         }
     }
+
+    /// Adds a proposal that takes effect, from the entry at `index`.
+    #[inline]
+    fn add_proposal(&mut self, index: u64, proposal: pb::Proposal, size_bytes: usize) {
+        if let Some(published) = &mut self.published {
+            published.push(pb::LoggedProposal {
+                index,
+                proposal: Some(proposal.clone()),
+            });
+        }
+
+        self.batch.effects.extend(proposal.effects);
+        self.has_proposals = true;
+        self.own_slots = proposal.own_slots;
+        self.new_shard_head = proposal.new_shard_head;
+        self.bytes += size_bytes;
+    }
+
+    /// Whether the batch must be written before another entry is staged.
+    #[inline]
+    fn is_full(&self) -> bool {
+        self.bytes >= APPLY_BYTES_MAX || self.own_slots.is_some()
+    }
 }
 
 /// Whether a proposal in an entry with `entry_term` takes effect. `fence` describes the last
 /// proposal that took effect.
 pub(crate) fn admits(fence: &pb::StoredFence, entry_term: u64, proposal: &pb::Proposal) -> bool {
-    let last_in_term = if fence.term == proposal.term {
+    let last_sequence = last_sequence_in_term(fence, proposal.term);
+    proposal.term == entry_term && proposal.sequence == last_sequence + 1
+}
+
+/// Returns the sequence number of the last proposal that took effect in `term`; 0 if the fence is
+/// from another term.
+#[inline]
+pub(crate) fn last_sequence_in_term(fence: &pb::StoredFence, term: u64) -> u64 {
+    if fence.term == term {
         fence.sequence
     } else {
         0
-    };
-    proposal.term == entry_term && proposal.sequence == last_in_term + 1
-}
-
-pub(crate) fn read_fence(state: &ShardState) -> io::Result<pb::StoredFence> {
-    match state.get(pb::Table::Meta, FENCE_KEY).map_err(into_io)? {
-        Some(bytes) => {
-            Ok(pb::StoredFence::decode(bytes)
-                .map_err(|error| Malformed::new("StoredFence", error))?)
-        }
-        None => Ok(pb::StoredFence::default()),
     }
 }
 
+/// Returns the stored fence, or the default one if no proposal has taken effect yet.
+pub(crate) fn read_fence(state: &ShardState) -> io::Result<pb::StoredFence> {
+    let Some(bytes) = state.get(pb::Table::Meta, FENCE_KEY).map_err(into_io)? else {
+        return Ok(pb::StoredFence::default());
+    };
+    let fence =
+        pb::StoredFence::decode(bytes).map_err(|error| Malformed::new("StoredFence", error))?;
+    Ok(fence)
+}
+
+/// Returns the effect that stores the fence.
+#[inline]
+fn fence_effect(fence: &pb::StoredFence) -> pb::Effect {
+    pb::Effect {
+        table: pb::Table::Meta.into(),
+        key: Bytes::from_static(FENCE_KEY),
+        change: Some(pb::effect::Change::Put(fence.encode_to_vec().into())),
+    }
+}
+
+/// Returns the position after the state's last applied entry.
 fn position_of(
     shard_id: u32,
     state: &ShardState,
     fence: pb::StoredFence,
 ) -> io::Result<pb::LogCursor> {
-    let ShardHead {
-        clock_ms,
-        own_slots,
-        ..
-    } = ShardHead::load(&StateView(state)).map_err(io::Error::other)?;
-    let index = next_index(state).saturating_sub(1);
-    let slots = own_slots.map(pb::OwnSlots::range);
+    let head = ShardHead::load(&StateView(state)).map_err(io::Error::other)?;
     Ok(pb::LogCursor {
         shard_id,
-        index,
+        index: next_index(state).saturating_sub(1),
         fence: Some(fence),
-        slots,
-        clock_ms,
+        slots: head.own_slots.map(pb::OwnSlots::range),
+        clock_ms: head.clock_ms,
         commands_read: 0,
     })
 }
 
+/// Returns the state's last applied index plus one; 0 if nothing has been applied.
 pub(crate) fn next_index(state: &ShardState) -> u64 {
-    state
-        .applied()
-        .log_id
-        .map_or(0, |applied| applied.index + 1)
+    match state.applied().log_id {
+        Some(applied) => applied.index + 1,
+        None => 0,
+    }
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -359,10 +452,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let applied = self.state.applied();
-        Ok((
-            applied.log_id.as_ref().map(log_id_from_pb),
-            stored_membership_from_pb(applied.membership)?,
-        ))
+        let log_id = applied.log_id.as_ref().map(log_id_from_pb);
+        let membership = stored_membership_from_pb(applied.membership)?;
+        Ok((log_id, membership))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
@@ -370,36 +462,40 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         let mut staged = Staged::new(&self.positions);
-        let mut waiting = false;
         let mut deferred = DeferredReader::default();
+
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
             let entry = deferred.load(&self.log, entry).await?;
             let index = entry.log_id.index;
+
             let outcome = self.stage(&mut staged, &entry.log_id, entry.payload)?;
             if let Some(responder) = responder {
-                staged.responses.push((responder, outcome));
+                staged
+                    .responses
+                    .push(PendingResponse { responder, outcome });
             }
-            waiting = true;
+
+            // Whoever has asked for a stop needs the state as it is right after this entry.
             let stops_here = self.stops.are_at(index);
-            if staged.bytes >= APPLY_BYTES_MAX || staged.own_slots.is_some() || stops_here {
-                self.commit(std::mem::replace(&mut staged, Staged::new(&self.positions)))
-                    .await?;
-                waiting = false;
+            if staged.is_full() || stops_here {
+                let finished = std::mem::replace(&mut staged, Staged::new(&self.positions));
+                self.write(finished).await?;
             }
             if stops_here {
                 self.stops.stop_at(index).await;
             }
         }
-        if waiting {
-            self.commit(staged).await?;
+
+        if staged.has_entries {
+            self.write(staged).await?;
         }
         Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
         SnapshotBuilder {
-            own: self.own(),
+            own: self.own_state(),
             current: self.current.clone(),
         }
     }
@@ -411,17 +507,19 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> Result<(), io::Error> {
         let state = self.state.clone();
         let (meta, directory) = snapshot.files(meta.clone()).await?;
+
+        // While the snapshot replaces the state, only the state knows the shard's slots.
         self.splits.forget();
-        threads::spawn_blocking(move || state.install(directory.path()))
-            .await
-            .map_err(io::Error::other)?
-            .map_err(into_io)?;
+        let installing = threads::spawn_blocking(move || state.install(directory.path()));
+        join_blocking(installing).await?;
+
         self.fence = read_fence(&self.state)?;
         self.position = position_of(self.shard_id, &self.state, self.fence)?;
         self.positions.reset(self.position);
         self.splits.load(&self.state)?;
         self.applied.set_next(next_index(&self.state));
         tracing::info!(shard = self.shard_id, last = ?meta.last_log_id, "installed a snapshot");
+
         // Store the snapshot's position. If this replica becomes the leader after purging entries
         // that a follower needs, it must have a snapshot to send, or the group fails.
         self.current.advance(meta);
@@ -434,10 +532,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Option<openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotSource>>,
         io::Error,
     > {
-        Ok(self.current.get().map(|meta| Snapshot {
-            meta,
-            snapshot: SnapshotSource::Own(self.own()),
-        }))
+        let Some(meta) = self.current.get() else {
+            return Ok(None);
+        };
+        let snapshot = SnapshotSource::Own(self.own_state());
+        Ok(Some(Snapshot { meta, snapshot }))
     }
 }
 

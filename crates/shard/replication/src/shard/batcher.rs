@@ -1,7 +1,24 @@
 //! Fills one batch: evaluates the commands that the scheduler chooses, and collects their effects.
 //! Each command sees the shard's applied state, the effects in flight (proposed, but not applied
 //! yet), and the effects of earlier commands in its batch.
+//!
+//! For example, four commands leave this in a [`Batch`]:
+//!
+//! ```text
+//! command                          effects    record      reply
+//! put a 1                          a=1        1 effect    done
+//! increment a                      a=2        1 effect    2
+//! a call that fails                none       none        its error
+//! put b 7, but b is locked         none       none        none: the scheduler keeps the command
+//! (the end of the batch)           the head
+//! ```
+//!
+//! Invariants:
+//! - A command's effects join the overlay and the batch together, or neither of them.
+//! - A batch with effects has a reply, and is therefore proposed.
+//! - A command that changes the shard's slots is the last of its batch.
 
+use std::any::Any;
 use std::cell::Cell;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -53,11 +70,12 @@ pub(crate) struct Batch {
     pub(crate) commands: Vec<pb::CommandRecord>,
     pub(crate) replies: Vec<PendingReply>,
     /// The command of the first reply.
-    pub(crate) first: Option<Arc<pb::Command>>,
+    pub(crate) first_command: Option<Arc<pb::Command>>,
     /// The shard's slots, if the last command has changed them, and the new shard's head if that
     /// command was a split.
     pub(crate) own_slots: Option<pb::OwnSlots>,
     pub(crate) new_shard_head: Option<pb::Effect>,
+    /// The size of the keys and values that the commands write.
     bytes: usize,
     /// The latest expiry time that a command has checked and found to have passed.
     expiry_ms: u64,
@@ -84,7 +102,7 @@ pub(crate) type EvaluatorFactory = Arc<dyn Fn() -> Box<dyn Evaluator> + Send + S
 /// Fills batches. It has the evaluator, and everything else that this needs except the commands.
 pub(super) struct Batcher {
     pub(super) shard_id: u32,
-    pub(super) make: EvaluatorFactory,
+    pub(super) make_evaluator: EvaluatorFactory,
     /// Created when it is first needed in a term, and again after a panic.
     pub(super) evaluator: Option<Box<dyn Evaluator>>,
     pub(super) state: Arc<ShardState>,
@@ -131,16 +149,21 @@ impl Scheduling for CommandScheduling<'_> {
     }
 }
 
-/// Runs `what`. If it panics, returns the panic's message.
-pub(super) fn catch_panic<T>(what: impl FnOnce() -> T) -> Result<T, String> {
+/// Runs `work`. If it panics, returns the panic's message.
+pub(super) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     // A panic may leave the transaction and the evaluator half changed. That is safe, since both
     // are dropped afterwards.
-    catch_unwind(AssertUnwindSafe(what)).map_err(|payload| {
-        let text = payload.downcast_ref::<String>().map(String::as_str);
-        text.or_else(|| payload.downcast_ref::<&str>().copied())
-            .unwrap_or("no message")
-            .to_owned()
-    })
+    catch_unwind(AssertUnwindSafe(work)).map_err(panic_message)
+}
+
+fn panic_message(payload: Box<dyn Any + Send>) -> String {
+    if let Some(text) = payload.downcast_ref::<String>() {
+        return text.clone();
+    }
+    if let Some(text) = payload.downcast_ref::<&str>() {
+        return (*text).to_owned();
+    }
+    "no message".to_owned()
 }
 
 /// Returns the answer to a command that has panicked.
@@ -152,22 +175,28 @@ impl Batcher {
     /// Returns the thread that the next batch needs. Creates the evaluator if there is none.
     pub(super) fn choose_thread(&mut self, scheduler: &Scheduler) -> Result<ThreadKind, Failure> {
         let was_requested = std::mem::take(&mut self.needs_own_thread);
-        let may_run_long = catch_panic(|| {
-            let evaluator = self.evaluator.get_or_insert_with(|| (self.make)());
-            was_requested
-                || scheduler
-                    .upcoming()
-                    .take(BATCH_COMMANDS_MAX)
-                    .any(|command| evaluator.may_run_long(command))
+        let chosen = catch_panic(|| {
+            let evaluator = self
+                .evaluator
+                .get_or_insert_with(|| (self.make_evaluator)());
+            if was_requested {
+                return ThreadKind::Own;
+            }
+
+            let mut upcoming = scheduler.upcoming().take(BATCH_COMMANDS_MAX);
+            if upcoming.any(|command| evaluator.may_run_long(command)) {
+                ThreadKind::Own
+            } else {
+                ThreadKind::Shared
+            }
         });
-        match may_run_long {
-            Ok(true) => Ok(ThreadKind::Own),
-            Ok(false) => Ok(ThreadKind::Shared),
-            Err(panic) => Err(Failure::internal(format!(
-                "the evaluator of shard {} does not start: {panic}",
-                self.shard_id
-            ))),
-        }
+
+        chosen.map_err(|panic| {
+            let shard_id = self.shard_id;
+            Failure::internal(format!(
+                "the evaluator of shard {shard_id} does not start: {panic}"
+            ))
+        })
     }
 
     /// Drops the evaluator, since its state is unknown after a panic.
@@ -179,6 +208,7 @@ impl Batcher {
             panic,
             "a command panicked; the next ones get a new evaluator"
         );
+
         let evaluator = self.evaluator.take();
         if let Err(panic) = catch_panic(move || drop(evaluator)) {
             tracing::error!(
@@ -189,8 +219,15 @@ impl Batcher {
         }
     }
 
+    /// Evaluates commands until the batch is full, its time is up, or no command may run.
     pub(super) fn fill_batch(&mut self, input: &mut BatchInput, thread: ThreadKind) -> Batch {
         let BatchInput { leading, scheduler } = input;
+        debug_assert!(
+            !leading.broken,
+            "nothing is evaluated on top of a failed proposal"
+        );
+
+        // The clock is read only once, so all commands of a batch see the same time.
         leading.head.advance_to(self.clock.now());
         scheduler.set_clock(leading.head.clock_ms);
         let head_before = leading.head;
@@ -198,12 +235,8 @@ impl Batcher {
         // All replies of a batch wait until the whole batch is applied. End the batch after some
         // time, so that slow commands do not delay the replies to earlier ones.
         let started = Instant::now();
-        let ends_at = started
-            + if thread == ThreadKind::Shared {
-                SHARED_TIME_TARGET
-            } else {
-                OWN_TIME_TARGET
-            };
+        let ends_at = started + time_target(thread);
+
         let mut now = started;
         let mut batch = Batch::default();
         while batch.has_room() && now <= ends_at {
@@ -211,22 +244,19 @@ impl Batcher {
                 break;
             };
             let outcome = catch_panic(|| {
-                let change = self.evaluate(
-                    leading,
-                    &mut envelope,
-                    &mut batch,
-                    scheduler.local_locks(),
-                    thread,
-                )?;
-                Ok(self.add_to_batch(leading, &envelope, &mut batch, change)?)
+                let local_locks = scheduler.local_locks();
+                let change =
+                    self.evaluate(leading, &mut envelope, &mut batch, local_locks, thread)?;
+                let reply = self.add_to_batch(leading, &envelope, &mut batch, change)?;
+                Ok(reply)
             });
 
-            let began = now;
+            let command_started = now;
             now = Instant::now();
-            scheduler.charge(&envelope, time_taken(now - began, thread));
+            scheduler.charge(&envelope, time_taken(now - command_started, thread));
 
             let flow = match outcome {
-                Ok(outcome) => self.settle(envelope, outcome, scheduler, &mut batch),
+                Ok(outcome) => self.handle_outcome(envelope, outcome, scheduler, &mut batch),
                 Err(panic) => {
                     self.discard_evaluator(&panic);
                     scheduler.fail(envelope, fault());
@@ -240,11 +270,15 @@ impl Batcher {
 
         batch.store_head_if_needed(leading, &head_before);
         batch.evaluated_in = now - started;
+        debug_assert!(
+            batch.effects.is_empty() || batch.first_command.is_some(),
+            "a batch with effects has a reply"
+        );
         batch
     }
 
     /// Acts on a command's outcome. Breaks if the batch must end.
-    fn settle(
+    fn handle_outcome(
         &mut self,
         envelope: Box<Envelope>,
         outcome: Result<Reply, Stopped>,
@@ -253,19 +287,15 @@ impl Batcher {
     ) -> ControlFlow<()> {
         match outcome {
             Ok(mut reply) => {
-                if let (Some(Kind::Resolve(resolve)), Some(reply::Kind::Resolution(resolution))) =
-                    (&envelope.command.kind, &mut reply.kind)
-                {
-                    resolution.is_open =
-                        resolution.commit.is_none() && self.open.contains(resolve.transaction_id);
-                }
+                self.report_open_transaction(&envelope.command, &mut reply);
                 scheduler.complete(&envelope, &mut reply);
                 batch.add_reply(*envelope, Ok(reply));
             }
             Err(Stopped::Failed(failure)) if is_final(failure.reason) => {
-                scheduler.fail(envelope, failure)
+                scheduler.fail(envelope, failure);
             }
             Err(Stopped::Failed(failure)) => {
+                // The failure may rest on effects in flight, so it waits for the commit as well.
                 scheduler.finish(&envelope);
                 batch.add_reply(*envelope, Err(failure));
             }
@@ -279,6 +309,18 @@ impl Batcher {
             }
         }
         ControlFlow::Continue(())
+    }
+
+    /// Adds to the reply of a `Resolve` whether the transaction is still open, which the state does
+    /// not show.
+    #[inline]
+    fn report_open_transaction(&self, command: &pb::Command, reply: &mut Reply) {
+        if let Some(Kind::Resolve(resolve)) = &command.kind
+            && let Some(reply::Kind::Resolution(resolution)) = &mut reply.kind
+        {
+            resolution.is_open =
+                resolution.commit.is_none() && self.open.contains(resolve.transaction_id);
+        }
     }
 
     /// Evaluates one command. Whatever it has concluded from a read that failed for want of the
@@ -295,6 +337,7 @@ impl Batcher {
             .evaluator
             .as_deref_mut()
             .expect("the evaluator is created before each batch");
+
         // The thread was chosen before the batch, during which further commands may have come up.
         if thread == ThreadKind::Shared && evaluator.may_run_long(&envelope.command) {
             return Err(Deferral::OwnThread.into());
@@ -306,18 +349,17 @@ impl Batcher {
             return Err(Deferral::NewTransaction.into());
         }
 
-        let memory = MemoryView::new(&self.state);
         let scheduling = CommandScheduling {
             thread,
-            memory,
+            memory: MemoryView::new(&self.state),
             has_requested_thread: Cell::new(false),
             local_locks,
         };
         let state = StateView(&self.state);
-        let applied: &dyn View = if thread == ThreadKind::Shared {
-            &scheduling.memory
-        } else {
-            &state
+        let applied: &dyn View = match thread {
+            // A runtime thread must not wait for the disk, which may hang.
+            ThreadKind::Shared => &scheduling.memory,
+            ThreadKind::Own => &state,
         };
         let view = leading.overlay.over(applied);
         let outcome = run_command(
@@ -353,6 +395,10 @@ impl Batcher {
         batch: &mut Batch,
         change: Change,
     ) -> Result<Reply, Failure> {
+        debug_assert!(
+            batch.own_slots.is_none(),
+            "a change of the slots ends the batch"
+        );
         let Change {
             evaluated,
             mut effects,
@@ -362,15 +408,17 @@ impl Batcher {
         let command = &*envelope.command;
         let sealer = leading.sealer.as_deref();
 
-        let (procedure, library_version) = evaluated.procedure.unwrap_or_default();
         let writes = !effects.is_empty() || !remote_effects.is_empty();
-        let mut record = writes.then(|| pb::CommandRecord {
-            procedure,
-            library_version,
-            ..record_of(command)
-        });
-        if let (Some(run), Some(record)) = (&envelope.run, &mut record)
-            && !remote_effects.is_empty()
+        let mut record = if writes {
+            Some(command_record(command, evaluated.procedure))
+        } else {
+            None
+        };
+
+        // What a transaction writes in other shards is stored here, in its commit record.
+        if !remote_effects.is_empty()
+            && let Some(run) = &envelope.run
+            && let Some(record) = &mut record
         {
             let sealed = self.seal(sealer, command, &remote_effects)?;
             let remote_effects = sealed.map_or(remote_effects, |sealed| sealed.effects);
@@ -381,30 +429,27 @@ impl Batcher {
 
         if head.own_slots != leading.head.own_slots {
             if let Some(Kind::SplitShard(request)) = &command.kind {
-                batch.new_shard_head = Some(split::new_head(request, head)?.effect());
+                let new_shard_head = split::new_head(request, head)?;
+                batch.new_shard_head = Some(new_shard_head.effect());
             }
             batch.own_slots = head.own_slots;
         }
+
+        // Nothing fails from here on. The overlay gets the effects unsealed, for later commands to
+        // read, under the sequence number that this batch's proposal will have.
         leading.head = head;
         leading.overlay.push(leading.sequence + 1, &effects);
 
-        let effect_count = effects.len() as u32;
-        let Sealed {
+        let logged = sealed.unwrap_or(Sealed {
             effects,
-            generations,
-        } = sealed.unwrap_or(Sealed {
-            effects,
-            generations: Default::default(),
+            generations: Vec::new(),
         });
-        batch
-            .commands
-            .extend(record.map(|record| pb::CommandRecord {
-                effect_count,
-                generations,
-                ..record
-            }));
-        batch.bytes += effects.iter().map(effect_bytes).sum::<usize>();
-        batch.effects.extend(effects);
+        if let Some(mut record) = record {
+            record.effect_count = logged.effects.len() as u32;
+            record.generations = logged.generations;
+            batch.commands.push(record);
+        }
+        batch.add_effects(logged.effects);
         Ok(evaluated.reply)
     }
 
@@ -419,10 +464,24 @@ impl Batcher {
             .evaluator
             .as_deref()
             .expect("the evaluator is created before each batch");
-        self.state
-            .cipher()
-            .map(|_| seal(sealer, evaluator, command, effects))
-            .transpose()
+        if self.state.cipher().is_none() {
+            return Ok(None);
+        }
+
+        let sealed = seal(sealer, evaluator, command, effects)?;
+        Ok(Some(sealed))
+    }
+}
+
+/// Describes a command for the history. `procedure` is the name and library version of the
+/// procedure that ran, if any.
+#[inline]
+fn command_record(command: &pb::Command, procedure: Option<(String, u64)>) -> pb::CommandRecord {
+    let (procedure, library_version) = procedure.unwrap_or_default();
+    pb::CommandRecord {
+        procedure,
+        library_version,
+        ..record_of(command)
     }
 }
 
@@ -439,50 +498,59 @@ fn run_command(
 ) -> Result<Change, Stopped> {
     let _evaluating = envelope.span.enter();
     tracing::debug!("evaluate");
+
     let command = &envelope.command;
     if let Some(Kind::Lock(lock)) = &command.kind {
         check_users_are_free(lock, view, &head)?;
     }
 
-    let boundary = needs_isolation(command, &head)
-        .then(|| evaluator.boundary(&head))
-        .transpose()?;
+    let boundary = if needs_isolation(command, &head) {
+        Some(evaluator.boundary(&head)?)
+    } else {
+        None
+    };
     envelope.boundary = boundary;
+
     let mut isolation =
         boundary.map(|boundary| Isolation::new(view, &head, boundary, describe(command).scope()));
     if let Some(run) = &envelope.run {
         isolation = isolation.map(|isolation| isolation.with_remote(&run.remote));
         head.revision = head.revision.max(run.remote.revision());
     }
+
     let mut transaction = match &isolation {
         Some(isolation) => Transaction::isolated(isolation, head, &limits.get()),
         None => Transaction::new(view, head, &limits.get()),
     };
     transaction.set_scheduling(scheduling);
 
-    let is_prepared = envelope.preparation.is_some();
+    let attempt = Attempt {
+        thread: scheduling.thread,
+        is_prepared: envelope.preparation.is_some(),
+        may_yield: envelope.yields < YIELDS_MAX,
+    };
     if let Some(preparation) = envelope.preparation.take() {
         preparation.deliver();
     }
-    let attempt = Attempt {
-        thread: scheduling.thread,
-        is_prepared,
-        may_yield: envelope.yields < YIELDS_MAX,
-    };
     let cpu_before = envelope.run.as_ref().map(|_| threads::cpu_time());
     let outcome = evaluator.evaluate(command, &mut transaction, attempt);
 
     // A call that an operator has killed must not run again.
     let was_killed =
         matches!(&outcome, Err(Stopped::Failed(failure)) if failure.reason == Reason::CallKilled);
-    if let Some(boundary) = boundary.filter(|_| !was_killed)
-        && let Some(interruption) = isolation.as_ref().and_then(Isolation::take_interruption)
+    if !was_killed
+        && let Some(boundary) = boundary
+        && let Some(isolation) = &isolation
+        && let Some(interruption) = isolation.take_interruption()
     {
-        let cpu = cpu_before.map_or(Duration::ZERO, |before| {
-            threads::cpu_time().saturating_sub(before)
-        });
+        let cpu = match cpu_before {
+            Some(before) => threads::cpu_time().saturating_sub(before),
+            None => Duration::ZERO,
+        };
         return Err(stopped_by(interruption, boundary, cpu));
     }
+
+    // This comes before the outcome is checked, since a failure may rest on an expiry as well.
     batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
 
     let evaluated = outcome?;
@@ -499,12 +567,14 @@ fn run_command(
     })
 }
 
+/// Defers a `Lock` while other transactions hold locks that conflict with it.
 fn check_users_are_free(lock: &pb::Lock, view: &dyn View, head: &ShardHead) -> Result<(), Stopped> {
     let footprint = Footprint::of_lock(lock);
     let holders = locks::against_lock(view, head.lock_buckets, lock.transaction_id, &footprint)?;
     if holders.is_empty() {
         return Ok(());
     }
+
     let mut blocked = Blocked {
         footprint,
         ..Blocked::default()
@@ -513,17 +583,15 @@ fn check_users_are_free(lock: &pb::Lock, view: &dyn View, head: &ShardHead) -> R
     Err(Deferral::UserLocks(blocked).into())
 }
 
-/// `cpu` is the processor time of the discarded run.
+/// Returns what becomes of an interrupted command. `cpu` is the processor time of the discarded
+/// run.
 fn stopped_by(interruption: Interruption, boundary: Boundary, cpu: Duration) -> Stopped {
     match interruption {
         Interruption::Blocked(blocked) => Deferral::UserLocks(blocked).into(),
         Interruption::Incomplete(mut needs) if boundary.is_open => {
             needs.cpu = cpu;
-            Deferral::OtherShards {
-                needs,
-                home_slot: boundary.slots.first,
-            }
-            .into()
+            let home_slot = boundary.slots.first;
+            Deferral::OtherShards { needs, home_slot }.into()
         }
         Interruption::Incomplete(_) => Failure::cross_shard().into(),
     }
@@ -538,6 +606,15 @@ fn needs_isolation(command: &pb::Command, head: &ShardHead) -> bool {
     }
 }
 
+/// Returns the time after which a batch takes no further command.
+fn time_target(thread: ThreadKind) -> Duration {
+    match thread {
+        ThreadKind::Shared => SHARED_TIME_TARGET,
+        ThreadKind::Own => OWN_TIME_TARGET,
+    }
+}
+
+/// Returns the time that a command is charged for. See [`SIMULATED_SLOW_ONE_IN`].
 fn time_taken(measured: Duration, thread: ThreadKind) -> Duration {
     if thread == ThreadKind::Own
         && threads::are_simulated()
@@ -555,8 +632,16 @@ impl Batch {
             && self.own_slots.is_none()
     }
 
+    #[inline]
+    fn add_effects(&mut self, effects: Vec<pb::Effect>) {
+        self.bytes += effects.iter().map(effect_bytes).sum::<usize>();
+        self.effects.extend(effects);
+    }
+
     fn add_reply(&mut self, envelope: Envelope, result: Result<Reply, Failure>) {
-        self.first.get_or_insert(envelope.command);
+        if self.first_command.is_none() {
+            self.first_command = Some(envelope.command);
+        }
         self.replies.push(PendingReply {
             reply_to: envelope.reply_to,
             result,
@@ -569,17 +654,20 @@ impl Batch {
     /// value as expired that has not expired according to the stored clock. In all other cases, a
     /// batch without effects stores nothing.
     fn store_head_if_needed(&mut self, leading: &mut Leadership, before: &ShardHead) {
-        let required =
-            |head: &ShardHead| (head.catalog_index, head.security_index, head.next_timer_ms);
-        let relies_on_clock = self.expiry_ms > leading.stored_clock_ms;
-        let must_store = !self.effects.is_empty()
-            || required(&leading.head) != required(before)
-            || relies_on_clock;
-
         // A batch without replies is not proposed.
-        if must_store && !self.replies.is_empty() {
-            self.effects.push(leading.head.effect());
-            leading.stored_clock_ms = leading.head.clock_ms;
+        if self.replies.is_empty() {
+            return;
+        }
+
+        let head = &leading.head;
+        let changes_what_leaders_need = head.catalog_index != before.catalog_index
+            || head.security_index != before.security_index
+            || head.next_timer_ms != before.next_timer_ms;
+        let relies_on_clock = self.expiry_ms > leading.stored_clock_ms;
+
+        if !self.effects.is_empty() || changes_what_leaders_need || relies_on_clock {
+            self.effects.push(head.effect());
+            leading.stored_clock_ms = head.clock_ms;
         }
     }
 }
@@ -602,10 +690,9 @@ pub fn is_final(reason: Reason) -> bool {
 }
 
 fn effect_bytes(effect: &pb::Effect) -> usize {
-    effect.key.len()
-        + if let Some(pb::effect::Change::Put(value)) = &effect.change {
-            value.len()
-        } else {
-            0
-        }
+    let value_bytes = match &effect.change {
+        Some(pb::effect::Change::Put(value)) => value.len(),
+        _ => 0,
+    };
+    effect.key.len() + value_bytes
 }

@@ -40,6 +40,25 @@ pub(crate) struct EvaluationError {
     pub(crate) scheduler: Option<Box<Scheduler>>,
 }
 
+impl EvaluationError {
+    /// No command of the batch has been evaluated, so all of them are still waiting.
+    fn before_batch(failure: Failure, scheduler: Box<Scheduler>) -> Self {
+        EvaluationError {
+            failure,
+            scheduler: Some(scheduler),
+        }
+    }
+
+    /// The waiting commands are lost together with the shard's thread.
+    fn thread_panicked(shard_id: u32) -> Self {
+        let text = format!("the thread that evaluates for shard {shard_id} panicked");
+        EvaluationError {
+            failure: Failure::internal(text),
+            scheduler: None,
+        }
+    }
+}
+
 /// Evaluates a shard's batches, one at a time.
 pub(crate) struct Evaluation {
     shard_id: u32,
@@ -57,13 +76,20 @@ pub(crate) struct Evaluation {
 struct Job {
     batcher: Box<Batcher>,
     input: BatchInput,
-    done: oneshot::Sender<(Box<Batcher>, BatchInput, Batch)>,
+    done: oneshot::Sender<FinishedJob>,
+}
+
+/// What the shard's thread gives back: all that its [`Job`] has brought, and the batch.
+struct FinishedJob {
+    batcher: Box<Batcher>,
+    input: BatchInput,
+    batch: Batch,
 }
 
 impl Evaluation {
     pub(crate) fn new(
         shard_id: u32,
-        make: EvaluatorFactory,
+        make_evaluator: EvaluatorFactory,
         state: Arc<ShardState>,
         clock: Arc<ShardClock>,
         limits: CurrentLimits,
@@ -71,7 +97,7 @@ impl Evaluation {
     ) -> Self {
         let batcher = Batcher {
             shard_id,
-            make,
+            make_evaluator,
             evaluator: None,
             state: state.clone(),
             clock,
@@ -112,13 +138,17 @@ impl Evaluation {
         threads::spawn_blocking(move || {
             let pinned = state.pin();
             let applied = SnapshotView(pinned.snapshot(), state.cipher());
+            let view = overlay.over(&applied);
             let place = job.place;
-            let outcome =
-                catch_panic(|| run_preparation(job, &overlay.over(&applied), head, &limits));
-            let prepared = outcome.unwrap_or_else(|panic| {
-                tracing::error!(shard, panic, "the preparation of a slow command panicked");
-                Prepared::Failed(fault())
-            });
+
+            let outcome = catch_panic(|| run_preparation(job, &view, head, &limits));
+            let prepared = match outcome {
+                Ok(prepared) => prepared,
+                Err(panic) => {
+                    tracing::error!(shard, panic, "the preparation of a slow command panicked");
+                    Prepared::Failed(fault())
+                }
+            };
             mailbox.notify(Event::Prepared(place, prepared));
         });
     }
@@ -132,75 +162,90 @@ impl Evaluation {
         &mut self,
         mut input: BatchInput,
     ) -> Result<(BatchInput, Batch), EvaluationError> {
-        let panicked = |shard_id| EvaluationError {
-            failure: Failure::internal(format!(
-                "the thread that evaluates for shard {shard_id} panicked"
-            )),
-            scheduler: None,
-        };
         let Some(mut batcher) = self.batcher.take() else {
-            return Err(panicked(self.shard_id));
+            return Err(EvaluationError::thread_panicked(self.shard_id));
         };
-        match batcher.choose_thread(&input.scheduler) {
-            // A simulation has no other threads, so it runs everything here.
-            Ok(thread) if thread == ThreadKind::Shared || threads::are_simulated() => {
-                let batch = batcher.fill_batch(&mut input, thread);
-                // Another leader may take over while commands are evaluated.
-                threads::simulated_delay().await;
-                self.batcher = Some(batcher);
-                return Ok((input, batch));
-            }
-            Ok(_) => {}
-            Err(failure) => {
-                return Err(EvaluationError {
-                    failure,
-                    scheduler: Some(input.scheduler),
-                });
-            }
+        let thread = match batcher.choose_thread(&input.scheduler) {
+            Ok(thread) => thread,
+            Err(failure) => return Err(EvaluationError::before_batch(failure, input.scheduler)),
+        };
+
+        // A simulation has no other threads, so it runs everything here.
+        if thread == ThreadKind::Shared || threads::are_simulated() {
+            let batch = batcher.fill_batch(&mut input, thread);
+            // Another leader may take over while commands are evaluated.
+            threads::simulated_delay().await;
+            self.batcher = Some(batcher);
+            return Ok((input, batch));
         }
-        let jobs = match &self.own_thread {
-            Some(jobs) => jobs,
-            None => match start_thread(self.shard_id) {
-                Ok(jobs) => self.own_thread.insert(jobs),
-                Err(failure) => {
-                    return Err(EvaluationError {
-                        failure,
-                        scheduler: Some(input.scheduler),
-                    });
-                }
-            },
+
+        let running = self.start_job(input, batcher)?;
+        let Ok(finished) = running.await else {
+            return Err(EvaluationError::thread_panicked(self.shard_id));
         };
-        let (done, evaluated) = oneshot::channel();
-        jobs.send(Job {
+        self.batcher = Some(finished.batcher);
+        Ok((finished.input, finished.batch))
+    }
+
+    /// Has the shard's own thread fill a batch, and returns the end at which that arrives.
+    fn start_job(
+        &mut self,
+        input: BatchInput,
+        batcher: Box<Batcher>,
+    ) -> Result<oneshot::Receiver<FinishedJob>, EvaluationError> {
+        let jobs = match self.own_thread() {
+            Ok(jobs) => jobs,
+            Err(failure) => return Err(EvaluationError::before_batch(failure, input.scheduler)),
+        };
+
+        let (done, running) = oneshot::channel();
+        let job = Job {
             batcher,
             input,
             done,
-        })
-        .map_err(|_| panicked(self.shard_id))?;
-        let (batcher, input, batch) = evaluated.await.map_err(|_| panicked(self.shard_id))?;
-        self.batcher = Some(batcher);
-        Ok((input, batch))
+        };
+        match jobs.send(job) {
+            Ok(()) => Ok(running),
+            Err(_) => Err(EvaluationError::thread_panicked(self.shard_id)),
+        }
+    }
+
+    /// Returns the queue of the shard's own thread. Starts the thread if there is none yet.
+    fn own_thread(&mut self) -> Result<&mpsc::Sender<Job>, Failure> {
+        let jobs = match self.own_thread.take() {
+            Some(jobs) => jobs,
+            None => start_thread(self.shard_id)?,
+        };
+        Ok(self.own_thread.insert(jobs))
     }
 }
 
 fn start_thread(shard_id: u32) -> Result<mpsc::Sender<Job>, Failure> {
-    let (sender, jobs) = mpsc::channel::<Job>();
-    let serve = move || {
-        for Job {
+    let (sender, jobs) = mpsc::channel();
+    threads::spawn(format!("shard-{shard_id}"), move || run_jobs(jobs))
+        .map_err(|error| Failure::internal(format!("no thread for shard {shard_id}: {error}")))?;
+    Ok(sender)
+}
+
+/// The loop of the shard's own thread.
+fn run_jobs(jobs: mpsc::Receiver<Job>) {
+    for job in jobs {
+        let Job {
             mut batcher,
             mut input,
             done,
-        } in jobs
-        {
-            let batch = batcher.fill_batch(&mut input, ThreadKind::Own);
-            // If this fails, the executor was stopped. Dropping the batch then closes its reply
-            // channels, so its clients get an error.
-            let _ = done.send((batcher, input, batch));
-        }
-    };
-    threads::spawn(format!("shard-{shard_id}"), serve)
-        .map_err(|error| Failure::internal(format!("no thread for shard {shard_id}: {error}")))?;
-    Ok(sender)
+        } = job;
+        let batch = batcher.fill_batch(&mut input, ThreadKind::Own);
+
+        let finished = FinishedJob {
+            batcher,
+            input,
+            batch,
+        };
+        // If this fails, the executor was stopped. Dropping the batch then closes its reply
+        // channels, so its clients get an error.
+        let _ = done.send(finished);
+    }
 }
 
 /// Runs a preparation on a view that no longer changes.
@@ -229,6 +274,7 @@ fn run_preparation(
     let isolation = Isolation::new(view, &without_locks, boundary, describe(&command).scope())
         .with_remote(&data);
     preparation.run(&mut Transaction::isolated(&isolation, head, limits));
+
     match isolation.take_interruption() {
         Some(Interruption::Incomplete(needs)) => Prepared::Incomplete(needs),
         Some(Interruption::Blocked(_)) | None => Prepared::Done(preparation),

@@ -22,11 +22,32 @@
 //! are invalid. Replicas skip them when applying, since there is a gap in the sequence (see
 //! `state_machine`). The executor waits until all proposals in flight have ended, and then starts
 //! again from the applied state.
+//!
+//! For example, this is how the [`Leadership`] changes if Raft refuses the second of three
+//! proposals:
+//!
+//! ```text
+//! event                                   sequence   in flight   overlay    broken
+//! the term begins                            0           0       empty       no
+//! "put a 1" is proposed as #1                1           1       a=1         no
+//! "increment a" is proposed as #2            2           2       a=2         no
+//! #1 is applied                              2           1       a=2         no
+//! "put b 7" is proposed as #3                3           2       a=2 b=7     no
+//! #2 is refused                              3           1       a=2 b=7     yes
+//! #3 is skipped: it does not follow #1       1           0       empty       no
+//! ```
+//!
+//! Invariants:
+//! - A proposal's sequence number is one more than that of the proposal it was evaluated on top of.
+//! - Each proposal has at least one reply, and ends with exactly one [`Message::Settled`].
+//! - Nothing is evaluated or proposed while the leadership is broken.
+//! - The overlay is empty whenever no proposal is in flight and no batch is being filled.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_kv::{Overlay, revisions};
+use cirrus_kv::{Overlay, ShardHead, revisions};
 use cirrus_proto::cipher::Cipher;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::{Failure, Reason};
@@ -39,7 +60,7 @@ use crate::errors::{not_leader, outcome_unknown};
 use crate::health::clock::ShardClock;
 use crate::raft::group::Group;
 use crate::raft::splits::Splits;
-use crate::raft::state_machine::read_fence;
+use crate::raft::state_machine::{last_sequence_in_term, read_fence};
 use crate::raft::types::{ApplyOutcome, Completion, ProposalBytes, WriteResult};
 use crate::shard::batcher::{Batch, BatchInput, PendingReply};
 use crate::shard::evaluation::{Evaluation, EvaluationError};
@@ -90,6 +111,12 @@ impl ExecutorMetrics {
             commit_seconds: metrics::histogram!("cirrus_commit_seconds", "shard" => shard),
         }
     }
+
+    fn record_batch(&self, batch: &Batch) {
+        self.batch_commands.record(batch.replies.len() as f64);
+        self.evaluate_seconds
+            .record(batch.evaluated_in.as_secs_f64());
+    }
 }
 
 impl Executor {
@@ -101,91 +128,79 @@ impl Executor {
             // Yield once, so that other ready tasks run and sockets are polled: this way, commands
             // that arrive together are also evaluated together.
             tokio::task::yield_now().await;
-            let mut next = Some(message);
-            while let Some(message) = next {
-                match message {
-                    Message::Command(envelope) => scheduler.push(envelope),
-                    Message::Lead { term } => leadership = self.begin(term),
-                    Message::Follow { term }
-                        if leadership
-                            .as_ref()
-                            .is_some_and(|leading| leading.term == term) =>
-                    {
-                        leadership = None;
-                        self.evaluation.drop_evaluator();
-                    }
-                    Message::Follow { .. } | Message::Due => {}
-                    Message::Settled {
-                        term,
-                        sequence,
-                        outcome,
-                    } => {
-                        leadership = match leadership {
-                            Some(leading) if leading.term == term => {
-                                self.settle(leading, sequence, outcome)
-                            }
-                            other => other,
-                        };
-                    }
-                    Message::Event(event) => scheduler.handle(*event),
-                    Message::Stop => {
-                        let failure = Failure::new(Reason::ShuttingDown, "the node is stopping");
-                        scheduler.reject_all(&failure);
-                        return self.close_inbox(&failure);
-                    }
+            let flow = self.handle_messages(message, &mut leadership, &mut scheduler);
+            if flow.is_break() {
+                return;
+            }
+
+            let Some(leading) = leadership.take() else {
+                scheduler.reject_all(&not_leader(self.shard_id));
+                continue;
+            };
+            match self.propose_waiting(leading, scheduler).await {
+                Ok(input) => {
+                    leadership = Some(input.leading);
+                    scheduler = input.scheduler;
                 }
-                next = self.inbox.poll();
-            }
-            match leadership.take() {
-                None => scheduler.reject_all(&not_leader(self.shard_id)),
-                Some(leading) => match self.propose_waiting(leading, scheduler).await {
-                    Ok(input) => {
-                        leadership = Some(input.leading);
-                        scheduler = input.scheduler;
-                    }
-                    Err(error) => return self.abort(error),
-                },
+                Err(error) => {
+                    self.abort(error);
+                    return;
+                }
             }
         }
     }
 
+    /// Waits for a message. Returns [`Message::Due`] if `wakes_at` comes first.
     async fn next_message(&mut self) -> Option<Message> {
-        match self.wakes_at.take() {
-            None => self.inbox.wait().await,
-            Some(at) => tokio::time::timeout_at(at, self.inbox.wait())
-                .await
-                .unwrap_or(Some(Message::Due)),
+        let Some(wakes_at) = self.wakes_at.take() else {
+            return self.inbox.wait().await;
+        };
+        match tokio::time::timeout_at(wakes_at, self.inbox.wait()).await {
+            Ok(message) => message,
+            Err(_elapsed) => Some(Message::Due),
         }
     }
 
-    /// Loads the applied state to begin evaluating in a term, or to begin again after a failed
-    /// proposal.
-    fn begin(&self, term: u64) -> Option<Leadership> {
-        let loaded = revisions::head_for_leader(&StateView(&self.state)).and_then(|head| {
-            let fence = read_fence(&self.state).map_err(Failure::internal)?;
-            Ok((
-                head,
-                if fence.term == term {
-                    fence.sequence
-                } else {
-                    0
-                },
-            ))
-        });
-        match loaded {
-            Ok((head, sequence)) => {
-                self.clock.follow(head);
-                Some(Leadership {
+    /// Handles `first`, and all messages that wait behind it. Breaks if the executor must stop.
+    fn handle_messages(
+        &mut self,
+        first: Message,
+        leadership: &mut Option<Leadership>,
+        scheduler: &mut Scheduler,
+    ) -> ControlFlow<()> {
+        let mut next = Some(first);
+        while let Some(message) = next {
+            match message {
+                Message::Command(envelope) => scheduler.push(envelope),
+                Message::Lead { term } => *leadership = self.begin_leading(term),
+                Message::Follow { term } => self.stop_leading(leadership, term),
+                Message::Settled {
                     term,
-                    head,
-                    stored_clock_ms: head.clock_ms,
-                    overlay: Overlay::new(),
                     sequence,
-                    in_flight: 0,
-                    split_sequence: None,
-                    broken: false,
-                    sealer: None,
-                })
+                    outcome,
+                } => self.settle(leadership, term, sequence, outcome),
+                Message::Event(event) => scheduler.handle(*event),
+                // This only wakes the executor.
+                Message::Due => {}
+                Message::Stop => {
+                    let failure = Failure::new(Reason::ShuttingDown, "the node is stopping");
+                    scheduler.reject_all(&failure);
+                    self.close_inbox(&failure);
+                    return ControlFlow::Break(());
+                }
+            }
+            next = self.inbox.poll();
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Begins to evaluate in a term, or begins again after a failed proposal. Returns `None` if the
+    /// state is unreadable.
+    fn begin_leading(&self, term: u64) -> Option<Leadership> {
+        match self.load_leadership(term) {
+            Ok(leading) => {
+                self.clock.follow(leading.head);
+                Some(leading)
             }
             Err(failure) => {
                 tracing::error!(shard = self.shard_id, term, %failure, "cannot lead: the state is unreadable");
@@ -194,34 +209,80 @@ impl Executor {
         }
     }
 
+    /// Returns a leadership that continues from the applied state.
+    fn load_leadership(&self, term: u64) -> Result<Leadership, Failure> {
+        let head = revisions::head_for_leader(&StateView(&self.state))?;
+        let fence = read_fence(&self.state).map_err(Failure::internal)?;
+
+        Ok(Leadership {
+            term,
+            head,
+            stored_clock_ms: head.clock_ms,
+            overlay: Overlay::new(),
+            sequence: last_sequence_in_term(&fence, term),
+            in_flight: 0,
+            split_sequence: None,
+            broken: false,
+            sealer: None,
+        })
+    }
+
+    /// Drops the overlay and the evaluator, if this executor leads in `term`.
+    fn stop_leading(&mut self, leadership: &mut Option<Leadership>, term: u64) {
+        if let Some(leading) = leadership
+            && leading.term == term
+        {
+            *leadership = None;
+            self.evaluation.drop_evaluator();
+        }
+    }
+
+    /// Records how a proposal has ended.
     fn settle(
         &self,
-        mut leading: Leadership,
+        leadership: &mut Option<Leadership>,
+        term: u64,
         sequence: u64,
         outcome: Settlement,
-    ) -> Option<Leadership> {
+    ) {
+        // A proposal may end after the leadership in which it was made.
+        let Some(leading) = leadership else {
+            return;
+        };
+        if leading.term != term {
+            return;
+        }
+        debug_assert!(
+            leading.in_flight > 0 && sequence <= leading.sequence,
+            "only a proposal in flight is settled"
+        );
+
         leading.in_flight -= 1;
         match outcome {
             Settlement::Applied => leading.overlay.settle(sequence),
             Settlement::Rejected | Settlement::Unknown => leading.broken = true,
         }
-        if (1..leading.head.clock_ms + TIMER_NOTICE_MS).contains(&leading.head.next_timer_ms) {
+
+        if is_timer_due_soon(&leading.head) {
             self.timer_notice.notify_one();
         }
+
+        // A split whose outcome is unknown may still take effect, so reads must go on waiting.
         if leading.split_sequence == Some(sequence) && outcome != Settlement::Unknown {
             self.splits.set_proposed_in(None);
         }
+
         if leading.broken && leading.in_flight == 0 {
-            self.begin(leading.term)
-        } else {
-            Some(leading)
+            *leadership = self.begin_leading(term);
         }
     }
 
     /// Fails all waiting commands. They had no effect, so another leader, or this one after its
     /// restart, can run them.
-    fn abort(&mut self, EvaluationError { failure, scheduler }: EvaluationError) {
+    fn abort(&mut self, error: EvaluationError) {
+        let EvaluationError { failure, scheduler } = error;
         tracing::error!(shard = self.shard_id, %failure, "cannot lead any more");
+
         if let Some(mut scheduler) = scheduler {
             scheduler.reject_all(&not_leader(self.shard_id));
         }
@@ -246,74 +307,102 @@ impl Executor {
         mut scheduler: Box<Scheduler>,
     ) -> Result<BatchInput, EvaluationError> {
         scheduler.advance();
+
         while !leading.broken && scheduler.runnable_count() > 0 {
-            match self.window.departure(
+            let departure = self.window.departure(
                 leading.in_flight,
                 leading.overlay.bytes(),
                 scheduler.runnable_count(),
-            ) {
+            );
+            match departure {
                 Departure::Now => {}
-                Departure::At(at) => {
-                    self.wakes_at = Some(at);
+                Departure::At(opens_at) => {
+                    self.wakes_at = Some(opens_at);
                     break;
                 }
                 Departure::AfterOne => break,
             }
+
             if leading.has_old_keys(&self.state) {
+                // The effects in flight must leave the overlay first: see `Leadership::sealer`.
                 if leading.in_flight > 0 {
                     break;
                 }
-                leading.sealer = self.state.cipher().and_then(Cipher::sealer);
+                self.adopt_key_ring(&mut leading);
             }
+
             let input = BatchInput { leading, scheduler };
             let (input, batch) = self.evaluation.next_batch(input).await?;
-            BatchInput { leading, scheduler } = input;
-            let Some(first) = &batch.first else { continue };
-            self.metrics
-                .batch_commands
-                .record(batch.replies.len() as f64);
-            self.metrics
-                .evaluate_seconds
-                .record(batch.evaluated_in.as_secs_f64());
-            self.load.record(first, batch.evaluated_in);
+            leading = input.leading;
+            scheduler = input.scheduler;
+
+            // There is nothing to propose if each command was deferred, or has its answer already.
+            let Some(first_command) = &batch.first_command else {
+                continue;
+            };
+            self.metrics.record_batch(&batch);
+            self.load.record(first_command, batch.evaluated_in);
+
             self.sleep.wake().await;
             self.window.note_proposed(batch.replies.len());
             self.propose(&mut leading, batch).await;
         }
-        self.wakes_at = self.wakes_at.into_iter().chain(scheduler.due_at()).min();
 
+        if let Some(due_at) = scheduler.due_at() {
+            self.wake_no_later_than(due_at);
+        }
+        self.start_background_work(&leading, &mut scheduler);
+        Ok(BatchInput { leading, scheduler })
+    }
+
+    /// Seals all further effects with the node's present key ring.
+    fn adopt_key_ring(&self, leading: &mut Leadership) {
+        debug_assert!(
+            leading.overlay.is_empty(),
+            "the overlay is empty when the key ring changes"
+        );
+        leading.sealer = self.state.cipher().and_then(Cipher::sealer);
+    }
+
+    fn wake_no_later_than(&mut self, at: Instant) {
+        if self.wakes_at.is_none_or(|planned| at < planned) {
+            self.wakes_at = Some(at);
+        }
+    }
+
+    /// Starts the tasks and preparations for which deferred commands wait.
+    fn start_background_work(&self, leading: &Leadership, scheduler: &mut Scheduler) {
         while let Some(task) = scheduler.take_task() {
             tokio::spawn(task);
         }
         while let Some(job) = scheduler.take_preparation() {
-            self.evaluation.prepare(&leading, job, self.mailbox.clone());
+            self.evaluation.prepare(leading, job, self.mailbox.clone());
         }
-        Ok(BatchInput { leading, scheduler })
     }
 
+    /// Passes a batch to Raft as the next proposal of the sequence. Does not wait for its commit.
     async fn propose(&mut self, leading: &mut Leadership, batch: Batch) {
+        debug_assert!(!leading.broken, "nothing builds on a failed proposal");
+        debug_assert!(!batch.replies.is_empty(), "each proposal has a reply");
+
         let term = leading.term;
         let sequence = leading.sequence + 1;
-        let Batch {
-            effects,
-            commands,
-            own_slots,
-            new_shard_head,
-            ..
-        } = batch;
-        if new_shard_head.is_some() {
+
+        // Reads must begin to wait before any follower can apply the split: see
+        // `Shard::is_splitting`.
+        if batch.new_shard_head.is_some() {
             leading.split_sequence = Some(sequence);
             self.splits.set_proposed_in(Some(term));
         }
-        let clock_ms = leading.head.clock_ms;
+
         let proposal = pb::Proposal {
             term,
             sequence,
-            effects,
-            commands,
-            own_slots,
-            new_shard_head,
-            clock_ms,
+            effects: batch.effects,
+            commands: batch.commands,
+            own_slots: batch.own_slots,
+            new_shard_head: batch.new_shard_head,
+            clock_ms: leading.head.clock_ms,
         };
         for pending in &batch.replies {
             tracing::debug!(parent: &pending.span, sequence, "propose");
@@ -321,9 +410,11 @@ impl Executor {
         let completion = self.completion(term, sequence, batch.replies);
         leading.sequence = sequence;
         leading.in_flight += 1;
+
+        let encoded = Bytes::from(proposal.encode_to_vec());
         let write = self
             .group
-            .write(ProposalBytes::Loaded(Bytes::from(proposal.encode_to_vec())))
+            .write(ProposalBytes::Loaded(encoded))
             .with_leader(term)
             .responder(completion);
         // This waits only while openraft's queue is full. A stopped group drops the completion,
@@ -342,41 +433,78 @@ impl Executor {
         let mailbox = self.mailbox.clone();
         let shard_id = self.shard_id;
         let commit_seconds = self.metrics.commit_seconds.clone();
-        let proposed = Instant::now();
+        let proposed_at = Instant::now();
+
         Completion::new(move |result| {
-            let (outcome, index) = ending(&result);
-            commit_seconds.record(proposed.elapsed().as_secs_f64());
-            for pending in replies {
-                tracing::debug!(parent: &pending.span, ?outcome, index, "applied");
-                let result = match outcome {
-                    Settlement::Applied => pending.result.map(|reply| Executed {
-                        reply,
-                        applied_index: index,
-                    }),
-                    Settlement::Rejected => Err(not_leader(shard_id)),
-                    Settlement::Unknown => Err(outcome_unknown(shard_id)),
-                };
-                // If this fails, the client has given up and is no longer waiting.
-                let _ = pending.reply_to.send(result);
-            }
+            let end = ProposalEnd::of(result.as_ref());
+            commit_seconds.record(proposed_at.elapsed().as_secs_f64());
+
+            end.send_replies(shard_id, replies);
             mailbox.tell(Message::Settled {
                 term,
                 sequence,
-                outcome,
+                outcome: end.outcome,
             });
         })
     }
 }
 
-/// Returns how a proposal ended, and its log index if it was applied.
-fn ending(result: &Option<WriteResult>) -> (Settlement, u64) {
-    match result {
-        Some(Ok(response)) => match response.data {
-            ApplyOutcome::Applied => (Settlement::Applied, response.log_id.index),
-            ApplyOutcome::Skipped => (Settlement::Rejected, 0),
-        },
-        // The proposal was not added to the log.
-        Some(Err(ClientWriteError::ForwardToLeader(_))) => (Settlement::Rejected, 0),
-        Some(Err(_)) | None => (Settlement::Unknown, 0),
+/// Whether a timer is due within [`TIMER_NOTICE_MS`].
+fn is_timer_due_soon(head: &ShardHead) -> bool {
+    let horizon_ms = head.clock_ms + TIMER_NOTICE_MS;
+    let has_timer = head.next_timer_ms != 0;
+    has_timer && head.next_timer_ms < horizon_ms
+}
+
+/// How a proposal has ended.
+#[derive(Clone, Copy)]
+struct ProposalEnd {
+    outcome: Settlement,
+    /// The proposal's log index if it was applied; otherwise 0.
+    index: u64,
+}
+
+impl ProposalEnd {
+    const REJECTED: ProposalEnd = ProposalEnd {
+        outcome: Settlement::Rejected,
+        index: 0,
+    };
+    const UNKNOWN: ProposalEnd = ProposalEnd {
+        outcome: Settlement::Unknown,
+        index: 0,
+    };
+
+    /// Interprets openraft's result. There is none if the group has stopped.
+    fn of(result: Option<&WriteResult>) -> ProposalEnd {
+        match result {
+            Some(Ok(response)) => match response.data {
+                ApplyOutcome::Applied => ProposalEnd {
+                    outcome: Settlement::Applied,
+                    index: response.log_id.index,
+                },
+                ApplyOutcome::Skipped => ProposalEnd::REJECTED,
+            },
+            // The proposal was not added to the log.
+            Some(Err(ClientWriteError::ForwardToLeader(_))) => ProposalEnd::REJECTED,
+            Some(Err(_)) | None => ProposalEnd::UNKNOWN,
+        }
+    }
+
+    /// Answers the clients of the proposal's commands.
+    fn send_replies(self, shard_id: u32, replies: Vec<PendingReply>) {
+        let ProposalEnd { outcome, index } = self;
+        for pending in replies {
+            tracing::debug!(parent: &pending.span, ?outcome, index, "applied");
+            let result = match outcome {
+                Settlement::Applied => pending.result.map(|reply| Executed {
+                    reply,
+                    applied_index: index,
+                }),
+                Settlement::Rejected => Err(not_leader(shard_id)),
+                Settlement::Unknown => Err(outcome_unknown(shard_id)),
+            };
+            // If this fails, the client has given up and is no longer waiting.
+            let _ = pending.reply_to.send(result);
+        }
     }
 }
