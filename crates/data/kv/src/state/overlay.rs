@@ -5,11 +5,25 @@
 //! with the proposal that made it: reads do not need older changes, and once that proposal is
 //! applied, the state itself holds the value.
 //!
-//! ```text
-//!   in flight:  #7 {a=1, b=2}   #8 {a=3}   #9 {c deleted}
-//!   newest:     a → 3 (#8)      b → 2 (#7)      c → deleted (#9)
-//!   settle(7):  b is dropped; a stays, since #8 changed it after #7
-//! ```
+//! In this example, the applied state is `{a=0, c=5}`, and three proposals are made:
+//!
+//! | call | in flight, with their keys | newest changes | a read of `a`, `b`, `c` |
+//! | --- | --- | --- | --- |
+//! | `push(7, [a=1, b=2])` | #7 {a, b} | a=1 (#7), b=2 (#7) | 1, 2, 5 |
+//! | `push(8, [a=3])` | #7 {a, b}, #8 {a} | a=3 (#8), b=2 (#7) | 3, 2, 5 |
+//! | `push(9, [delete c])` | #7 {a, b}, #8 {a}, #9 {c} | a=3 (#8), b=2 (#7), no c (#9) | 3, 2, none |
+//! | `settle(7)` | #8 {a}, #9 {c} | a=3 (#8), no c (#9) | 3, 2, none |
+//! | `settle(9)` | | | 3, 2, none |
+//!
+//! Settling never changes what a read returns. After `settle(7)`, `b` comes from the state, to
+//! which
+//! #7 has been applied. The change to `a` stays, since #8 changed that key after #7.
+//!
+//! Invariants:
+//! - The proposals in flight are in ascending order, and each lists the keys that it changes once.
+//! - Each listed key has a newest change, made by that proposal or by a later one.
+//! - Each newest change belongs to a proposal in flight, and [`Overlay::bytes`] is their total
+//!   size. An overlay without proposals therefore holds no bytes.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -26,23 +40,32 @@ use crate::{View, ViewError, Visit, effect};
 /// which includes these changes.
 #[derive(Clone, Debug, Default)]
 pub struct Overlay {
-    newest: PerTable<BTreeMap<Bytes, Newest>>,
+    newest: PerTable<BTreeMap<Bytes, Change>>,
     /// The proposals in flight, oldest first, each with the keys that it changes.
     in_flight: VecDeque<InFlight>,
+    /// The total size of the keys and values in `newest`.
     bytes: usize,
 }
 
+/// What a proposal does to one key.
 #[derive(Clone, Debug)]
-struct Newest {
+struct Change {
     proposal: u64,
     /// The key's new value; `None` if the key is deleted.
     value: Option<Bytes>,
 }
 
+/// A proposal that is not applied yet.
 #[derive(Clone, Debug)]
 struct InFlight {
     proposal: u64,
-    keys: Vec<(Table, Bytes)>,
+    keys: Vec<ChangedKey>,
+}
+
+#[derive(Clone, Debug)]
+struct ChangedKey {
+    table: Table,
+    key: Bytes,
 }
 
 impl Overlay {
@@ -57,51 +80,78 @@ impl Overlay {
         if effects.is_empty() {
             return;
         }
-        let continues = self.in_flight.back().is_some_and(|last| {
-            debug_assert!(
-                last.proposal <= proposal,
-                "proposals are pushed in growing order"
-            );
-            last.proposal == proposal
-        });
-        let mut keys = match self.in_flight.pop_back_if(|_| continues) {
-            Some(last) => last.keys,
+        debug_assert!(
+            self.in_flight
+                .back()
+                .is_none_or(|last| last.proposal <= proposal),
+            "proposals are pushed in growing order"
+        );
+
+        let earlier_parts = self.in_flight.pop_back_if(|last| last.proposal == proposal);
+        let mut keys = match earlier_parts {
+            Some(earlier_parts) => earlier_parts.keys,
             None => Vec::with_capacity(effects.len()),
         };
-        for pushed in effects {
-            let table = pushed.table();
-            let newest = Newest {
+
+        for effect in effects {
+            let table = effect.table();
+            let change = Change {
                 proposal,
-                value: effect::value_after(pushed).cloned(),
+                value: effect::value_after(effect).cloned(),
             };
-            self.bytes += pushed.key.len() + newest.held_bytes();
-            let older = self.newest[table].insert(pushed.key.clone(), newest);
-            if let Some(older) = &older {
-                self.bytes -= pushed.key.len() + older.held_bytes();
-            }
-            if older.is_none_or(|older| older.proposal != proposal) {
-                keys.push((table, pushed.key.clone()));
+            let replaced = self.insert(table, &effect.key, change);
+
+            let is_listed = replaced.is_some_and(|replaced| replaced.proposal == proposal);
+            if !is_listed {
+                let key = effect.key.clone();
+                keys.push(ChangedKey { table, key });
             }
         }
+
         self.in_flight.push_back(InFlight { proposal, keys });
+    }
+
+    /// Makes a change the newest one of its key. Returns the change that it replaces.
+    #[inline]
+    fn insert(&mut self, table: Table, key: &Bytes, change: Change) -> Option<Change> {
+        self.bytes += key.len() + change.value_bytes();
+        let replaced = self.newest[table].insert(key.clone(), change)?;
+        self.bytes -= key.len() + replaced.value_bytes();
+        Some(replaced)
     }
 
     /// Drops the effects of this proposal and all earlier ones, except for keys that a later
     /// proposal changed again. Call this once the proposal has been applied to the underlying
     /// state.
     pub fn settle(&mut self, proposal: u64) {
-        while let Some(settled) = self
-            .in_flight
-            .pop_front_if(|first| first.proposal <= proposal)
-        {
-            for (table, key) in settled.keys {
-                let key_bytes = key.len();
-                if let Entry::Occupied(newest) = self.newest[table].entry(key)
-                    && newest.get().proposal == settled.proposal
-                {
-                    self.bytes -= key_bytes + newest.remove().held_bytes();
-                }
+        let is_applied = |oldest: &mut InFlight| oldest.proposal <= proposal;
+        while let Some(applied) = self.in_flight.pop_front_if(is_applied) {
+            for changed in applied.keys {
+                self.settle_key(changed, applied.proposal);
             }
+        }
+
+        debug_assert!(
+            !self.in_flight.is_empty() || self.bytes == 0,
+            "each change belongs to a proposal in flight"
+        );
+    }
+
+    /// Drops a key's change if this proposal has made it.
+    #[inline]
+    fn settle_key(&mut self, changed: ChangedKey, proposal: u64) {
+        let key_bytes = changed.key.len();
+        let entry = self.newest[changed.table].entry(changed.key);
+        debug_assert!(
+            matches!(&entry, Entry::Occupied(newest) if newest.get().proposal >= proposal),
+            "a listed key has a change by its proposal or by a later one"
+        );
+
+        if let Entry::Occupied(newest) = entry
+            && newest.get().proposal == proposal
+        {
+            let removed = newest.remove();
+            self.bytes -= key_bytes + removed.value_bytes();
         }
     }
 
@@ -130,8 +180,8 @@ impl Overlay {
     }
 }
 
-impl Newest {
-    fn held_bytes(&self) -> usize {
+impl Change {
+    fn value_bytes(&self) -> usize {
         self.value.as_ref().map_or(0, Bytes::len)
     }
 }
@@ -161,6 +211,7 @@ impl View for Overlaid<'_> {
         if is_empty_range(start, end) {
             return Ok(());
         }
+
         let changes = range(&self.overlay.newest[table], start, end)
             .map(|(key, newest)| (&key[..], newest.value.as_deref()));
         scan_merged(
