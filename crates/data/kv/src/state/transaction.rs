@@ -14,7 +14,7 @@ use crate::state::encoding::{decode_header, decode_value, encode_value, expiry_k
 use crate::state::isolated::{IsolatedView, Reach, Replay, Within};
 use crate::state::scheduling::{Scheduling, Unscheduled, deferred};
 use crate::state::view::WithErased;
-use crate::state::write_set::WriteSet;
+use crate::state::write_set::{TooLarge, WriteSet};
 use crate::tables::collection_keys::PageSet;
 use crate::tables::timer_keys::due_time;
 use crate::{ExpiryCheck, ShardHead, View, Visit};
@@ -23,6 +23,9 @@ use crate::{ExpiryCheck, ShardHead, View, Visit};
 const READ_PER_WRITTEN_BYTE: usize = 16;
 /// It leaves a shared thread once it has read more bytes than this.
 const SHARED_READ_BYTES_MAX: usize = 1 << 20;
+
+/// The record of a set of pages that a sweep should look at now: the time 0, in 8 bytes.
+const SWEEP_AT_ONCE: &[u8] = &0_u64.to_be_bytes();
 
 /// A view of the applied state, with the effects in flight and the command's own writes on top.
 ///
@@ -195,21 +198,20 @@ impl<'v> Transaction<'v> {
     /// Fails once too much was read. A request of a few bytes can name one large value thousands of
     /// times.
     pub(crate) fn check_reads(&self) -> Result<(), Failure> {
-        let actual = self.read_bytes();
-        if actual > SHARED_READ_BYTES_MAX && self.scheduling.is_thread_shared() {
+        let read_bytes = self.read_bytes();
+        if read_bytes > SHARED_READ_BYTES_MAX && self.scheduling.is_thread_shared() {
             self.scheduling.request_own_thread();
             return Err(deferred());
         }
-        let limit = self
-            .limits
-            .write_set_bytes
-            .saturating_mul(READ_PER_WRITTEN_BYTE);
-        if actual > limit {
+
+        let write_set_bytes = self.limits.write_set_bytes;
+        let limit_bytes = write_set_bytes.saturating_mul(READ_PER_WRITTEN_BYTE);
+        if read_bytes > limit_bytes {
             return Err(Failure::too_large(
                 Reason::ResultTooLarge,
                 "what the request reads",
-                actual,
-                limit,
+                read_bytes,
+                limit_bytes,
             ));
         }
         Ok(())
@@ -235,16 +237,16 @@ impl<'v> Transaction<'v> {
     /// Like [`Self::read`], but ignores the transaction's own writes. Another shard's entry that
     /// was never read counts as missing.
     pub fn read_before(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Failure> {
-        Ok(self.isolation.map_or_else(
-            || self.view.get(table, key),
-            |isolation| isolation.get_if_known(table, key),
-        )?)
+        match self.isolation {
+            Some(isolation) => Ok(isolation.get_if_known(table, key)?),
+            None => Ok(self.view.get(table, key)?),
+        }
     }
 
     /// Returns the value stored under a key in a table, exactly as it was written.
     pub fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Failure> {
         match self.writes.get(table, key) {
-            Some(own) => Ok(own.cloned()),
+            Some(own_write) => Ok(own_write.value.clone()),
             None => Ok(self.view.get(table, key)?),
         }
     }
@@ -274,7 +276,10 @@ impl<'v> Transaction<'v> {
     /// Returns the key's value, or `None` if it is missing or expired. Fails with `WRONG_TYPE` if
     /// it is a collection.
     pub fn get(&self, key: &[u8]) -> Result<Option<Value>, Failure> {
-        self.get_any(key)?.map(Value::into_string).transpose()
+        match self.get_any(key)? {
+            Some(value) => Ok(Some(value.into_string()?)),
+            None => Ok(None),
+        }
     }
 
     /// Like [`get`](Self::get), but also returns a collection.
@@ -291,28 +296,35 @@ impl<'v> Transaction<'v> {
         expires_at_ms: u64,
         flags: u32,
     ) -> Result<u64, Failure> {
-        self.put_any(
-            key,
-            Value {
-                value,
-                expires_at_ms,
-                flags,
-                ..Value::default()
-            },
-        )
+        let value = Value {
+            value,
+            expires_at_ms,
+            flags,
+            ..Value::default()
+        };
+        self.put_any(key, value)
     }
 
     /// Like [`put`](Self::put), but also stores a collection. Ignores the value's own version.
     pub fn put_any(&mut self, key: Bytes, value: Value) -> Result<u64, Failure> {
-        // Another shard knows what it has stored, but not what this transaction has written in
-        // between.
-        let is_known = || !self.is_remote(&key) || self.writes.get(Table::Data, &key).is_some();
-        let replaced = if self.head.has_dependent_entries() && is_known() {
+        let replaced = if self.must_read_before_put(&key) {
             self.stored(&key)?
         } else {
             None
         };
         self.put_over(replaced.as_ref(), key, value)
+    }
+
+    /// Whether a put must read the value that it replaces, to clean up after it.
+    #[inline]
+    fn must_read_before_put(&self, key: &[u8]) -> bool {
+        if !self.head.has_dependent_entries() {
+            return false;
+        }
+
+        // Another shard knows what it has stored, but not what this transaction has written in
+        // between.
+        !self.is_remote(key) || self.writes.get(Table::Data, key).is_some()
     }
 
     /// Removes a key. Returns its value, or `None` if it was missing or expired.
@@ -348,29 +360,46 @@ impl<'v> Transaction<'v> {
         end: Option<&[u8]>,
         visit: &mut impl FnMut(&[u8], Option<Value>) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
-        let mut failed = None;
         let within = self.isolation.map(|isolation| Within(isolation, reach));
-        let view = within.as_ref().map_or(self.view, |within| within);
-        let own = self
-            .head
-            .own_slots
-            .filter(|own| own.has_leftovers && within.is_none());
+        let view: &dyn View = match &within {
+            Some(within) => within,
+            None => self.view,
+        };
+
+        // An isolated view deals with the keys that a split has given away: if it has no value for
+        // one, it visits the key with an empty one. Otherwise, each key's slot must be checked.
+        let slots_to_check = match self.head.own_slots {
+            Some(own_slots) if own_slots.has_leftovers && within.is_none() => Some(own_slots),
+            _ => None,
+        };
+
+        let mut outcome = Ok(());
+        let mut visit_stored = |key: &[u8], stored: &[u8]| {
+            let is_leftover = stored.is_empty()
+                || slots_to_check.is_some_and(|slots| !slots.range().has_key(key));
+            if is_leftover {
+                return visit(key, None);
+            }
+            match self.decode_if_live(stored) {
+                Ok(value) => visit(key, value),
+                Err(failure) => {
+                    outcome = Err(failure);
+                    ControlFlow::Break(())
+                }
+            }
+        };
         self.writes
-            .scan_over(view, Table::Data, start, end, &mut |key, stored| {
-                if stored.is_empty() || own.is_some_and(|own| !own.range().has_key(key)) {
-                    return visit(key, None);
-                }
-                let live = decode_header(stored)
-                    .map(|header| !self.expiry.has_passed(header.expires_at_ms));
-                match live.and_then(|live| live.then(|| decode_value(stored)).transpose()) {
-                    Ok(value) => visit(key, value),
-                    Err(failure) => {
-                        failed = Some(failure);
-                        ControlFlow::Break(())
-                    }
-                }
-            })?;
-        failed.map_or(Ok(()), Err)
+            .scan_over(view, Table::Data, start, end, &mut visit_stored)?;
+        outcome
+    }
+
+    /// Decodes a stored value. If it has expired, decodes only its header, and returns `None`.
+    fn decode_if_live(&self, stored: &[u8]) -> Result<Option<Value>, Failure> {
+        let header = decode_header(stored)?;
+        if self.expiry.has_passed(header.expires_at_ms) {
+            return Ok(None);
+        }
+        Ok(Some(decode_value(stored)?))
     }
 
     /// Returns a point to which the transaction can be rolled back.
@@ -387,9 +416,15 @@ impl<'v> Transaction<'v> {
         &self,
         savepoint: Savepoint,
     ) -> Result<Vec<(Bytes, Option<Value>)>, Failure> {
-        let data = self.written_after(savepoint, Table::Data);
-        data.map(|(key, stored)| Ok((key.clone(), stored.cloned().map(decode_value).transpose()?)))
-            .collect()
+        let mut values = Vec::new();
+        for (key, stored) in self.written_after(savepoint, Table::Data) {
+            let value = match stored {
+                Some(stored) => Some(decode_value(stored.clone())?),
+                None => None,
+            };
+            values.push((key.clone(), value));
+        }
+        Ok(values)
     }
 
     /// Returns a table's keys that were written after the savepoint, with their current values as
@@ -399,11 +434,10 @@ impl<'v> Transaction<'v> {
         savepoint: Savepoint,
         table: Table,
     ) -> impl Iterator<Item = (&Bytes, Option<&Bytes>)> {
-        let writes = self
-            .writes
+        self.writes
             .after(savepoint.writes)
-            .filter(move |(written, ..)| *written == table);
-        writes.map(|(_, key, stored)| (key, stored))
+            .filter(move |write| write.table == table)
+            .map(|write| (&write.key, write.value.as_ref()))
     }
 
     /// Undoes all writes after the savepoint.
@@ -436,19 +470,20 @@ impl<'v> Transaction<'v> {
         start: &[u8],
         visit: Visit<'_>,
     ) -> Result<(), Failure> {
-        Ok(self
-            .writes
-            .scan_over(&WithErased(self.view), table, start, None, visit)?)
+        let view = WithErased(self.view);
+        Ok(self.writes.scan_over(&view, table, start, None, visit)?)
     }
 
     /// Returns the key's value even if it has expired.
     pub(crate) fn stored(&self, key: &[u8]) -> Result<Option<Value>, Failure> {
-        let stored = self.read(Table::Data, key)?;
-        self.read_bytes
-            .set(self.read_bytes.get() + stored.as_ref().map_or(0, Bytes::len));
-        stored.map(decode_value).transpose()
+        let Some(stored) = self.read(Table::Data, key)? else {
+            return Ok(None);
+        };
+        self.read_bytes.set(self.read_bytes.get() + stored.len());
+        Ok(Some(decode_value(stored)?))
     }
 
+    /// Whether a value has not expired. If it has, the [expiry check](Self::expiry) notes that.
     pub(crate) fn is_live(&self, value: &Value) -> bool {
         !self.expiry.has_passed(value.expires_at_ms)
     }
@@ -464,14 +499,14 @@ impl<'v> Transaction<'v> {
         check_key(&key, &self.limits)?;
         check_value(&value.value, &self.limits)?;
         self.note_change(&key)?;
+
         let version = self.head.revision + 1;
         let expires_at_ms = value.expires_at_ms;
         let page_set = value.page_set();
-        self.write(
-            Table::Data,
-            key.clone(),
-            encode_value(Value { version, ..value }),
-        )?;
+        let encoded = encode_value(Value { version, ..value });
+        self.write(Table::Data, key.clone(), encoded)?;
+
+        // Nothing can fail from here on, so a refused write uses up no revision.
         self.head.revision = version;
         self.move_dependent_entries(&key, replaced, expires_at_ms, page_set);
         Ok(version)
@@ -498,11 +533,12 @@ impl<'v> Transaction<'v> {
         // Whatever writes the due index passes here: a call, a restore, or a transaction of another
         // shard.
         if table == Table::Objects
-            && let Some(due_at_ms) = due_time(&key).filter(|_| value.is_some())
-            && !(1..=due_at_ms).contains(&self.head.next_timer_ms)
+            && value.is_some()
+            && let Some(due_at_ms) = due_time(&key)
         {
-            self.head.next_timer_ms = due_at_ms;
+            self.note_due_time(due_at_ms);
         }
+
         let written = self.writes.write(table, key, value, usize::MAX);
         debug_assert!(
             written.is_ok(),
@@ -510,12 +546,25 @@ impl<'v> Transaction<'v> {
         );
     }
 
+    /// Lowers the head's time of the next timer for a new entry of the due index.
+    fn note_due_time(&mut self, due_at_ms: u64) {
+        let is_none_due = self.head.next_timer_ms == 0;
+        if is_none_due || due_at_ms < self.head.next_timer_ms {
+            self.head.next_timer_ms = due_at_ms;
+        }
+    }
+
     /// Drops the [`Guard`](crate::Guard) if it covers a key that is about to change.
     pub(crate) fn note_change(&mut self, key: &[u8]) -> Result<(), Failure> {
-        if let Some(guard) = self.head.guard
-            && guard.slot == routing::slot(key)
-            && !(guard.creations_only && self.read(Table::Data, key)?.is_some())
-        {
+        let Some(guard) = self.head.guard else {
+            return Ok(());
+        };
+        if guard.slot != routing::slot(key) {
+            return Ok(());
+        }
+
+        let may_change = guard.creations_only && self.read(Table::Data, key)?.is_some();
+        if !may_change {
             self.head.guard = None;
         }
         Ok(())
@@ -523,16 +572,15 @@ impl<'v> Transaction<'v> {
 
     /// Drops the [`Guard`](crate::Guard) if it covers the slot of a new database.
     pub fn note_new_database(&mut self, slot: u16) {
-        self.head.guard.take_if(|guard| guard.slot == slot);
+        if self.head.guard.is_some_and(|guard| guard.slot == slot) {
+            self.head.guard = None;
+        }
     }
 
     /// Allows values and write sets of this size.
     pub(crate) fn raise_limits(&mut self, bytes: usize) {
-        self.limits = Limits {
-            value_bytes: bytes,
-            write_set_bytes: bytes,
-            ..self.limits
-        };
+        self.limits.value_bytes = bytes;
+        self.limits.write_set_bytes = bytes;
     }
 
     pub(crate) fn head_mut(&mut self) -> &mut ShardHead {
@@ -557,14 +605,17 @@ impl<'v> Transaction<'v> {
         expires_at_ms: u64,
         page_set: u64,
     ) {
-        self.move_expiry(key, old.map_or(0, |old| old.expires_at_ms), expires_at_ms);
-        self.head.has_page_sets |= page_set != 0;
-        if let Some(unused) = old
-            .map(Value::page_set)
-            .filter(|old| ![0, page_set].contains(old))
-        {
-            let record = PageSet::new(routing::routing_key(key), unused).record_key();
-            self.write_unlimited(Table::Objects, record, Some(Bytes::from_static(&[0; 8])));
+        let old_expires_at_ms = old.map_or(0, |old| old.expires_at_ms);
+        self.move_expiry(key, old_expires_at_ms, expires_at_ms);
+
+        if page_set != 0 {
+            self.head.has_page_sets = true;
+        }
+        let old_page_set = old.map_or(0, Value::page_set);
+        if old_page_set != 0 && old_page_set != page_set {
+            let unused = PageSet::new(routing::routing_key(key), old_page_set);
+            let record = Bytes::from_static(SWEEP_AT_ONCE);
+            self.write_unlimited(Table::Objects, unused.record_key(), Some(record));
         }
     }
 
@@ -575,6 +626,7 @@ impl<'v> Transaction<'v> {
         if from_ms == to_ms || self.is_remote(key) {
             return;
         }
+
         if from_ms != 0 {
             self.write_unlimited(Table::Expiry, expiry_key(from_ms, key), None);
             self.head.expiring_values = self.head.expiring_values.saturating_sub(1);
@@ -600,11 +652,16 @@ impl<'v> Transaction<'v> {
         if let Some(isolation) = self.isolation {
             isolation.check_write(table, &key)?;
         }
-        let limit = self.limits.write_set_bytes;
-        self.writes
-            .write(table, key, value, limit)
-            .map_err(|bytes| {
-                Failure::too_large(Reason::WriteSetTooLarge, "write set", bytes, limit)
-            })
+
+        let limit_bytes = self.limits.write_set_bytes;
+        match self.writes.write(table, key, value, limit_bytes) {
+            Ok(()) => Ok(()),
+            Err(TooLarge { bytes }) => Err(Failure::too_large(
+                Reason::WriteSetTooLarge,
+                "write set",
+                bytes,
+                limit_bytes,
+            )),
+        }
     }
 }

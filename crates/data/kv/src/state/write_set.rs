@@ -32,20 +32,35 @@ pub(crate) struct WriteSet {
     protected: Cell<usize>,
 }
 
+/// One write to one key.
 #[derive(Debug)]
-struct Write {
-    table: Table,
-    key: Bytes,
+pub(crate) struct Write {
+    pub(crate) table: Table,
+    pub(crate) key: Bytes,
     /// The new value; `None` if the key is removed.
-    value: Option<Bytes>,
+    pub(crate) value: Option<Bytes>,
     /// The position of the previous write to this key.
     supersedes: Option<usize>,
-    superseded: bool,
+    /// Whether the list has a later write to this key.
+    is_superseded: bool,
+}
+
+/// A write was refused, since it would have exceeded the limit.
+pub(crate) struct TooLarge {
+    /// The size that the set would have had.
+    pub(crate) bytes: usize,
 }
 
 impl Write {
     fn bytes(&self) -> usize {
         self.key.len() + value_bytes(&self.value)
+    }
+
+    fn into_effect(self) -> Effect {
+        match self.value {
+            Some(value) => effect::put(self.table, self.key, value),
+            None => effect::delete(self.table, self.key),
+        }
     }
 }
 
@@ -54,11 +69,10 @@ fn value_bytes(value: &Option<Bytes>) -> usize {
 }
 
 impl WriteSet {
-    /// Returns the key's newest write, if there is one. `Some(None)` means that the key was
-    /// removed.
-    pub(crate) fn get(&self, table: Table, key: &[u8]) -> Option<Option<&Bytes>> {
-        self.find(table, key)
-            .map(|position| self.writes[position].value.as_ref())
+    /// Returns the key's newest write, if there is one.
+    pub(crate) fn get(&self, table: Table, key: &[u8]) -> Option<&Write> {
+        let position = self.find(table, key)?;
+        Some(&self.writes[position])
     }
 
     /// Returns the total size of all keys and values, including superseded ones, in bytes.
@@ -66,59 +80,70 @@ impl WriteSet {
         self.bytes
     }
 
-    /// Adds a write, unless it would make the set larger than `limit` bytes. In that case, changes
-    /// nothing, and returns the size that the set would have had.
+    /// Adds a write, unless it would make the set larger than `limit_bytes`. In that case, changes
+    /// nothing.
     pub(crate) fn write(
         &mut self,
         table: Table,
         key: Bytes,
         value: Option<Bytes>,
-        limit: usize,
-    ) -> Result<(), usize> {
-        let older = self.find(table, &key);
-        match older {
-            Some(position) if position >= self.protected.get() => {
-                let write = &mut self.writes[position];
-                let bytes = self.bytes - value_bytes(&write.value) + value_bytes(&value);
-                if bytes > limit {
-                    return Err(bytes);
-                }
-                write.value = value;
-                self.bytes = bytes;
-            }
-            _ => {
-                let bytes = self.bytes + key.len() + value_bytes(&value);
-                if bytes > limit {
-                    return Err(bytes);
-                }
-                if let Some(position) = older {
-                    self.writes[position].superseded = true;
-                }
-                self.bytes = bytes;
-                self.writes.push(Write {
-                    table,
-                    key,
-                    value,
-                    supersedes: older,
-                    superseded: false,
-                });
-                self.index_last();
-            }
+        limit_bytes: usize,
+    ) -> Result<(), TooLarge> {
+        let previous = self.find(table, &key);
+        if let Some(position) = previous
+            && position >= self.protected.get()
+        {
+            return self.replace(position, value, limit_bytes);
         }
+
+        let write = Write {
+            table,
+            key,
+            value,
+            supersedes: previous,
+            is_superseded: false,
+        };
+        self.append(write, limit_bytes)
+    }
+
+    /// Changes the value of a write that no savepoint needs.
+    fn replace(
+        &mut self,
+        position: usize,
+        value: Option<Bytes>,
+        limit_bytes: usize,
+    ) -> Result<(), TooLarge> {
+        let write = &mut self.writes[position];
+        let bytes = self.bytes - value_bytes(&write.value) + value_bytes(&value);
+        if bytes > limit_bytes {
+            return Err(TooLarge { bytes });
+        }
+
+        write.value = value;
+        self.bytes = bytes;
+        Ok(())
+    }
+
+    #[inline]
+    fn append(&mut self, write: Write, limit_bytes: usize) -> Result<(), TooLarge> {
+        let bytes = self.bytes + write.bytes();
+        if bytes > limit_bytes {
+            return Err(TooLarge { bytes });
+        }
+
+        if let Some(position) = write.supersedes {
+            self.writes[position].is_superseded = true;
+        }
+        self.bytes = bytes;
+        self.writes.push(write);
+        self.index_last();
         Ok(())
     }
 
     /// Returns the newest write of each key that was written after a savepoint.
-    pub(crate) fn after(
-        &self,
-        savepoint: usize,
-    ) -> impl Iterator<Item = (Table, &Bytes, Option<&Bytes>)> {
-        let writes = self
-            .writes
-            .iter()
-            .skip(savepoint)
-            .filter(|write| !write.superseded);
-        writes.map(|write| (write.table, &write.key, write.value.as_ref()))
+    pub(crate) fn after(&self, savepoint: usize) -> impl Iterator<Item = &Write> {
+        let later = self.writes.iter().skip(savepoint);
+        later.filter(|write| !write.is_superseded)
     }
 
     /// Returns the current end of the list, for [`WriteSet::truncate`]. From now on, earlier writes
@@ -130,24 +155,23 @@ impl WriteSet {
 
     /// Undoes the writes after a savepoint.
     pub(crate) fn truncate(&mut self, savepoint: usize) {
-        let indexed = self.is_indexed();
-        while self.writes.len() > savepoint {
-            let Some(write) = self.writes.pop() else {
-                break;
-            };
-            self.bytes -= write.bytes();
-            if let Some(position) = write.supersedes {
-                self.writes[position].superseded = false;
+        let was_indexed = self.is_indexed();
+        while self.writes.len() > savepoint
+            && let Some(undone) = self.writes.pop()
+        {
+            self.bytes -= undone.bytes();
+            if let Some(position) = undone.supersedes {
+                self.writes[position].is_superseded = false;
             }
-            if indexed {
-                match write.supersedes {
-                    Some(position) => self.newest[write.table].insert(write.key, position),
-                    None => self.newest[write.table].remove(&write.key),
-                };
+            if was_indexed {
+                self.unindex(undone);
             }
         }
-        if indexed && !self.is_indexed() {
-            self.newest.iter_mut().for_each(BTreeMap::clear);
+
+        if was_indexed && !self.is_indexed() {
+            for newest in self.newest.iter_mut() {
+                newest.clear();
+            }
         }
         self.protected.set(self.writes.len());
     }
@@ -164,41 +188,39 @@ impl WriteSet {
         if is_empty_range(start, end) {
             return Ok(());
         }
+
+        let scan_base = |visit: Visit<'_>| base.scan(table, start, end, visit);
         if self.is_indexed() {
             let changes = range(&self.newest[table], start, end)
                 .map(|(key, &position)| (&key[..], self.writes[position].value.as_deref()));
-            return scan_merged(|visit| base.scan(table, start, end, visit), changes, visit);
+            return scan_merged(scan_base, changes, visit);
         }
-        let mut changes: Vec<_> = self
-            .writes
-            .iter()
-            .filter(|write| !write.superseded && write.table == table)
-            .map(|write| (&write.key[..], write.value.as_deref()))
-            .filter(|(key, _)| *key >= start && end.is_none_or(|end| *key < end))
-            .collect();
+
+        let mut changes = Vec::new();
+        for write in &self.writes {
+            if write.is_superseded || write.table != table {
+                continue;
+            }
+            let key = &write.key[..];
+            if key >= start && end.is_none_or(|end| key < end) {
+                changes.push((key, write.value.as_deref()));
+            }
+        }
         changes.sort_unstable_by_key(|(key, _)| *key);
-        scan_merged(
-            |visit| base.scan(table, start, end, visit),
-            changes.into_iter(),
-            visit,
-        )
+        scan_merged(scan_base, changes.into_iter(), visit)
     }
 
     /// Returns the newest write of each key.
     pub(crate) fn into_effects(self) -> Vec<Effect> {
-        let newest = self.writes.into_iter().filter(|write| !write.superseded);
-        newest
-            .map(|write| match write.value {
-                Some(value) => effect::put(write.table, write.key, value),
-                None => effect::delete(write.table, write.key),
-            })
-            .collect()
+        let newest = self.writes.into_iter().filter(|write| !write.is_superseded);
+        newest.map(Write::into_effect).collect()
     }
 
     fn is_indexed(&self) -> bool {
         self.writes.len() > LINEAR_WRITES
     }
 
+    /// Returns the position of the key's newest write.
     fn find(&self, table: Table, key: &[u8]) -> Option<usize> {
         if self.is_indexed() {
             return self.newest[table].get(key).copied();
@@ -213,13 +235,25 @@ impl WriteSet {
         if !self.is_indexed() {
             return;
         }
-        let first = if self.writes.len() == LINEAR_WRITES + 1 {
+
+        let is_map_empty = self.writes.len() == LINEAR_WRITES + 1;
+        let first = if is_map_empty {
             0
         } else {
             self.writes.len() - 1
         };
         for (position, write) in self.writes.iter().enumerate().skip(first) {
             self.newest[write.table].insert(write.key.clone(), position);
+        }
+    }
+
+    /// Points the map back to the write that an undone one had superseded, if there is one.
+    fn unindex(&mut self, undone: Write) {
+        let newest = &mut self.newest[undone.table];
+        if let Some(position) = undone.supersedes {
+            newest.insert(undone.key, position);
+        } else {
+            newest.remove(&undone.key);
         }
     }
 }
