@@ -14,6 +14,7 @@
 //! A list may name replies that are gone already. Version 0.1 ignores these keys.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
@@ -21,7 +22,7 @@ use cirrus_proto::internal::v1::{Effect, Table};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::{layout, put, remove};
+use super::{layout, put, put_index_entry, remove};
 use crate::sweep::{Budget, first_keys};
 use crate::{Transaction, effect};
 
@@ -33,6 +34,7 @@ const REPLIES_MAX: usize = 1024;
 const FULL_REPLIES_MAX: u64 = 4;
 const USER_HASH_BYTES: usize = 12;
 
+/// One user's large replies.
 #[derive(Clone, PartialEq, Message)]
 struct List {
     /// When the last reply was added.
@@ -43,6 +45,7 @@ struct List {
     replies: Vec<Listed>,
 }
 
+/// The key and the size of a large reply.
 #[derive(Clone, PartialEq, Message)]
 struct Listed {
     #[prost(bytes = "bytes", tag = "1")]
@@ -51,10 +54,11 @@ struct Listed {
     bytes: u64,
 }
 
-fn load(tx: &Transaction<'_>, user_hash: &[u8]) -> Result<Option<List>, Failure> {
-    tx.read(Table::Sessions, &layout::list_key(user_hash))?
-        .map(decode)
-        .transpose()
+fn load(transaction: &Transaction<'_>, user_hash: &[u8]) -> Result<Option<List>, Failure> {
+    match transaction.read(Table::Sessions, &layout::list_key(user_hash))? {
+        Some(stored) => Ok(Some(decode(stored)?)),
+        None => Ok(None),
+    }
 }
 
 fn decode(stored: Bytes) -> Result<List, Failure> {
@@ -70,109 +74,118 @@ pub(super) fn merge(tables: &[&BTreeMap<Bytes, Bytes>]) -> Result<Vec<Effect>, F
         let Some(user_hash) = key.strip_prefix(&prefix[..]) else {
             continue;
         };
-        let List {
-            minute,
-            mut replies,
-        } = decode(stored.clone())?;
+        let mut list = decode(stored.clone())?;
         let merged = lists.entry(user_hash).or_default();
         // Both halves of a split have the lists from before it.
-        replies.retain(|listed| !merged.replies.contains(listed));
-        merged.replies.append(&mut replies);
-        merged.minute = merged.minute.max(minute);
+        list.replies
+            .retain(|listed| !merged.replies.contains(listed));
+        merged.replies.append(&mut list.replies);
+        merged.minute = merged.minute.max(list.minute);
     }
-    let effects = lists.into_iter().flat_map(|(user_hash, list)| {
-        let index = effect::put(
-            Table::Sessions,
-            layout::idle_list_key(list.minute, user_hash),
-            Bytes::new(),
-        );
-        [
-            index,
-            effect::put(
-                Table::Sessions,
-                layout::list_key(user_hash),
-                list.encode_to_vec().into(),
-            ),
-        ]
-    });
-    Ok(effects.collect())
+
+    let mut effects = Vec::new();
+    for (user_hash, list) in lists {
+        let index_key = layout::idle_list_key(list.minute, user_hash);
+        effects.push(effect::put(Table::Sessions, index_key, Bytes::new()));
+
+        let list_key = layout::list_key(user_hash);
+        let encoded = list.encode_to_vec().into();
+        effects.push(effect::put(Table::Sessions, list_key, encoded));
+    }
+    Ok(effects)
 }
 
-/// Lists a reply that was just stored under `key`, and drops as many of the user's earlier ones as
-/// necessary. The replies with keys from `acknowledged.0` up to `acknowledged.1` are no longer
-/// needed.
+/// Lists a reply of `bytes` that was just stored under `key`, and drops as many of the user's
+/// earlier ones as necessary. The replies with keys in `acknowledged` are no longer needed.
 pub(super) fn add(
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
     user: &[u8],
-    (key, bytes): (Bytes, usize),
-    acknowledged: (Bytes, Bytes),
+    key: Bytes,
+    bytes: usize,
+    acknowledged: Range<Bytes>,
 ) -> Result<(), Failure> {
-    let hash = Sha256::digest(user);
-    let minute = layout::minute(tx.now_ms());
-    let user_hash = &hash[..USER_HASH_BYTES];
-    let earlier = load(tx, user_hash)?;
-    if earlier.as_ref().is_none_or(|list| list.minute != minute) {
-        if let Some(list) = &earlier {
-            remove(tx, layout::idle_list_key(list.minute, user_hash));
+    let user_hash = &Sha256::digest(user)[..USER_HASH_BYTES];
+    let minute = layout::minute(transaction.now_ms());
+    let earlier = load(transaction, user_hash)?;
+
+    let previous_minute = earlier.as_ref().map(|list| list.minute);
+    if previous_minute != Some(minute) {
+        if let Some(previous_minute) = previous_minute {
+            remove(
+                transaction,
+                layout::idle_list_key(previous_minute, user_hash),
+            );
         }
-        tx.write_unlimited(
-            Table::Sessions,
-            layout::idle_list_key(minute, user_hash),
-            Some(Bytes::new()),
-        );
+        put_index_entry(transaction, layout::idle_list_key(minute, user_hash));
     }
+
     let mut replies = earlier.unwrap_or_default().replies;
     replies.retain(|listed| listed.key != key);
-    let acknowledged = acknowledged.0..acknowledged.1;
+
     // The session removes only a few acknowledged replies at a time, and the others must not stay
     // without being listed.
-    replies
-        .extract_if(.., |listed| acknowledged.contains(&listed.key))
-        .for_each(|listed| remove(tx, listed.key));
+    for listed in replies.extract_if(.., |listed| acknowledged.contains(&listed.key)) {
+        remove(transaction, listed.key);
+    }
 
-    let limit = FULL_REPLIES_MAX * tx.limits().call_reply_bytes as u64;
-    let mut total = bytes as u64;
-    let fits = |listed: &&Listed| {
-        total += listed.bytes;
-        total <= limit
-    };
-    let dropped = replies.len()
-        - replies
-            .iter()
-            .rev()
-            .take(REPLIES_MAX - 1)
-            .take_while(fits)
-            .count();
-    replies
-        .drain(..dropped)
-        .for_each(|listed| remove(tx, listed.key));
-    replies.push(Listed {
+    let added = Listed {
         key,
         bytes: bytes as u64,
-    });
-    put(tx, layout::list_key(user_hash), &List { minute, replies });
+    };
+    let limit_bytes = FULL_REPLIES_MAX * transaction.limits().call_reply_bytes as u64;
+    let dropped = replies.len() - count_fitting(&replies, &added, limit_bytes);
+    for listed in replies.drain(..dropped) {
+        remove(transaction, listed.key);
+    }
+
+    replies.push(added);
+    put(
+        transaction,
+        layout::list_key(user_hash),
+        &List { minute, replies },
+    );
     Ok(())
+}
+
+/// Returns how many of the newest replies fit into a list together with `added`.
+fn count_fitting(replies: &[Listed], added: &Listed, limit_bytes: u64) -> usize {
+    let mut total_bytes = added.bytes;
+    let mut count = 0;
+    for listed in replies.iter().rev().take(REPLIES_MAX - 1) {
+        total_bytes += listed.bytes;
+        if total_bytes > limit_bytes {
+            break;
+        }
+        count += 1;
+    }
+    count
 }
 
 /// Removes the lists to which nothing was added since before a minute, with their replies, as far
 /// as the budget allows. Returns whether some are left.
 pub(super) fn sweep(
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
     budget: &mut Budget,
     first_busy_minute: u64,
 ) -> Result<bool, Failure> {
     let start = layout::idle_list_key(0, &[]);
     let end = layout::idle_list_key(first_busy_minute, &[]);
-    for index_key in first_keys(tx, Table::Sessions, &start, Some(&end), budget.candidates())? {
-        if !budget.allows(tx) {
+    let candidates = budget.candidates();
+    let index_keys = first_keys(transaction, Table::Sessions, &start, Some(&end), candidates)?;
+
+    for index_key in index_keys {
+        if !budget.allows(transaction) {
             return Ok(true);
         }
+
+        // `start` is a key without a hash, so the hash begins at its length.
         let user_hash = index_key.slice(start.len()..);
-        for listed in load(tx, &user_hash)?.unwrap_or_default().replies {
-            remove(tx, listed.key);
+        let list = load(transaction, &user_hash)?.unwrap_or_default();
+        for listed in list.replies {
+            remove(transaction, listed.key);
         }
-        remove(tx, layout::list_key(&user_hash));
-        remove(tx, index_key);
+        remove(transaction, layout::list_key(&user_hash));
+        remove(transaction, index_key);
         budget.spend();
     }
     Ok(false)

@@ -24,6 +24,16 @@
 //!    and moves its idle index entry if the minute changed. All of this takes one read and three
 //!    writes (five if the minute changed).
 //!
+//! The session is then {acknowledged_below 9, kept_sequences [9, 10]}, and [`admit`] decides like
+//! this:
+//!
+//! | request | outcome |
+//! | --- | --- |
+//! | (c, 8) | `REQUEST_ID_EXPIRED`: it was acknowledged, and its reply is gone |
+//! | (c, 10), with the same contents | [`Admission::Repeat`], with reply 10 |
+//! | (c, 10), with other contents | `REQUEST_ID_REUSED`: the SHA-256 differs |
+//! | (c, 11) or (c, 15) | [`Admission::New`]: sequences may have gaps |
+//!
 //! Invariants:
 //! - `kept_sequences` is ascending, and contains exactly the sequences whose replies are stored, or
 //!   were dropped by an erasure, by a restore, or to bound a user's large replies
@@ -45,6 +55,10 @@
 //!   the request would need a `sent_at_ms` of more than (t + I) - (I - M) = t + M. But the request
 //!   was accepted at t, so its `sent_at_ms` is at most t + M. (If `session_idle_ms` is changed,
 //!   this only holds for requests that are first sent after the change.)
+//!
+//! Assertions check that only new sequences are remembered, and that only idle sessions are
+//! removed. They do not check a stored session's contents, since damaged data must not cause a
+//! panic.
 //!
 //! A failed command is not remembered, since it changed nothing and may be evaluated again. An
 //! error that a procedure itself returned is remembered, as a `Reply` with a `CommandFailure`.
@@ -78,6 +92,7 @@ const DROPS_PER_REQUEST: usize = 16;
 
 /// Maximum length of a client id, in bytes.
 const CLIENT_ID_BYTES_MAX: usize = 64;
+/// Length of the hash that follows the client id in the name of a session with credentials.
 const CALLER_HASH_BYTES: usize = 12;
 
 /// Whether a command is new, according to its request id.
@@ -102,36 +117,34 @@ pub fn request_id(command: &Command) -> Option<&RequestId> {
 /// new and its `sent_at_ms` is too far from the shard's clock. Fails with `REQUEST_ID_REUSED` if
 /// the id was used for a request with other contents, `SESSION_FULL` if the client leaves too many
 /// replies unacknowledged, and `INVALID_FIELD` if the id is malformed.
-pub fn admit(tx: &mut Transaction<'_>, command: &Command) -> Result<Admission, Failure> {
+pub fn admit(transaction: &mut Transaction<'_>, command: &Command) -> Result<Admission, Failure> {
     let Some(id) = request_id(command) else {
         return Ok(Admission::New);
     };
     check_request_id(id)?;
+
     let client_id = session_id(command, id);
-    let session = match load(tx, &client_id)? {
-        None if client_id != id.client_id => from_before_credentials(tx, id)?,
-        own => own,
-    };
+    let mut session = load(transaction, &client_id)?;
+    if session.is_none() && client_id != id.client_id {
+        session = from_before_credentials(transaction, id)?;
+    }
+
     let fingerprint = fingerprint(command);
     if let Some(session) = &session {
         if id.sequence < session.acknowledged_below {
             return Err(expired(id, session));
         }
-        if session.kept_sequences.binary_search(&id.sequence).is_ok() {
-            return repeat(tx, &client_id, id, &fingerprint)
-                .map(|reply| Admission::Repeat(Box::new(reply)));
+        if is_kept(session, id.sequence) {
+            let reply = load_reply(transaction, &client_id, id, &fingerprint)?;
+            return Ok(Admission::Repeat(Box::new(reply)));
         }
-        let acknowledged_below = session.acknowledged_below.max(id.acknowledged_below);
-        let acknowledged = session
-            .kept_sequences
-            .partition_point(|sequence| *sequence < acknowledged_below);
-        let unacknowledged = session.kept_sequences.len() - acknowledged;
-        if unacknowledged >= tx.limits().session_replies {
-            return Err(full(unacknowledged, tx.limits().session_replies));
-        }
+        check_room(transaction, id, session)?;
     }
-    check_sent_at(tx, id)?;
-    tx.set_admitted(Admitted {
+
+    // This comes after the look-up, so that a repeated request gets its reply however old it is.
+    check_sent_at(transaction, id)?;
+
+    transaction.set_admitted(Admitted {
         client_id,
         sequence: id.sequence,
         fingerprint,
@@ -143,80 +156,118 @@ pub fn admit(tx: &mut Transaction<'_>, command: &Command) -> Result<Admission, F
 /// Stores the reply of a command that [`admit`] found to be new, in the transaction that evaluated
 /// it. Does nothing for a command without an id. The record does not count towards the write-set
 /// limit, so that a command with an id can write as much as one without.
-pub fn remember(tx: &mut Transaction<'_>, command: &Command, reply: &Reply) -> Result<(), Failure> {
+pub fn remember(
+    transaction: &mut Transaction<'_>,
+    command: &Command,
+    reply: &Reply,
+) -> Result<(), Failure> {
     let Some(id) = request_id(command) else {
         return Ok(());
     };
-    let Some(admitted) = take_admitted(tx, id, command)? else {
+    let Some(admitted) = take_admitted(transaction, id, command)? else {
         return Err(Failure::internal(
             "a reply is kept already under the request id",
         ));
     };
-    let now_ms = tx.now_ms();
+    debug_assert!(
+        admitted.session.as_ref().is_none_or(|session| {
+            id.sequence >= session.acknowledged_below && !is_kept(session, id.sequence)
+        }),
+        "an admitted sequence is neither acknowledged nor kept"
+    );
+
     let client_id = &admitted.client_id;
-    let last_used_minute = admitted
+    let previous_use_ms = admitted
         .session
         .as_ref()
-        .map(|session| layout::minute(session.last_used_ms));
+        .map(|session| session.last_used_ms);
     let mut session = admitted.session.unwrap_or_default();
     session.acknowledged_below = session.acknowledged_below.max(id.acknowledged_below);
-    session.last_used_ms = now_ms;
-    drop_acknowledged(tx, client_id, &mut session);
+    session.last_used_ms = transaction.now_ms();
+    drop_acknowledged(transaction, client_id, &mut session);
     if let Err(position) = session.kept_sequences.binary_search(&id.sequence) {
         session.kept_sequences.insert(position, id.sequence);
     }
 
-    let kept = StoredReply {
+    let stored_reply = StoredReply {
         fingerprint: Bytes::copy_from_slice(&admitted.fingerprint),
         reply: reply.encode_to_vec().into(),
     };
-    put(tx, layout::reply_key(client_id, id.sequence), &kept);
-    if kept.reply.len() >= large_replies::LARGE_FROM_BYTES {
-        let key = |sequence| layout::reply_key(client_id, sequence);
+    put(
+        transaction,
+        layout::reply_key(client_id, id.sequence),
+        &stored_reply,
+    );
+
+    let reply_bytes = stored_reply.reply.len();
+    if reply_bytes >= large_replies::LARGE_FROM_BYTES {
         let user = describe(command).scope().user();
-        let acknowledged = (key(0), key(session.acknowledged_below));
-        large_replies::add(tx, user, (key(id.sequence), kept.reply.len()), acknowledged)?;
+        let reply_key = layout::reply_key(client_id, id.sequence);
+        let acknowledged = layout::reply_keys_below(client_id, session.acknowledged_below);
+        large_replies::add(transaction, user, reply_key, reply_bytes, acknowledged)?;
     }
-    put(tx, layout::session_key(client_id), &session);
-    let minute = layout::minute(now_ms);
-    if last_used_minute != Some(minute) {
-        if let Some(last_used_minute) = last_used_minute {
-            remove(tx, layout::idle_key(last_used_minute, client_id));
-        }
-        tx.write_unlimited(
-            Table::Sessions,
-            layout::idle_key(minute, client_id),
-            Some(Bytes::new()),
-        );
-    }
+
+    put(transaction, layout::session_key(client_id), &session);
+    move_idle_entry(transaction, client_id, previous_use_ms);
     Ok(())
+}
+
+/// Moves a session's entry in the idle index to the current minute. A new session has no previous
+/// use, and gets its first entry.
+fn move_idle_entry(
+    transaction: &mut Transaction<'_>,
+    client_id: &[u8],
+    previous_use_ms: Option<u64>,
+) {
+    let minute = layout::minute(transaction.now_ms());
+    if let Some(previous_use_ms) = previous_use_ms {
+        let previous_minute = layout::minute(previous_use_ms);
+        if previous_minute == minute {
+            return;
+        }
+        remove(transaction, layout::idle_key(previous_minute, client_id));
+    }
+    put_index_entry(transaction, layout::idle_key(minute, client_id));
 }
 
 /// Removes idle sessions as far as the budget allows. Returns whether some are left. If a session
 /// was only partly removed, it refuses the sequences whose replies are gone.
-pub(crate) fn sweep(tx: &mut Transaction<'_>, budget: &mut Budget) -> Result<bool, Failure> {
-    let idle_ms = tx.limits().session_idle_ms;
+pub(crate) fn sweep(
+    transaction: &mut Transaction<'_>,
+    budget: &mut Budget,
+) -> Result<bool, Failure> {
+    let idle_ms = transaction.limits().session_idle_ms;
     // Sessions that were last used before this minute are idle.
-    let first_busy_minute = layout::minute(tx.now_ms().saturating_sub(idle_ms));
+    let first_busy_minute = layout::minute(transaction.now_ms().saturating_sub(idle_ms));
     let start = layout::idle_key(0, &[]);
     let end = layout::idle_key(first_busy_minute, &[]);
-    for index_key in first_keys(tx, Table::Sessions, &start, Some(&end), budget.candidates())? {
-        if !budget.allows(tx) {
+    let candidates = budget.candidates();
+    let index_keys = first_keys(transaction, Table::Sessions, &start, Some(&end), candidates)?;
+
+    for index_key in index_keys {
+        if !budget.allows(transaction) {
             return Ok(true);
         }
+
+        // If the session is gone, or was last used in another minute, only the entry is removed.
         let (minute, client_id) = layout::decode_idle_key(&index_key)?;
-        let session =
-            load(tx, client_id)?.filter(|session| layout::minute(session.last_used_ms) == minute);
-        if let Some(mut session) = session
-            && !sweep_session(tx, budget, client_id, &mut session)
+        if let Some(mut session) = load(transaction, client_id)?
+            && layout::minute(session.last_used_ms) == minute
         {
-            put(tx, layout::session_key(client_id), &session);
-            return Ok(true);
+            debug_assert!(minute < first_busy_minute, "only idle sessions are removed");
+            sweep_replies(transaction, budget, client_id, &mut session);
+            if !session.kept_sequences.is_empty() || !budget.allows(transaction) {
+                put(transaction, layout::session_key(client_id), &session);
+                return Ok(true);
+            }
+            remove(transaction, layout::session_key(client_id));
         }
-        remove(tx, index_key);
+
+        remove(transaction, index_key);
         budget.spend();
     }
-    large_replies::sweep(tx, budget, first_busy_minute)
+
+    large_replies::sweep(transaction, budget, first_busy_minute)
 }
 
 /// Checks that the id is well formed. Fails with `INVALID_FIELD`.
@@ -247,19 +298,38 @@ pub fn check_request_id(id: &RequestId) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Checks that a session may keep one more reply, given what the request acknowledges.
+fn check_room(
+    transaction: &Transaction<'_>,
+    id: &RequestId,
+    session: &StoredSession,
+) -> Result<(), Failure> {
+    let acknowledged_below = session.acknowledged_below.max(id.acknowledged_below);
+    let acknowledged = count_kept_below(session, acknowledged_below);
+    let unacknowledged = session.kept_sequences.len() - acknowledged;
+
+    let limit = transaction.limits().session_replies;
+    if unacknowledged >= limit {
+        return Err(full(unacknowledged, limit));
+    }
+    Ok(())
+}
+
 /// Checks that the session of a new request cannot have been removed since the request was first
 /// sent (see the module's invariants).
-fn check_sent_at(tx: &Transaction<'_>, id: &RequestId) -> Result<(), Failure> {
+fn check_sent_at(transaction: &Transaction<'_>, id: &RequestId) -> Result<(), Failure> {
     let sent_at_ms = id.sent_at_ms;
-    let clock_ms = tx.now_ms();
-    let idle_ms = tx.limits().session_idle_ms;
+    let clock_ms = transaction.now_ms();
+    let idle_ms = transaction.limits().session_idle_ms;
     let ahead_max_ms = idle_ms / 10;
     let behind_max_ms = idle_ms - ahead_max_ms;
     let accepted = clock_ms.saturating_sub(behind_max_ms)..=clock_ms.saturating_add(ahead_max_ms);
+
     // 0 means that the client does not state the time.
     if sent_at_ms == 0 || accepted.contains(&sent_at_ms) {
         return Ok(());
     }
+
     let message = format!(
         "request_id.sent_at_ms is {sent_at_ms}, and the shard's clock shows {clock_ms}; a new \
          request may be at most {behind_max_ms} ms behind this clock and {ahead_max_ms} ms ahead \
@@ -268,42 +338,50 @@ fn check_sent_at(tx: &Transaction<'_>, id: &RequestId) -> Result<(), Failure> {
     Err(Failure::new(Reason::RequestIdExpired, message).with("clock_ms", clock_ms))
 }
 
-/// Removes the session's replies and then the session, as far as the budget allows. Returns whether
-/// all are gone.
-fn sweep_session(
-    tx: &mut Transaction<'_>,
+/// Whether the session keeps this sequence, which means that its request has taken effect.
+#[inline]
+fn is_kept(session: &StoredSession, sequence: u64) -> bool {
+    session.kept_sequences.binary_search(&sequence).is_ok()
+}
+
+#[inline]
+fn count_kept_below(session: &StoredSession, bound: u64) -> usize {
+    session
+        .kept_sequences
+        .partition_point(|sequence| *sequence < bound)
+}
+
+/// Removes an idle session's replies, from the lowest sequence on, as far as the budget allows.
+fn sweep_replies(
+    transaction: &mut Transaction<'_>,
     budget: &mut Budget,
     client_id: &[u8],
     session: &mut StoredSession,
-) -> bool {
+) {
     let mut dropped = 0;
     for sequence in &session.kept_sequences {
-        if !budget.allows(tx) {
+        if !budget.allows(transaction) {
             break;
         }
-        remove(tx, layout::reply_key(client_id, *sequence));
+        remove(transaction, layout::reply_key(client_id, *sequence));
+        // The session may outlast this sweep, and must not take the sequence for a new one.
         session.acknowledged_below = session.acknowledged_below.max(sequence.saturating_add(1));
         budget.spend();
         dropped += 1;
     }
     session.kept_sequences.drain(..dropped);
-    if !session.kept_sequences.is_empty() || !budget.allows(tx) {
-        return false;
-    }
-    remove(tx, layout::session_key(client_id));
-    true
 }
 
-fn drop_acknowledged(tx: &mut Transaction<'_>, client_id: &[u8], session: &mut StoredSession) {
-    let acknowledged_below = session.acknowledged_below;
-    let acknowledged = session
-        .kept_sequences
-        .partition_point(|sequence| *sequence < acknowledged_below);
-    for sequence in session
-        .kept_sequences
-        .drain(..acknowledged.min(DROPS_PER_REQUEST))
-    {
-        remove(tx, layout::reply_key(client_id, sequence));
+/// Removes up to [`DROPS_PER_REQUEST`] replies that the client has acknowledged.
+fn drop_acknowledged(
+    transaction: &mut Transaction<'_>,
+    client_id: &[u8],
+    session: &mut StoredSession,
+) {
+    let acknowledged = count_kept_below(session, session.acknowledged_below);
+    let dropped = acknowledged.min(DROPS_PER_REQUEST);
+    for sequence in session.kept_sequences.drain(..dropped) {
+        remove(transaction, layout::reply_key(client_id, sequence));
     }
 }
 
@@ -311,41 +389,54 @@ fn drop_acknowledged(tx: &mut Transaction<'_>, client_id: &[u8], session: &mut S
 /// `admit` again if that result came from another transaction. Returns `None` if the request is not
 /// new.
 fn take_admitted(
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
     id: &RequestId,
     command: &Command,
 ) -> Result<Option<Admitted>, Failure> {
-    let same = |admitted: &Admitted| {
-        admitted.sequence == id.sequence && admitted.client_id.starts_with(&id.client_id)
-    };
-    if let Some(admitted) = tx.take_admitted().filter(same) {
+    // The session's name is the client id, which the caller's hash may follow.
+    if let Some(admitted) = transaction.take_admitted()
+        && admitted.sequence == id.sequence
+        && admitted.client_id.starts_with(&id.client_id)
+    {
         return Ok(Some(admitted));
     }
-    match admit(tx, command)? {
-        Admission::New => Ok(tx.take_admitted()),
+
+    match admit(transaction, command)? {
+        Admission::New => Ok(transaction.take_admitted()),
         Admission::Repeat(_) => Ok(None),
     }
 }
 
-fn load(tx: &Transaction<'_>, client_id: &[u8]) -> Result<Option<StoredSession>, Failure> {
-    let stored = tx.read(Table::Sessions, &layout::session_key(client_id))?;
-    let decoded = stored.map(StoredSession::decode).transpose();
-    decoded.map_err(|error| Failure::internal(format!("a stored session: {error}")))
+fn load(transaction: &Transaction<'_>, client_id: &[u8]) -> Result<Option<StoredSession>, Failure> {
+    let key = layout::session_key(client_id);
+    let Some(stored) = transaction.read(Table::Sessions, &key)? else {
+        return Ok(None);
+    };
+    match StoredSession::decode(stored) {
+        Ok(session) => Ok(Some(session)),
+        Err(error) => Err(Failure::internal(format!("a stored session: {error}"))),
+    }
 }
 
 /// Returns the session with which a caller begins if a backup has an anonymous one for its client
 /// id: the restored cluster may need credentials that the former one did not. The replies stay with
 /// the anonymous session.
 fn from_before_credentials(
-    tx: &Transaction<'_>,
+    transaction: &Transaction<'_>,
     id: &RequestId,
 ) -> Result<Option<StoredSession>, Failure> {
-    let restored = load(tx, &id.client_id)?.filter(|session| session.is_restored);
+    let Some(anonymous) = load(transaction, &id.client_id)? else {
+        return Ok(None);
+    };
+    if !anonymous.is_restored {
+        return Ok(None);
+    }
+
     // The copy has no entry in the idle index yet.
-    Ok(restored.map(|session| StoredSession {
+    Ok(Some(StoredSession {
         last_used_ms: 0,
         is_restored: false,
-        ..session
+        ..anonymous
     }))
 }
 
@@ -353,67 +444,85 @@ fn from_before_credentials(
 /// know or guess the client id. Nor can tokens of one account that differ in their rights. A
 /// renewed token has the same rights, and so finds its predecessor's replies.
 fn session_id(command: &Command, id: &RequestId) -> Bytes {
-    let Some(caller) = command
-        .caller
-        .as_ref()
-        .filter(|caller| !caller.is_anonymous())
-    else {
-        return id.client_id.clone();
+    let caller = match &command.caller {
+        Some(caller) if !caller.is_anonymous() => caller,
+        _ => return id.client_id.clone(),
     };
-    let mut hash = Sha256::new().chain_update([caller.kind as u8, u8::from(caller.read_only)]);
+
+    let mut hash = Sha256::new();
+    hash.update([caller.kind as u8, u8::from(caller.read_only)]);
     for name in [&caller.name, &caller.only_user] {
         hash.update((name.len() as u32).to_be_bytes());
         hash.update(name);
     }
-    for roles in [&caller.roles, &caller.only_roles] {
-        let mut add = |role: &String| {
-            hash.update((role.len() as u16).to_be_bytes());
-            hash.update(role);
-        };
-        // The order in which a token lists its roles means nothing.
-        match roles.is_sorted_by(|earlier, later| earlier < later) {
-            true => roles.iter().for_each(&mut add),
-            false => BTreeSet::from_iter(roles).into_iter().for_each(&mut add),
-        }
-        hash.update(u16::MAX.to_be_bytes());
-    }
-    [&id.client_id, &hash.finalize()[..CALLER_HASH_BYTES]]
-        .concat()
-        .into()
+    hash_roles(&mut hash, &caller.roles);
+    hash_roles(&mut hash, &caller.only_roles);
+
+    let caller_hash = &hash.finalize()[..CALLER_HASH_BYTES];
+    [&id.client_id, caller_hash].concat().into()
 }
 
-fn repeat(
-    tx: &Transaction<'_>,
+/// Adds a set of roles to a hash: each role once, in ascending order, and then an end mark.
+fn hash_roles(hash: &mut Sha256, roles: &[String]) {
+    // The order in which a token lists its roles means nothing.
+    if roles.is_sorted_by(|earlier, later| earlier < later) {
+        for role in roles {
+            hash_role(hash, role);
+        }
+    } else {
+        for role in BTreeSet::from_iter(roles) {
+            hash_role(hash, role);
+        }
+    }
+    hash.update(u16::MAX.to_be_bytes());
+}
+
+fn hash_role(hash: &mut Sha256, role: &str) {
+    hash.update((role.len() as u16).to_be_bytes());
+    hash.update(role);
+}
+
+/// Returns the reply to a request that has taken effect before, if this is the same request.
+fn load_reply(
+    transaction: &Transaction<'_>,
     client_id: &[u8],
     id: &RequestId,
     fingerprint: &[u8; 32],
 ) -> Result<Reply, Failure> {
-    let Some(stored) = tx.read(Table::Sessions, &layout::reply_key(client_id, id.sequence))? else {
-        let text = format!(
+    let key = layout::reply_key(client_id, id.sequence);
+    let Some(stored) = transaction.read(Table::Sessions, &key)? else {
+        let message = format!(
             "sequence {} took effect, but its reply was dropped: by an erasure or a restore, or \
              because it was large",
             id.sequence
         );
-        return Err(Failure::new(Reason::RequestIdExpired, text));
+        return Err(Failure::new(Reason::RequestIdExpired, message));
     };
+
     let corrupt = |error| Failure::internal(format!("a kept reply: {error}"));
-    let kept = StoredReply::decode(stored).map_err(corrupt)?;
-    if kept.fingerprint != fingerprint[..] {
+    let stored_reply = StoredReply::decode(stored).map_err(corrupt)?;
+    if stored_reply.fingerprint != fingerprint[..] {
         let message = format!(
             "sequence {} was used before, for a request with other contents",
             id.sequence
         );
         return Err(Failure::new(Reason::RequestIdReused, message));
     }
-    Reply::decode(kept.reply).map_err(corrupt)
+
+    Reply::decode(stored_reply.reply).map_err(corrupt)
 }
 
-fn put(tx: &mut Transaction<'_>, key: Bytes, message: &impl Message) {
-    tx.write_unlimited(Table::Sessions, key, Some(message.encode_to_vec().into()));
+fn put(transaction: &mut Transaction<'_>, key: Bytes, message: &impl Message) {
+    transaction.write_unlimited(Table::Sessions, key, Some(message.encode_to_vec().into()));
 }
 
-fn remove(tx: &mut Transaction<'_>, key: Bytes) {
-    tx.write_unlimited(Table::Sessions, key, None);
+/// Stores an entry of an index, which has no value.
+fn put_index_entry(transaction: &mut Transaction<'_>, key: Bytes) {
+    transaction.write_unlimited(Table::Sessions, key, Some(Bytes::new()));
+}
+
+fn remove(transaction: &mut Transaction<'_>, key: Bytes) {
+    transaction.write_unlimited(Table::Sessions, key, None);
 }
 
 /// Returns the SHA-256 of the command without its request id. Equal commands have equal bytes,
