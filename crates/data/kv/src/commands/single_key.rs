@@ -34,7 +34,7 @@ impl Description for PutRequest {
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        require_write(&self.key, self.condition.is_some(), require)
+        require_write(&self.key, self.condition.as_ref(), require)
     }
 }
 
@@ -57,19 +57,19 @@ impl Description for DeleteRequest {
 
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
         check_key(&self.key, limits)?;
-        if let Some(Kind::IfAbsent(_)) =
-            self.condition.as_ref().and_then(|condition| condition.kind)
-        {
+
+        let condition = self.condition.as_ref();
+        if let Some(Kind::IfAbsent(_)) = kind_of(condition) {
             return Err(Failure::invalid_field(
                 "condition.if_absent",
                 "a delete of an absent key does nothing",
             ));
         }
-        check_condition(self.condition.as_ref())
+        check_condition(condition)
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        require_write(&self.key, self.condition.is_some(), require)
+        require_write(&self.key, self.condition.as_ref(), require)
     }
 }
 
@@ -89,7 +89,8 @@ impl Description for IncrementRequest {
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        require_write(&self.key, true, require)
+        require(Right::WriteKey(&self.key))?;
+        require(Right::ReadKey(&self.key))
     }
 }
 
@@ -107,72 +108,85 @@ pub(super) fn redact_delete(
     }
 }
 
-fn require_write(key: &[u8], also_reads: bool, require: Require<'_>) -> Result<(), Failure> {
+/// Requires the right to write a key, and also the right to read it if the write has a condition.
+fn require_write(
+    key: &[u8],
+    condition: Option<&WriteCondition>,
+    require: Require<'_>,
+) -> Result<(), Failure> {
     require(Right::WriteKey(key))?;
-    if also_reads {
-        require(Right::ReadKey(key))
-    } else {
-        Ok(())
+    if condition.is_some() {
+        require(Right::ReadKey(key))?;
     }
+    Ok(())
+}
+
+#[inline]
+fn kind_of(condition: Option<&WriteCondition>) -> Option<Kind> {
+    condition?.kind
 }
 
 /// Refuses a flag that is set to false, since it is ambiguous: it could mean the opposite condition
 /// or no condition. A wrong guess could silently write the wrong thing.
 fn check_condition(condition: Option<&WriteCondition>) -> Result<(), Failure> {
-    match condition.and_then(|condition| condition.kind) {
-        Some(Kind::IfAbsent(false)) => Err(Failure::invalid_field(
-            "condition.if_absent",
-            "must be true where it is set",
-        )),
-        Some(Kind::IfPresent(false)) => Err(Failure::invalid_field(
-            "condition.if_present",
-            "must be true where it is set",
-        )),
-        _ => Ok(()),
-    }
+    let field = match kind_of(condition) {
+        Some(Kind::IfAbsent(false)) => "condition.if_absent",
+        Some(Kind::IfPresent(false)) => "condition.if_present",
+        _ => return Ok(()),
+    };
+    Err(Failure::invalid_field(
+        field,
+        "must be true where it is set",
+    ))
 }
 
 /// Whether a write's condition holds for a key whose value has this version (0: no value).
 fn holds(condition: Option<&WriteCondition>, version: u64) -> bool {
-    match condition.and_then(|condition| condition.kind.as_ref()) {
+    match kind_of(condition) {
         None => true,
         Some(Kind::IfAbsent(_)) => version == 0,
         // As in `PutResponse.version`, 0 means "no value". Therefore a compare-and-swap loop can
         // start from a missing key.
-        Some(Kind::IfVersion(expected)) => version == *expected,
+        Some(Kind::IfVersion(expected)) => version == expected,
         Some(Kind::IfPresent(_)) => version != 0,
     }
 }
 
-pub(crate) fn put(request: &PutRequest, tx: &mut Transaction<'_>) -> Result<PutResponse, Failure> {
-    let expires_at_ms = tx.expiry_after(request.ttl_ms);
+/// Stores a value if the request's condition holds. Otherwise, answers with the current version.
+pub(crate) fn put(
+    request: &PutRequest,
+    transaction: &mut Transaction<'_>,
+) -> Result<PutResponse, Failure> {
     let key = request.key.clone();
-    let value = request.value.clone();
+    let value = Value {
+        value: request.value.clone(),
+        expires_at_ms: transaction.expiry_after(request.ttl_ms),
+        flags: request.flags,
+        ..Value::default()
+    };
+
+    // Without a condition, the transaction may not have to read the old value at all.
     if request.condition.is_none() {
-        let version = tx.put(key, value, expires_at_ms, request.flags)?;
+        let version = transaction.put_any(key, value)?;
         return Ok(PutResponse {
             applied: true,
             version,
         });
     }
-    let stored = tx.stored(&key)?;
-    let found = live_version(stored.as_ref(), tx);
-    if !holds(request.condition.as_ref(), found) {
+
+    let stored = transaction.stored(&key)?;
+    let current_version = match &stored {
+        Some(stored) if transaction.is_live(stored) => stored.version,
+        _ => 0,
+    };
+    if !holds(request.condition.as_ref(), current_version) {
         return Ok(PutResponse {
             applied: false,
-            version: found,
+            version: current_version,
         });
     }
-    let version = tx.put_over(
-        stored.as_ref(),
-        key,
-        Value {
-            value,
-            expires_at_ms,
-            flags: request.flags,
-            ..Value::default()
-        },
-    )?;
+
+    let version = transaction.put_over(stored.as_ref(), key, value)?;
     Ok(PutResponse {
         applied: true,
         version,
@@ -183,84 +197,100 @@ pub(crate) fn put(request: &PutRequest, tx: &mut Transaction<'_>) -> Result<PutR
 /// true even if the key is missing.
 pub(crate) fn delete(
     request: &DeleteRequest,
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
 ) -> Result<(DeleteResponse, bool), Failure> {
-    let found = tx.get_any(&request.key)?;
-    let version = found.as_ref().map_or(0, |value| value.version);
-    let held = holds(request.condition.as_ref(), version);
-    let deleted = match &found {
-        Some(value) if held => {
-            tx.remove_value(request.key.clone(), value)?;
-            true
-        }
-        _ => false,
+    let current = transaction.get_any(&request.key)?;
+    let version = current.as_ref().map_or(0, |value| value.version);
+    let condition_holds = holds(request.condition.as_ref(), version);
+
+    let mut response = DeleteResponse {
+        deleted: false,
+        version,
     };
-    Ok((DeleteResponse { deleted, version }, held))
+    if condition_holds && let Some(current) = &current {
+        transaction.remove_value(request.key.clone(), current)?;
+        response.deleted = true;
+    }
+    Ok((response, condition_holds))
 }
 
+/// Adds to a number that is stored as decimal text. A missing or expired key counts as 0, and only
+/// then does the request's time to live apply.
 pub(crate) fn increment(
     request: &IncrementRequest,
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
 ) -> Result<IncrementResponse, Failure> {
-    let stored = tx.stored(&request.key)?;
-    let live = stored.as_ref().filter(|value| tx.is_live(value));
-    let (number, expires_at_ms, flags) = match live {
-        None => (0, tx.expiry_after(request.ttl_ms), 0),
-        Some(live) => {
-            live.value_type().check_is_string()?;
-            let number = parse_integer(&live.value).ok_or_else(not_a_number)?;
-            (number, live.expires_at_ms, live.flags)
-        }
-    };
-    let sum = number.checked_add(request.delta).ok_or_else(|| {
-        Failure::new(
-            Reason::IntegerOverflow,
-            format!(
-                "{number} plus {} does not fit in a signed 64-bit number",
-                request.delta
-            ),
-        )
-    })?;
-    let text = sum.to_string().into();
-    let version = tx.put_over(
-        stored.as_ref(),
-        request.key.clone(),
-        Value {
-            value: text,
-            expires_at_ms,
-            flags,
-            ..Value::default()
+    let stored = transaction.stored(&request.key)?;
+    let mut counter = match &stored {
+        Some(stored) if transaction.is_live(stored) => Counter::parse(stored)?,
+        _ => Counter {
+            number: 0,
+            expires_at_ms: transaction.expiry_after(request.ttl_ms),
+            flags: 0,
         },
-    )?;
+    };
+
+    counter.add(request.delta)?;
+
+    let version = transaction.put_over(stored.as_ref(), request.key.clone(), counter.to_value())?;
     Ok(IncrementResponse {
-        value: sum,
+        value: counter.number,
         version,
     })
 }
 
-pub(crate) fn get_response(value: Option<Value>) -> GetResponse {
-    match value {
-        None => GetResponse::default(),
-        Some(Value {
-            value,
-            version,
-            expires_at_ms,
-            flags,
-            ..
-        }) => GetResponse {
-            found: true,
-            value,
-            version,
-            expires_at_ms,
-            flags,
-        },
+/// A value that is a number, with the metadata that an increment keeps.
+struct Counter {
+    number: i64,
+    expires_at_ms: u64,
+    flags: u32,
+}
+
+impl Counter {
+    /// Fails with `WRONG_TYPE` or `NOT_A_NUMBER`.
+    fn parse(value: &Value) -> Result<Counter, Failure> {
+        value.value_type().check_is_string()?;
+        let number = parse_integer(&value.value).ok_or_else(not_a_number)?;
+        Ok(Counter {
+            number,
+            expires_at_ms: value.expires_at_ms,
+            flags: value.flags,
+        })
+    }
+
+    /// Fails with `INTEGER_OVERFLOW`.
+    fn add(&mut self, delta: i64) -> Result<(), Failure> {
+        let number = self.number;
+        let Some(sum) = number.checked_add(delta) else {
+            let message = format!("{number} plus {delta} does not fit in a signed 64-bit number");
+            return Err(Failure::new(Reason::IntegerOverflow, message));
+        };
+        self.number = sum;
+        Ok(())
+    }
+
+    fn to_value(&self) -> Value {
+        Value {
+            value: self.number.to_string().into(),
+            expires_at_ms: self.expires_at_ms,
+            flags: self.flags,
+            ..Value::default()
+        }
     }
 }
 
-fn live_version(stored: Option<&Value>, tx: &Transaction<'_>) -> u64 {
-    stored
-        .filter(|value| tx.is_live(value))
-        .map_or(0, |value| value.version)
+/// Returns the response to a read that has found this value, or none.
+pub(crate) fn get_response(value: Option<Value>) -> GetResponse {
+    let Some(found) = value else {
+        return GetResponse::default();
+    };
+    GetResponse {
+        found: true,
+        value: found.value,
+        version: found.version,
+        expires_at_ms: found.expires_at_ms,
+        flags: found.flags,
+    }
 }
 
 /// Creates the error for a value that is not a number. The message leaves out the value, which may
