@@ -3,10 +3,11 @@
 use std::hash::{BuildHasher as _, Hasher as _};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use cirrus_platform::DiskFile;
 use cirrus_proto::internal::v1::log_operation::Change as StoredChange;
-use cirrus_proto::internal::v1::{LogCommitted, LogId, LogShard};
+use cirrus_proto::internal::v1::{LogCommitted, LogId};
 use tokio::time::Instant;
 
 use super::Core;
@@ -14,7 +15,7 @@ use super::entry::EncodedEntry;
 use super::positions::Position;
 use super::preparer::Preparer;
 use super::queue::{Change, Operation};
-use super::record::{EntriesKind, Placed, RecordBuffer, RecordId, overhead_of_each};
+use super::record::{EntriesKind, Placed, RecordBuffer, RecordId, SECTOR_BYTES, overhead_of_each};
 use super::relocation::{self, Run};
 use super::segment::{SEGMENT, path_of};
 use super::space::Space;
@@ -36,6 +37,7 @@ pub(super) fn new_salt() -> u32 {
     std::hash::RandomState::new().build_hasher().finish() as u32
 }
 
+/// Turns batches of operations into records. Only the writer uses it.
 pub(super) struct Appender {
     directory: PathBuf,
     end: End,
@@ -46,10 +48,28 @@ pub(super) struct Appender {
     segment_bytes: u64,
     /// The last committed id of each shard in the batch. Earlier committed ids are not written,
     /// since the last one replaces them.
-    committed: Vec<(u32, Option<LogId>)>,
+    committed: Vec<LastCommitted>,
     fsync_seconds: metrics::Histogram,
     batch_operations: metrics::Histogram,
     append_bytes: metrics::Counter,
+}
+
+struct LastCommitted {
+    shard_id: u32,
+    log_id: Option<LogId>,
+}
+
+/// A record that is on disk.
+struct WrittenRecord {
+    id: RecordId,
+    offset: u64,
+    bytes: u64,
+}
+
+impl WrittenRecord {
+    fn starts_segment(&self) -> bool {
+        self.offset == 0
+    }
 }
 
 impl Appender {
@@ -86,155 +106,200 @@ impl Appender {
         operations: &[Operation],
         bytes: usize,
     ) -> Result<(), StorageError> {
-        let relocates = |operation: &Operation| matches!(operation.change, Change::Relocate);
-        let bytes = if operations.iter().any(relocates) {
-            usize::MAX
-        } else {
-            bytes
-        };
-        let runs = relocation::collect(core, &mut self.space, bytes, self.segment_bytes)?;
-        if runs.is_empty() && operations.iter().all(relocates) {
-            core.is_sparse
-                .store(false, std::sync::atomic::Ordering::Relaxed);
+        let runs = self.collect_runs(core, operations, bytes)?;
+        if runs.is_empty() && operations.iter().all(Operation::is_relocation) {
+            core.is_sparse.store(false, Ordering::Relaxed);
             return Ok(());
         }
+        let appended_bytes = self.encode(&runs, operations);
+
+        let started = Instant::now();
+        let record = self.write_record(core)?;
+        self.fsync_seconds.record(started.elapsed());
+        self.batch_operations.record(operations.len() as f64);
+        self.append_bytes.increment(appended_bytes);
+
+        self.advance_past(core, &record);
+        self.account(core, &record, &runs, operations)?;
+
+        let has_freed = self.free(core);
+        core.is_sparse
+            .store(self.space.is_sparse(), Ordering::Relaxed);
+        if record.starts_segment() || has_freed {
+            self.report();
+        }
+
+        // Prepare the next segment only once the first record of this one is durable, since
+        // recovery accepts at most one segment without records.
+        if self.end.offset >= self.end.file_bytes / 4 {
+            self.preparer.prepare(self.end.segment + 1);
+        }
+        Ok(())
+    }
+
+    /// Chooses the entries that are relocated together with a batch of `batch_bytes`.
+    fn collect_runs(
+        &mut self,
+        core: &Core,
+        operations: &[Operation],
+        batch_bytes: usize,
+    ) -> Result<Vec<Run>, StorageError> {
+        // A record moves about as much as its batch writes, unless an operation asks for more.
+        let wanted_bytes = if operations.iter().any(Operation::is_relocation) {
+            usize::MAX
+        } else {
+            batch_bytes
+        };
+        relocation::collect(core, &mut self.space, wanted_bytes, self.segment_bytes)
+    }
+
+    /// Fills the buffer with a new record. Returns the total size of the appended entries.
+    fn encode(&mut self, runs: &[Run], operations: &[Operation]) -> u64 {
         self.buffer.begin(self.batch_bytes_max.saturating_mul(2));
-        for run in &runs {
+        self.committed.clear();
+
+        // The runs were read from the log as it was before this batch, so they come first.
+        for run in runs {
             self.buffer
                 .entries(run.shard_id, EntriesKind::Relocate, &run.entries);
         }
-        let appended_bytes = self.encode(operations);
 
-        let started = Instant::now();
-        let starts_segment = self.make_room(core)?;
-        let End {
-            segment,
-            salt,
-            next_sequence: sequence,
-            offset,
-            ..
-        } = self.end;
-        let record = self.buffer.finish(RecordId {
-            segment,
-            sequence,
-            salt,
-        })?;
-        let record_bytes = record.len() as u64;
+        let mut appended_bytes = 0;
+        for operation in operations {
+            self.encode_operation(operation);
+            appended_bytes += operation.appended_bytes();
+        }
+
+        for &LastCommitted { shard_id, log_id } in &self.committed {
+            let change = StoredChange::Committed(LogCommitted { log_id });
+            self.buffer.operation(shard_id, change);
+        }
+        appended_bytes
+    }
+
+    /// Adds an operation to the record. A committed id is only noted, for the record's end.
+    fn encode_operation(&mut self, operation: &Operation) {
+        let shard_id = operation.shard_id;
+        let buffer = &mut self.buffer;
+        match &operation.change {
+            Change::Append { entries, .. } => {
+                buffer.entries(shard_id, EntriesKind::Append, entries)
+            }
+            Change::Vote { vote, .. } => buffer.operation(shard_id, StoredChange::Vote(*vote)),
+            Change::Replica { replica_id, .. } => {
+                // Drop the old replica's committed id. Otherwise it would be written after this
+                // operation, and be mistaken for the new replica's.
+                self.committed.retain(|last| last.shard_id != shard_id);
+                buffer.operation(shard_id, StoredChange::ReplicaId(*replica_id));
+            }
+            Change::Owner { owner, .. } => {
+                buffer.operation(shard_id, StoredChange::Owner(owner.clone()));
+            }
+            Change::Committed { log_id } => self.note_committed(shard_id, *log_id),
+            Change::Truncate { removed } => {
+                buffer.operation(shard_id, StoredChange::TruncateFrom(*removed.start()));
+            }
+            Change::Purge { log_id } => buffer.operation(shard_id, StoredChange::Purge(*log_id)),
+            Change::Relocate => {}
+        }
+    }
+
+    fn note_committed(&mut self, shard_id: u32, log_id: Option<LogId>) {
+        for last in &mut self.committed {
+            if last.shard_id == shard_id {
+                last.log_id = log_id;
+                return;
+            }
+        }
+        self.committed.push(LastCommitted { shard_id, log_id });
+    }
+
+    /// Writes the record in the buffer at the log's end, and fsyncs it.
+    fn write_record(&mut self, core: &Core) -> Result<WrittenRecord, StorageError> {
+        // An empty segment takes any record. If the record is larger than a segment, the segment
+        // grows to the record's size.
+        if self.end.offset > 0 && self.end.offset + self.buffer.disk_bytes() > self.end.file_bytes {
+            self.switch_to_next_segment(core)?;
+        }
+        if self.end.offset == 0 {
+            self.encode_summary(core);
+        }
+
+        let offset = self.end.offset;
+        let id = RecordId {
+            segment: self.end.segment,
+            sequence: self.end.next_sequence,
+            salt: self.end.salt,
+        };
+        debug_assert!(
+            offset.is_multiple_of(SECTOR_BYTES as u64),
+            "a record begins on a sector boundary"
+        );
+        let record = self.buffer.finish(id)?;
+
         let failed = |error: std::io::Error| {
-            let path = path_of(&self.directory, segment, SEGMENT);
+            let path = path_of(&self.directory, id.segment, SEGMENT);
             StorageError::Failed(format!("write {}: {error}", path.display()))
         };
         self.end.file.write_all_at(record, offset).map_err(failed)?;
         self.end.file.sync_data().map_err(failed)?;
         #[cfg(test)]
-        core.fsyncs
-            .fetch_add(1, std::sync::atomic::Ordering::SeqCst);
-        self.fsync_seconds.record(started.elapsed());
-        self.batch_operations.record(operations.len() as f64);
-        self.append_bytes.increment(appended_bytes);
+        core.fsyncs.fetch_add(1, Ordering::SeqCst);
 
-        core.last_record
-            .store(sequence, std::sync::atomic::Ordering::Release);
-        self.end.next_sequence += 1;
-        self.end.offset += record_bytes;
-        self.end.file_bytes = self.end.file_bytes.max(self.end.offset);
-        if starts_segment {
-            self.space.push(segment, self.end.file_bytes);
-        }
-        self.space.grown(self.end.file_bytes);
-        self.account(core, &runs, operations, offset, record_bytes)?;
-        let has_freed = self.free(core);
-        core.is_sparse
-            .store(self.space.is_sparse(), std::sync::atomic::Ordering::Relaxed);
-        if starts_segment || has_freed {
-            self.report();
-        }
-        // Prepare the next segment only once the first record of this one is durable, since
-        // recovery accepts at most one segment without records.
-        if self.end.offset >= self.end.file_bytes / 4 {
-            self.preparer.prepare(segment + 1);
-        }
+        let bytes = record.len() as u64;
+        Ok(WrittenRecord { id, offset, bytes })
+    }
+
+    fn switch_to_next_segment(&mut self, core: &Core) -> Result<(), StorageError> {
+        let segment = self.end.segment + 1;
+        let file = self.preparer.take(segment)?;
+        let path = path_of(&self.directory, segment, SEGMENT);
+        let file_bytes = file
+            .bytes()
+            .map_err(StorageError::file("read the size of", &path))?;
+
+        core.files.insert(segment, file.clone());
+        self.end = End {
+            segment,
+            file,
+            file_bytes,
+            offset: 0,
+            salt: new_salt(),
+            next_sequence: self.end.next_sequence,
+        };
         Ok(())
     }
 
-    fn encode(&mut self, operations: &[Operation]) -> u64 {
-        let mut appended_bytes = 0;
-        self.committed.clear();
-        for Operation { shard_id, change } in operations {
-            let change = match change {
-                Change::Append { entries, .. } => {
-                    appended_bytes += entries
-                        .iter()
-                        .map(|entry| entry.bytes.len() as u64)
-                        .sum::<u64>();
-                    self.buffer.entries(*shard_id, EntriesKind::Append, entries);
-                    continue;
-                }
-                Change::Committed { log_id } => {
-                    match self
-                        .committed
-                        .iter_mut()
-                        .find(|(shard, _)| shard == shard_id)
-                    {
-                        Some((_, last)) => *last = *log_id,
-                        None => self.committed.push((*shard_id, *log_id)),
-                    }
-                    continue;
-                }
-                Change::Vote { vote, .. } => StoredChange::Vote(*vote),
-                Change::Replica { replica_id, .. } => {
-                    // Drop the old replica's committed id. Otherwise it would be written after this
-                    // operation, and be mistaken for the new replica's.
-                    self.committed.retain(|(shard, _)| shard != shard_id);
-                    StoredChange::ReplicaId(*replica_id)
-                }
-                Change::Owner { owner, .. } => StoredChange::Owner(owner.clone()),
-                Change::Truncate { removed } => StoredChange::TruncateFrom(*removed.start()),
-                Change::Purge { log_id } => StoredChange::Purge(*log_id),
-                Change::Relocate => continue,
-            };
-            self.buffer.operation(*shard_id, change);
+    /// Adds the owner and the summary of each shard to a segment's first record. Recovery begins
+    /// with them once the earlier segments are freed.
+    fn encode_summary(&mut self, core: &Core) {
+        let mut summaries = Vec::new();
+        for (shard_id, shard) in core.shards.read().iter() {
+            if let Some(summary) = shard.on_disk.lock().restate(*shard_id) {
+                summaries.push(summary);
+            }
         }
-        for (shard_id, log_id) in &self.committed {
-            self.buffer.operation(
-                *shard_id,
-                StoredChange::Committed(LogCommitted { log_id: *log_id }),
-            );
-        }
-        appended_bytes
+        self.buffer
+            .start_segment(core.owner.lock().clone(), summaries);
     }
 
-    /// Switches to the next segment if the record does not fit into the current one. Returns
-    /// whether the record is the first of its segment.
-    fn make_room(&mut self, core: &Core) -> Result<bool, StorageError> {
-        if self.end.offset > 0 && self.end.offset + self.buffer.disk_bytes() > self.end.file_bytes {
-            let segment = self.end.segment + 1;
-            let file = self.preparer.take(segment)?;
-            let path = path_of(&self.directory, segment, SEGMENT);
-            let file_bytes = file
-                .bytes()
-                .map_err(StorageError::file("read the size of", &path))?;
-            core.files.insert(segment, file.clone());
-            let next_sequence = self.end.next_sequence;
-            self.end = End {
-                segment,
-                file,
-                file_bytes,
-                offset: 0,
-                salt: new_salt(),
-                next_sequence,
-            };
+    /// Moves the log's end past a record that has just been written.
+    fn advance_past(&mut self, core: &Core, record: &WrittenRecord) {
+        debug_assert!(
+            core.last_record.load(Ordering::Relaxed) + 1 == record.id.sequence,
+            "records are numbered without gaps"
+        );
+        core.last_record
+            .store(record.id.sequence, Ordering::Release);
+
+        self.end.next_sequence += 1;
+        self.end.offset += record.bytes;
+        self.end.file_bytes = self.end.file_bytes.max(self.end.offset);
+
+        if record.starts_segment() {
+            self.space.push(record.id.segment, self.end.file_bytes);
         }
-        // If the record is larger than a segment, the new segment grows to the record's size.
-        let starts_segment = self.end.offset == 0;
-        if starts_segment {
-            let mut shards: Vec<LogShard> = Vec::new();
-            for (shard_id, shard) in core.shards.read().iter() {
-                shards.extend(shard.on_disk.lock().restate(*shard_id));
-            }
-            self.buffer.start_segment(core.owner.lock().clone(), shards);
-        }
-        Ok(starts_segment)
+        self.space.grown(self.end.file_bytes);
     }
 
     /// Updates each shard's `on_disk` data, and the used disk space, after a record has been
@@ -242,74 +307,23 @@ impl Appender {
     fn account(
         &mut self,
         core: &Core,
+        record: &WrittenRecord,
         runs: &[Run],
         operations: &[Operation],
-        offset: u64,
-        record_bytes: u64,
     ) -> Result<(), StorageError> {
-        let overhead = overhead_of_each(
-            record_bytes,
-            self.buffer.placed().iter().map(|placed| placed.length),
+        // The order is that of `encode`, so that each entry gets its own position.
+        let mut positions = RecordPositions::new(record, self.buffer.placed());
+        for run in runs {
+            account_run(core, &mut self.space, run, &mut positions)?;
+        }
+        for operation in operations {
+            account_operation(core, &mut self.space, operation, &mut positions)?;
+        }
+
+        debug_assert!(
+            positions.remaining.is_empty(),
+            "every entry in the record has got its position"
         );
-        let mut unused = self.buffer.placed();
-        let segment = self.end.segment;
-        let space = &mut self.space;
-        let mut take = |entries: &[Arc<EncodedEntry>]| {
-            let (placed, rest) = unused.split_at(entries.len());
-            unused = rest;
-            let position = move |(entry, placed): (&Arc<EncodedEntry>, &Placed)| Position {
-                term: entry.term,
-                segment,
-                offset: offset as u32 + placed.offset,
-                length: placed.length,
-                crc: placed.crc,
-                charge: placed.length + overhead,
-            };
-            entries.iter().zip(placed).map(position).collect::<Vec<_>>()
-        };
-        for Run { shard_id, entries } in runs {
-            let positions = take(entries);
-            let first = entries.first().map_or(0, |entry| entry.index);
-            space.written(*shard_id, first, &positions);
-            let shard = core.known_shard(*shard_id)?;
-            let mut on_disk = shard.on_disk.lock();
-            for (index, position) in (first..).zip(positions) {
-                on_disk
-                    .relocate(index, position)
-                    .into_iter()
-                    .for_each(|old| space.freed(old));
-            }
-        }
-        for Operation { shard_id, change } in operations {
-            if let Change::Owner { owner, .. } = change {
-                *core.owner.lock() = Some(owner.clone());
-            }
-            if matches!(change, Change::Owner { .. } | Change::Relocate) {
-                continue;
-            }
-            let shard = core.known_shard(*shard_id)?;
-            let mut on_disk = shard.on_disk.lock();
-            match change {
-                Change::Append { entries, .. } => {
-                    let positions = take(entries);
-                    let first = entries.first().map_or(0, |entry| entry.index);
-                    space.written(*shard_id, first, &positions);
-                    for (index, position) in (first..).zip(positions) {
-                        on_disk.append(index, position);
-                    }
-                }
-                Change::Vote { vote, .. } => on_disk.vote = Some(*vote),
-                Change::Replica { replica_id, .. } => {
-                    on_disk.begin_replica(*replica_id, |old| space.freed(old))
-                }
-                Change::Owner { .. } | Change::Relocate => {}
-                Change::Committed { log_id } => on_disk.committed = *log_id,
-                Change::Truncate { removed } => {
-                    on_disk.truncate_from(*removed.start(), |old| space.freed(old))
-                }
-                Change::Purge { log_id } => on_disk.purge(*log_id, |old| space.freed(old)),
-            }
-        }
         Ok(())
     }
 
@@ -317,6 +331,10 @@ impl Appender {
     fn free(&mut self, core: &Core) -> bool {
         let before = self.space.segments();
         while let Some(number) = self.space.take_dead() {
+            debug_assert!(
+                number < self.end.segment,
+                "the segment that is being written is never freed"
+            );
             if let Some(file) = core.files.remove(number) {
                 self.preparer.retire(number, file);
             }
@@ -324,9 +342,107 @@ impl Appender {
         self.space.segments() < before
     }
 
+    /// Updates the metrics of the log's size.
     fn report(&self) {
         metrics::gauge!("cirrus_log_segments").set(self.space.segments() as f64);
         metrics::gauge!("cirrus_log_segment_bytes").set(self.space.file_bytes() as f64);
         metrics::gauge!("cirrus_log_live_bytes").set(self.space.live_bytes() as f64);
     }
+}
+
+/// Hands out the positions of a record's entries, in the order in which they were encoded.
+struct RecordPositions<'a> {
+    record: &'a WrittenRecord,
+    /// Each entry's share of the record's header and padding.
+    overhead_bytes: u32,
+    remaining: &'a [Placed],
+}
+
+impl<'a> RecordPositions<'a> {
+    fn new(record: &'a WrittenRecord, placed: &'a [Placed]) -> Self {
+        let lengths = placed.iter().map(|placed| placed.length);
+        Self {
+            record,
+            overhead_bytes: overhead_of_each(record.bytes, lengths),
+            remaining: placed,
+        }
+    }
+
+    /// Returns the positions of these entries, which must be the record's next ones.
+    fn take(&mut self, entries: &[Arc<EncodedEntry>]) -> Vec<Position> {
+        let (taken, remaining) = self.remaining.split_at(entries.len());
+        self.remaining = remaining;
+
+        let position = |(entry, placed): (&Arc<EncodedEntry>, &Placed)| Position {
+            term: entry.term,
+            segment: self.record.id.segment,
+            offset: self.record.offset as u32 + placed.offset,
+            length: placed.length,
+            crc: placed.crc,
+            charge: placed.length + self.overhead_bytes,
+        };
+        entries.iter().zip(taken).map(position).collect()
+    }
+}
+
+/// Points relocated entries to their new copies, and frees the old ones.
+fn account_run(
+    core: &Core,
+    space: &mut Space,
+    run: &Run,
+    record_positions: &mut RecordPositions<'_>,
+) -> Result<(), StorageError> {
+    let positions = record_positions.take(&run.entries);
+    let first = run.entries.first().map_or(0, |entry| entry.index);
+    space.written(run.shard_id, first, &positions);
+
+    let shard = core.known_shard(run.shard_id)?;
+    let mut on_disk = shard.on_disk.lock();
+    for (index, position) in (first..).zip(positions) {
+        if let Some(old) = on_disk.relocate(index, position) {
+            space.freed(old);
+        }
+    }
+    Ok(())
+}
+
+/// Applies a written operation to what is known to be on disk, as recovery would.
+fn account_operation(
+    core: &Core,
+    space: &mut Space,
+    operation: &Operation,
+    record_positions: &mut RecordPositions<'_>,
+) -> Result<(), StorageError> {
+    // These two belong to no shard.
+    if let Change::Owner { owner, .. } = &operation.change {
+        *core.owner.lock() = Some(owner.clone());
+        return Ok(());
+    }
+    if operation.is_relocation() {
+        return Ok(());
+    }
+
+    let shard = core.known_shard(operation.shard_id)?;
+    let mut on_disk = shard.on_disk.lock();
+    match &operation.change {
+        Change::Append { entries, .. } => {
+            let positions = record_positions.take(entries);
+            let first = entries.first().map_or(0, |entry| entry.index);
+            space.written(operation.shard_id, first, &positions);
+            for (index, position) in (first..).zip(positions) {
+                on_disk.append(index, position);
+            }
+        }
+        Change::Vote { vote, .. } => on_disk.vote = Some(*vote),
+        Change::Replica { replica_id, .. } => {
+            on_disk.begin_replica(*replica_id, |old| space.freed(old));
+        }
+        Change::Committed { log_id } => on_disk.committed = *log_id,
+        Change::Truncate { removed } => {
+            on_disk.truncate_from(*removed.start(), |old| space.freed(old));
+        }
+        Change::Purge { log_id } => on_disk.purge(*log_id, |old| space.freed(old)),
+        Change::Owner { .. } | Change::Relocate => {}
+    }
+    Ok(())
 }

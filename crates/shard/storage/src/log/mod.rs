@@ -5,6 +5,40 @@
 //! the change as soon as the call returns. The [writer] makes the change durable later. It writes
 //! the operations of all shards in the order in which they were queued.
 //!
+//! In this example, two shards share the log. Three records are on disk, and two operations wait:
+//!
+//! ```text
+//!   segment 3   offset 0      record 40   summary of all shards; shard 1: append 5, 6
+//!               offset 1024   record 41   shard 2: append 30; shard 1: committed 6
+//!   segment 4   offset 0      record 42   summary of all shards; shard 1: append 7; shard 2: vote
+//!   queue                                 shard 1: purge up to 6; shard 2: append 31
+//! ```
+//!
+//! | shard | its `tail`, which readers see | its `positions`, which survive a power cut |
+//! | --- | --- | --- |
+//! | 1 | entry 7 | 5 and 6 in segment 3; 7 in segment 4 |
+//! | 2 | entries 30 and 31 | 30 in segment 3 |
+//!
+//! The writer takes both operations, writes them as record 43, and fsyncs it. Then it updates the
+//! positions, and calls the append's callback. From then on, entry 31 may be evicted from the
+//! cache, and only entry 30 keeps segment 3 alive. The segment is freed once shard 2 purges that
+//! entry, or once the entry is relocated to the log's end.
+//!
+//! Invariants, with the files that assert them:
+//! - Operations are numbered as they are queued, and reach the disk in that order, without
+//!   omissions until the log fails (`queue`, and this file).
+//! - Records are numbered without gaps, across segments, and each begins on a sector boundary
+//!   (`appender`).
+//! - Every entry that is written gets a position, and a shard's positions have no gaps between
+//!   their indexes (`appender`, `positions`).
+//! - Segments are numbered without gaps, and the one that is being written is never freed (`space`,
+//!   `appender`).
+//! - A segment's live bytes include every entry whose position is in it, and it is freed only when
+//!   there are none (`space`).
+//!
+//! Recovery checks the numbers of segments, records and entries, too. It reports a gap as
+//! `Damaged`, before an assertion can see it.
+//!
 //! | file | holds |
 //! | --- | --- |
 //! | `shard` | the calls on one shard's log |
@@ -36,7 +70,7 @@ mod tail;
 mod writer;
 
 use std::any::Any;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -55,16 +89,20 @@ pub use tail::LogState;
 use crate::durable_files::create_directory;
 use crate::{InspectedLog, LoggedReplica, StorageError};
 use appender::Appender;
+use positions::OnDisk;
 use preparer::Preparer;
 use queue::{Change, Operation, Queue};
 use record::SECTOR_BYTES;
 use segment::SegmentFiles;
-use shard::Shard;
+use shard::{REMOVED, Shard};
 use writer::Writer;
 
 /// Minimum and maximum size of a segment, in bytes. A configured size outside this range is
 /// adjusted.
 const SEGMENT_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=1 << 30;
+
+/// An eviction frees one part in this many of the cache's limit, on top of what it must free.
+const EXTRA_EVICTION_DIVISOR: usize = 32;
 
 /// Limits of the node's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,6 +131,17 @@ impl Default for LogConfig {
             lazy_delay_max: Duration::from_millis(200),
             segment_bytes: 16 << 20,
         }
+    }
+}
+
+impl LogConfig {
+    /// Returns the size of new segments: the configured one, within [`SEGMENT_BYTES`], and in whole
+    /// sectors.
+    fn adjusted_segment_bytes(&self) -> u64 {
+        let min = *SEGMENT_BYTES.start();
+        let max = *SEGMENT_BYTES.end();
+        let bytes = self.segment_bytes.clamp(min, max);
+        bytes.next_multiple_of(SECTOR_BYTES) as u64
     }
 }
 
@@ -133,8 +182,27 @@ struct CacheBudget {
 }
 
 impl CacheBudget {
+    fn new(bytes_max: usize) -> Self {
+        Self {
+            bytes: AtomicUsize::new(0),
+            bytes_max,
+            written: AtomicU64::new(0),
+        }
+    }
+
+    /// Notes that all operations up to this one are on disk, so that their entries may be evicted.
     fn written(&self, sequence: u64) {
+        debug_assert!(
+            sequence > self.written.load(Ordering::Relaxed),
+            "operations reach the disk in the order in which they were queued"
+        );
         self.written.store(sequence, Ordering::Release);
+    }
+
+    /// Returns by how much the cache exceeds its limit.
+    fn excess_bytes(&self) -> usize {
+        let bytes = self.bytes.load(Ordering::Relaxed);
+        bytes.saturating_sub(self.bytes_max)
     }
 }
 
@@ -161,11 +229,10 @@ impl NodeLog {
         create_directory(&*disk, directory)?;
         refuse_earlier_format(&*disk, directory)?;
         let lock = lock(&*disk, directory)?;
-        let segment_bytes = config
-            .segment_bytes
-            .clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end());
-        let segment_bytes = segment_bytes.next_multiple_of(SECTOR_BYTES) as u64;
+
+        let segment_bytes = config.adjusted_segment_bytes();
         let recovered = recovery::recover(&*disk, directory, segment_bytes)?;
+
         let preparer = Preparer::start(
             disk.clone(),
             directory.to_owned(),
@@ -183,24 +250,21 @@ impl NodeLog {
         );
         describe_metrics();
 
-        let shards = recovered.shards.into_iter();
+        let queue = Queue::new(
+            config.queue_bytes_max,
+            config.batch_bytes_max,
+            config.lazy_delay_max,
+        );
+        let shards = recovered
+            .shards
+            .into_iter()
+            .map(|(shard_id, on_disk)| (shard_id, Arc::new(Shard::recovered(on_disk))))
+            .collect();
         let core = Arc::new(Core {
             disk,
-            queue: Queue::new(
-                config.queue_bytes_max,
-                config.batch_bytes_max,
-                config.lazy_delay_max,
-            ),
-            cache: CacheBudget {
-                bytes: AtomicUsize::new(0),
-                bytes_max: config.cache_bytes,
-                written: AtomicU64::new(0),
-            },
-            shards: RwLock::new(
-                shards
-                    .map(|(shard_id, on_disk)| (shard_id, Arc::new(Shard::recovered(on_disk))))
-                    .collect(),
-            ),
+            queue,
+            cache: CacheBudget::new(config.cache_bytes),
+            shards: RwLock::new(shards),
             files: SegmentFiles::new(recovered.files),
             owner: Mutex::new(recovered.owner),
             last_record,
@@ -210,6 +274,7 @@ impl NodeLog {
             #[cfg(test)]
             fsyncs: AtomicU64::new(0),
         });
+
         let writer = Writer::start(core.clone(), appender)?;
         Ok(Self {
             core,
@@ -225,37 +290,29 @@ impl NodeLog {
         let _lock = lock(disk, directory)?;
         let replay = recovery::check(disk, directory)?.replay;
         let owner = replay.owner.clone();
-        let replica = |(shard_id, on_disk)| {
-            let tail = Shard::recovered(on_disk).tail.into_inner();
-            let LogState { last_purged, last } = tail.state();
-            let exists = tail.replica_id != 0 && tail.replica_id & shard::REMOVED == 0;
-            exists.then_some((
-                shard_id,
-                LoggedReplica {
-                    replica_id: tail.replica_id,
-                    last_purged,
-                    last,
-                },
-            ))
-        };
-        Ok(InspectedLog {
-            owner,
-            replicas: replay.finish()?.0.into_iter().filter_map(replica).collect(),
-        })
+        let (shards, _) = replay.finish()?;
+
+        let mut replicas = BTreeMap::new();
+        for (shard_id, on_disk) in shards {
+            if let Some(replica) = logged_replica(on_disk) {
+                replicas.insert(shard_id, replica);
+            }
+        }
+        Ok(InspectedLog { owner, replicas })
     }
 
     /// Returns one shard's log, which is empty if the node has not seen the shard before. All
     /// handles of a shard share the same data.
     pub fn shard(self: &Arc<Self>, shard_id: u32) -> ShardLog {
         let known = self.core.shards.read().get(&shard_id).cloned();
-        let shard = known.unwrap_or_else(|| {
-            self.core
-                .shards
-                .write()
-                .entry(shard_id)
-                .or_default()
-                .clone()
-        });
+        let shard = match known {
+            Some(shard) => shard,
+            None => {
+                // Another thread may have added the shard since the read lock was released.
+                let mut shards = self.core.shards.write();
+                shards.entry(shard_id).or_default().clone()
+            }
+        };
         ShardLog::new(shard_id, shard, self.clone())
     }
 
@@ -269,14 +326,17 @@ impl NodeLog {
     /// # Errors
     /// The error that stopped the log, or `Closed`.
     pub fn set_owner(&self, owner: LogOwner) -> Result<(), StorageError> {
-        let queue = &self.core.queue;
         let (sender, written) = std::sync::mpsc::channel();
-        // Sending cannot fail, since the receiver below waits for the outcome.
-        let done = Box::new(move |outcome| drop(sender.send(outcome)));
-        queue.push(Operation {
+        let done = Box::new(move |outcome| {
+            // Sending cannot fail, since the receiver below waits for the outcome.
+            let _ = sender.send(outcome);
+        });
+        self.core.queue.push(Operation {
             shard_id: 0,
             change: Change::Owner { owner, done },
         })?;
+
+        // A simulation has one thread, so its writer could not run while this one waits.
         if let Some(writer) = &*self.writer.lock() {
             writer.write_if_task();
         }
@@ -296,7 +356,8 @@ impl NodeLog {
     /// # Errors
     /// The error that stopped the log, or `Closed`.
     pub fn compact(&self) -> Result<(), StorageError> {
-        if self.core.is_sparse.swap(false, Ordering::Relaxed) {
+        let was_sparse = self.core.is_sparse.swap(false, Ordering::Relaxed);
+        if was_sparse {
             self.core.queue.push(Operation {
                 shard_id: 0,
                 change: Change::Relocate,
@@ -308,20 +369,21 @@ impl NodeLog {
     /// Returns the id of the replica to which a shard's log belongs; 0 if this node has not had a
     /// replica of the shard yet.
     pub fn replica_id(&self, shard_id: u32) -> u64 {
-        self.core
-            .shards
-            .read()
-            .get(&shard_id)
-            .map_or(0, |shard| shard.tail.lock().replica_id & !shard::REMOVED)
+        self.stored_replica_id(shard_id) & !REMOVED
     }
 
     /// Whether this node's last replica of the shard was removed.
     pub fn is_removed(&self, shard_id: u32) -> bool {
-        self.core
-            .shards
-            .read()
-            .get(&shard_id)
-            .is_some_and(|shard| shard.tail.lock().replica_id & shard::REMOVED != 0)
+        self.stored_replica_id(shard_id) & REMOVED != 0
+    }
+
+    /// Returns a shard's replica id together with its [`REMOVED`] bit; 0 for an unknown shard.
+    fn stored_replica_id(&self, shard_id: u32) -> u64 {
+        let shards = self.core.shards.read();
+        match shards.get(&shard_id) {
+            Some(shard) => shard.tail.lock().replica_id,
+            None => 0,
+        }
     }
 
     /// Returns the ids of all shards that the log knows, in ascending order. Some of them may have
@@ -334,10 +396,10 @@ impl NodeLog {
 
     /// Returns the error that made the log fail, if it has failed.
     pub fn failure(&self) -> Option<StorageError> {
-        self.core
-            .queue
-            .refusal()
-            .filter(|refusal| *refusal != StorageError::Closed)
+        match self.core.queue.refusal() {
+            None | Some(StorageError::Closed) => None,
+            Some(failure) => Some(failure),
+        }
     }
 
     /// Returns how long the log has been waiting for its disk. This is more than a second only if
@@ -363,6 +425,22 @@ impl Drop for NodeLog {
     }
 }
 
+/// Describes the replica to which a shard's log belongs; `None` if there has been none yet, or if
+/// it was removed.
+fn logged_replica(on_disk: OnDisk) -> Option<LoggedReplica> {
+    let tail = Shard::recovered(on_disk).tail.into_inner();
+    if tail.replica_id == 0 || tail.replica_id & REMOVED != 0 {
+        return None;
+    }
+
+    let state = tail.state();
+    Some(LoggedReplica {
+        replica_id: tail.replica_id,
+        last_purged: state.last_purged,
+        last: state.last,
+    })
+}
+
 fn refuse_earlier_format(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
     if disk.exists(&directory.join("CURRENT")) {
         return Err(StorageError::Refused(format!(
@@ -374,6 +452,7 @@ fn refuse_earlier_format(disk: &dyn Disk, directory: &Path) -> Result<(), Storag
     Ok(())
 }
 
+/// Keeps other processes out of the directory until the result is dropped.
 fn lock(disk: &dyn Disk, directory: &Path) -> Result<Box<dyn Any + Send + Sync>, StorageError> {
     let path = directory.join("LOCK");
     disk.lock(&path).map_err(|error| match error.kind() {
@@ -438,29 +517,28 @@ impl Core {
     /// Evicts entries until the cache is within its limit, but only those of shards that use more
     /// than an equal share of it.
     fn evict(&self) {
-        let mut over = self
-            .cache
-            .bytes
-            .load(Ordering::Relaxed)
-            .saturating_sub(self.cache.bytes_max);
-        metrics::gauge!("cirrus_log_cache_bytes")
-            .set(self.cache.bytes.load(Ordering::Relaxed) as f64);
-        if over == 0 {
+        let cache = &self.cache;
+        let mut excess_bytes = cache.excess_bytes();
+        metrics::gauge!("cirrus_log_cache_bytes").set(cache.bytes.load(Ordering::Relaxed) as f64);
+        if excess_bytes == 0 {
             return;
         }
+
         // Evict a little more than needed, so that the next batch does not have to evict entries
         // again.
-        over += self.cache.bytes_max / 32;
-        let written = self.cache.written.load(Ordering::Acquire);
+        excess_bytes += cache.bytes_max / EXTRA_EVICTION_DIVISOR;
+
+        let written = cache.written.load(Ordering::Acquire);
         let shards = self.shards.read();
-        let share = self.cache.bytes_max / shards.len().max(1);
+        let share_bytes = cache.bytes_max / shards.len().max(1);
         for shard in shards.values() {
             let mut tail = shard.tail.lock();
-            let target = share.max(tail.cached_bytes().saturating_sub(over));
-            let freed = tail.evict(written, target);
-            self.cache.bytes.fetch_sub(freed, Ordering::Relaxed);
-            over = over.saturating_sub(freed);
-            if over == 0 {
+            let target_bytes = share_bytes.max(tail.cached_bytes().saturating_sub(excess_bytes));
+            let freed_bytes = tail.evict(written, target_bytes);
+            cache.bytes.fetch_sub(freed_bytes, Ordering::Relaxed);
+
+            excess_bytes = excess_bytes.saturating_sub(freed_bytes);
+            if excess_bytes == 0 {
                 return;
             }
         }

@@ -26,7 +26,11 @@ pub(super) struct Position {
 /// A placeholder for the term of a relocated entry until its new copy is replayed.
 pub(super) const UNKNOWN_TERM: u64 = 0;
 
+/// A summary whose first and last index are this far apart is taken for damage.
+const INDEX_DISTANCE_LIMIT: usize = 1 << 32;
+
 impl Position {
+    /// Returns the placeholder for an entry whose position is unknown.
     fn missing(term: u64) -> Self {
         Self {
             term,
@@ -52,7 +56,9 @@ pub(super) struct OnDisk {
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
     last_purged: Option<LogId>,
+    /// The index of the first entry. It has no meaning while there are no entries.
     first: u64,
+    /// The positions of consecutive entries, from `first` on.
     positions: VecDeque<Position>,
     /// For each entry, the running total of all sizes up to and including its own. The total may
     /// include entries that were purged.
@@ -67,17 +73,17 @@ impl OnDisk {
     pub(super) fn restated(shard: &LogShard) -> Result<Self, String> {
         let mut positions = VecDeque::new();
         if let Some(last) = shard.last {
-            let count = last
-                .index
-                .checked_sub(shard.first_index)
-                .and_then(|count| usize::try_from(count).ok());
+            let distance = last.index.checked_sub(shard.first_index);
+            let distance = distance.and_then(|distance| usize::try_from(distance).ok());
             // The record's checksum is valid, so this only guards against an absurdly high count.
-            let count = count
-                .filter(|count| *count < 1 << 32)
-                .ok_or("the bounds make no sense")?;
-            positions.resize(count, Position::missing(UNKNOWN_TERM));
+            let before_last = match distance {
+                Some(distance) if distance < INDEX_DISTANCE_LIMIT => distance,
+                _ => return Err("the bounds make no sense".to_owned()),
+            };
+            positions.resize(before_last, Position::missing(UNKNOWN_TERM));
             positions.push_back(Position::missing(last.term));
         }
+
         Ok(Self {
             replica_id: shard.replica_id,
             vote: shard.vote,
@@ -93,63 +99,80 @@ impl OnDisk {
     /// Recalculates the running totals, since the sizes of relocated entries were unknown during
     /// replay.
     pub(super) fn measure(&mut self) {
-        let mut end = self.start;
-        for (position, sum) in self.positions.iter().zip(&mut self.ends) {
-            end += u64::from(position.length);
-            *sum = end;
+        let mut total = self.start;
+        for (position, end) in self.positions.iter().zip(&mut self.ends) {
+            total += u64::from(position.length);
+            *end = total;
         }
     }
 
     /// Returns the total size of all entries up to and including the one at `index`, counted as in
     /// [`Self::ends`].
     fn end_of(&self, index: u64) -> u64 {
-        match index
-            .checked_sub(self.first)
-            .map(|place| usize::try_from(place).unwrap_or(usize::MAX))
-        {
-            Some(place) => self
-                .ends
-                .get(place)
-                .or(self.ends.back())
-                .copied()
-                .unwrap_or(self.start),
-            None => self.start,
+        let Some(place) = self.place_of(index) else {
+            return self.start;
+        };
+        match self.ends.get(place) {
+            Some(end) => *end,
+            None => self.last_end(),
         }
+    }
+
+    /// Returns the running total after the last entry.
+    #[inline]
+    fn last_end(&self) -> u64 {
+        self.ends.back().copied().unwrap_or(self.start)
+    }
+
+    /// Returns where an entry is in `positions` and `ends`, which may be past their end; `None` if
+    /// the index is below the first one.
+    #[inline]
+    fn place_of(&self, index: u64) -> Option<usize> {
+        let place = index.checked_sub(self.first)?;
+        Some(usize::try_from(place).unwrap_or(usize::MAX))
     }
 
     /// Returns the total size of the entries after `index`.
     pub(super) fn bytes_after(&self, index: u64) -> u64 {
-        self.ends.back().map_or(0, |end| end - self.end_of(index))
+        self.last_end() - self.end_of(index)
     }
 
     /// Returns the lowest index such that the entries after it, up to and including `last`, take at
     /// most `bytes`; `None` if all entries up to `last` fit.
     pub(super) fn index_before(&self, last: u64, bytes: u64) -> Option<u64> {
-        let wanted = self.end_of(last).saturating_sub(bytes);
-        if self.start >= wanted {
+        // The entries that remain must begin at this running total, or later.
+        let lowest_start = self.end_of(last).saturating_sub(bytes);
+        if self.start >= lowest_start {
             return None;
         }
-        Some(self.first + self.ends.partition_point(|end| *end < wanted) as u64)
+
+        let place = self.ends.partition_point(|end| *end < lowest_start);
+        Some(self.first + place as u64)
     }
 
     /// Returns the summary of the shard's log that the first record of every segment contains;
     /// `None` if the shard has no data.
     pub(super) fn restate(&self, shard_id: u32) -> Option<LogShard> {
-        let entries = self.entries();
-        let nothing = LogShard {
+        let empty = LogShard {
             shard_id,
             ..LogShard::default()
         };
-        let shard = LogShard {
+        let mut summary = LogShard {
             vote: self.vote,
             committed: self.committed,
             purged: self.last_purged,
-            first_index: entries.map_or(0, |(first, _)| first),
-            last: entries.map(|(_, last)| last),
             replica_id: self.replica_id,
-            ..nothing
+            ..empty
         };
-        (shard != nothing).then_some(shard)
+        if let Some((first_index, last)) = self.entries() {
+            summary.first_index = first_index;
+            summary.last = Some(last);
+        }
+
+        if summary == empty {
+            return None;
+        }
+        Some(summary)
     }
 
     pub(super) fn last_purged(&self) -> Option<LogId> {
@@ -158,27 +181,22 @@ impl OnDisk {
 
     /// Returns the index of the first entry and the id of the last.
     pub(super) fn entries(&self) -> Option<(u64, LogId)> {
-        let last = self.positions.back()?;
-        Some((
-            self.first,
-            LogId {
-                term: last.term,
-                index: self.first + self.positions.len() as u64 - 1,
-            },
-        ))
+        let last = LogId {
+            term: self.positions.back()?.term,
+            index: self.first + self.positions.len() as u64 - 1,
+        };
+        Some((self.first, last))
     }
 
+    /// Returns the position of the entry at `index`; `None` if there is no such entry.
     pub(super) fn position(&self, index: u64) -> Option<&Position> {
-        self.positions
-            .get(usize::try_from(index.checked_sub(self.first)?).ok()?)
+        self.positions.get(self.place_of(index)?)
     }
 
     /// Returns the index of the first entry whose position is unknown.
     pub(super) fn first_missing(&self) -> Option<u64> {
-        self.positions
-            .iter()
-            .position(Position::is_missing)
-            .map(|place| self.first + place as u64)
+        let place = self.positions.iter().position(Position::is_missing)?;
+        Some(self.first + place as u64)
     }
 
     /// Returns the entries in `segment` whose indexes are in `indexes`.
@@ -188,9 +206,11 @@ impl OnDisk {
         indexes: RangeInclusive<u64>,
     ) -> impl Iterator<Item = (u64, Position)> {
         let start = self.first.max(*indexes.start());
-        let skip = usize::try_from(start - self.first).unwrap_or(usize::MAX);
-        let positions = (start..=*indexes.end()).zip(self.positions.iter().copied().skip(skip));
-        positions.filter(move |(_, position)| position.segment == segment)
+        let skipped = self.place_of(start).unwrap_or(0);
+        let positions = self.positions.iter().copied().skip(skipped);
+        (start..=*indexes.end())
+            .zip(positions)
+            .filter(move |(_, position)| position.segment == segment)
     }
 
     /// Sets the last entry's term if it is unknown. The summary in the oldest segment contains only
@@ -207,9 +227,11 @@ impl OnDisk {
 
     /// Checks that an entry continues the log.
     pub(super) fn check_append(&self, log_id: LogId) -> Result<(), String> {
-        let Some(previous) = self.entries().map(|(_, last)| last).or(self.last_purged) else {
+        let last = self.entries().map(|(_, last)| last);
+        let Some(previous) = last.or(self.last_purged) else {
             return Ok(());
         };
+
         if previous.index.checked_add(1) != Some(log_id.index) {
             return Err(format!(
                 "the entry before it is missing (found {} before)",
@@ -227,43 +249,60 @@ impl OnDisk {
         if self.positions.is_empty() {
             self.first = index;
         }
-        debug_assert_eq!(self.first + self.positions.len() as u64, index);
-        self.ends
-            .push_back(self.ends.back().unwrap_or(&self.start) + u64::from(position.length));
+        debug_assert_eq!(
+            self.first + self.positions.len() as u64,
+            index,
+            "a shard's entries have no gaps"
+        );
+        debug_assert_eq!(
+            self.ends.len(),
+            self.positions.len(),
+            "each entry has a running total"
+        );
+
+        let end = self.last_end() + u64::from(position.length);
+        self.ends.push_back(end);
         self.positions.push_back(position);
     }
 
     /// Moves the entry at `index` to a new position. Returns the old one; `None` if there is no
     /// such entry.
     pub(super) fn relocate(&mut self, index: u64, position: Position) -> Option<Position> {
-        let place = usize::try_from(index.checked_sub(self.first)?).ok()?;
-        Some(std::mem::replace(self.positions.get_mut(place)?, position))
+        let place = self.place_of(index)?;
+        let current = self.positions.get_mut(place)?;
+        Some(std::mem::replace(current, position))
     }
 
-    /// Begins the log of a new replica.
-    pub(super) fn begin_replica(&mut self, replica_id: u64, freed: impl FnMut(Position)) {
-        std::mem::take(self)
-            .positions
-            .into_iter()
-            .filter(|position| !position.is_missing())
-            .for_each(freed);
+    /// Begins the log of a new replica. Calls `freed` with each known position of the old one.
+    pub(super) fn begin_replica(&mut self, replica_id: u64, mut freed: impl FnMut(Position)) {
+        let old = std::mem::take(self);
+        for position in old.positions {
+            if !position.is_missing() {
+                freed(position);
+            }
+        }
         self.replica_id = replica_id;
     }
 
+    /// Removes the entries from `index` on, and calls `freed` with the position of each.
     pub(super) fn truncate_from(&mut self, index: u64, mut freed: impl FnMut(Position)) {
-        let kept = usize::try_from(index.saturating_sub(self.first)).unwrap_or(usize::MAX);
-        self.positions
-            .drain(kept.min(self.positions.len())..)
-            .for_each(&mut freed);
+        let kept = self.place_of(index).unwrap_or(0).min(self.positions.len());
+        for position in self.positions.drain(kept..) {
+            freed(position);
+        }
         self.ends.truncate(kept);
     }
 
+    /// Removes the entries up to and including `log_id`, and calls `freed` with the position of
+    /// each.
     pub(super) fn purge(&mut self, log_id: LogId, mut freed: impl FnMut(Position)) {
-        while let Some((first, _)) = self.entries()
-            && first <= log_id.index
+        while self.first <= log_id.index
+            && let Some(position) = self.positions.pop_front()
         {
-            self.positions.pop_front().into_iter().for_each(&mut freed);
-            self.start = self.ends.pop_front().unwrap_or(self.start);
+            freed(position);
+            if let Some(end) = self.ends.pop_front() {
+                self.start = end;
+            }
             self.first += 1;
         }
         self.last_purged = Some(log_id);

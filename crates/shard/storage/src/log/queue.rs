@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{LogId, LogOwner, Vote};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::entry::EncodedEntry;
@@ -75,6 +75,7 @@ pub(super) enum Change {
 }
 
 impl Operation {
+    /// Whether the writer writes it at once. The others wait to share an fsync.
     fn is_urgent(&self) -> bool {
         !matches!(
             self.change,
@@ -82,11 +83,28 @@ impl Operation {
         )
     }
 
+    /// Whether it only asks for entries to be relocated.
+    #[inline]
+    pub(super) fn is_relocation(&self) -> bool {
+        matches!(self.change, Change::Relocate)
+    }
+
+    /// Returns the memory that it takes up in the queue.
     pub(super) fn bytes(&self) -> usize {
-        match &self.change {
-            Change::Append { entries, .. } => append_bytes(entries),
-            _ => OPERATION_BYTES,
-        }
+        let Change::Append { entries, .. } = &self.change else {
+            return OPERATION_BYTES;
+        };
+        let entries_bytes: usize = entries.iter().map(|entry| entry.memory_bytes()).sum();
+        OPERATION_BYTES + entries_bytes
+    }
+
+    /// Returns the total size of the encoded entries that it appends.
+    #[inline]
+    pub(super) fn appended_bytes(&self) -> u64 {
+        let Change::Append { entries, .. } = &self.change else {
+            return 0;
+        };
+        entries.iter().map(|entry| entry.bytes.len() as u64).sum()
     }
 
     /// Calls the operation's callback, if it has one.
@@ -104,14 +122,7 @@ impl Operation {
     }
 }
 
-fn append_bytes(entries: &[Arc<EncodedEntry>]) -> usize {
-    OPERATION_BYTES
-        + entries
-            .iter()
-            .map(|entry| entry.memory_bytes())
-            .sum::<usize>()
-}
-
+/// The operations that wait for the writer, in the order in which they will be written.
 pub(super) struct Queue {
     state: Mutex<QueueState>,
     /// Number of urgent operations in the queue. It is only changed while `state` is locked, but
@@ -133,9 +144,12 @@ struct QueueState {
     /// When the oldest of these operations was queued, or when an earlier one reached the disk,
     /// whichever is later.
     waits_since: Option<tokio::time::Instant>,
+    /// The sequence number of the last operation that was queued. The first one has the number 1.
     pushed: u64,
+    /// The sequence number of the last operation that the writer has taken.
     taken: u64,
     sleep: Sleep,
+    /// The error with which new operations are refused, once the log is closed or has failed.
     refusal: Option<StorageError>,
 }
 
@@ -180,25 +194,33 @@ impl Queue {
         if let Some(refusal) = &state.refusal {
             return Err(refusal.clone());
         }
+
+        let is_urgent = operation.is_urgent();
         state.bytes += operation.bytes();
-        state
-            .waits_since
-            .get_or_insert_with(tokio::time::Instant::now);
-        let urgent = operation.is_urgent();
+        if state.waits_since.is_none() {
+            state.waits_since = Some(tokio::time::Instant::now());
+        }
         state.operations.push_back(operation);
-        self.urgent
-            .fetch_add(usize::from(urgent), Ordering::Relaxed);
+        if is_urgent {
+            self.urgent.fetch_add(1, Ordering::Relaxed);
+        }
+
         state.pushed += 1;
         let sequence = state.pushed;
+        debug_assert!(
+            sequence == state.taken + state.operations.len() as u64,
+            "every operation is either queued or taken, until the log fails"
+        );
+
         if let Some(wake_task) = &self.wake_task {
             wake_task.notify_one();
         }
-        let wake = match state.sleep {
+        let must_wake = match state.sleep {
             Sleep::Awake => false,
-            Sleep::Timed => urgent,
+            Sleep::Timed => is_urgent,
             Sleep::Untimed => true,
         };
-        if wake {
+        if must_wake {
             // The next caller need not wake the writer again.
             state.sleep = Sleep::Awake;
             drop(state);
@@ -211,27 +233,33 @@ impl Queue {
     /// the last one; `None` once the queue is closed and empty.
     pub(super) fn take(&self, batch: &mut Vec<Operation>) -> Option<u64> {
         self.stay_awake();
+
         let mut state = self.state.lock();
-        let mut idle = false;
+        self.sleep_until_due(&mut state);
+        self.collect(&mut state, batch)
+    }
+
+    /// Sleeps until an operation is urgent, lazy ones have waited long enough, or the queue is
+    /// closed.
+    fn sleep_until_due(&self, state: &mut MutexGuard<'_, QueueState>) {
+        let mut has_timed_out = false;
         while !self.has_urgent() && state.refusal.is_none() {
-            if state.operations.is_empty() && idle {
+            // Nothing has come for a whole delay, so the writer stops waking up by itself.
+            if has_timed_out && state.operations.is_empty() {
                 state.sleep = Sleep::Untimed;
-                self.wake.wait(&mut state);
-                idle = false;
-            } else {
-                state.sleep = Sleep::Timed;
-                let timed_out = self
-                    .wake
-                    .wait_for(&mut state, self.lazy_delay_max)
-                    .timed_out();
-                if timed_out && !state.operations.is_empty() {
-                    break;
-                }
-                idle = timed_out;
+                self.wake.wait(state);
+                has_timed_out = false;
+                continue;
+            }
+
+            state.sleep = Sleep::Timed;
+            let outcome = self.wake.wait_for(state, self.lazy_delay_max);
+            has_timed_out = outcome.timed_out();
+            if has_timed_out && !state.operations.is_empty() {
+                break;
             }
         }
         state.sleep = Sleep::Awake;
-        self.collect(&mut state, batch)
     }
 
     /// Like [`Self::take`], but returns `None` instead of waiting.
@@ -239,40 +267,58 @@ impl Queue {
         self.collect(&mut self.state.lock(), batch)
     }
 
+    /// Moves operations to `batch` until it exceeds its maximum size. Returns the sequence number
+    /// of the last one; `None` if the batch is empty.
     fn collect(&self, state: &mut QueueState, batch: &mut Vec<Operation>) -> Option<u64> {
         let mut bytes = 0;
         while bytes <= self.batch_bytes_max
             && let Some(operation) = state.operations.pop_front()
         {
             bytes += operation.bytes();
-            self.urgent
-                .fetch_sub(usize::from(operation.is_urgent()), Ordering::Relaxed);
+            if operation.is_urgent() {
+                self.urgent.fetch_sub(1, Ordering::Relaxed);
+            }
             state.taken += 1;
             batch.push(operation);
         }
-        (!batch.is_empty()).then_some(state.taken)
+        debug_assert!(
+            self.urgent.load(Ordering::Relaxed) <= state.operations.len(),
+            "only queued operations count as urgent"
+        );
+
+        if batch.is_empty() {
+            return None;
+        }
+        Some(state.taken)
     }
 
     /// Waits until the writer should write, like [`Self::take`], but for a writer that is a task.
     /// Returns false once the queue is closed and empty.
     pub(super) async fn wait(&self) -> bool {
         loop {
-            let (is_empty, is_closed) = {
+            let is_empty;
+            let is_closed;
+            {
                 let state = self.state.lock();
-                (state.operations.is_empty(), state.refusal.is_some())
-            };
+                is_empty = state.operations.is_empty();
+                is_closed = state.refusal.is_some();
+            }
             if self.has_urgent() || is_closed {
                 return !is_empty;
             }
-            let Some(woken) = self.wake_task.as_ref().map(Notify::notified) else {
+
+            let Some(wake_task) = &self.wake_task else {
                 return false;
             };
+            let woken = wake_task.notified();
             if is_empty {
                 woken.await;
-            } else if tokio::time::timeout(self.lazy_delay_max, woken)
-                .await
-                .is_err()
-            {
+                continue;
+            }
+
+            // Only lazy operations are queued. They are due if nothing else comes within the delay.
+            let outcome = tokio::time::timeout(self.lazy_delay_max, woken).await;
+            if outcome.is_err() {
                 return true;
             }
         }
@@ -296,15 +342,19 @@ impl Queue {
     pub(super) fn release(&self, bytes: usize) {
         let mut state = self.state.lock();
         state.bytes -= bytes;
-        state.waits_since = (!state.operations.is_empty()).then(tokio::time::Instant::now);
+        state.waits_since = if state.operations.is_empty() {
+            None
+        } else {
+            Some(tokio::time::Instant::now())
+        };
     }
 
     /// Returns how long the queue has been waiting for the disk.
     pub(super) fn waits_for(&self) -> Duration {
-        self.state
-            .lock()
-            .waits_since
-            .map_or(Duration::ZERO, |since| since.elapsed())
+        match self.state.lock().waits_since {
+            Some(since) => since.elapsed(),
+            None => Duration::ZERO,
+        }
     }
 
     /// Refuses new operations; queued ones are still written. If this is called several times,
@@ -327,6 +377,7 @@ impl Queue {
         std::mem::take(&mut state.operations)
     }
 
+    /// Returns the error with which new operations are refused, if they are.
     pub(super) fn refusal(&self) -> Option<StorageError> {
         self.state.lock().refusal.clone()
     }

@@ -15,15 +15,26 @@ use super::positions::Position;
 /// While the log has at most this many segments, no entries are relocated.
 const SEGMENTS_KEPT: usize = 4;
 
+/// Entries are relocated while the log is more than this many times as large as its live data.
+const SIZE_PER_LIVE_BYTE_MAX: u64 = 4;
+
 struct Segment {
     number: u64,
     file_bytes: u64,
     /// Disk space that the live entries take, in bytes.
-    live: u64,
-    /// For each shard, the lowest and the highest index of the entries that may be in this segment.
-    indexes: HashMap<u32, (u64, u64)>,
+    live_bytes: u64,
+    /// For each shard, the entries that may be in this segment.
+    indexes: HashMap<u32, IndexBounds>,
 }
 
+/// The lowest and the highest index of some entries.
+#[derive(Clone, Copy)]
+struct IndexBounds {
+    first: u64,
+    last: u64,
+}
+
+/// The segments that have records, from the oldest to the newest.
 #[derive(Default)]
 pub(super) struct Space {
     segments: VecDeque<Segment>,
@@ -35,12 +46,13 @@ impl Space {
         debug_assert!(
             self.segments
                 .back()
-                .is_none_or(|last| last.number + 1 == number)
+                .is_none_or(|last| last.number + 1 == number),
+            "segments are numbered without gaps"
         );
         self.segments.push_back(Segment {
             number,
             file_bytes,
-            live: 0,
+            live_bytes: 0,
             indexes: HashMap::new(),
         });
     }
@@ -52,49 +64,63 @@ impl Space {
         }
     }
 
-    fn segment(&mut self, number: u64) -> Option<&mut Segment> {
-        let place = number.checked_sub(self.segments.front()?.number)?;
+    fn segment_mut(&mut self, number: u64) -> Option<&mut Segment> {
+        let oldest = self.segments.front()?;
+        let place = number.checked_sub(oldest.number)?;
         self.segments.get_mut(usize::try_from(place).ok()?)
     }
 
     /// Adds consecutive entries, which were all written to one segment, to the live data.
     pub(super) fn written(&mut self, shard_id: u32, first: u64, positions: &[Position]) {
-        let Some(position) = positions.first() else {
+        let Some(first_position) = positions.first() else {
             return;
         };
-        let Some(segment) = self.segment(position.segment) else {
+        let Some(segment) = self.segment_mut(first_position.segment) else {
             return;
         };
-        segment.live += positions
-            .iter()
-            .map(|position| u64::from(position.charge))
-            .sum::<u64>();
+
+        for position in positions {
+            segment.live_bytes += u64::from(position.charge);
+        }
+
         let last = first + (positions.len() as u64 - 1);
-        let indexes = segment.indexes.entry(shard_id).or_insert((first, last));
-        *indexes = (indexes.0.min(first), indexes.1.max(last));
+        let written = IndexBounds { first, last };
+        let bounds = segment.indexes.entry(shard_id).or_insert(written);
+        bounds.first = bounds.first.min(first);
+        bounds.last = bounds.last.max(last);
     }
 
     /// Removes an entry from the live data.
     pub(super) fn freed(&mut self, position: Position) {
-        if let Some(segment) = self.segment(position.segment) {
-            debug_assert!(segment.live >= u64::from(position.charge));
-            segment.live = segment.live.saturating_sub(u64::from(position.charge));
-        }
+        let Some(segment) = self.segment_mut(position.segment) else {
+            return;
+        };
+
+        let charge = u64::from(position.charge);
+        debug_assert!(
+            segment.live_bytes >= charge,
+            "a segment's live bytes include every entry in it"
+        );
+        segment.live_bytes = segment.live_bytes.saturating_sub(charge);
     }
 
     /// If the oldest segment has no live data, removes it from the list and returns its number.
     pub(super) fn take_dead(&mut self) -> Option<u64> {
+        // The newest segment stays, since it is being written.
         if self.segments.len() < 2 {
             return None;
         }
-        self.segments
-            .pop_front_if(|oldest| oldest.live == 0)
-            .map(|oldest| oldest.number)
+
+        let dead = self
+            .segments
+            .pop_front_if(|oldest| oldest.live_bytes == 0)?;
+        Some(dead.number)
     }
 
     /// Whether the oldest segment's live entries should be relocated.
     pub(super) fn is_sparse(&self) -> bool {
-        self.segments.len() > SEGMENTS_KEPT && self.live_bytes() < self.file_bytes() / 4
+        self.segments.len() > SEGMENTS_KEPT
+            && self.live_bytes() < self.file_bytes() / SIZE_PER_LIVE_BYTE_MAX
     }
 
     /// Returns the number of the oldest segment, a shard that may still have entries in it, and the
@@ -102,11 +128,8 @@ impl Space {
     /// call this again for the next shard.
     pub(super) fn oldest(&self) -> Option<(u64, u32, (u64, u64))> {
         let oldest = self.segments.front()?;
-        oldest
-            .indexes
-            .iter()
-            .next()
-            .map(|(shard_id, indexes)| (oldest.number, *shard_id, *indexes))
+        let (shard_id, bounds) = oldest.indexes.iter().next()?;
+        Some((oldest.number, *shard_id, (bounds.first, bounds.last)))
     }
 
     /// Marks a shard's entries in the oldest segment as relocated: those before `next`, or all of
@@ -115,18 +138,24 @@ impl Space {
         let Some(oldest) = self.segments.front_mut() else {
             return;
         };
-        match (next, oldest.indexes.get_mut(&shard_id)) {
-            (Some(next), Some(indexes)) if next <= indexes.1 => indexes.0 = next,
-            _ => drop(oldest.indexes.remove(&shard_id)),
+
+        if let Some(next) = next
+            && let Some(bounds) = oldest.indexes.get_mut(&shard_id)
+            && next <= bounds.last
+        {
+            bounds.first = next;
+        } else {
+            oldest.indexes.remove(&shard_id);
         }
     }
 
+    /// Returns the number of segments.
     pub(super) fn segments(&self) -> usize {
         self.segments.len()
     }
 
     pub(super) fn live_bytes(&self) -> u64 {
-        self.segments.iter().map(|segment| segment.live).sum()
+        self.segments.iter().map(|segment| segment.live_bytes).sum()
     }
 
     pub(super) fn file_bytes(&self) -> u64 {
