@@ -25,14 +25,14 @@ impl Contested {
         // no value may be read without one.
         let mut users: BTreeSet<Bytes> = lost.users.iter().cloned().collect();
         for read in &lost.reads {
-            users.extend(user_of(read));
-            if read.table() == Table::Objects
-                && read.end.is_none()
-                && database_of_entry(&read.key).is_some()
-            {
+            if let Some(user) = user_of(read) {
+                users.insert(user);
+            }
+            if is_of_database_entry(read) {
                 self.entry_keys.insert(read.key.clone());
             }
         }
+
         lost.users = users.into_iter().collect();
         lost
     }
@@ -45,9 +45,8 @@ impl Contested {
                 key: key.clone(),
                 ..RemoteRead::default()
             };
-            if user_of(&read).is_some_and(|user| lock.users.contains(&user))
-                && !lock.reads.contains(&read)
-            {
+            let locks_its_user = user_of(&read).is_some_and(|user| lock.users.contains(&user));
+            if locks_its_user && !lock.reads.contains(&read) {
                 lock.reads.push(read);
             }
         }
@@ -56,10 +55,19 @@ impl Contested {
 
 /// Returns the user whose lock a read needs; `None` for a range that is locked itself.
 fn user_of(read: &RemoteRead) -> Option<Bytes> {
-    match read.end {
-        Some(_) => Some(read.user.clone()).filter(|user| !user.is_empty()),
-        None => lock_name(read.table(), &read.key).map(|user| user.into_owned().into()),
+    let is_range = read.end.is_some();
+    if !is_range {
+        let user = lock_name(read.table(), &read.key)?;
+        return Some(Bytes::from(user.into_owned()));
     }
+    if read.user.is_empty() {
+        return None;
+    }
+    Some(read.user.clone())
+}
+
+fn is_of_database_entry(read: &RemoteRead) -> bool {
+    read.table() == Table::Objects && read.end.is_none() && database_of_entry(&read.key).is_some()
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Lock, Table};
@@ -40,7 +41,10 @@ impl Footprint {
 
     /// Returns the footprint of a scan of `start <= key < end`.
     pub fn of_scan(start: &[u8], end: Option<&[u8]>) -> Footprint {
-        only_user(start, end).map_or_else(Footprint::everything, Footprint::of_key)
+        match only_user(start, end) {
+            Some(user) => Footprint::of_key(user),
+            None => Footprint::everything(),
+        }
     }
 
     /// Returns the footprint of a read that may see any user.
@@ -53,9 +57,13 @@ impl Footprint {
 
     /// Whether the two cannot be locked at the same time.
     pub fn overlaps(&self, other: &Footprint) -> bool {
-        self.has_range && !other.users.is_empty()
-            || other.has_range && !self.users.is_empty()
-            || !self.users.is_disjoint(&other.users)
+        if self.has_range && !other.users.is_empty() {
+            return true;
+        }
+        if other.has_range && !self.users.is_empty() {
+            return true;
+        }
+        !self.users.is_disjoint(&other.users)
     }
 
     /// Adds another footprint.
@@ -69,35 +77,52 @@ impl Footprint {
 /// has a closing brace, which ends the hash tag early. The slot of a lock's name is always that of
 /// the locked data.
 pub fn lock_name_of_user(user: &[u8]) -> Cow<'_, [u8]> {
-    match user.contains(&b'}') {
-        true => routing_key(&key_of_user(user)).to_vec().into(),
-        false => user.into(),
+    if !user.contains(&b'}') {
+        return Cow::Borrowed(user);
     }
+    let key = key_of_user(user);
+    Cow::Owned(routing_key(&key).to_vec())
 }
 
 /// Returns the name under which an entry is locked; `None` if it belongs to no user.
 #[inline]
 pub(super) fn lock_name(table: Table, key: &[u8]) -> Option<Cow<'_, [u8]>> {
     if table == Table::Data {
-        return Some(routing_key(key).into());
+        return Some(Cow::Borrowed(routing_key(key)));
     }
+
     let owner = owner_of(table, key, true)?;
     // The owner of a timer or a collection is a routing key already.
     let needs_tag =
         owner.contains(&b'}') && !is_timer_entry(table, key) && !is_collection_entry(table, key);
-    Some(if needs_tag {
-        lock_name_of_user(&owner).into_owned().into()
-    } else {
-        owner
-    })
+    if needs_tag {
+        return Some(Cow::Owned(lock_name_of_user(&owner).into_owned()));
+    }
+    Some(owner)
+}
+
+/// Returns where the text between the braces of a key's hash tag is; `None` if it has no tag.
+pub(super) fn find_hash_tag(key: &[u8]) -> Option<Range<usize>> {
+    let tag = routing_key(key);
+    if tag.len() == key.len() {
+        return None;
+    }
+    let start = key.iter().position(|byte| *byte == b'{')? + 1;
+    Some(start..start + tag.len())
 }
 
 /// Returns the user of all keys with `start <= key < end`, if they all begin with the same complete
 /// hash tag.
 pub(super) fn only_user<'k>(start: &'k [u8], end: Option<&[u8]>) -> Option<&'k [u8]> {
-    let user = Some(routing_key(start)).filter(|user| user.len() < start.len())?;
-    let close = start.iter().position(|byte| *byte == b'{')? + 1 + user.len();
-    (end? <= &[&start[..close], &[b'}' + 1]].concat()[..]).then_some(user)
+    let tag = find_hash_tag(start)?;
+    let end = end?;
+
+    // The first key after all those that begin with `x{ada}` is `x{ada|`.
+    let past_tag = [&start[..tag.end], &[b'}' + 1]].concat();
+    if end > past_tag.as_slice() {
+        return None;
+    }
+    Some(&start[tag])
 }
 
 /// Whether `start <= key < end`. An empty `end` stands for no end.

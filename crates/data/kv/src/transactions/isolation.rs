@@ -13,6 +13,7 @@ use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::SlotRange;
 
 use super::footprint::{is_within, lock_name, only_user};
+use super::remote_data::RemoteValue;
 use super::{Footprint, Needs, RemoteData, lock_name_of_user, locks, read_ahead};
 use crate::state::isolated::{IsolatedView, Reach, Replay};
 use crate::state::per_table::is_empty_range;
@@ -21,6 +22,8 @@ use crate::{Scope, ShardHead, View, ViewError, Visit};
 
 /// A run that has met locks on this many users notes no further ones.
 const BLOCKED_USERS_MAX: usize = 1024;
+/// In place of a user's name, for what concerns all users.
+const ALL_USERS: &[u8] = &[];
 
 /// Where a shard ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,11 +47,19 @@ pub struct Blocked {
 impl Blocked {
     /// Adds the holders of these locks.
     pub fn add_holders<'l>(&mut self, locks: impl IntoIterator<Item = &'l StoredLock>) {
-        self.holders.extend(
-            locks
-                .into_iter()
-                .map(|lock| (lock.transaction_id, lock.age.unwrap_or_default())),
-        );
+        for lock in locks {
+            self.holders
+                .insert(lock.transaction_id, lock.age.unwrap_or_default());
+        }
+    }
+
+    /// Notes a user that the command could not use, or [`ALL_USERS`].
+    fn add_user(&mut self, user: &[u8]) {
+        if user.is_empty() || self.footprint.users.len() >= BLOCKED_USERS_MAX {
+            self.footprint.has_range = true;
+        } else {
+            self.footprint.users.insert(Bytes::copy_from_slice(user));
+        }
     }
 }
 
@@ -66,7 +77,8 @@ pub enum Interruption {
 /// many.
 pub struct Isolation<'v> {
     local: &'v dyn View,
-    buckets: u64,
+    lock_buckets: u64,
+    /// Whether the shard still stores keys that a split has given to another one.
     has_leftovers: bool,
     now_ms: u64,
     boundary: Boundary,
@@ -79,11 +91,43 @@ pub struct Isolation<'v> {
     notes: RefCell<Notes>,
 }
 
+/// What a run has come across so far.
 #[derive(Default)]
 struct Notes {
+    /// The buckets of locks that it has loaded.
     buckets: BTreeMap<u8, Vec<StoredLock>>,
     blocked: Blocked,
     needs: Needs,
+}
+
+/// The part of a scan that lies in other shards' slots.
+#[derive(Clone, Copy)]
+struct RemotePart<'u> {
+    slots: SlotRange,
+    /// The one user that the scan needs there, or [`ALL_USERS`].
+    user: &'u [u8],
+}
+
+impl<'u> RemotePart<'u> {
+    fn of_user(user: &'u [u8]) -> Self {
+        RemotePart {
+            slots: SlotRange::of_key(user),
+            user,
+        }
+    }
+
+    fn of_slots(first: u32, last: u32) -> Self {
+        RemotePart {
+            slots: SlotRange { first, last },
+            user: ALL_USERS,
+        }
+    }
+}
+
+/// The rest of a [`RemotePart`], which the transaction has not read yet.
+struct Gap<'u> {
+    part: RemotePart<'u>,
+    start: Bytes,
 }
 
 impl<'v> Isolation<'v> {
@@ -96,18 +140,19 @@ impl<'v> Isolation<'v> {
         boundary: Boundary,
         scope: Scope<'v>,
     ) -> Self {
+        let home_user = match scope {
+            Scope::Keys(first_key, _) => routing_key(first_key),
+            _ => &[],
+        };
+
         Isolation {
             local,
-            buckets: head.lock_buckets,
+            lock_buckets: head.lock_buckets,
             has_leftovers: head.own_slots.is_some_and(|own| own.has_leftovers),
             now_ms: head.clock_ms,
             boundary,
             scope,
-            home_user: if let Scope::Keys(key, _) = scope {
-                routing_key(key)
-            } else {
-                &[]
-            },
+            home_user,
             remote: None,
             is_discarded: Cell::new(false),
             notes: RefCell::default(),
@@ -132,24 +177,10 @@ impl<'v> Isolation<'v> {
         if !self.notes.borrow().blocked.holders.is_empty() {
             return Some(Interruption::Blocked(self.notes.take().blocked));
         }
+
         self.read_ahead();
-        let databases = self.scope.databases().map(|named| {
-            let id = DatabaseId::new(named.dbfile, named.user.clone(), &named.dbname);
-            (
-                Table::Objects,
-                database_keys::entry_key(&id).into(),
-                lock_name_of_user(&named.user),
-            )
-        });
-        let keys = self
-            .scope
-            .keys()
-            .map(|key| (Table::Data, key.clone(), routing_key(key).into()));
-        for (table, key, user) in keys.chain(databases) {
-            if self.is_remote_user(&user) && self.known(table, &key, &user).is_none() {
-                self.miss(&user, Some((table, &key)));
-            }
-        }
+        self.miss_named_entries();
+
         let mut needs = self.notes.take().needs;
         needs.now_ms = self.now_ms;
         Some(Interruption::Incomplete(needs))
@@ -157,16 +188,33 @@ impl<'v> Isolation<'v> {
 
     /// Adds what a loop over the request's users is likely to need next.
     fn read_ahead(&self) {
-        let users = self
-            .scope
-            .keys()
-            .map(|key| routing_key(key))
-            .filter(|user| self.is_remote_user(user));
-        let guesses = self
-            .remote
-            .map(|remote| read_ahead::guess(&self.notes.borrow().needs, users, remote));
-        for (table, key, user) in guesses.into_iter().flatten() {
-            self.miss(user, Some((table, &key)));
+        let Some(remote) = self.remote else {
+            return;
+        };
+
+        let users = self.scope.keys().map(|key| routing_key(key));
+        let remote_users = users.filter(|user| self.is_remote_user(user));
+        let guesses = read_ahead::guess(&self.notes.borrow().needs, remote_users, remote);
+        for guess in guesses {
+            self.miss_key(guess.table, &guess.key, guess.user);
+        }
+    }
+
+    /// Adds the keys and databases that the request names, whether the run has got to them or not.
+    fn miss_named_entries(&self) {
+        let miss_if_unknown = |table: Table, key: &[u8], user: &[u8]| {
+            if self.is_remote_user(user) && !self.remote_value(table, key, user).is_known() {
+                self.miss_key(table, key, user);
+            }
+        };
+
+        for key in self.scope.keys() {
+            miss_if_unknown(Table::Data, key, routing_key(key));
+        }
+        for database in self.scope.databases() {
+            let id = DatabaseId::new(database.dbfile, database.user.clone(), &database.dbname);
+            let key = database_keys::entry_key(&id);
+            miss_if_unknown(Table::Objects, &key, &lock_name_of_user(&database.user));
         }
     }
 
@@ -182,58 +230,88 @@ impl<'v> Isolation<'v> {
         user != self.home_user && !self.boundary.slots.has_key(user)
     }
 
-    fn known(&self, table: Table, key: &[u8], user: &[u8]) -> Option<Option<Bytes>> {
-        self.remote?.get(table, key, user)
+    fn remote_value(&self, table: Table, key: &[u8], user: &[u8]) -> RemoteValue {
+        match self.remote {
+            Some(remote) => remote.get(table, key, user),
+            None => RemoteValue::Unknown,
+        }
     }
 
     fn has_locked(&self, user: &[u8]) -> bool {
         self.remote.is_some_and(|remote| remote.has_locked(user))
     }
 
-    fn miss(&self, user: &[u8], entry: Option<(Table, &[u8])>) {
+    fn stored_bytes(&self, user: &[u8]) -> u64 {
+        self.remote.map_or(0, |remote| remote.stored_bytes(user))
+    }
+
+    /// Discards the run, and asks for a lock on a user of another shard, unless it is held already.
+    fn miss_user(&self, user: &[u8]) {
         self.is_discarded.set(true);
-        let needs = &mut self.notes.borrow_mut().needs;
         if !self.has_locked(user) {
-            needs.add_user(user);
-        }
-        if let Some((table, key)) = entry {
-            needs.add_key(table, key);
+            self.notes.borrow_mut().needs.add_user(user);
         }
     }
 
-    /// Notes the locks in a bucket that are in the way.
+    /// Like [`Self::miss_user`], and also asks for one of the user's entries.
+    fn miss_key(&self, table: Table, key: &[u8], user: &[u8]) {
+        self.miss_user(user);
+        self.notes.borrow_mut().needs.add_key(table, key);
+    }
+
+    /// Discards the run, and asks for the rest of a scan that ends at `end`.
+    fn miss_range(&self, table: Table, gap: Gap<'_>, end: Option<&[u8]>) {
+        let RemotePart { slots, user } = gap.part;
+        self.is_discarded.set(true);
+        if user != ALL_USERS {
+            self.miss_user(user);
+        }
+
+        let read = RemoteRead {
+            table: table.into(),
+            key: gap.start,
+            end: Some(Bytes::copy_from_slice(end.unwrap_or_default())),
+            slots: Some(slots),
+            user: Bytes::copy_from_slice(user),
+        };
+        self.notes.borrow_mut().needs.add_range(read);
+    }
+
+    /// Discards the run if a lock in this bucket is in the way, and notes the locks that are.
     fn check_bucket(
         &self,
         bucket: u8,
         user: &[u8],
-        blocks: impl Fn(&StoredLock) -> bool,
+        is_in_the_way: impl Fn(&StoredLock) -> bool,
     ) -> Result<(), ViewError> {
-        if self.buckets >> bucket & 1 == 0 {
+        if !locks::has_bucket(self.lock_buckets, bucket) {
             return Ok(());
         }
-        let Notes {
-            buckets, blocked, ..
-        } = &mut *self.notes.borrow_mut();
-        let locks = match buckets.entry(bucket) {
+
+        let notes = &mut *self.notes.borrow_mut();
+        let locks = match notes.buckets.entry(bucket) {
             Entry::Occupied(loaded) => loaded.into_mut(),
-            Entry::Vacant(absent) => absent.insert(
-                locks::load(self.local, bucket).map_err(|failure| ViewError(failure.message))?,
-            ),
-        };
-        if locks.iter().any(&blocks) {
-            self.is_discarded.set(true);
-            blocked.add_holders(locks.iter().filter(|lock| blocks(lock)));
-            match user.is_empty() || blocked.footprint.users.len() >= BLOCKED_USERS_MAX {
-                true => blocked.footprint.has_range = true,
-                false => drop(blocked.footprint.users.insert(Bytes::copy_from_slice(user))),
+            Entry::Vacant(absent) => {
+                let loaded = locks::load(self.local, bucket)
+                    .map_err(|failure| ViewError(failure.message))?;
+                absent.insert(loaded)
             }
+        };
+        if !locks.iter().any(&is_in_the_way) {
+            return Ok(());
         }
+
+        self.is_discarded.set(true);
+        let obstacles = locks.iter().filter(|lock| is_in_the_way(lock));
+        notes.blocked.add_holders(obstacles);
+        notes.blocked.add_user(user);
         Ok(())
     }
 
+    /// Discards the run if this user is locked.
     #[inline]
     fn check_user(&self, user: &[u8]) -> Result<(), ViewError> {
-        if self.buckets == 0 {
+        if self.lock_buckets == 0 {
             return Ok(());
         }
         self.check_bucket(locks::bucket_of(user), user, |lock| {
@@ -241,115 +319,197 @@ impl<'v> Isolation<'v> {
         })
     }
 
-    /// Checks this shard's locks for a scan. Returns the slots of other shards that it needs, each
-    /// with the one user that it needs there, or with an empty name.
-    fn begin_scan<'u>(
-        &self,
-        reach: Reach<'u>,
-        only: Option<&'u [u8]>,
-    ) -> Result<Vec<(SlotRange, &'u [u8])>, ViewError> {
-        let mut elsewhere = Vec::new();
-        let mut users = match (reach, only) {
-            (Reach::Users(users) | Reach::Shard(users), _) => users.to_vec(),
-            (Reach::Cluster, _) => Vec::from_iter(only),
-        };
-        users.retain(|user| only.is_none_or(|only| only == *user));
-        match (reach, only) {
-            (Reach::Users(_), _) => {}
-            (_, Some(user)) => self.check_user(user)?,
-            (_, None) => (0..locks::RANGES)
-                .try_for_each(|bucket| self.check_bucket(bucket, &[], |_| true))?,
+    /// Discards the run if any user is locked.
+    fn check_all_users(&self) -> Result<(), ViewError> {
+        for bucket in 0..locks::RANGE_BUCKET {
+            self.check_bucket(bucket, ALL_USERS, |_| true)?;
         }
-        if let (Reach::Cluster, None, SlotRange { first, last }) =
-            (reach, only, self.boundary.slots)
-        {
-            let below = first
-                .checked_sub(1)
-                .map(|last| SlotRange { first: 0, last });
-            let above = (last < SlotRange::ALL.last).then_some(SlotRange {
-                first: last + 1,
-                ..SlotRange::ALL
-            });
-            elsewhere.extend(below.into_iter().chain(above).map(|slots| (slots, &[][..])));
-        }
-        for user in users {
-            match self.is_remote_user(user) {
-                true => elsewhere.push((SlotRange::of_key(user), user)),
-                false => self.check_user(user)?,
-            }
-        }
-        Ok(if self.boundary.is_open {
-            elsewhere
-        } else {
-            Vec::new()
+        Ok(())
+    }
+
+    /// Discards the run if a lock keeps it from writing an entry of this shard.
+    fn check_local_write(&self, table: Table, key: &[u8], user: &[u8]) -> Result<(), ViewError> {
+        self.check_user(user)?;
+        self.check_bucket(locks::RANGE_BUCKET, user, |lock| {
+            table == Table::Data && locks_range_with(lock, key)
         })
     }
 
-    /// Visits the pairs as far as they are known for all these slots, and notes the rest as missed.
+    /// Discards the run if it lacks something that it needs to write an entry of another shard.
+    fn check_remote_write(&self, table: Table, key: &[u8], user: &[u8]) {
+        if !self.has_locked(user) {
+            // The next run may read the key. A database that read as absent writes pages that it
+            // would never read.
+            if table == Table::Data {
+                self.miss_key(table, key, user);
+            } else {
+                self.miss_user(user);
+            }
+            return;
+        }
+
+        // The user's quota needs the size of the value that is replaced.
+        let needs_old_value = table == Table::Data && self.stored_bytes(user) > 0;
+        if needs_old_value && !self.remote_value(table, key, user).is_known() {
+            self.miss_key(table, key, user);
+        }
+    }
+
+    /// Checks this shard's locks for a scan, and returns what it needs of other shards. `only_user`
+    /// is the user of all keys in the scan's range, if there is one.
+    fn begin_scan<'u>(
+        &self,
+        reach: Reach<'u>,
+        only_user: Option<&'u [u8]>,
+    ) -> Result<Vec<RemotePart<'u>>, ViewError> {
+        let sees_whole_shard = matches!(reach, Reach::Shard(_) | Reach::Cluster);
+        if sees_whole_shard {
+            match only_user {
+                Some(user) => self.check_user(user)?,
+                None => self.check_all_users()?,
+            }
+        }
+
+        let mut parts = Vec::new();
+        if matches!(reach, Reach::Cluster) && only_user.is_none() {
+            parts = self.all_other_slots();
+        }
+
+        let named_users = match reach {
+            Reach::Users(users) | Reach::Shard(users) => users,
+            Reach::Cluster => only_user.as_slice(),
+        };
+        for &user in named_users {
+            if only_user.is_some_and(|only_user| only_user != user) {
+                continue;
+            }
+            if self.is_remote_user(user) {
+                parts.push(RemotePart::of_user(user));
+            } else {
+                self.check_user(user)?;
+            }
+        }
+
+        if !self.boundary.is_open {
+            return Ok(Vec::new());
+        }
+        Ok(parts)
+    }
+
+    /// Returns the slots below this shard's and those above them, for all users.
+    fn all_other_slots(&self) -> Vec<RemotePart<'static>> {
+        let own = self.boundary.slots;
+        let mut parts = Vec::new();
+        if own.first > 0 {
+            parts.push(RemotePart::of_slots(0, own.first - 1));
+        }
+        if own.last < SlotRange::ALL.last {
+            parts.push(RemotePart::of_slots(own.last + 1, SlotRange::ALL.last));
+        }
+        parts
+    }
+
+    /// Visits the pairs as far as they are known for all these parts, and notes the rest as missed.
     /// Of this shard, it only visits keys.
     fn scan_known(
         &self,
         table: Table,
-        elsewhere: Vec<(SlotRange, &[u8])>,
-        (start, end): (&[u8], Option<&[u8]>),
+        parts: &[RemotePart<'_>],
+        start: &[u8],
+        end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
-        let none = RemoteData::default();
-        let remote = self
-            .remote
-            .filter(|_| !elsewhere.is_empty())
-            .unwrap_or(&none);
-        let unknown = elsewhere.into_iter().filter_map(|(slots, user)| {
-            let key = remote
-                .first_unknown(table, start, slots, user)
-                .filter(|key| end.is_none_or(|end| &key[..] < end))?;
-            Some((key, slots, user))
-        });
-        let unknown: Vec<_> = unknown.collect();
-        let known_end = unknown.iter().map(|(key, ..)| &key[..]).min().or(end);
+        let nothing = RemoteData::default();
+        let remote = match self.remote {
+            Some(remote) if !parts.is_empty() => remote,
+            _ => &nothing,
+        };
+
+        // Pairs are visited in order, so the scan cannot go beyond the first gap of any part.
+        let gaps = find_gaps(remote, table, parts, start, end);
+        let first_gap = gaps.iter().map(|gap| &gap.start[..]).min();
+        let known_end = first_gap.or(end);
+
         let mut has_stopped = false;
         if !is_empty_range(start, known_end) {
-            let local = |visit: Visit<'_>| {
-                if table != Table::Data {
-                    return Ok(());
-                }
-                self.local
-                    .scan(Table::Data, start, known_end, &mut |key, stored| {
-                        visit(
-                            key,
-                            if self.has_leftovers && !self.boundary.slots.has_key(key) {
-                                &[]
-                            } else {
-                                stored
-                            },
-                        )
-                    })
+            let scan_local = |visit: Visit<'_>| match table {
+                Table::Data => self.scan_local_keys(start, known_end, visit),
+                _ => Ok(()),
             };
-            scan_merged(
-                local,
-                remote.values(table, start, known_end),
-                &mut |key, stored| {
-                    let flow = visit(key, stored);
-                    has_stopped = flow == ControlFlow::Break(());
-                    flow
-                },
-            )?;
+            let remote_values = remote.values(table, start, known_end);
+            scan_merged(scan_local, remote_values, &mut |key, stored| {
+                let flow = visit(key, stored);
+                has_stopped = flow == ControlFlow::Break(());
+                flow
+            })?;
         }
-        for (key, slots, user) in unknown.iter().filter(|_| !has_stopped) {
-            self.is_discarded.set(true);
-            if !user.is_empty() {
-                self.miss(user, None);
+
+        // A visitor that has seen enough before the first gap has missed nothing.
+        if !has_stopped {
+            for gap in gaps {
+                self.miss_range(table, gap, end);
             }
-            self.notes.borrow_mut().needs.add_range(RemoteRead {
-                table: table.into(),
-                key: key.clone(),
-                end: Some(Bytes::copy_from_slice(end.unwrap_or_default())),
-                slots: Some(*slots),
-                user: Bytes::copy_from_slice(user),
-            });
         }
         Ok(())
     }
+
+    /// Visits this shard's keys. One that a split has given away comes with an empty value.
+    fn scan_local_keys(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
+        self.local
+            .scan(Table::Data, start, end, &mut |key, stored| {
+                let is_leftover = self.has_leftovers && !self.boundary.slots.has_key(key);
+                visit(key, if is_leftover { &[] } else { stored })
+            })
+    }
+
+    fn scan_stash(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
+        if self.is_remote_user(stash_keys::USER) {
+            let part = RemotePart::of_user(stash_keys::USER);
+            return self.scan_known(Table::Objects, &[part], start, end, visit);
+        }
+
+        self.check_user(stash_keys::USER)?;
+        self.local.scan(Table::Objects, start, end, visit)
+    }
+}
+
+/// Whether one of a lock's ranges has this key.
+fn locks_range_with(lock: &StoredLock, key: &[u8]) -> bool {
+    lock.ranges
+        .iter()
+        .any(|range| is_within(key, &range.start, &range.end))
+}
+
+/// Returns what has not been read yet of these parts of a scan of `start <= key < end`.
+fn find_gaps<'u>(
+    remote: &RemoteData,
+    table: Table,
+    parts: &[RemotePart<'u>],
+    start: &[u8],
+    end: Option<&[u8]>,
+) -> Vec<Gap<'u>> {
+    let mut gaps = Vec::new();
+    for &part in parts {
+        if let Some(unknown) = remote.first_unknown(table, start, part.slots, part.user)
+            && !is_empty_range(&unknown, end)
+        {
+            gaps.push(Gap {
+                part,
+                start: unknown,
+            });
+        }
+    }
+    gaps
 }
 
 impl View for Isolation<'_> {
@@ -361,15 +521,18 @@ impl View for Isolation<'_> {
             self.check_user(&user)?;
             return self.local.get(table, key);
         }
-        if let Some(known) = self.known(table, key, &user) {
-            return Ok(known);
+
+        match self.remote_value(table, key, &user) {
+            RemoteValue::Present(value) => return Ok(Some(value)),
+            RemoteValue::Absent => return Ok(None),
+            RemoteValue::Unknown => self.miss_key(table, key, &user),
         }
-        self.miss(&user, Some((table, key)));
+
         // SQLite would keep a page that reads as absent in its cache.
-        match table == Table::Objects && database_keys::database_of_page(key).is_some() {
-            true => Err(ViewError("the page is in another shard".to_owned())),
-            false => Ok(None),
+        if table == Table::Objects && database_keys::database_of_page(key).is_some() {
+            return Err(ViewError("the page is in another shard".to_owned()));
         }
+        Ok(None)
     }
 
     /// Except for the stash, other tables than `TABLE_DATA` are only scanned in this shard.
@@ -383,12 +546,7 @@ impl View for Isolation<'_> {
         match table {
             Table::Data => self.scan_keys(Reach::Cluster, start, end, visit),
             Table::Objects if start.starts_with(&stash_keys::entries_prefix()) => {
-                if self.is_remote_user(stash_keys::USER) {
-                    let elsewhere = vec![(SlotRange::of_key(stash_keys::USER), stash_keys::USER)];
-                    return self.scan_known(table, elsewhere, (start, end), visit);
-                }
-                self.check_user(stash_keys::USER)?;
-                self.local.scan(table, start, end, visit)
+                self.scan_stash(start, end, visit)
             }
             _ => self.local.scan(table, start, end, visit),
         }
@@ -417,47 +575,35 @@ impl IsolatedView for Isolation<'_> {
     }
 
     fn remote_stored_bytes(&self, table: Table, key: &[u8], owner: &[u8]) -> Option<u64> {
-        self.is_remote(table, key)
-            .then(|| self.remote.map_or(0, |remote| remote.stored_bytes(owner)))
+        if !self.is_remote(table, key) {
+            return None;
+        }
+        Some(self.stored_bytes(owner))
     }
 
     fn check_write(&self, table: Table, key: &[u8]) -> Result<(), ViewError> {
         let Some(user) = lock_name(table, key) else {
             return Ok(());
         };
+
         if self.is_remote_user(&user) {
-            if !self.has_locked(&user) {
-                // The next run may read the key. A database that read as absent writes pages that
-                // it would never read.
-                self.miss(&user, Some((table, key)).filter(|_| table == Table::Data));
-            } else if table == Table::Data
-                && self
-                    .remote
-                    .is_some_and(|remote| remote.stored_bytes(&user) > 0)
-                && self.known(table, key, &user).is_none()
-            {
-                // The user's quota needs the size of the value that is replaced.
-                self.miss(&user, Some((table, key)));
-            }
-        } else if self.buckets != 0 {
-            self.check_user(&user)?;
-            let has_key = |lock: &StoredLock| {
-                lock.ranges
-                    .iter()
-                    .any(|range| is_within(key, &range.start, &range.end))
-            };
-            self.check_bucket(locks::RANGES, &user, |lock| {
-                table == Table::Data && has_key(lock)
-            })?;
+            self.check_remote_write(table, key, &user);
+        } else if self.lock_buckets != 0 {
+            self.check_local_write(table, key, &user)?;
         }
         Ok(())
     }
 
     fn get_if_known(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        match lock_name(table, key).filter(|user| self.is_remote_user(user)) {
-            Some(user) => Ok(self.known(table, key, &user).flatten()),
-            None => self.local.get(table, key),
+        if let Some(user) = lock_name(table, key)
+            && self.is_remote_user(&user)
+        {
+            return match self.remote_value(table, key, &user) {
+                RemoteValue::Present(value) => Ok(Some(value)),
+                RemoteValue::Absent | RemoteValue::Unknown => Ok(None),
+            };
         }
+        self.local.get(table, key)
     }
 
     fn scan_keys(
@@ -470,7 +616,8 @@ impl IsolatedView for Isolation<'_> {
         if is_empty_range(start, end) {
             return Ok(());
         }
-        let elsewhere = self.begin_scan(reach, only_user(start, end))?;
-        self.scan_known(Table::Data, elsewhere, (start, end), visit)
+
+        let parts = self.begin_scan(reach, only_user(start, end))?;
+        self.scan_known(Table::Data, &parts, start, end, visit)
     }
 }

@@ -15,13 +15,21 @@ const BYTES_MAX: usize = 1 << 20;
 /// What each of them counts besides its length.
 const OVERHEAD_BYTES: usize = 32;
 
+/// A single key that a run has missed.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct MissedKey {
+    pub(super) table: Table,
+    pub(super) key: Bytes,
+}
+
 /// The users to lock, and the data to read.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Needs {
     users: BTreeSet<Bytes>,
-    keys: BTreeSet<(Table, Bytes)>,
+    keys: BTreeSet<MissedKey>,
     /// Each has its slots. Without a user, the range itself is locked.
     ranges: Vec<RemoteRead>,
+    /// The size of all that was missed, including what there was no room for.
     bytes: usize,
     /// The time that the run saw, in Unix milliseconds.
     pub now_ms: u64,
@@ -35,13 +43,21 @@ impl Needs {
         self.bytes == 0
     }
 
-    fn has_room(&mut self, bytes: usize) -> bool {
+    fn count(&mut self, bytes: usize) {
         self.bytes += bytes + OVERHEAD_BYTES;
+    }
+
+    fn is_within_limit(&self) -> bool {
         self.bytes <= BYTES_MAX
     }
 
     pub(super) fn add_user(&mut self, user: &[u8]) {
-        if !self.users.contains(user) && self.has_room(user.len()) {
+        if self.users.contains(user) {
+            return;
+        }
+
+        self.count(user.len());
+        if self.is_within_limit() {
             self.users.insert(Bytes::copy_from_slice(user));
         }
     }
@@ -49,72 +65,110 @@ impl Needs {
     /// Its user must have been added before, unless it is locked already. Once there is no room for
     /// a user, there is none for its keys.
     pub(super) fn add_key(&mut self, table: Table, key: &[u8]) {
-        let entry = (table, Bytes::copy_from_slice(key));
-        if !self.keys.contains(&entry) && self.has_room(key.len()) {
-            self.keys.insert(entry);
+        let missed = MissedKey {
+            table,
+            key: Bytes::copy_from_slice(key),
+        };
+        if self.keys.contains(&missed) {
+            return;
+        }
+
+        self.count(key.len());
+        if self.is_within_limit() {
+            self.keys.insert(missed);
         }
     }
 
-    /// Returns the keys that were missed.
-    pub(super) fn keys(&self) -> impl ExactSizeIterator<Item = &(Table, Bytes)> {
-        self.keys.iter()
-    }
-
     pub(super) fn add_range(&mut self, read: RemoteRead) {
-        let bytes = read.key.len() + read.end.as_ref().map_or(0, Bytes::len) + read.user.len();
-        if self.ranges.last() != Some(&read) && self.has_room(bytes) {
+        if self.ranges.last() == Some(&read) {
+            return;
+        }
+
+        let end_bytes = read.end.as_ref().map_or(0, Bytes::len);
+        self.count(read.key.len() + end_bytes + read.user.len());
+        if self.is_within_limit() {
             self.ranges.push(read);
         }
     }
 
+    /// Returns the keys that were missed.
+    pub(super) fn keys(&self) -> &BTreeSet<MissedKey> {
+        &self.keys
+    }
+
     /// Returns a Lock for each shard that is needed, with its slots, users, ranges and reads.
     pub fn by_shard(&self, map: &ShardMap) -> BTreeMap<u32, Lock> {
-        fn lock_of(
-            locks: &mut BTreeMap<u32, Lock>,
-            (shard_id, slots): (u32, SlotRange),
-        ) -> &mut Lock {
-            locks.entry(shard_id).or_insert_with(|| Lock {
-                slots: Some(slots),
-                ..Lock::default()
-            })
-        }
-        let mut locks = BTreeMap::new();
-        let shard_of = |user: &[u8]| map.find(SlotRange::of_key(user).first);
+        let mut round = Round {
+            map,
+            locks: BTreeMap::new(),
+        };
         for user in &self.users {
-            lock_of(&mut locks, shard_of(user)).users.push(user.clone());
+            round.add_user(user);
         }
-        for (table, key) in &self.keys {
-            let read = RemoteRead {
-                table: (*table).into(),
-                key: key.clone(),
-                ..RemoteRead::default()
-            };
-            lock_of(
-                &mut locks,
-                shard_of(&lock_name(*table, key).unwrap_or_default()),
-            )
-            .reads
-            .push(read);
+        for missed in &self.keys {
+            round.add_key(missed);
         }
         for read in &self.ranges {
-            let wanted = read.slots.unwrap_or(SlotRange::ALL);
-            for shard in map
-                .shards()
-                .filter(|(_, slots)| slots.first <= wanted.last && wanted.first <= slots.last)
-            {
-                let lock = lock_of(&mut locks, shard);
-                if read.user.is_empty() {
-                    lock.ranges.push(KeyRange {
-                        start: read.key.clone(),
-                        end: read.end.clone().unwrap_or_default(),
-                    });
-                }
-                lock.reads.push(RemoteRead {
-                    slots: Some(shard.1),
-                    ..read.clone()
+            round.add_range(read);
+        }
+        round.locks
+    }
+}
+
+/// Collects one round of Locks.
+struct Round<'m> {
+    map: &'m ShardMap,
+    /// By shard.
+    locks: BTreeMap<u32, Lock>,
+}
+
+impl Round<'_> {
+    fn add_user(&mut self, user: &Bytes) {
+        self.lock_for_user(user).users.push(user.clone());
+    }
+
+    fn add_key(&mut self, missed: &MissedKey) {
+        let user = lock_name(missed.table, &missed.key).unwrap_or_default();
+        let read = RemoteRead {
+            table: missed.table.into(),
+            key: missed.key.clone(),
+            ..RemoteRead::default()
+        };
+        self.lock_for_user(&user).reads.push(read);
+    }
+
+    /// Asks each shard that has some of the range's slots for its part.
+    fn add_range(&mut self, read: &RemoteRead) {
+        let wanted = read.slots.unwrap_or(SlotRange::ALL);
+        for (shard_id, slots) in self.map.shards() {
+            if slots.last < wanted.first || wanted.last < slots.first {
+                continue;
+            }
+
+            let lock = self.lock_for_shard(shard_id, slots);
+            // A range of one user's keys is protected by the lock on that user.
+            if read.user.is_empty() {
+                lock.ranges.push(KeyRange {
+                    start: read.key.clone(),
+                    end: read.end.clone().unwrap_or_default(),
                 });
             }
+            lock.reads.push(RemoteRead {
+                slots: Some(slots),
+                ..read.clone()
+            });
         }
-        locks
+    }
+
+    fn lock_for_user(&mut self, user: &[u8]) -> &mut Lock {
+        let (shard_id, slots) = self.map.find(SlotRange::of_key(user).first);
+        self.lock_for_shard(shard_id, slots)
+    }
+
+    fn lock_for_shard(&mut self, shard_id: u32, slots: SlotRange) -> &mut Lock {
+        self.locks.entry(shard_id).or_insert_with(|| Lock {
+            slots: Some(slots),
+            ..Lock::default()
+        })
     }
 }

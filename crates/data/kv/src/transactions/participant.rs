@@ -1,7 +1,7 @@
 //! Evaluates Lock and Release, in a shard that takes part in another shard's transaction.
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
@@ -31,181 +31,215 @@ const VISITED_BYTES_MAX: usize = 16 << 20;
 
 /// Stores a lock, and reads what it asks for, as far as `read_bytes_max` allows. The caller has
 /// checked that no other lock is in the way, and fills in what is known about the users.
-pub fn lock(command: &Lock, token: u64, tx: &mut Transaction<'_>) -> Result<Locked, Failure> {
+pub fn lock(
+    command: &Lock,
+    token: u64,
+    transaction: &mut Transaction<'_>,
+) -> Result<Locked, Failure> {
+    let now_ms = transaction.now_ms();
     let stored = StoredLock {
         transaction_id: command.transaction_id,
         token,
         age: command.age,
         home_slot: command.home_slot,
-        locked_at_ms: tx.now_ms(),
+        locked_at_ms: now_ms,
         users: command.users.clone(),
         ranges: command.ranges.clone(),
     };
-    let buckets = locks::add(tx, stored)?;
-    let mut reader = Reader {
-        tx,
-        answer: Locked::default(),
-        bytes_left: command.read_bytes_max as usize,
-        visited: 0,
-    };
-    for read in &command.reads {
-        if reader.is_full() {
-            break;
-        }
-        if read.end.is_some() {
-            reader.range(read)?
-        } else {
-            reader.key(read)?
-        }
-    }
-    let Reader { answer, .. } = reader;
-    let owners = answer
-        .reads
-        .iter()
-        .filter(|read| read.end.is_none())
-        .map(|read| (read.table(), &read.key));
-    let owners = owners.chain(
-        answer
-            .entries
-            .iter()
-            .map(|entry| (entry.table(), &entry.key)),
-    );
-    let owners = owners
-        .filter_map(|(table, key)| Some(Bytes::from(owner_of(table, key, false)?.into_owned())));
-    let names: BTreeSet<Bytes> = command.users.iter().cloned().chain(owners).collect();
-    Ok(Locked {
-        receipt: (buckets != 0).then_some(LockReceipt {
+    let buckets = locks::add(transaction, stored)?;
+
+    let mut reader = Reader::new(transaction, command.read_bytes_max as usize);
+    reader.read_all(&command.reads)?;
+
+    let mut answer = reader.answer;
+    answer.revision = transaction.head().revision;
+    answer.clock_ms = now_ms;
+    answer.users = users_concerned(command, &answer);
+    // A Lock that only reads more of what is locked already leaves nothing to release.
+    if buckets != 0 {
+        answer.receipt = Some(LockReceipt {
             slots: command.slots,
             token,
             buckets,
-            locked_at_ms: tx.now_ms(),
-        }),
-        revision: tx.head().revision,
-        clock_ms: tx.now_ms(),
-        users: names
-            .into_iter()
-            .map(|name| LockedUser {
-                name,
-                ..LockedUser::default()
-            })
-            .collect(),
-        ..answer
-    })
+            locked_at_ms: now_ms,
+        });
+    }
+    Ok(answer)
 }
 
-struct Reader<'t, 'v> {
-    tx: &'t Transaction<'v>,
-    answer: Locked,
-    bytes_left: usize,
-    visited: usize,
-}
-
-impl Reader<'_, '_> {
-    fn is_full(&self) -> bool {
-        self.bytes_left == 0 || self.visited >= VISITED_BYTES_MAX
+/// Returns the users that were locked, and the owners of the keys that were found or are missing.
+/// Only their names are filled in.
+fn users_concerned(command: &Lock, answer: &Locked) -> Vec<LockedUser> {
+    let mut names: BTreeSet<Bytes> = command.users.iter().cloned().collect();
+    let mut add_owner = |table: Table, key: &[u8]| {
+        if let Some(owner) = owner_of(table, key, false) {
+            names.insert(Bytes::from(owner.into_owned()));
+        }
+    };
+    for read in &answer.reads {
+        if read.end.is_none() {
+            add_owner(read.table(), &read.key);
+        }
+    }
+    for entry in &answer.entries {
+        add_owner(entry.table(), &entry.key);
     }
 
-    fn add(&mut self, table: Table, key: Bytes, value: Bytes) {
+    let users = names.into_iter().map(|name| LockedUser {
+        name,
+        ..LockedUser::default()
+    });
+    users.collect()
+}
+
+/// Fills in the entries and the reads of a Lock's answer.
+struct Reader<'t, 'v> {
+    transaction: &'t Transaction<'v>,
+    answer: Locked,
+    /// The room that is left in the answer.
+    bytes_left: usize,
+    /// The size of all that its scans have looked at, whether it was wanted or not.
+    visited_bytes: usize,
+}
+
+impl<'t, 'v> Reader<'t, 'v> {
+    fn new(transaction: &'t Transaction<'v>, bytes_max: usize) -> Self {
+        Reader {
+            transaction,
+            answer: Locked::default(),
+            bytes_left: bytes_max,
+            visited_bytes: 0,
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes_left == 0 || self.visited_bytes >= VISITED_BYTES_MAX
+    }
+
+    fn add_entry(&mut self, table: Table, key: Bytes, value: Bytes) {
         self.bytes_left = self.bytes_left.saturating_sub(key.len() + value.len());
         self.answer.entries.push(effect::put(table, key, value));
     }
 
-    fn key(&mut self, read: &RemoteRead) -> Result<(), Failure> {
+    /// Does the reads in order, until the answer is full.
+    fn read_all(&mut self, reads: &[RemoteRead]) -> Result<(), Failure> {
+        for read in reads {
+            if self.is_full() {
+                break;
+            }
+            if read.end.is_some() {
+                self.read_range(read)?;
+            } else {
+                self.read_key(read)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn read_key(&mut self, read: &RemoteRead) -> Result<(), Failure> {
         let table = read.table();
-        let key = &read.key;
-        let Some(value) = self.tx.read(table, key)? else {
+        let Some(value) = self.transaction.read(table, &read.key)? else {
+            // The answer lists the single keys that are missing among its reads.
             self.answer.reads.push(read.clone());
             return Ok(());
         };
-        self.add(table, key.clone(), value.clone());
-        if table != Table::Objects {
-            return Ok(());
+
+        self.add_entry(table, read.key.clone(), value.clone());
+        if table == Table::Objects {
+            self.read_related_pages(&read.key, value)?;
         }
+        Ok(())
+    }
+
+    /// Adds the pages that come with an entry of `TABLE_OBJECTS`. Each page that the transaction
+    /// missed later would cost it another run.
+    fn read_related_pages(&mut self, key: &[u8], value: Bytes) -> Result<(), Failure> {
         if let Some((set, Some(number))) = PageSet::parse(key) {
-            let first = number - number % COLLECTION_PAGES;
-            let end = Some(set.page_key(first.saturating_add(COLLECTION_PAGES)));
-            let slots = Some(SlotRange::of_key(&set.user));
-            let user = Bytes::copy_from_slice(&set.user);
-            return self.range(&RemoteRead {
-                key: set.page_key(first),
-                end,
-                slots,
-                user,
-                table: read.table,
-            });
+            return self.read_range(&block_of_page(&set, number));
         }
+
         if let Some(id) = database_of_entry(key) {
             let entry = StoredDatabase::decode(value).map_err(Failure::internal)?;
-            return self.pages(
-                &page_prefix(&id, entry.page_set),
-                1..=entry.page_count,
-                FIRST_PAGES_BYTES,
-            );
+            let prefix = page_prefix(&id, entry.page_set);
+            return self.read_database_pages(&prefix, 1..=entry.page_count, FIRST_PAGES_BYTES);
         }
-        match key
-            .split_last_chunk()
-            .filter(|_| database_of_page(key).is_some())
+
+        if database_of_page(key).is_some()
+            && let Some((prefix, number)) = key.split_last_chunk()
         {
-            Some((prefix, number)) => self.pages(
-                prefix,
-                u32::from_be_bytes(*number).saturating_add(1)..=u32::MAX,
-                NEXT_PAGES_BYTES,
-            ),
-            None => Ok(()),
+            let next = u32::from_be_bytes(*number).saturating_add(1);
+            return self.read_database_pages(prefix, next..=u32::MAX, NEXT_PAGES_BYTES);
         }
+        Ok(())
     }
 
-    fn pages(
+    /// Adds pages until one is missing, or they have reached this size.
+    fn read_database_pages(
         &mut self,
         prefix: &[u8],
-        numbers: std::ops::RangeInclusive<u32>,
+        numbers: RangeInclusive<u32>,
         bytes: usize,
     ) -> Result<(), Failure> {
-        let until = self.bytes_left.saturating_sub(bytes);
-        for key in numbers.map(|number| page_key(prefix, number)) {
-            if self.bytes_left <= until {
+        let bytes_left_at_end = self.bytes_left.saturating_sub(bytes);
+        for number in numbers {
+            if self.bytes_left <= bytes_left_at_end {
                 break;
             }
-            let Some(page) = self.tx.read(Table::Objects, &key)? else {
+            let key = page_key(prefix, number);
+            let Some(page) = self.transaction.read(Table::Objects, &key)? else {
                 break;
             };
-            self.add(Table::Objects, key, page);
+            self.add_entry(Table::Objects, key, page);
         }
         Ok(())
     }
 
-    fn range(&mut self, read: &RemoteRead) -> Result<(), Failure> {
-        let tx = self.tx;
-        let until = self.bytes_left.saturating_sub(RANGE_BYTES);
-        let mut reached = read.clone();
+    /// Adds a range's entries, and the range itself as far as it was read.
+    fn read_range(&mut self, read: &RemoteRead) -> Result<(), Failure> {
+        let transaction = self.transaction;
         let table = read.table();
-        tx.scan_table(
-            table,
-            &read.key,
-            read.end.as_deref().filter(|end| !end.is_empty()),
-            &mut |key, stored| {
-                if self.bytes_left <= until || self.is_full() {
-                    reached.end = Some(Bytes::copy_from_slice(key));
-                    return ControlFlow::Break(());
-                }
-                self.visited += key.len() + stored.len();
-                let is_wanted = |user: &[u8]| {
-                    (read.user.is_empty() || user == read.user)
-                        && read.slots.is_some_and(|slots| slots.has_key(user))
-                };
-                if lock_name(table, key).is_some_and(|user| is_wanted(&user)) {
-                    self.add(
-                        table,
-                        Bytes::copy_from_slice(key),
-                        Bytes::copy_from_slice(stored),
-                    );
-                }
-                ControlFlow::Continue(())
-            },
-        )?;
-        self.answer.reads.push(reached);
+        let end = read.end.as_deref().filter(|end| !end.is_empty());
+        let bytes_left_at_end = self.bytes_left.saturating_sub(RANGE_BYTES);
+
+        let mut covered = read.clone();
+        transaction.scan_table(table, &read.key, end, &mut |key, stored| {
+            if self.bytes_left <= bytes_left_at_end || self.is_full() {
+                covered.end = Some(Bytes::copy_from_slice(key));
+                return ControlFlow::Break(());
+            }
+
+            self.visited_bytes += key.len() + stored.len();
+            if is_wanted(read, table, key) {
+                let value = Bytes::copy_from_slice(stored);
+                self.add_entry(table, Bytes::copy_from_slice(key), value);
+            }
+            ControlFlow::Continue(())
+        })?;
+
+        self.answer.reads.push(covered);
         Ok(())
     }
+}
+
+/// Returns the read of a collection's page together with the others in its block.
+fn block_of_page(set: &PageSet, number: u64) -> RemoteRead {
+    let first = number - number % COLLECTION_PAGES;
+    RemoteRead {
+        table: Table::Objects.into(),
+        key: set.page_key(first),
+        end: Some(set.page_key(first.saturating_add(COLLECTION_PAGES))),
+        slots: Some(SlotRange::of_key(&set.user)),
+        user: Bytes::copy_from_slice(&set.user),
+    }
+}
+
+/// Whether a key within a range belongs to the range's user, if it has one, and to its slots.
+fn is_wanted(range: &RemoteRead, table: Table, key: &[u8]) -> bool {
+    let Some(user) = lock_name(table, key) else {
+        return false;
+    };
+    let is_of_user = range.user.is_empty() || *user == *range.user;
+    is_of_user && range.slots.is_some_and(|slots| slots.has_key(&user))
 }
 
 /// Drops a transaction's locks, and applies its writes if it has locked with one of the command's
@@ -213,25 +247,35 @@ impl Reader<'_, '_> {
 pub fn release(
     command: &Release,
     open: impl Fn(&Effect) -> Result<Option<Effect>, Failure>,
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
-    let tokens = locks::remove(tx, command.transaction_id, command.buckets)?;
-    if tokens.iter().any(|token| command.tokens.contains(token)) {
-        for write in &command.writes {
-            open(write)?.map_or(Ok(()), |write| apply(&write, tx))?;
+    let tokens = locks::remove(transaction, command.transaction_id, command.buckets)?;
+
+    // A late copy of a Lock gets another token, so that the writes are not applied again when its
+    // lock is released.
+    let has_token = tokens.iter().any(|token| command.tokens.contains(token));
+    if !has_token {
+        return Ok(());
+    }
+
+    for sealed in &command.writes {
+        if let Some(write) = open(sealed)? {
+            apply(&write, transaction)?;
         }
     }
     Ok(())
 }
 
 /// Applies a write that another shard has committed. It keeps its version, and no limit applies.
-fn apply(write: &Effect, tx: &mut Transaction<'_>) -> Result<(), Failure> {
+fn apply(write: &Effect, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
     if write.table() == Table::Data {
-        tx.note_change(&write.key)?;
-    } else if let Some(id) = database_of_entry(&write.key).filter(|_| tx.head().guard.is_some())
-        && tx.read(write.table(), &write.key)?.is_none()
+        transaction.note_change(&write.key)?;
+    } else if let Some(id) = database_of_entry(&write.key)
+        && transaction.head().guard.is_some()
+        && transaction.read(write.table(), &write.key)?.is_none()
     {
-        tx.note_new_database(id.slot());
+        transaction.note_new_database(id.slot());
     }
-    restoring::load(write, tx)
+
+    restoring::load(write, transaction)
 }

@@ -10,60 +10,88 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::Table;
-use cirrus_proto::routing::routing_key;
 
-use super::footprint::lock_name;
+use super::footprint::{find_hash_tag, lock_name};
+use super::needs::MissedKey;
 use super::{Needs, RemoteData};
-use crate::tables::{DatabaseId, database_keys};
+use crate::tables::database_keys;
 
 /// A run that has missed more keys than this gets on by itself.
 const MISSED_MAX: usize = 8;
 
-/// Returns further entries to fetch, each with its user. `users` are those that the request names
-/// in other shards, in its order.
+/// An entry that the next run is likely to read.
+pub(super) struct Guess<'u> {
+    pub(super) table: Table,
+    pub(super) key: Bytes,
+    pub(super) user: &'u [u8],
+}
+
+/// Returns further entries to fetch. `users` are those that the request names in other shards, in
+/// its order.
 pub(super) fn guess<'u>(
     needs: &Needs,
     users: impl Iterator<Item = &'u [u8]>,
     remote: &RemoteData,
-) -> Vec<(Table, Bytes, &'u [u8])> {
+) -> Vec<Guess<'u>> {
     if needs.keys().len() > MISSED_MAX {
         return Vec::new();
     }
-    let mut seen = BTreeSet::new();
-    let users: Vec<&[u8]> = users.filter(|user| seen.insert(*user)).collect();
+
+    let users = without_repetitions(users);
     let mut guesses = Vec::new();
-    for (table, missed) in needs.keys() {
-        let alike = users
-            .iter()
-            .filter_map(|user| Some((*table, for_user(*table, missed, user)?, *user)));
-        let (known, unknown): (Vec<_>, Vec<_>) =
-            alike.partition(|(table, key, user)| remote.get(*table, key, user).is_some());
-        guesses.extend(
-            unknown
-                .into_iter()
-                .filter(|(_, key, _)| key != missed)
-                .take(known.len()),
-        );
+    for missed in needs.keys() {
+        guesses.extend(guess_from(missed, &users, remote));
     }
     guesses
 }
 
+fn without_repetitions<'u>(users: impl Iterator<Item = &'u [u8]>) -> Vec<&'u [u8]> {
+    let mut seen = BTreeSet::new();
+    let mut distinct = Vec::new();
+    for user in users {
+        let is_new = seen.insert(user);
+        if is_new {
+            distinct.push(user);
+        }
+    }
+    distinct
+}
+
+/// Returns the missed key for as many further users as it is known for already.
+fn guess_from<'u>(missed: &MissedKey, users: &[&'u [u8]], remote: &RemoteData) -> Vec<Guess<'u>> {
+    let table = missed.table;
+    let mut known_count = 0;
+    let mut guesses = Vec::new();
+    for &user in users {
+        let Some(key) = with_user(missed, user) else {
+            continue;
+        };
+        if remote.get(table, &key, user).is_known() {
+            known_count += 1;
+        } else if key != missed.key {
+            guesses.push(Guess { table, key, user });
+        }
+    }
+
+    guesses.truncate(known_count);
+    guesses
+}
+
 /// Returns the key, or the database's entry, with another user in place of its own.
-fn for_user(table: Table, key: &[u8], user: &[u8]) -> Option<Bytes> {
-    let replaced: Bytes = if table == Table::Data {
-        let tag = Some(routing_key(key)).filter(|tag| tag.len() < key.len())?;
-        let start = key.iter().position(|byte| *byte == b'{')? + 1;
-        [&key[..start], user, &key[start + tag.len()..]]
-            .concat()
-            .into()
+fn with_user(missed: &MissedKey, user: &[u8]) -> Option<Bytes> {
+    let replaced = if missed.table == Table::Data {
+        let tag = find_hash_tag(&missed.key)?;
+        Bytes::from([&missed.key[..tag.start], user, &missed.key[tag.end..]].concat())
     } else {
-        let id = database_keys::database_of_entry(key)?;
-        database_keys::entry_key(&DatabaseId {
-            user: Bytes::copy_from_slice(user),
-            ..id
-        })
-        .into()
+        let mut id = database_keys::database_of_entry(&missed.key)?;
+        id.user = Bytes::copy_from_slice(user);
+        Bytes::from(database_keys::entry_key(&id))
     };
-    let is_of_user = lock_name(table, &replaced).is_some_and(|name| *name == *user);
-    is_of_user.then_some(replaced)
+
+    // A name with a closing brace ends the hash tag early, so the key would be somebody else's.
+    let name = lock_name(missed.table, &replaced)?;
+    if *name != *user {
+        return None;
+    }
+    Some(replaced)
 }

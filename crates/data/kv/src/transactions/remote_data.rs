@@ -13,6 +13,29 @@ use crate::effect;
 use crate::state::isolated::Replay;
 use crate::state::per_table::{PerTable, range};
 
+/// What a transaction knows about an entry of another shard.
+pub(super) enum RemoteValue {
+    /// It has not read the entry yet.
+    Unknown,
+    /// The entry does not exist.
+    Absent,
+    Present(Bytes),
+}
+
+impl RemoteValue {
+    pub(super) fn is_known(&self) -> bool {
+        !matches!(self, RemoteValue::Unknown)
+    }
+}
+
+/// How far the ranges that were read reach, without a gap, from some key and some slot on.
+struct Coverage<'d> {
+    /// The first key that they do not have; `None` if they have all.
+    first_unknown: Option<&'d [u8]>,
+    /// The last slot that all of them have.
+    last_slot: u32,
+}
+
 /// The answers to a transaction's Locks. Nobody else can change this data until the locks are
 /// released.
 #[derive(Clone, Debug, Default)]
@@ -23,7 +46,9 @@ pub struct RemoteData {
     /// the command can record the failure.
     pub refusal: Option<Failure>,
     receipts: Vec<LockReceipt>,
+    /// The names of the users that are locked.
     locked: BTreeSet<Bytes>,
+    /// Those users, and the owners of all that was read.
     users: BTreeMap<Bytes, LockedUser>,
     /// `None`: the key is known to be missing.
     entries: PerTable<BTreeMap<Bytes, Option<Bytes>>>,
@@ -48,19 +73,23 @@ impl RemoteData {
         self.revision = self.revision.max(locked.revision);
         self.receipts.extend(locked.receipt);
         self.locked.extend(users);
+
         for user in locked.users {
             // The first generation counts, since values may have been read with it.
             self.users.entry(user.name.clone()).or_insert(user);
         }
+
         for read in locked.reads {
-            match read.end {
-                Some(_) => self.ranges.push(read),
-                None => drop(self.entries[read.table()].entry(read.key).or_default()),
+            if read.end.is_some() {
+                self.ranges.push(read);
+            } else {
+                self.entries[read.table()].entry(read.key).or_insert(None);
             }
         }
+
         for entry in locked.entries {
-            self.entries[entry.table()]
-                .insert(entry.key.clone(), effect::value_after(&entry).cloned());
+            let value = effect::value_after(&entry).cloned();
+            self.entries[entry.table()].insert(entry.key, value);
         }
     }
 
@@ -93,12 +122,19 @@ impl RemoteData {
         self.users.get(user).map_or(0, |user| user.stored_bytes)
     }
 
-    /// Returns an entry of the user with this lock name; `None` if it is not known.
-    pub(super) fn get(&self, table: Table, key: &[u8], user: &[u8]) -> Option<Option<Bytes>> {
-        self.entries[table].get(key).cloned().or_else(|| {
-            let slot = SlotRange::of_key(user).first;
-            self.range_at(table, key, slot, user).map(|_| None)
-        })
+    /// Returns what is known about an entry of the user with this lock name.
+    pub(super) fn get(&self, table: Table, key: &[u8], user: &[u8]) -> RemoteValue {
+        match self.entries[table].get(key) {
+            Some(Some(value)) => return RemoteValue::Present(value.clone()),
+            Some(None) => return RemoteValue::Absent,
+            None => {}
+        }
+
+        let slot = SlotRange::of_key(user).first;
+        match self.range_at(table, key, slot, user) {
+            Some(_) => RemoteValue::Absent,
+            None => RemoteValue::Unknown,
+        }
     }
 
     /// Finds a range that has this key, for a user or, if the name is empty, for all users in a
@@ -123,19 +159,47 @@ impl RemoteData {
         slots: SlotRange,
         user: &[u8],
     ) -> Option<Bytes> {
-        let mut first = None::<&[u8]>;
+        // Each shard has answered for its own slots, and may have got further than the others.
+        let mut lowest: Option<&[u8]> = None;
         let mut slot = slots.first;
         while slot <= slots.last {
-            let mut until = Some(start);
-            let mut last_slot = slots.last;
-            while let Some(read) = until.and_then(|key| self.range_at(table, key, slot, user)) {
-                until = read.end.as_deref().filter(|end| !end.is_empty());
-                last_slot = last_slot.min(read.slots.map_or(slot, |slots| slots.last));
+            let rest = SlotRange {
+                first: slot,
+                last: slots.last,
+            };
+            let coverage = self.coverage(table, start, rest, user);
+            if let Some(key) = coverage.first_unknown
+                && lowest.is_none_or(|lowest| key < lowest)
+            {
+                lowest = Some(key);
             }
-            first = first.into_iter().chain(until).min();
-            slot = last_slot + 1;
+            slot = coverage.last_slot + 1;
         }
-        first.map(Bytes::copy_from_slice)
+        lowest.map(Bytes::copy_from_slice)
+    }
+
+    /// Follows the ranges that were read in the first of these slots, from `start` on.
+    fn coverage<'d>(
+        &'d self,
+        table: Table,
+        start: &'d [u8],
+        slots: SlotRange,
+        user: &[u8],
+    ) -> Coverage<'d> {
+        let mut first_unknown = Some(start);
+        let mut last_slot = slots.last;
+        while let Some(key) = first_unknown
+            && let Some(read) = self.range_at(table, key, slots.first, user)
+        {
+            first_unknown = read.end.as_deref().filter(|end| !end.is_empty());
+            let last_slot_read = read.slots.map_or(slots.first, |read_slots| read_slots.last);
+            last_slot = last_slot.min(last_slot_read);
+        }
+
+        Coverage {
+            first_unknown,
+            last_slot,
+        }
     }
 
     /// Returns the values with `start <= key < end`. The range must not be empty.
