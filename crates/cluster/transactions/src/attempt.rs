@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_kv::transactions::{Contested, RemoteData, Replay};
+use cirrus_kv::transactions::{Contested, Needs, RemoteData, Replay};
 use cirrus_kv::{Cost, Space, describe};
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Lock, LockReceipt, Locked, reply};
+use cirrus_proto::internal::v1::{Lock, LockReceipt, Locked, StoredCommit, reply};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{CommandResult, Handover, OpenTransaction, RunOutcome, Shard};
@@ -15,7 +15,7 @@ use cirrus_routing::{Router, unexpected};
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::completion::{Decision, Unfinished, send};
+use crate::completion::{ALL_BUCKETS, Decision, Unfinished, send};
 use crate::progress::{Progress, call_of};
 
 /// The discarded runs of a call may together take this many times its limit on processor time,
@@ -36,11 +36,43 @@ pub(crate) enum Ending {
     Answered(Box<CommandResult>),
     /// It has lost against another transaction. If that was in another shard, the next attempt
     /// first waits for this lock there.
-    Conflict(Option<Box<(u32, Lock)>>),
+    Conflict(Option<Box<LostLock>>),
     /// A shard has not answered.
     Unavailable(Failure),
 }
 
+impl Ending {
+    fn failed(failure: Failure) -> Ending {
+        Ending::Answered(Box::new(Err(failure)))
+    }
+}
+
+/// A Lock that a shard has refused, since another transaction was in the way.
+pub(crate) struct LostLock {
+    pub(crate) shard_id: u32,
+    pub(crate) lock: Lock,
+}
+
+/// One of the limits on transactions, and by how much it was exceeded.
+struct ExceededLimit {
+    field: &'static str,
+    actual: usize,
+    limit: usize,
+    text: String,
+}
+
+impl ExceededLimit {
+    fn into_failure(self) -> Failure {
+        let text = format!("{}; nothing was changed", self.text);
+        Failure::new(Reason::TransactionTooLarge, text)
+            .with("field", self.field)
+            .with("actual", self.actual)
+            .with("limit", self.limit)
+    }
+}
+
+/// A transaction from its opening until it commits or gives up. A step that ends it returns the
+/// [`Ending`] as its error.
 pub(crate) struct Attempt<'a> {
     router: &'a Router,
     home: &'a Shard,
@@ -49,6 +81,7 @@ pub(crate) struct Attempt<'a> {
     contested: &'a Contested,
     transaction: OpenTransaction,
     remote: Arc<RemoteData>,
+    /// The home shard, and all others that it has needed.
     shards: BTreeSet<u32>,
     /// Where the transaction may have locks.
     receipts: Vec<LockReceipt>,
@@ -63,18 +96,22 @@ impl<'a> Attempt<'a> {
         contested: &'a Contested,
         limits: Limits,
     ) -> Result<Self, Failure> {
+        let transaction_id = rand::random::<u64>().max(1);
+        let transaction = OpenTransaction::new(home, transaction_id)?;
+        let replay = Replay {
+            seed: rand::random(),
+            now_ms: None,
+        };
+
         Ok(Attempt {
             router,
             home,
             handover,
             limits,
             contested,
-            transaction: OpenTransaction::new(home, rand::random::<u64>().max(1))?,
-            remote: Arc::new(RemoteData::new(Replay {
-                seed: rand::random(),
-                now_ms: None,
-            })),
-            shards: [home.id()].into(),
+            transaction,
+            remote: Arc::new(RemoteData::new(replay)),
+            shards: BTreeSet::from([home.id()]),
             receipts: Vec::new(),
             decision: Decision::Aborted,
         })
@@ -87,124 +124,142 @@ impl<'a> Attempt<'a> {
         progress: &mut Progress,
     ) -> Ending {
         let mut cpu = Duration::ZERO;
-        let mut refused_at = None;
+        let mut first_refused_run = None;
         for number in 1.. {
             if let Err(ending) = self.check_runs(number, cpu) {
                 return ending;
             }
-            if self.remote.refusal.is_some()
-                && number > *refused_at.get_or_insert(number) + RUNS_AFTER_REFUSAL
-            {
-                break;
+            if self.remote.refusal.is_some() {
+                let first_refused = *first_refused_run.get_or_insert(number);
+                if number > first_refused + RUNS_AFTER_REFUSAL {
+                    break;
+                }
             }
+
             if let Err(ending) = self.lock(locks, progress).await {
                 return ending;
             }
-            let needs = match self
-                .transaction
-                .run(
-                    self.home,
-                    self.handover,
-                    self.remote.clone(),
-                    self.round_deadline(),
-                )
-                .await
-            {
-                RunOutcome::Incomplete(needs) => needs,
-                RunOutcome::Conflict => return Ending::Conflict(None),
-                RunOutcome::Closed => {
-                    let text =
-                        "the home shard has lost its leader, or a locked user is being erased";
-                    return Ending::Unavailable(Failure::new(Reason::NotReady, text));
-                }
-                RunOutcome::Ended(result, commit) => {
-                    self.decision = match (&*result, commit) {
-                        (Ok(_), Some(commit)) => Decision::Committed(commit),
-                        (Err(_), Some(_))
-                        | (
-                            Err(Failure {
-                                reason: Reason::OutcomeUnknown,
-                                ..
-                            }),
-                            None,
-                        ) => Decision::Unknown,
-                        (_, None) => Decision::Aborted,
-                    };
-                    return Ending::Answered(result);
-                }
+            let needs = match self.run_once().await {
+                Ok(needs) => needs,
+                Err(ending) => return ending,
             };
+
             cpu += needs.cpu;
             progress.step("run", || {
                 format!("run {number} with locks is discarded, since it needs more")
             });
-            if !self.receipts.is_empty() {
-                Arc::make_mut(&mut self.remote)
-                    .replay
-                    .now_ms
-                    .get_or_insert(needs.now_ms);
-            }
+            self.freeze_time(needs.now_ms);
             locks = match self.router.shard_map() {
                 Ok(map) => needs.by_shard(&map),
                 Err(failure) => return Ending::Unavailable(failure),
             };
         }
-        Ending::Answered(Box::new(Err(Failure::internal(
+
+        Ending::failed(Failure::internal(
             "the command still needs other shards, although its procedure no longer runs",
-        ))))
+        ))
+    }
+
+    /// Runs the command with what is locked so far, and returns what it has missed.
+    async fn run_once(&mut self) -> Result<Needs, Ending> {
+        let remote = self.remote.clone();
+        let deadline = self.round_deadline();
+        let outcome = self
+            .transaction
+            .run(self.home, self.handover, remote, deadline)
+            .await;
+
+        match outcome {
+            RunOutcome::Incomplete(needs) => Ok(needs),
+            RunOutcome::Conflict => Err(Ending::Conflict(None)),
+            RunOutcome::Closed => {
+                let text = "the home shard has lost its leader, or a locked user is being erased";
+                Err(Ending::Unavailable(Failure::new(Reason::NotReady, text)))
+            }
+            RunOutcome::Ended(result, commit) => {
+                self.decision = decision_after(&result, commit);
+                Err(Ending::Answered(result))
+            }
+        }
+    }
+
+    /// Gives all later runs the time of the first one that held a lock, so that keys which are made
+    /// from the time settle.
+    fn freeze_time(&mut self, now_ms: u64) {
+        if self.receipts.is_empty() {
+            return;
+        }
+        let replay = &mut Arc::make_mut(&mut self.remote).replay;
+        replay.now_ms.get_or_insert(now_ms);
     }
 
     /// Checks whether the run with this number may begin, after the earlier ones have taken this
     /// much processor time.
     fn check_runs(&mut self, number: usize, cpu: Duration) -> Result<(), Ending> {
         const ADVICE: &str = "a loop needs fewer if it reads all keys before it uses a value";
-        let limit = self.limits.transaction_runs;
-        if number > limit {
-            let text = format!(
-                "the request still found new keys in other shards after the limit of {limit} runs \
-                 ({ADVICE})"
-            );
-            return self.refuse(text, "limits.transaction_runs", number, limit);
+
+        let runs_max = self.limits.transaction_runs;
+        if number > runs_max {
+            return self.refuse(ExceededLimit {
+                field: "limits.transaction_runs",
+                actual: number,
+                limit: runs_max,
+                text: format!(
+                    "the request still found new keys in other shards after the limit of \
+                     {runs_max} runs ({ADVICE})"
+                ),
+            });
         }
-        let actual = cpu.as_millis() as usize;
-        let limit = self.limits.call_cpu_ms.saturating_mul(CPU_LIMITS_MAX) as usize;
-        if actual > limit && describe(self.handover.command()).properties().cost != Cost::Sql {
-            let text = format!(
-                "{} runs took {actual} ms and still found new keys in other shards, above the \
-                 limit of {limit} ms ({ADVICE})",
-                number - 1
-            );
-            return self.refuse(text, "limits.call_cpu_ms", actual, limit);
+
+        let cpu_ms = cpu.as_millis() as usize;
+        let cpu_max_ms = self.limits.call_cpu_ms.saturating_mul(CPU_LIMITS_MAX) as usize;
+        if cpu_ms > cpu_max_ms && describe(self.handover.command()).properties().cost != Cost::Sql {
+            let earlier_runs = number - 1;
+            return self.refuse(ExceededLimit {
+                field: "limits.call_cpu_ms",
+                actual: cpu_ms,
+                limit: cpu_max_ms,
+                text: format!(
+                    "{earlier_runs} runs took {cpu_ms} ms and still found new keys in other \
+                     shards, above the limit of {cpu_max_ms} ms ({ADVICE})"
+                ),
+            });
         }
         Ok(())
+    }
+
+    fn check_read_bytes(&mut self) -> Result<(), Ending> {
+        let actual = self.remote.bytes();
+        let limit = self.limits.transaction_read_bytes;
+        if actual <= limit {
+            return Ok(());
+        }
+
+        self.refuse(ExceededLimit {
+            field: "limits.transaction_read_bytes",
+            actual,
+            limit,
+            text: format!(
+                "the request reads {actual} bytes from other shards, above the limit of {limit}"
+            ),
+        })
     }
 
     /// Ends a client's request that has exceeded a limit. The cluster's own commands, such as a
     /// schedule's, would only be sent again. They go on instead, and their procedure fails. So does
     /// a call that wants its trace even if it fails.
-    fn refuse(
-        &mut self,
-        text: String,
-        field: &str,
-        actual: usize,
-        limit: usize,
-    ) -> Result<(), Ending> {
-        let failure = Failure::new(
-            Reason::TransactionTooLarge,
-            format!("{text}; nothing was changed"),
-        );
-        let failure = failure
-            .with("field", field)
-            .with("actual", actual)
-            .with("limit", limit);
+    fn refuse(&mut self, exceeded: ExceededLimit) -> Result<(), Ending> {
+        let failure = exceeded.into_failure();
         let command = self.handover.command();
-        if command.caller.is_some()
-            && !call_of(command).is_some_and(|call| call.failure_in_response || call.dry_run)
-        {
-            return Err(Ending::Answered(Box::new(Err(failure))));
+        let is_from_client = command.caller.is_some();
+        let wants_trace =
+            call_of(command).is_some_and(|call| call.failure_in_response || call.dry_run);
+        if is_from_client && !wants_trace {
+            return Err(Ending::failed(failure));
         }
-        Arc::make_mut(&mut self.remote)
-            .refusal
-            .get_or_insert(failure);
+
+        let remote = Arc::make_mut(&mut self.remote);
+        remote.refusal.get_or_insert(failure);
         Ok(())
     }
 
@@ -233,90 +288,105 @@ impl<'a> Attempt<'a> {
         if locks.is_empty() {
             return Ok(());
         }
+
         self.shards.extend(locks.keys());
         let actual = self.shards.len();
         let limit = self.limits.transaction_shards;
         if actual > limit && self.remote.refusal.is_none() {
-            let text = format!("the request needs {actual} shards, above the limit of {limit}");
-            return self.refuse(text, "limits.transaction_shards", actual, limit);
+            return self.refuse(ExceededLimit {
+                field: "limits.transaction_shards",
+                actual,
+                limit,
+                text: format!("the request needs {actual} shards, above the limit of {limit}"),
+            });
         }
-        let shared = Lock {
-            transaction_id: self.transaction.id(),
-            age: Some(self.handover.age()),
-            home_slot: self.handover.home_slot,
-            may_wait: self.receipts.is_empty() && locks.len() == 1,
-            needs_space: describe(self.handover.command()).properties().space == Space::Needed,
-            read_bytes_max: (ROUND_READ_BYTES / locks.len()).max(SHARD_READ_BYTES_MIN) as u64,
-            ..Lock::default()
-        };
+
+        self.fill_in(&mut locks);
+        let deadline = self.round_deadline();
+        let requests = locks
+            .iter()
+            .map(|(shard_id, lock)| self.send(*shard_id, lock, deadline));
+        let answers = join_all(requests).await;
+        progress.step("lock", || describe_round(&locks));
+
+        self.accept_answers(locks, answers)?;
+        self.check_read_bytes()
+    }
+
+    /// Completes the Locks of a round, which so far only say what they lock and read.
+    fn fill_in(&self, locks: &mut BTreeMap<u32, Lock>) {
+        // A transaction that holds nothing, and asks for nothing else, cannot be part of a
+        // deadlock.
+        let may_wait = self.receipts.is_empty() && locks.len() == 1;
+        let needs_space = describe(self.handover.command()).properties().space == Space::Needed;
+        let read_bytes_max = (ROUND_READ_BYTES / locks.len()).max(SHARD_READ_BYTES_MIN);
+
         for lock in locks.values_mut() {
-            let Lock {
-                slots,
-                users,
-                ranges,
-                reads,
-                ..
-            } = std::mem::take(lock);
-            *lock = Lock {
-                slots,
-                users,
-                ranges,
-                reads,
-                ..shared.clone()
-            };
+            lock.transaction_id = self.transaction.id();
+            lock.age = Some(self.handover.age());
+            lock.home_slot = self.handover.home_slot;
+            lock.may_wait = may_wait;
+            lock.needs_space = needs_space;
+            lock.read_bytes_max = read_bytes_max as u64;
             self.contested.add_to(lock);
         }
-        let deadline = self.round_deadline();
-        let answers = join_all(
-            locks
-                .iter()
-                .map(|(shard_id, lock)| self.send(*shard_id, lock, deadline)),
-        )
-        .await;
-        progress.step("lock", || describe_round(&locks));
-        let mut contested = None;
-        let mut failed = None::<Failure>;
+    }
+
+    /// Takes in the answers to a round of Locks. It goes through all of them even if one ends the
+    /// attempt, since the others' locks must be released.
+    fn accept_answers(
+        &mut self,
+        locks: BTreeMap<u32, Lock>,
+        answers: Vec<Result<Locked, Failure>>,
+    ) -> Result<(), Ending> {
+        let mut lost = None;
+        let mut worst_failure = None;
         for ((shard_id, lock), answer) in locks.into_iter().zip(answers) {
-            match answer {
-                Ok(locked) if locked.conflicts => contested = Some(Box::new((shard_id, lock))),
+            let failure = match answer {
+                Ok(locked) if locked.conflicts => {
+                    lost = Some(Box::new(LostLock { shard_id, lock }));
+                    continue;
+                }
                 Ok(locked) => {
-                    self.home.clock().catch_up(locked.clock_ms);
-                    self.receipts.extend(locked.receipt);
-                    Arc::make_mut(&mut self.remote).add(lock.users, locked);
+                    self.accept_lock(lock, locked);
+                    continue;
                 }
-                // The next run misses the same data again, and the shard map has the split by then.
-                Err(failure) if self.router.learn_split(&failure) => {}
-                Err(failure) => {
-                    if failure.reason == Reason::OutcomeUnknown {
-                        self.receipts.push(LockReceipt {
-                            slots: lock.slots,
-                            buckets: u64::MAX,
-                            ..LockReceipt::default()
-                        });
-                    }
-                    failed = Some(
-                        failed
-                            .filter(|first| !is_temporary(first))
-                            .unwrap_or(failure),
-                    );
-                }
+                Err(failure) => failure,
+            };
+
+            // The next run misses the same data again, and the shard map has the split by then.
+            let was_split = self.router.learn_split(&failure);
+            if was_split {
+                continue;
+            }
+
+            // The lock may have been stored. Without its receipt, the Release looks in all buckets.
+            if failure.reason == Reason::OutcomeUnknown {
+                self.receipts.push(LockReceipt {
+                    slots: lock.slots,
+                    buckets: ALL_BUCKETS,
+                    ..LockReceipt::default()
+                });
+            }
+            // The first failure that will not pass by itself counts, or else the last one.
+            if worst_failure.as_ref().is_none_or(is_temporary) {
+                worst_failure = Some(failure);
             }
         }
-        let actual = self.remote.bytes();
-        let limit = self.limits.transaction_read_bytes;
-        match failed {
+
+        match worst_failure {
             Some(failure) if is_temporary(&failure) => Err(Ending::Unavailable(failure)),
-            Some(failure) => Err(Ending::Answered(Box::new(Err(failure)))),
-            None if contested.is_some() => Err(Ending::Conflict(contested)),
-            None if actual > limit => {
-                let text = format!(
-                    "the request reads {actual} bytes from other shards, above the limit of \
-                     {limit}"
-                );
-                self.refuse(text, "limits.transaction_read_bytes", actual, limit)
-            }
+            Some(failure) => Err(Ending::failed(failure)),
+            None if lost.is_some() => Err(Ending::Conflict(lost)),
             None => Ok(()),
         }
+    }
+
+    fn accept_lock(&mut self, lock: Lock, locked: Locked) {
+        // The commit must not have an earlier time than any of its locks.
+        self.home.clock().catch_up(locked.clock_ms);
+        self.receipts.extend(locked.receipt);
+        Arc::make_mut(&mut self.remote).add(lock.users, locked);
     }
 
     async fn send(&self, shard_id: u32, lock: &Lock, deadline: Instant) -> Result<Locked, Failure> {
@@ -324,6 +394,17 @@ impl<'a> Attempt<'a> {
             reply::Kind::Locked(locked) => Ok(locked),
             other => Err(unexpected(other)),
         }
+    }
+}
+
+/// Returns how a transaction has ended, given the answer and the commit record of its last run.
+fn decision_after(result: &CommandResult, commit: Option<Box<StoredCommit>>) -> Decision {
+    match (result, commit) {
+        (Ok(_), Some(commit)) => Decision::Committed(commit),
+        // After an error, the record may or may not be stored.
+        (Err(_), Some(_)) => Decision::Unknown,
+        (Err(failure), None) if failure.reason == Reason::OutcomeUnknown => Decision::Unknown,
+        (_, None) => Decision::Aborted,
     }
 }
 
@@ -337,23 +418,14 @@ fn is_temporary(failure: &Failure) -> bool {
 }
 
 fn describe_round(locks: &BTreeMap<u32, Lock>) -> String {
-    let parts = locks.iter().map(
-        |(
-            shard_id,
-            Lock {
-                users,
-                ranges,
-                reads,
-                ..
-            },
-        )| {
-            format!(
-                "shard {shard_id} (users: {}, ranges: {}, reads: {})",
-                users.len(),
-                ranges.len(),
-                reads.len()
-            )
-        },
-    );
-    parts.collect::<Vec<_>>().join(", ")
+    let mut parts = Vec::new();
+    for (shard_id, lock) in locks {
+        let users = lock.users.len();
+        let ranges = lock.ranges.len();
+        let reads = lock.reads.len();
+        parts.push(format!(
+            "shard {shard_id} (users: {users}, ranges: {ranges}, reads: {reads})"
+        ));
+    }
+    parts.join(", ")
 }

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use cirrus_kv::transactions::commits;
 use cirrus_platform::tasks::log_failure;
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
     Command, ForgetCommit, LockReceipt, Release, Resolve, StoredCommit, reply,
 };
 use cirrus_proto::v1::SlotRange;
+use cirrus_proto::{Failure, ShardMap};
 use cirrus_replication::Shard;
 use cirrus_routing::{Router, unexpected};
 use futures::future::join_all;
@@ -27,6 +27,8 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Nobody waits for the deletion of commit records. So they are deleted together at the multiples
 /// of this time, and share a log entry.
 const FORGET_TICK_MS: u64 = 100;
+/// Makes a Release look everywhere, for a lock whose buckets are not known.
+pub(crate) const ALL_BUCKETS: u64 = u64::MAX;
 
 /// How a transaction has ended.
 #[derive(Clone)]
@@ -50,35 +52,77 @@ pub(crate) struct Unfinished {
     pub(crate) clock_ms: u64,
 }
 
+/// Where a transaction may have locks in one shard.
+struct ShardLocks {
+    /// All of the shard's slots.
+    slots: SlotRange,
+    buckets: u64,
+}
+
 impl Unfinished {
-    fn release_for(&self, slots: SlotRange) -> Release {
-        let buckets = self
-            .receipts
-            .iter()
-            .fold(0, |buckets, receipt| buckets | receipt.buckets);
-        match &self.decision {
-            Decision::Committed(commit) => {
-                let release = commits::release_of(commit, slots);
-                Release {
-                    buckets: release.buckets | buckets,
-                    ..release
-                }
-            }
-            Decision::Aborted | Decision::Unknown => {
-                let transaction_id = self.transaction_id;
-                let clock_ms = self.clock_ms;
-                Release {
-                    transaction_id,
-                    slots: Some(slots),
-                    buckets,
-                    clock_ms,
-                    ..Release::default()
-                }
+    /// Returns the shards that have the slots of its receipts now. Both halves of a shard that was
+    /// split have its locks.
+    fn locks_by_shard(&self, map: &ShardMap) -> BTreeMap<u32, ShardLocks> {
+        let mut shards = BTreeMap::new();
+        for receipt in &self.receipts {
+            let locked_slots = receipt.slots.unwrap_or(SlotRange::ALL);
+            let mut slot = locked_slots.first;
+            while slot <= locked_slots.last {
+                let (shard_id, slots) = map.find(slot);
+                let locks = shards
+                    .entry(shard_id)
+                    .or_insert(ShardLocks { slots, buckets: 0 });
+                locks.buckets |= receipt.buckets;
+                slot = slots.last.max(slot) + 1;
             }
         }
+        shards
+    }
+
+    /// Returns the Release for the shard with these slots.
+    fn release_for(&self, slots: SlotRange) -> Release {
+        let mut release = match &self.decision {
+            Decision::Committed(commit) => commits::release_of(commit, slots),
+            Decision::Aborted | Decision::Unknown => Release {
+                transaction_id: self.transaction_id,
+                slots: Some(slots),
+                clock_ms: self.clock_ms,
+                ..Release::default()
+            },
+        };
+        for receipt in &self.receipts {
+            release.buckets |= receipt.buckets;
+        }
+        release
+    }
+
+    /// Notes a shard's answer to its Release. Unless that has succeeded, the shard gets a receipt
+    /// again, for the next try.
+    fn note_answer(
+        &mut self,
+        shard_id: u32,
+        locks: ShardLocks,
+        answer: Result<reply::Kind, Failure>,
+    ) {
+        let failure = match answer {
+            Ok(reply::Kind::Released(released)) => {
+                self.clock_ms = self.clock_ms.max(released.clock_ms);
+                return;
+            }
+            Ok(other) => unexpected(other),
+            Err(failure) => failure,
+        };
+
+        log_failure(shard_id, "releasing a lock", &failure);
+        self.receipts.push(LockReceipt {
+            slots: Some(locks.slots),
+            buckets: locks.buckets,
+            ..LockReceipt::default()
+        });
     }
 }
 
+/// Sends the commands that finish transactions.
 #[derive(Clone)]
 pub(crate) struct Completion {
     router: Arc<Router>,
@@ -95,21 +139,23 @@ impl Completion {
     /// commit record.
     pub(crate) async fn finish(&self, home: &Shard, unfinished: &Unfinished) {
         let mut unfinished = unfinished.clone();
-        let gives_up = Instant::now() + FINISH_TIMEOUT;
-        while !self
-            .try_release(&mut unfinished, Instant::now() + COMMAND_TIMEOUT)
-            .await
-        {
-            if Instant::now() >= gives_up {
+        let gives_up_at = Instant::now() + FINISH_TIMEOUT;
+        loop {
+            let deadline = Instant::now() + COMMAND_TIMEOUT;
+            let is_released = self.try_release(&mut unfinished, deadline).await;
+            if is_released {
+                break;
+            }
+            if Instant::now() >= gives_up_at {
                 return;
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
+
         if matches!(unfinished.decision, Decision::Committed(_)) {
-            tokio::time::sleep(Duration::from_millis(
-                FORGET_TICK_MS - home.clock().now().now_ms % FORGET_TICK_MS,
-            ))
-            .await;
+            let now_ms = home.clock().now().now_ms;
+            let until_tick_ms = FORGET_TICK_MS - now_ms % FORGET_TICK_MS;
+            tokio::time::sleep(Duration::from_millis(until_tick_ms)).await;
             self.forget(home, unfinished.transaction_id, unfinished.clock_ms)
                 .await;
         }
@@ -121,10 +167,8 @@ impl Completion {
             transaction_id,
             clock_ms,
         }));
-        if let Err(failure) = home
-            .execute(command, Instant::now() + COMMAND_TIMEOUT)
-            .await
-        {
+        let deadline = Instant::now() + COMMAND_TIMEOUT;
+        if let Err(failure) = home.execute(command, deadline).await {
             log_failure(home.id(), "deleting a commit record", &failure);
         }
     }
@@ -138,57 +182,33 @@ impl Completion {
         let Ok(map) = self.router.shard_map() else {
             return false;
         };
+
         if matches!(unfinished.decision, Decision::Unknown) {
-            let home_id = map.find(unfinished.home_slot).0;
+            let (home_id, _) = map.find(unfinished.home_slot);
             if let Err(failure) = self.resolve(home_id, unfinished, deadline).await {
                 log_failure(home_id, "asking how a transaction has ended", &failure);
             }
-            if matches!(unfinished.decision, Decision::Unknown) {
-                return false;
-            }
         }
-        // Both halves of a shard that was split have its locks.
-        let mut shards = BTreeMap::new();
-        for LockReceipt { slots, buckets, .. } in &unfinished.receipts {
-            let SlotRange { mut first, last } = slots.unwrap_or(SlotRange::ALL);
-            while first <= last {
-                let (shard_id, slots) = map.find(first);
-                shards.entry(shard_id).or_insert((slots, 0)).1 |= buckets;
-                first = slots.last.max(first) + 1;
-            }
+        // A transaction that may have committed, or may still do so, keeps its locks.
+        if matches!(unfinished.decision, Decision::Unknown) {
+            return false;
         }
-        let releases = shards.iter().map(|(shard_id, (slots, _))| {
-            send(
-                &self.router,
-                *shard_id,
-                Kind::Release(unfinished.release_for(*slots)),
-                deadline,
-            )
+
+        let shards = unfinished.locks_by_shard(&map);
+        let releases = shards.iter().map(|(shard_id, locks)| {
+            let release = unfinished.release_for(locks.slots);
+            send(&self.router, *shard_id, Kind::Release(release), deadline)
         });
         let answers = join_all(releases).await;
+
         unfinished.receipts.clear();
-        for ((shard_id, (slots, buckets)), answer) in shards.into_iter().zip(answers) {
-            match answer {
-                Ok(reply::Kind::Released(released)) => {
-                    unfinished.clock_ms = unfinished.clock_ms.max(released.clock_ms)
-                }
-                other => {
-                    log_failure(
-                        shard_id,
-                        "releasing a lock",
-                        &other.map_or_else(|failure| failure, unexpected),
-                    );
-                    unfinished.receipts.push(LockReceipt {
-                        slots: Some(slots),
-                        buckets,
-                        ..LockReceipt::default()
-                    });
-                }
-            }
+        for ((shard_id, locks), answer) in shards.into_iter().zip(answers) {
+            unfinished.note_answer(shard_id, locks, answer);
         }
         unfinished.receipts.is_empty()
     }
 
+    /// Asks the home shard how a transaction has ended, and notes the answer in `unfinished`.
     async fn resolve(
         &self,
         home_id: u32,
@@ -199,11 +219,11 @@ impl Completion {
             transaction_id: unfinished.transaction_id,
             home_slot: unfinished.home_slot,
         };
-        let resolution =
-            match send(&self.router, home_id, Kind::Resolve(question), deadline).await? {
-                reply::Kind::Resolution(resolution) => resolution,
-                other => return Err(unexpected(other)),
-            };
+        let answer = send(&self.router, home_id, Kind::Resolve(question), deadline).await?;
+        let reply::Kind::Resolution(resolution) = answer else {
+            return Err(unexpected(answer));
+        };
+
         unfinished.clock_ms = unfinished.clock_ms.max(resolution.clock_ms);
         unfinished.decision = match resolution.commit {
             Some(commit) => Decision::Committed(Box::new(commit)),

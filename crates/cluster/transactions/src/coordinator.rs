@@ -1,7 +1,6 @@
 //! Takes the commands that need other shards from this node's executors, and tries each until it
 //! has an answer.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ use tokio::time::Instant;
 use crate::attempt::{Attempt, Ending};
 use crate::completion::{Completion, Unfinished};
 use crate::home_queue::HomeQueue;
-use crate::progress::{Progress, describe_metrics};
+use crate::progress::{Progress, RestartCause, describe_metrics};
 
 /// How long a transaction pauses after a shard has failed to answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -45,6 +44,7 @@ impl Coordinator {
         tasks: &Tasks,
     ) {
         describe_metrics();
+
         let coordinator = Arc::new(Coordinator {
             cluster: cluster.clone(),
             router: router.clone(),
@@ -61,9 +61,9 @@ impl Coordinator {
         let mut running = JoinSet::new();
         while let Some(handover) = handovers.recv().await {
             while let Some(ended) = running.try_join_next() {
-                ended.unwrap_or_else(
-                    |error| tracing::error!(%error, "coordinating a transaction failed"),
-                );
+                if let Err(error) = ended {
+                    tracing::error!(%error, "coordinating a transaction failed");
+                }
             }
             running.spawn(self.clone().coordinate(handover));
         }
@@ -74,6 +74,7 @@ impl Coordinator {
             let failure = self.router.elsewhere(handover.shard_id);
             return handover.answer(Err(failure));
         };
+
         let mut progress = Progress::begin(handover.command());
         let mut unfinished = Vec::new();
         let mut result = self
@@ -81,12 +82,12 @@ impl Coordinator {
             .await;
         progress.end(&mut result);
         handover.answer(result);
-        join_all(
-            unfinished
-                .iter()
-                .map(|unfinished| self.completion.finish(&home, unfinished)),
-        )
-        .await;
+
+        // The client does not wait for the releases.
+        let completions = unfinished
+            .iter()
+            .map(|attempt| self.completion.finish(&home, attempt));
+        join_all(completions).await;
     }
 
     /// Returns the client's answer. Leaves the attempts that may still hold locks in `unfinished`.
@@ -97,22 +98,29 @@ impl Coordinator {
         progress: &mut Progress,
         unfinished: &mut Vec<Unfinished>,
     ) -> CommandResult {
-        let deadline = handover.deadline();
         let user = describe(handover.command()).scope().user();
-        let mut ticket = (!user.is_empty()).then(|| self.queue.join(user));
-        if let Some(ticket) = ticket.as_mut().filter(|ticket| !ticket.has_turn()) {
+        if user.is_empty() {
+            return self
+                .try_until_deadline(home, handover, progress, unfinished)
+                .await;
+        }
+
+        let mut ticket = self.queue.join(user);
+        if !ticket.has_turn() {
             home.contention_meter().note_wait(user);
-            let waited = tokio::time::timeout_at(deadline, ticket.wait()).await;
-            waited.map_err(|_| late("it waited for other transactions of its user"))?;
+            let waited = tokio::time::timeout_at(handover.deadline(), ticket.wait()).await;
+            if waited.is_err() {
+                return Err(deadline_passed(
+                    "it waited for other transactions of its user",
+                ));
+            }
             progress.step("wait", || {
                 "for earlier transactions of the same user".to_owned()
             });
         }
+
         let attempts = self.try_until_deadline(home, handover, progress, unfinished);
-        match ticket {
-            Some(ticket) => ticket.hold_during(attempts).await,
-            None => attempts.await,
-        }
+        ticket.hold_during(attempts).await
     }
 
     async fn try_until_deadline(
@@ -125,58 +133,64 @@ impl Coordinator {
         let mut first_locks = handover.needs.by_shard(&*self.router.shard_map()?);
         let mut contested = Contested::default();
         loop {
-            let mut attempt = Attempt::open(
-                &self.router,
-                home,
-                handover,
-                &contested,
-                self.cluster.limits(),
-            )?;
+            let limits = self.cluster.limits();
+            let mut attempt = Attempt::open(&self.router, home, handover, &contested, limits)?;
             let ending = attempt.run(first_locks.clone(), progress).await;
             let mut closed = attempt.close();
-            let (pause, doing) = match ending {
+
+            let cause = match ending {
                 Ending::Answered(result) => {
                     unfinished.push(closed);
                     return *result;
                 }
                 Ending::Conflict(lost) => {
-                    progress.restart("conflict", None);
                     // The next attempt first waits where this one has lost, while it holds nothing
                     // that others need.
-                    first_locks = BTreeMap::new();
-                    if let Some((shard_id, lock)) = lost.map(|lost| *lost) {
-                        first_locks.insert(shard_id, contested.retry(lock));
+                    first_locks.clear();
+                    if let Some(lost) = lost {
+                        let lock = contested.retry(lost.lock);
+                        first_locks.insert(lost.shard_id, lock);
                     }
-                    (Duration::ZERO, "it waited for locks".to_owned())
+                    RestartCause::Conflict
                 }
-                Ending::Unavailable(failure) => {
-                    progress.restart("unavailable", Some(&failure));
-                    (
-                        RETRY_PAUSE,
-                        format!("it waited for another shard: {}", failure.message),
-                    )
-                }
+                Ending::Unavailable(failure) => RestartCause::Unavailable(failure),
             };
-            if !self
+            progress.restart(&cause);
+
+            let release_deadline = Instant::now() + RELEASE_WAIT;
+            let is_released = self
                 .completion
-                .try_release(&mut closed, Instant::now() + RELEASE_WAIT)
-                .await
-            {
+                .try_release(&mut closed, release_deadline)
+                .await;
+            if !is_released {
                 unfinished.push(closed);
             }
-            if Instant::now() + pause >= handover.deadline() {
-                return Err(late(&doing));
-            }
-            if !pause.is_zero() {
-                tokio::time::sleep(pause).await;
-            }
+
+            pause_before_restart(&cause, handover.deadline()).await?;
         }
     }
 }
 
-fn late(doing: &str) -> Failure {
-    Failure::new(
-        Reason::DeadlineExceeded,
-        format!("the request had no effect, since its deadline passed while {doing}"),
-    )
+/// Waits until the next attempt may begin. Fails at once if the deadline would have passed by then.
+async fn pause_before_restart(cause: &RestartCause, deadline: Instant) -> Result<(), Failure> {
+    match cause {
+        RestartCause::Conflict => {
+            if Instant::now() >= deadline {
+                return Err(deadline_passed("it waited for locks"));
+            }
+        }
+        RestartCause::Unavailable(failure) => {
+            if Instant::now() + RETRY_PAUSE >= deadline {
+                let activity = format!("it waited for another shard: {}", failure.message);
+                return Err(deadline_passed(&activity));
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+    Ok(())
+}
+
+fn deadline_passed(activity: &str) -> Failure {
+    let text = format!("the request had no effect, since its deadline passed while {activity}");
+    Failure::new(Reason::DeadlineExceeded, text)
 }

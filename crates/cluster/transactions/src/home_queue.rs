@@ -16,7 +16,9 @@ type Turns = Arc<tokio::sync::Mutex<()>>;
 
 /// The users with a running transaction.
 #[derive(Default)]
-pub(crate) struct HomeQueue(Mutex<BTreeMap<Vec<u8>, Turns>>);
+pub(crate) struct HomeQueue {
+    users: Mutex<BTreeMap<Vec<u8>, Turns>>,
+}
 
 /// A place in a user's queue.
 pub(crate) struct Ticket<'q> {
@@ -29,12 +31,13 @@ pub(crate) struct Ticket<'q> {
 impl HomeQueue {
     /// Joins a user's queue. The ticket has its turn at once if nobody else is there.
     pub(crate) fn join(&self, user: &[u8]) -> Ticket<'_> {
-        let turns = self.0.lock().entry(user.to_vec()).or_default().clone();
+        let turns = self.users.lock().entry(user.to_vec()).or_default().clone();
+        let turn = turns.clone().try_lock_owned().ok();
         Ticket {
             queue: self,
             user: user.to_vec(),
-            turn: turns.clone().try_lock_owned().ok(),
             turns,
+            turn,
         }
     }
 }
@@ -57,6 +60,7 @@ impl Ticket<'_> {
         if let Ok(outcome) = tokio::time::timeout(TURN_MAX, &mut work).await {
             return outcome;
         }
+
         drop(self);
         work.await
     }
@@ -64,14 +68,17 @@ impl Ticket<'_> {
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        let mut users = self.queue.0.lock();
+        let mut users = self.queue.users.lock();
+
         // Take the ticket's references while the map is locked, so that the last ticket sees that
         // it is the last.
-        drop((self.turn.take(), std::mem::take(&mut self.turns)));
-        if users
+        self.turn = None;
+        self.turns = Turns::default();
+
+        let was_last = users
             .get(&self.user)
-            .is_some_and(|turns| Arc::strong_count(turns) == 1)
-        {
+            .is_some_and(|turns| Arc::strong_count(turns) == 1);
+        if was_last {
             users.remove(&self.user);
         }
     }
@@ -93,7 +100,7 @@ mod tests {
         drop(first);
         assert!(second.wait().now_or_never().is_some());
         drop((second, other));
-        assert!(queue.0.lock().is_empty());
+        assert!(queue.users.lock().is_empty());
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, reply};
 use cirrus_proto::v1::{CallRequest, CallStep};
-use cirrus_replication::{CommandResult, Executed};
+use cirrus_replication::CommandResult;
 use tokio::time::Instant;
 
 /// A trace has at most this many of a transaction's steps.
@@ -44,6 +44,14 @@ pub(crate) fn call_of(command: &Command) -> Option<&CallRequest> {
     }
 }
 
+/// Why a transaction releases its locks and begins again.
+pub(crate) enum RestartCause {
+    /// It has lost against another transaction.
+    Conflict,
+    /// A shard has not answered.
+    Unavailable(Failure),
+}
+
 /// One request's way through its attempts.
 pub(crate) struct Progress {
     began: Instant,
@@ -66,24 +74,36 @@ impl Progress {
 
     /// Notes a step that has just ended.
     pub(crate) fn step(&mut self, operation: &str, text: impl FnOnce() -> String) {
-        let Some(steps) = self.steps.as_mut().filter(|steps| steps.len() < STEPS_MAX) else {
+        let Some(steps) = &mut self.steps else {
             return;
         };
-        let began = std::mem::replace(&mut self.step_began, Instant::now());
+        if steps.len() >= STEPS_MAX {
+            return;
+        }
+
+        let began = self.step_began;
+        let ended = Instant::now();
+        self.step_began = ended;
         steps.push(CallStep {
             operation: operation.to_owned(),
             at_us: (began - self.began).as_micros() as u64,
-            took_us: (self.step_began - began).as_micros() as u64,
+            took_us: (ended - began).as_micros() as u64,
             text: text(),
             ..CallStep::default()
         });
     }
 
     /// Notes that the transaction begins again.
-    pub(crate) fn restart(&mut self, cause: &'static str, failure: Option<&Failure>) {
-        metrics::counter!("cirrus_transaction_restarts_total", "cause" => cause).increment(1);
-        self.step("restart", || {
-            failure.map_or_else(|| cause.to_owned(), ToString::to_string)
+    pub(crate) fn restart(&mut self, cause: &RestartCause) {
+        let label = match cause {
+            RestartCause::Conflict => "conflict",
+            RestartCause::Unavailable(_) => "unavailable",
+        };
+        metrics::counter!("cirrus_transaction_restarts_total", "cause" => label).increment(1);
+
+        self.step("restart", || match cause {
+            RestartCause::Conflict => label.to_owned(),
+            RestartCause::Unavailable(failure) => failure.to_string(),
         });
     }
 
@@ -92,15 +112,22 @@ impl Progress {
         let outcome = if result.is_ok() { "answered" } else { "failed" };
         metrics::counter!("cirrus_transactions_total", "outcome" => outcome).increment(1);
         metrics::histogram!("cirrus_transaction_seconds").record(self.began.elapsed());
-        if let (Some(steps), Ok(Executed { reply, .. })) = (self.steps, result)
-            && let Some(reply::Kind::Call(response)) = &mut reply.kind
-        {
-            let last_run_us = (self.step_began - self.began).as_micros() as u64;
-            response
-                .steps
-                .iter_mut()
-                .for_each(|step| step.at_us += last_run_us);
-            response.steps.splice(..0, steps);
+
+        let Some(steps) = self.steps else {
+            return;
+        };
+        let Ok(executed) = result else {
+            return;
+        };
+        let Some(reply::Kind::Call(response)) = &mut executed.reply.kind else {
+            return;
+        };
+
+        // The last run has counted its times from its own beginning.
+        let last_run_at_us = (self.step_began - self.began).as_micros() as u64;
+        for step in &mut response.steps {
+            step.at_us += last_run_at_us;
         }
+        response.steps.splice(..0, steps);
     }
 }

@@ -9,15 +9,15 @@ use cirrus_kv::ShardHead;
 use cirrus_kv::transactions::commits;
 use cirrus_platform::tasks::{Cadence, Next, Task, log_failure};
 use cirrus_platform::threads;
-use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{LockReceipt, StoredCommit};
+use cirrus_proto::internal::v1::{LockReceipt, StoredCommit, StoredLock};
 use cirrus_proto::v1::SlotRange;
+use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::{Replication, Shard};
 use cirrus_routing::Router;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::completion::{Completion, Decision, Unfinished};
+use crate::completion::{ALL_BUCKETS, Completion, Decision, Unfinished};
 
 /// A lock or a commit record that is younger is left to its coordinator.
 const OVERDUE_MS: u64 = 1000;
@@ -25,18 +25,38 @@ const OVERDUE_MS: u64 = 1000;
 const COMMITS_INTERVAL: Duration = Duration::from_secs(3);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// When a shard was scanned for commit records.
+struct Scan {
+    term: u64,
+    at: Instant,
+}
+
+/// A transaction, together with the shard in which its lock or its commit record was found.
+#[derive(PartialEq, Eq)]
+struct Job {
+    shard_id: u32,
+    transaction_id: u64,
+}
+
+/// A transaction that holds locks in a shard.
+struct Holder {
+    home_slot: u32,
+    /// The age of the oldest of them.
+    age_ms: u64,
+}
+
 /// The task that finishes transactions in the shards that this node leads.
 pub struct Resolver {
     router: Arc<Router>,
     replication: Arc<Replication>,
     completion: Completion,
-    /// The term and the time of each shard's last scan for commit records.
-    scanned: BTreeMap<u32, (u64, Instant)>,
+    /// Each shard's last scan for commit records.
+    scanned: BTreeMap<u32, Scan>,
     /// The shards whose gauges are above 0.
     reported: BTreeSet<u32>,
     /// The transactions that are being finished, each with its shard here. A shard that does not
     /// answer thus holds up no others.
-    running: BTreeMap<tokio::task::Id, (u32, u64)>,
+    running: BTreeMap<tokio::task::Id, Job>,
     tasks: JoinSet<()>,
 }
 
@@ -44,7 +64,9 @@ impl Resolver {
     /// Creates the task. It does nothing until it is started.
     pub fn new(router: &Arc<Router>, replication: &Arc<Replication>) -> Self {
         // An alert needs this metric before there has been a lock. The catalog never has one.
-        metrics::gauge!("cirrus_oldest_lock_seconds", "shard" => cirrus_proto::CATALOG_SHARD.to_string()).set(0);
+        let catalog = CATALOG_SHARD.to_string();
+        metrics::gauge!("cirrus_oldest_lock_seconds", "shard" => catalog).set(0);
+
         Resolver {
             router: router.clone(),
             replication: replication.clone(),
@@ -56,38 +78,64 @@ impl Resolver {
         }
     }
 
+    /// Starts to finish a transaction, unless that is under way for this shard already.
     fn spawn(
         &mut self,
         shard: &Shard,
         transaction_id: u64,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
-        let key = (shard.id(), transaction_id);
-        if !self.running.values().any(|running| *running == key) {
-            self.running.insert(self.tasks.spawn(work).id(), key);
+        let job = Job {
+            shard_id: shard.id(),
+            transaction_id,
+        };
+        if self.running.values().any(|running| *running == job) {
+            return;
+        }
+
+        let task = self.tasks.spawn(work);
+        self.running.insert(task.id(), job);
+    }
+
+    fn collect_ended_tasks(&mut self) {
+        while let Some(ended) = self.tasks.try_join_next_with_id() {
+            let task_id = match ended {
+                Ok((task_id, ())) => task_id,
+                Err(error) => {
+                    tracing::error!(%error, "finishing a transaction failed");
+                    error.id()
+                }
+            };
+            self.running.remove(&task_id);
         }
     }
 
-    fn publish(&mut self, shard_id: u32, locks: usize, oldest_lock_ms: u64) {
-        if self.reported.remove(&shard_id) || locks > 0 {
-            self.reported.extend((locks > 0).then_some(shard_id));
-            let label = [("shard", shard_id.to_string())];
-            metrics::gauge!("cirrus_locks", &label).set(locks as f64);
-            metrics::gauge!("cirrus_oldest_lock_seconds", &label)
-                .set(oldest_lock_ms as f64 / 1000.0);
-            if let Some(shard) = self.replication.shard(shard_id) {
-                shard
-                    .contention_meter()
-                    .note_locks(locks as u64, oldest_lock_ms);
-            }
+    /// Reports how many transactions hold locks in a shard. Once there are none, it says so only
+    /// once.
+    fn publish(&mut self, shard_id: u32, holders: usize, oldest_lock_ms: u64) {
+        if holders > 0 {
+            self.reported.insert(shard_id);
+        } else if self.reported.contains(&shard_id) {
+            self.reported.remove(&shard_id);
+        } else {
+            return;
+        }
+
+        let label = [("shard", shard_id.to_string())];
+        let oldest_lock_seconds = oldest_lock_ms as f64 / 1000.0;
+        metrics::gauge!("cirrus_locks", &label).set(holders as f64);
+        metrics::gauge!("cirrus_oldest_lock_seconds", &label).set(oldest_lock_seconds);
+        if let Some(shard) = self.replication.shard(shard_id) {
+            shard
+                .contention_meter()
+                .note_locks(holders as u64, oldest_lock_ms);
         }
     }
 
     fn slots_of(&self, shard: &Shard) -> Result<Option<SlotRange>, Failure> {
-        Ok(shard
-            .own_slots()?
-            .map(|own| own.range())
-            .or(self.router.shard_map()?.slots_of(shard.id())))
+        let own_slots = shard.own_slots()?.map(|own| own.range());
+        let slots_in_map = self.router.shard_map()?.slots_of(shard.id());
+        Ok(own_slots.or(slots_in_map))
     }
 
     async fn check(&mut self, shard: &Arc<Shard>) -> Result<(), Failure> {
@@ -95,112 +143,136 @@ impl Resolver {
             Some(head) => head,
             None => read(shard, |shard| ShardHead::load(&shard.view())).await?,
         };
-        match head.lock_buckets {
-            0 => self.publish(shard.id(), 0, 0),
-            _ => self.check_locks(shard).await?,
+
+        if head.lock_buckets == 0 {
+            self.publish(shard.id(), 0, 0);
+        } else {
+            self.check_locks(shard).await?;
         }
         if head.commit_records > 0 {
-            self.check_commits(shard).await
-        } else {
-            Ok(())
+            self.check_commits(shard).await?;
         }
+        Ok(())
     }
 
     async fn check_locks(&mut self, shard: &Shard) -> Result<(), Failure> {
         let locks = shard.locks(None).await?;
-        let now_ms = shard.clock().now().now_ms;
-        let mut transactions = BTreeMap::new();
-        for lock in &locks {
-            let (_, age_ms) = transactions
-                .entry(lock.transaction_id)
-                .or_insert((lock.home_slot, 0));
-            *age_ms = now_ms.saturating_sub(lock.locked_at_ms).max(*age_ms);
-        }
-        self.publish(
-            shard.id(),
-            transactions.len(),
-            transactions
-                .values()
-                .map(|(_, age_ms)| *age_ms)
-                .max()
-                .unwrap_or(0),
-        );
+        let holders = holders_of(&locks, shard.clock().now().now_ms);
+
+        let oldest_lock_ms = holders.values().map(|holder| holder.age_ms).max();
+        self.publish(shard.id(), holders.len(), oldest_lock_ms.unwrap_or(0));
+
         let receipt = LockReceipt {
             slots: self.slots_of(shard)?,
-            buckets: u64::MAX,
+            buckets: ALL_BUCKETS,
             ..LockReceipt::default()
         };
-        for (transaction_id, (home_slot, _)) in transactions
-            .into_iter()
-            .filter(|(_, (_, age_ms))| *age_ms >= OVERDUE_MS)
-        {
-            let completion = self.completion.clone();
-            let decision = Decision::Unknown;
-            let mut unfinished = Unfinished {
+        for (transaction_id, holder) in holders {
+            if holder.age_ms < OVERDUE_MS {
+                continue;
+            }
+
+            // However old a lock is, its transaction may have committed. Only its home can tell.
+            let unfinished = Unfinished {
                 transaction_id,
-                home_slot,
+                home_slot: holder.home_slot,
                 receipts: vec![receipt],
-                decision,
+                decision: Decision::Unknown,
                 clock_ms: 0,
             };
-            self.spawn(shard, transaction_id, async move {
-                if completion
-                    .try_release(&mut unfinished, Instant::now() + RESOLVE_TIMEOUT)
-                    .await
-                {
-                    metrics::counter!("cirrus_transactions_resolved_total").increment(1);
-                }
-            });
+            self.spawn_release(shard, unfinished);
         }
         Ok(())
+    }
+
+    fn spawn_release(&mut self, shard: &Shard, mut unfinished: Unfinished) {
+        let completion = self.completion.clone();
+        self.spawn(shard, unfinished.transaction_id, async move {
+            let deadline = Instant::now() + RESOLVE_TIMEOUT;
+            let is_released = completion.try_release(&mut unfinished, deadline).await;
+            if is_released {
+                metrics::counter!("cirrus_transactions_resolved_total").increment(1);
+            }
+        });
     }
 
     async fn check_commits(&mut self, shard: &Arc<Shard>) -> Result<(), Failure> {
         let term = shard.term();
         let now_ms = shard.clock().now().now_ms;
-        let last = self
+        let scan_in_term = self
             .scanned
             .get(&shard.id())
-            .filter(|(scanned_in, _)| *scanned_in == term)
-            .map(|(_, at)| *at);
-        if last.is_some_and(|at| at.elapsed() < COMMITS_INTERVAL) {
+            .filter(|scan| scan.term == term);
+        if scan_in_term.is_some_and(|scan| scan.at.elapsed() < COMMITS_INTERVAL) {
             return Ok(());
         }
+        let is_new_leader = scan_in_term.is_none();
+
         let mut commits = read(shard, |shard| commits::all(&shard.view())).await?;
-        self.scanned.insert(shard.id(), (term, Instant::now()));
+        let scan = Scan {
+            term,
+            at: Instant::now(),
+        };
+        self.scanned.insert(shard.id(), scan);
+
         // A new leader has no coordinator for any of them.
-        commits.retain(|commit| last.is_none() || commit.committed_at_ms + OVERDUE_MS <= now_ms);
-        let own = shard.own_slots()?.map_or(SlotRange::ALL, |own| own.range());
+        if !is_new_leader {
+            commits.retain(|commit| commit.committed_at_ms + OVERDUE_MS <= now_ms);
+        }
+
+        let own_slots = shard.own_slots()?.map_or(SlotRange::ALL, |own| own.range());
         for commit in commits {
-            let StoredCommit {
-                transaction_id,
-                home_slot,
-                committed_at_ms: clock_ms,
-                ..
-            } = commit;
-            let completion = self.completion.clone();
-            let home = shard.clone();
-            let receipts = commit.receipts.clone();
-            let decision = Decision::Committed(Box::new(commit));
-            let unfinished = Unfinished {
-                transaction_id,
-                home_slot,
-                receipts,
-                decision,
-                clock_ms,
-            };
-            self.spawn(shard, transaction_id, async move {
-                match (own.first..=own.last).contains(&home_slot) {
-                    true => completion.finish(&home, &unfinished).await,
-                    // This is a copy that a split has made.
-                    false => completion.forget(&home, transaction_id, clock_ms).await,
-                }
-            });
+            if (own_slots.first..=own_slots.last).contains(&commit.home_slot) {
+                self.spawn_finish(shard, commit);
+            } else {
+                // This is a copy that a split has made.
+                self.spawn_forget(shard, commit);
+            }
         }
         Ok(())
     }
+
+    fn spawn_finish(&mut self, shard: &Arc<Shard>, commit: StoredCommit) {
+        let completion = self.completion.clone();
+        let home = shard.clone();
+        let unfinished = Unfinished {
+            transaction_id: commit.transaction_id,
+            home_slot: commit.home_slot,
+            receipts: commit.receipts.clone(),
+            clock_ms: commit.committed_at_ms,
+            decision: Decision::Committed(Box::new(commit)),
+        };
+        self.spawn(shard, unfinished.transaction_id, async move {
+            completion.finish(&home, &unfinished).await;
+        });
+    }
+
+    fn spawn_forget(&mut self, shard: &Arc<Shard>, commit: StoredCommit) {
+        let completion = self.completion.clone();
+        let owner = shard.clone();
+        let transaction_id = commit.transaction_id;
+        let clock_ms = commit.committed_at_ms;
+        self.spawn(shard, transaction_id, async move {
+            completion.forget(&owner, transaction_id, clock_ms).await;
+        });
+    }
 }
 
+/// Returns the transactions that hold these locks, by id.
+fn holders_of(locks: &[StoredLock], now_ms: u64) -> BTreeMap<u64, Holder> {
+    let mut holders = BTreeMap::new();
+    for lock in locks {
+        let holder = holders.entry(lock.transaction_id).or_insert(Holder {
+            home_slot: lock.home_slot,
+            age_ms: 0,
+        });
+        let age_ms = now_ms.saturating_sub(lock.locked_at_ms);
+        holder.age_ms = holder.age_ms.max(age_ms);
+    }
+    holders
+}
+
+/// Reads a shard's state on a thread that may block.
 async fn read<T: Send + 'static>(
     shard: &Arc<Shard>,
     read: fn(&Shard) -> Result<T, Failure>,
@@ -216,26 +288,20 @@ impl Task for Resolver {
     const CADENCE: Cadence = Cadence::every_ms(500);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        while let Some(ended) = self.tasks.try_join_next_with_id() {
-            let failed = |error: tokio::task::JoinError| {
-                tracing::error!(%error, "finishing a transaction failed");
-                error.id()
-            };
-            self.running
-                .remove(&ended.map_or_else(failed, |(id, ())| id));
-        }
+        self.collect_ended_tasks();
+
         let mut shards = self.replication.shards();
         shards.retain(|_, shard| shard.leads());
+
+        // The locks of a shard that this node no longer leads are for its new leader to report.
         self.scanned
             .retain(|shard_id, _| shards.contains_key(shard_id));
-        for shard_id in self
-            .reported
-            .clone()
-            .into_iter()
-            .filter(|shard_id| !shards.contains_key(shard_id))
-        {
-            self.publish(shard_id, 0, 0);
+        for shard_id in self.reported.clone() {
+            if !shards.contains_key(&shard_id) {
+                self.publish(shard_id, 0, 0);
+            }
         }
+
         for (shard_id, shard) in shards {
             if let Err(failure) = self.check(&shard).await {
                 log_failure(shard_id, Self::NAME, &failure);
