@@ -52,6 +52,7 @@ impl Drop for LocalLock {
     }
 }
 
+/// A request that was granted.
 #[derive(Clone)]
 pub(crate) struct Holder {
     pub(super) request: Arc<LockRequest>,
@@ -60,11 +61,13 @@ pub(crate) struct Holder {
 
 /// The holders of a shard's local locks, by key.
 #[derive(Default)]
-pub(crate) struct LocalLocks(BTreeMap<Bytes, Holder>);
+pub(crate) struct LocalLocks {
+    holders: BTreeMap<Bytes, Holder>,
+}
 
 impl LocalLocks {
     pub(crate) fn holder(&self, key: &[u8]) -> Option<&Holder> {
-        self.0.get(key)
+        self.holders.get(key)
     }
 
     pub(super) fn grant(&mut self, request: &Arc<LockRequest>) {
@@ -73,13 +76,12 @@ impl LocalLocks {
         if request.is_dropped.load(Ordering::Acquire) {
             return;
         }
-        let other_holder = self.0.insert(
-            request.key.clone(),
-            Holder {
-                request: request.clone(),
-                granted_at: Instant::now(),
-            },
-        );
+
+        let holder = Holder {
+            request: request.clone(),
+            granted_at: Instant::now(),
+        };
+        let other_holder = self.holders.insert(request.key.clone(), holder);
         assert!(
             other_holder.is_none(),
             "a command was evaluated while the lock that it takes was held"
@@ -88,11 +90,9 @@ impl LocalLocks {
 
     /// Does nothing if the request was never granted.
     pub(super) fn release(&mut self, request: &LockRequest) {
-        if self
-            .holder(&request.key)
-            .is_some_and(|holder| holder.request.id == request.id)
-        {
-            self.0.remove(&request.key);
+        let holder = self.holder(&request.key);
+        if holder.is_some_and(|holder| holder.request.id == request.id) {
+            self.holders.remove(&request.key);
         }
     }
 }

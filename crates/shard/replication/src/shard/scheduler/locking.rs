@@ -16,13 +16,16 @@
 //! period bounds how long a transaction that holds users' locks waits for a local lock, which also
 //! ends any deadlock between the two kinds.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_kv::transactions::{Blocked, Footprint};
+use cirrus_proto::internal::v1::Age;
 use cirrus_proto::internal::v1::command::Kind;
 use tokio::time::Instant;
 
+use super::local_locks::Holder;
 use super::waiters::{LockTimeout, Reservation, Wait};
 use super::{Place, Scheduler};
 use crate::shard::evaluator::WaitLimit;
@@ -38,11 +41,22 @@ const RESERVATION_RECHECK: Duration = Duration::from_millis(50);
 /// If the command's transaction holds users' locks, returns until when it may wait for further
 /// ones.
 pub(super) fn lock_holders_deadline(envelope: &Envelope) -> Option<Instant> {
-    match (&envelope.run, &envelope.command.kind) {
-        (Some(run), _) => run.parks_until,
-        (None, Some(Kind::Lock(lock))) if !lock.may_wait => Some(envelope.deadline),
-        (None, _) => None,
+    if let Some(run) = &envelope.run {
+        return run.parks_until;
     }
+    match &envelope.command.kind {
+        Some(Kind::Lock(lock)) if !lock.may_wait => Some(envelope.deadline),
+        _ => None,
+    }
+}
+
+/// Whether none of the transactions in a command's way is older than the command.
+fn is_oldest(place: Place, holders: &BTreeMap<u64, Age>) -> bool {
+    // A holder of the same age is this transaction's earlier attempt, whose release is on its way.
+    let own_age = Place::first_of(place.age());
+    holders
+        .values()
+        .all(|holder| own_age <= Place::first_of(*holder))
 }
 
 impl Scheduler {
@@ -61,18 +75,16 @@ impl Scheduler {
         Some(envelope)
     }
 
+    /// Returns the key of a local lock that is held, and that the command takes or has met before.
     fn find_held_local_lock(&self, envelope: &Envelope) -> Option<Bytes> {
-        let is_held = |key: &&Bytes| self.local_locks.holder(key).is_some();
+        let is_held = |key: &Bytes| self.local_locks.holder(key).is_some();
         if let Some(request) = &envelope.acquires {
-            return Some(&request.key).filter(is_held).cloned();
+            return is_held(&request.key).then(|| request.key.clone());
         }
-        self.waiters
-            .get(envelope.place?)
-            .reservation
-            .local_locks
-            .iter()
-            .find(is_held)
-            .cloned()
+
+        let waiter = self.waiters.get(envelope.place?);
+        let reserved_keys = &waiter.reservation.local_locks;
+        reserved_keys.iter().find(|key| is_held(key)).cloned()
     }
 
     /// Only a command that takes a lock respects reservations. Any other is over before it could be
@@ -84,6 +96,7 @@ impl Scheduler {
                 .waiters
                 .find_reserver(age, |reserved| reserved.local_locks.contains(&request.key));
         }
+
         let Some(Kind::Lock(lock)) = &envelope.command.kind else {
             return None;
         };
@@ -103,20 +116,16 @@ impl Scheduler {
         if let Some(Kind::Lock(lock)) = &envelope.command.kind {
             self.reserve_users(place, Footprint::of_lock(lock));
         }
+
+        // The reserver is older, and whoever holds locks does not wait for an older one.
         if lock_holders_deadline(&envelope).is_some() {
             return self.return_to_coordinator(envelope, RunOutcome::Conflict);
         }
 
-        self.waiters
-            .get_mut(reserver)
-            .reservation
-            .followers
-            .insert(place);
-        self.block(
-            envelope,
-            Wait::Reservation,
-            Instant::now() + RESERVATION_RECHECK,
-        );
+        let reservation = &mut self.waiters.get_mut(reserver).reservation;
+        reservation.followers.insert(place);
+        let due_at = Instant::now() + RESERVATION_RECHECK;
+        self.block(envelope, Wait::Reservation, due_at);
     }
 
     /// Wait-die: whoever holds locks waits only for younger transactions, so no transactions wait
@@ -128,27 +137,17 @@ impl Scheduler {
 
         let mut due_at = now + USER_LOCKS_RECHECK;
         if let Some(until) = lock_holders_deadline(&envelope) {
-            // A holder of the same age is this transaction's earlier attempt, whose release is on
-            // its way.
-            let own_age = Place::first_of(place.age());
-            let is_oldest = blocked
-                .holders
-                .values()
-                .all(|holder| own_age <= Place::first_of(*holder));
-            if !is_oldest || until <= now {
+            if !is_oldest(place, &blocked.holders) || until <= now {
                 return self.return_to_coordinator(envelope, RunOutcome::Conflict);
             }
             due_at = due_at.min(until);
         }
-        self.block(
-            envelope,
-            Wait::UserLocks {
-                holders: blocked.holders.into_keys().collect(),
-            },
-            due_at,
-        );
+
+        let holders = blocked.holders.into_keys().collect();
+        self.block(envelope, Wait::UserLocks { holders }, due_at);
     }
 
+    /// Reserves a local lock that is held, and parks the command for as long as it may wait for it.
     pub(super) fn wait_for_local_lock(
         &mut self,
         mut envelope: Box<Envelope>,
@@ -172,16 +171,26 @@ impl Scheduler {
         match limit {
             WaitLimit::Deadline => {}
             WaitLimit::Timeout { after, failure } => {
-                waiter.lock_timeout = Some(LockTimeout {
-                    at: now + after,
-                    failure,
-                })
+                let at = now + after;
+                waiter.lock_timeout = Some(LockTimeout { at, failure });
             }
             WaitLimit::WouldDeadlock => {
                 return self.return_to_coordinator(envelope, RunOutcome::Conflict);
             }
         }
 
+        self.park_behind(envelope, place, &holder, now);
+    }
+
+    /// Parks a command behind the holder of a local lock, unless it may not wait any longer.
+    fn park_behind(
+        &mut self,
+        envelope: Box<Envelope>,
+        place: Place,
+        holder: &Holder,
+        now: Instant,
+    ) {
+        let waiter = self.waiters.get(place);
         let mut gives_up_at = envelope.deadline;
         if let Some(timeout) = &waiter.lock_timeout {
             if timeout.at <= now {
@@ -190,6 +199,7 @@ impl Scheduler {
             }
             gives_up_at = gives_up_at.min(timeout.at);
         }
+
         if let Some(until) = lock_holders_deadline(&envelope) {
             gives_up_at = until.min(waiter.grace_until);
             // In its home shard, a transaction keeps its reservation between attempts, so it need
@@ -200,20 +210,18 @@ impl Scheduler {
         }
 
         holder.request.note_waiter(gives_up_at);
-        self.block(
-            envelope,
-            Wait::LocalLock {
-                holder: holder.request.id,
-            },
-            gives_up_at,
-        );
+        let wait = Wait::LocalLock {
+            holder: holder.request.id,
+        };
+        self.block(envelope, wait, gives_up_at);
     }
 
     fn reserve_users(&mut self, place: Place, footprint: Footprint) {
         let is_first_wait = self.waiters.get(place).reservation.since.is_none();
-        if let Some(user) = footprint.users.first().filter(|_| is_first_wait) {
+        if is_first_wait && let Some(user) = footprint.users.first() {
             self.contention.note_wait(user);
         }
+
         self.reservation_of(place).user_locks.add(footprint);
     }
 
@@ -229,6 +237,7 @@ impl Scheduler {
         let Some(mut envelope) = self.leave_mailbox(envelope) else {
             return;
         };
+
         // Only preparations that were outdated count. Otherwise a few locks would earn a command
         // the right to hold its shard up.
         envelope.yields = 0;

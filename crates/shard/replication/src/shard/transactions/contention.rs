@@ -1,15 +1,18 @@
 //! Keeps track of a shard's locks, and of the users for whom requests wait most.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// Number of users whose waits are counted. A new one replaces the one with the fewest.
 const USERS_MAX: usize = 32;
 /// After this time, each count is halved.
 const HALF_LIFE: Duration = Duration::from_secs(10);
+/// A `u64` cannot be shifted further.
+const HALVINGS_MAX: u64 = 63;
 
 /// How much a shard's requests get in each other's way.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,50 +27,74 @@ pub struct Contention {
 }
 
 /// Measures a shard's [`Contention`].
-pub struct ContentionMeter(Mutex<(Contention, Instant)>);
+pub struct ContentionMeter {
+    state: Mutex<MeterState>,
+}
+
+struct MeterState {
+    contention: Contention,
+    halved_at: Instant,
+}
+
+impl MeterState {
+    /// Halves the counts of waits once for each half-life that has passed.
+    fn decay(&mut self) {
+        let half_lives = self.halved_at.elapsed().as_secs() / HALF_LIFE.as_secs();
+        if half_lives == 0 {
+            return;
+        }
+        self.halved_at = Instant::now();
+
+        let hot_users = &mut self.contention.hot_users;
+        for (_, waits) in hot_users.iter_mut() {
+            *waits >>= half_lives.min(HALVINGS_MAX);
+        }
+        hot_users.retain(|(_, waits)| *waits > 0);
+    }
+}
 
 impl ContentionMeter {
     pub(crate) fn new() -> Self {
-        ContentionMeter(Mutex::new((Contention::default(), Instant::now())))
+        let state = MeterState {
+            contention: Contention::default(),
+            halved_at: Instant::now(),
+        };
+        ContentionMeter {
+            state: Mutex::new(state),
+        }
     }
 
-    fn update<T>(&self, update: impl FnOnce(&mut Contention) -> T) -> T {
-        let (contention, halved_at) = &mut *self.0.lock();
-        let halvings = (halved_at.elapsed().as_secs() / HALF_LIFE.as_secs()).min(63) as u32;
-        if halvings > 0 {
-            *halved_at = Instant::now();
-            contention
-                .hot_users
-                .iter_mut()
-                .for_each(|(_, waits)| *waits >>= halvings);
-            contention.hot_users.retain(|(_, waits)| *waits > 0);
-        }
-        update(contention)
+    /// Locks the state, and brings its counts up to date.
+    fn current_state(&self) -> MutexGuard<'_, MeterState> {
+        let mut state = self.state.lock();
+        state.decay();
+        state
     }
 
     /// Counts that a request has had to wait for a user.
     pub fn note_wait(&self, user: &[u8]) {
-        self.update(|Contention { hot_users, .. }| {
-            match hot_users.iter_mut().find(|(name, _)| name == user) {
-                Some((_, waits)) => *waits += 1,
-                None => {
-                    hot_users.truncate(USERS_MAX - 1);
-                    hot_users.push((Bytes::copy_from_slice(user), 1));
-                }
+        let mut state = self.current_state();
+        let hot_users = &mut state.contention.hot_users;
+
+        match hot_users.iter_mut().find(|(name, _)| name == user) {
+            Some((_, waits)) => *waits += 1,
+            None => {
+                // The list is sorted, so the user that makes room has the fewest waits.
+                hot_users.truncate(USERS_MAX - 1);
+                hot_users.push((Bytes::copy_from_slice(user), 1));
             }
-            hot_users.sort_by_key(|(_, waits)| std::cmp::Reverse(*waits));
-        });
+        }
+        hot_users.sort_by_key(|(_, waits)| Reverse(*waits));
     }
 
     /// Stores what a look at the locks has shown.
     pub fn note_locks(&self, locks: u64, oldest_lock_ms: u64) {
-        self.update(|contention| {
-            contention.locks = locks;
-            contention.oldest_lock_ms = oldest_lock_ms;
-        });
+        let mut state = self.current_state();
+        state.contention.locks = locks;
+        state.contention.oldest_lock_ms = oldest_lock_ms;
     }
 
     pub(super) fn get(&self) -> Contention {
-        self.update(|contention| contention.clone())
+        self.current_state().contention.clone()
     }
 }

@@ -21,14 +21,16 @@ impl Shard {
     pub async fn locks(&self, footprint: Option<Footprint>) -> Result<Vec<StoredLock>, Failure> {
         let read = move |view: &dyn View| {
             let buckets = ShardHead::load(view)?.lock_buckets;
-            footprint.as_ref().map_or_else(
-                || locks::all(view, buckets),
-                |used| locks::against_read(view, buckets, used),
-            )
+            match &footprint {
+                Some(footprint) => locks::against_read(view, buckets, footprint),
+                None => locks::all(view, buckets),
+            }
         };
         if let Ok(locks) = read(&MemoryView::new(&self.state)) {
             return Ok(locks);
         }
+
+        // What is not in memory is read from the disk, which may block.
         let state = self.state.clone();
         threads::spawn_blocking(move || read(&StateView(&state)))
             .await
@@ -54,34 +56,40 @@ impl Shard {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
+            // The index is taken before the locks are read, so that no Release in between is
+            // missed.
             let mut next_index = self.applied_next();
             let mut awaited = self.locks(Some(footprint.clone())).await?;
-            if !awaited.is_empty() {
-                footprint
-                    .users
-                    .iter()
-                    .take(1)
-                    .for_each(|user| self.contention.note_wait(user));
+            if !awaited.is_empty()
+                && let Some(user) = footprint.users.first()
+            {
+                self.contention.note_wait(user);
             }
+
             while !awaited.is_empty() {
                 if self.wait_applied(next_index, deadline).await.is_err() {
-                    let text = format!(
-                        "the deadline passed while the read waited for a lock in shard {}",
-                        self.id
-                    );
-                    let late = Failure::new(Reason::DeadlineExceeded, text);
-                    return Err(if Instant::now() < deadline {
-                        self.elsewhere()
-                    } else {
-                        late
-                    });
+                    return Err(self.failure_of_lock_wait(deadline));
                 }
+
                 next_index = self.applied_next();
                 let held = self.locks(Some(footprint.clone())).await?;
                 awaited.retain(|lock| held.iter().any(|other| other.token == lock.token));
             }
             Ok(())
         })
+    }
+
+    /// Returns why a read's wait for a lock has failed. Before the deadline, it only does so if the
+    /// replica stops.
+    fn failure_of_lock_wait(&self, deadline: Instant) -> Failure {
+        if Instant::now() < deadline {
+            return self.elsewhere();
+        }
+        let text = format!(
+            "the deadline passed while the read waited for a lock in shard {}",
+            self.id
+        );
+        Failure::new(Reason::DeadlineExceeded, text)
     }
 
     /// Returns how much the requests get in each other's way, while this replica leads.

@@ -18,11 +18,21 @@ use crate::shard::mailbox::{CommandResult, Envelope};
 
 /// The ids of the transactions that this replica coordinates, and that may still commit.
 #[derive(Clone, Default)]
-pub(crate) struct OpenIds(Arc<Mutex<BTreeSet<u64>>>);
+pub(crate) struct OpenIds {
+    ids: Arc<Mutex<BTreeSet<u64>>>,
+}
 
 impl OpenIds {
     pub(crate) fn contains(&self, transaction_id: u64) -> bool {
-        self.0.lock().contains(&transaction_id)
+        self.ids.lock().contains(&transaction_id)
+    }
+
+    fn insert(&self, transaction_id: u64) {
+        self.ids.lock().insert(transaction_id);
+    }
+
+    fn remove(&self, transaction_id: u64) {
+        self.ids.lock().remove(&transaction_id);
     }
 }
 
@@ -36,7 +46,7 @@ pub struct OpenTransaction {
 
 impl Drop for OpenTransaction {
     fn drop(&mut self) {
-        self.open.0.lock().remove(&self.id);
+        self.open.remove(self.id);
     }
 }
 
@@ -81,17 +91,12 @@ impl Run {
         term: u64,
         sealer: Option<&dyn Sealer>,
     ) -> bool {
-        let generation = |user| {
-            sealer
-                .and_then(|sealer| sealer.generation_of(user))
-                .map_or(0, |holder| holder.generation)
-        };
-        self.term == term
-            && open.contains(self.transaction_id)
-            && self
-                .remote
-                .users()
-                .all(|user| generation(&user.name) == user.generation)
+        if self.term != term || !open.contains(self.transaction_id) {
+            return false;
+        }
+        self.remote
+            .users()
+            .all(|user| current_generation(sealer, &user.name) == user.generation)
     }
 
     /// Returns the effects that store the commit record, and adds the transaction to the command's
@@ -111,14 +116,23 @@ impl Run {
             writes,
             origin: Some(record.clone()),
         };
-        let nothing = MemoryView::new();
-        let mut transaction = Transaction::new(&nothing, *head, &Limits::DEFAULT);
+
+        // Storing a record reads nothing, so an empty view will do.
+        let empty = MemoryView::new();
+        let mut transaction = Transaction::new(&empty, *head, &Limits::DEFAULT);
         commits::store(&commit, &mut transaction);
         *self.commit.lock() = Some(Box::new(commit));
-        let effects;
-        (effects, *head) = transaction.finish();
+
+        let (effects, new_head) = transaction.finish();
+        *head = new_head;
         effects
     }
+}
+
+/// Returns how often a user was erased, as far as this node knows.
+fn current_generation(sealer: Option<&dyn Sealer>, user: &[u8]) -> u32 {
+    let holder = sealer.and_then(|sealer| sealer.generation_of(user));
+    holder.map_or(0, |holder| holder.generation)
 }
 
 impl OpenTransaction {
@@ -127,11 +141,15 @@ impl OpenTransaction {
     /// # Errors
     /// NOT_LEADER, NO_LEADER.
     pub fn new(home: &Shard, id: u64) -> Result<OpenTransaction, Failure> {
-        let term = Some(home.leader.borrow())
-            .filter(|view| view.is_here)
-            .map(|view| view.term);
-        let term = term.ok_or_else(|| home.elsewhere())?;
-        home.open.0.lock().insert(id);
+        let leading_term = {
+            let leader = home.leader.borrow();
+            leader.is_here.then_some(leader.term)
+        };
+        let Some(term) = leading_term else {
+            return Err(home.elsewhere());
+        };
+
+        home.open.insert(id);
         Ok(OpenTransaction {
             id,
             term,
@@ -154,30 +172,38 @@ impl OpenTransaction {
         parks_until: Instant,
     ) -> RunOutcome {
         let client = &handover.envelope;
+
         // From here on, a client that gives up cannot be told that nothing has happened.
-        if !client.ticket.claim() || client.reply_to.is_closed() {
+        let has_claimed = client.ticket.claim();
+        if !has_claimed || client.reply_to.is_closed() {
             let failure = Failure::new(Reason::DeadlineExceeded, "the client has given up");
             return RunOutcome::Ended(Box::new(Err(failure)), None);
         }
+
+        let holds_locks = !remote.receipts().is_empty();
         let run = Arc::new(Run {
             transaction_id: self.id,
             term: self.term,
             home_slot: handover.home_slot,
-            parks_until: (!remote.receipts().is_empty()).then_some(parks_until),
+            parks_until: holds_locks.then_some(parks_until),
             remote,
             discarded: Mutex::default(),
             commit: Mutex::default(),
         });
+
         let (mut envelope, submitted) =
             Envelope::new(home.id, client.command.clone(), client.deadline);
         envelope.run = Some(run.clone());
         envelope.span = client.span.clone();
         envelope.on_behalf_of = client.on_behalf_of.clone();
         envelope.place = Some(handover.guard.place);
+
         let result = match home.mailbox.submit_beyond_bound(envelope) {
             Ok(()) => submitted.outcome().await,
             Err(_) => Err(home.elsewhere()),
         };
+
+        // A discarded run has had no effect, so the client may give up again.
         if let Some(discarded) = run.discarded.lock().take() {
             client.ticket.unclaim();
             return discarded;
