@@ -5,7 +5,7 @@ use std::sync::Arc;
 use cirrus_gateway::trace::TraceParent;
 use cirrus_gateway::{Authenticated, Gateway, Peer, RequestHead};
 use cirrus_http::HttpHosts;
-use cirrus_limiter::{Limiter, Tenant};
+use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_listener::{HeaderCredentials, RequestInfo};
 use cirrus_proto::{CLUSTER_METADATA, FORWARDED_METADATA, Failure};
 use futures::FutureExt as _;
@@ -27,7 +27,7 @@ use super::methods::{self, Call, CallBody, Method, Pending};
 use super::timeout;
 use super::whole_messages::{Expected, RequestBody};
 
-/// Maximum number of health watches and reflection streams. Strangers may open them.
+/// Maximum number of health watches and reflection streams. Anonymous clients may open them.
 const OPEN_STREAMS_MAX: usize = 1024;
 
 const CLUSTER: HeaderName = HeaderName::from_static(CLUSTER_METADATA);
@@ -58,7 +58,7 @@ pub struct Dispatcher {
     transit: Arc<dyn Transit>,
     methods: HashMap<String, Method>,
     /// The services outside `cirrus.v1`.
-    others: Routes,
+    other_services: Routes,
     hosts: HttpHosts,
 }
 
@@ -74,13 +74,6 @@ enum Sender {
     Unverified,
 }
 
-fn credentials<'r>(headers: &'r HeaderMap, info: &'r RequestInfo) -> HeaderCredentials<'r> {
-    HeaderCredentials {
-        headers,
-        connection: info.connection.as_deref(),
-    }
-}
-
 impl Dispatcher {
     /// `peers` has the service for other nodes.
     pub fn new(
@@ -90,13 +83,13 @@ impl Dispatcher {
         health: HealthReporter,
         hosts: HttpHosts,
     ) -> Result<Dispatcher, tonic_reflection::server::Error> {
-        let others = peers
-            .add_service(HealthServer::new(HealthService::from_health_reporter(
-                health,
-            )))
+        let health = HealthServer::new(HealthService::from_health_reporter(health));
+        let other_services = peers
+            .add_service(health)
             .add_service(reflection().build_v1()?)
             // Most released clients of the reflection service still use v1alpha.
             .add_service(reflection().build_v1alpha()?);
+
         Ok(Dispatcher {
             gateway: gateway.clone(),
             open_streams: Limiter::with_metric(
@@ -105,7 +98,7 @@ impl Dispatcher {
             ),
             transit,
             methods: methods::all(),
-            others: others.prepare(),
+            other_services: other_services.prepare(),
             hosts,
         })
     }
@@ -116,99 +109,126 @@ impl Dispatcher {
         info: RequestInfo,
         request: Request,
     ) -> impl Future<Output = Answer> + use<> {
-        let answer = self
-            .begin(info, request)
-            .unwrap_or_else(|refusal| Box::pin(std::future::ready(Err(refusal))));
-        answer.map(|answer| answer.unwrap_or_else(Status::into_http))
+        let pending: Pending = match self.begin(info, request) {
+            Ok(pending) => pending,
+            Err(refusal) => Box::pin(std::future::ready(Err(refusal))),
+        };
+        pending.map(|answer| answer.unwrap_or_else(Status::into_http))
     }
 
+    /// Does all that needs no waiting, and returns the future that does the rest.
     fn begin(self: &Arc<Self>, info: RequestInfo, request: Request) -> Result<Pending, Status> {
-        let shown = credentials(request.headers(), &info);
+        let headers = request.headers();
         let path = request.uri().path();
+        let credentials = credentials_of(headers, &info);
+
         // With TLS, a browser speaks HTTP/2 and so reaches this port, too.
-        if HttpHosts::is_from_browser(request.headers()) {
-            self.hosts.admit(
-                request.headers(),
-                shown
-                    .connection
-                    .and_then(|connection| connection.certificate()),
-            )?;
+        if HttpHosts::is_from_browser(headers) {
+            let certificate = credentials
+                .connection
+                .and_then(|connection| connection.certificate());
+            self.hosts.admit(headers, certificate)?;
         }
+
         // This comes before authentication, whose refusal would not tell a node that has reached
         // the wrong one to drop its connection.
-        if let Some(to) = self.transit.next_node(request.headers())? {
-            self.peer(&shown, Peer::Member, path)?;
-            let transit = self.transit.clone();
-            let request = request.map(Body::new);
-            return Ok(Box::pin(async move {
-                Ok(transit.pass_on(&to, request).await?.map(AnswerBody::Stream))
-            }));
+        if let Some(next_node) = self.transit.next_node(headers)? {
+            self.authenticate_peer(&credentials, Peer::Member, path)?;
+            return Ok(self.pass_on(next_node, request));
         }
-        match self.sender(&shown, path)? {
+
+        match self.authenticate(&credentials, path)? {
             Sender::Client(client) => self.dispatch(Some(client), info, request),
             Sender::Peer => self.dispatch(None, info, request),
-            Sender::Unverified => {
-                let dispatcher = self.clone();
-                let (head, body) = request.into_parts();
-                Ok(Box::pin(async move {
-                    let shown = credentials(&head.headers, &info);
-                    let client = dispatcher
-                        .gateway
-                        .authenticate(&shown, head.uri.path())
-                        .await?;
-                    claim_connection(&shown, &client);
-                    dispatcher
-                        .dispatch(Some(client), info, Request::from_parts(head, body))?
-                        .await
-                }))
-            }
+            Sender::Unverified => Ok(self.verify_password_and_dispatch(info, request)),
         }
+    }
+
+    /// Relays a member's call to the node for which it is meant.
+    fn pass_on(&self, next_node: HeaderValue, request: Request) -> Pending {
+        let transit = self.transit.clone();
+        let request = request.map(Body::new);
+        Box::pin(async move {
+            let response = transit.pass_on(&next_node, request).await?;
+            Ok(response.map(AnswerBody::Stream))
+        })
     }
 
     /// Finds out who sends a request. What the sender may do is not decided here, but by each
     /// operation.
-    fn sender(&self, shown: &HeaderCredentials<'_>, path: &str) -> Result<Sender, Failure> {
-        match path
+    fn authenticate(
+        &self,
+        credentials: &HeaderCredentials<'_>,
+        path: &str,
+    ) -> Result<Sender, Failure> {
+        let (service, method) = path
             .trim_start_matches('/')
             .split_once('/')
-            .unwrap_or_default()
-        {
+            .unwrap_or_default();
+
+        match (service, method) {
             ("cirrus.internal.v1.Node", "Greet" | "Join") => {
-                self.peer(shown, Peer::Candidate, path)
+                self.authenticate_peer(credentials, Peer::Candidate, path)?;
+                Ok(Sender::Peer)
             }
-            ("cirrus.internal.v1.Node", _) => self.peer(shown, Peer::Member, path),
+            ("cirrus.internal.v1.Node", _) => {
+                self.authenticate_peer(credentials, Peer::Member, path)?;
+                Ok(Sender::Peer)
+            }
+            // Without credentials, the gateway does not check how secure the connection is.
             ("grpc.health.v1.Health", _) => self
                 .gateway
                 .authenticate_anonymous(None::<&HeaderCredentials<'_>>, path)
                 .map(Sender::Client),
-            (
-                "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",
-                _,
-            )
+            ("grpc.reflection.v1.ServerReflection", _)
+            | ("grpc.reflection.v1alpha.ServerReflection", _)
             | ("cirrus.v1.Security", "Enroll") => self
                 .gateway
-                .authenticate_anonymous(Some(shown), path)
+                .authenticate_anonymous(Some(credentials), path)
                 .map(Sender::Client),
             _ => {
-                let client = self.gateway.try_authenticate(shown, path)?;
-                Ok(client
-                    .inspect(|client| claim_connection(shown, client))
-                    .map_or(Sender::Unverified, Sender::Client))
+                let Some(client) = self.gateway.try_authenticate(credentials, path)? else {
+                    return Ok(Sender::Unverified);
+                };
+                claim_connection(credentials, &client);
+                Ok(Sender::Client(client))
             }
         }
     }
 
-    fn peer(
+    /// Checks that a request comes from another node, whose connection then belongs to no tenant.
+    fn authenticate_peer(
         &self,
-        shown: &HeaderCredentials<'_>,
+        credentials: &HeaderCredentials<'_>,
         peer: Peer,
         path: &str,
-    ) -> Result<Sender, Failure> {
-        self.gateway.authenticate_peer(shown, peer, path)?;
-        shown
-            .connection
-            .inspect(|connection| connection.belongs_to(Tenant::NONE));
-        Ok(Sender::Peer)
+    ) -> Result<(), Failure> {
+        self.gateway.authenticate_peer(credentials, peer, path)?;
+        if let Some(connection) = credentials.connection {
+            connection.belongs_to(Tenant::NONE);
+        }
+        Ok(())
+    }
+
+    /// Waits until the client's password is verified, and then passes its request to the method.
+    fn verify_password_and_dispatch(
+        self: &Arc<Self>,
+        info: RequestInfo,
+        request: Request,
+    ) -> Pending {
+        let dispatcher = self.clone();
+        let (head, body) = request.into_parts();
+        Box::pin(async move {
+            let credentials = credentials_of(&head.headers, &info);
+            let client = dispatcher
+                .gateway
+                .authenticate(&credentials, head.uri.path())
+                .await?;
+            claim_connection(&credentials, &client);
+
+            let request = Request::from_parts(head, body);
+            dispatcher.dispatch(Some(client), info, request)?.await
+        })
     }
 
     /// Passes an authenticated request to its method. Without a client, it comes from another node.
@@ -218,21 +238,19 @@ impl Dispatcher {
         info: RequestInfo,
         request: Request,
     ) -> Result<Pending, Status> {
-        if let Some(meant) = request.headers().get(CLUSTER) {
-            self.gateway.check_cluster(meant.as_bytes())?;
-        }
-        let (method, client) = match (self.methods.get(request.uri().path()), client) {
-            (Some(method), Some(client)) => (method, client),
-            (_, client) => {
-                return self.dispatch_other(
-                    client.as_ref().map(Authenticated::tenant),
-                    info,
-                    request,
-                );
-            }
-        };
         let headers = request.headers();
+        if let Some(cluster_id) = headers.get(CLUSTER) {
+            self.gateway.check_cluster(cluster_id.as_bytes())?;
+        }
+
+        let Some(client) = client else {
+            return self.dispatch_other(None, info, request);
+        };
         let tenant = client.tenant();
+        let Some(method) = self.methods.get(request.uri().path()) else {
+            return self.dispatch_other(Some(tenant), info, request);
+        };
+
         check_encoding(headers)?;
         let head = RequestHead {
             client,
@@ -241,20 +259,16 @@ impl Dispatcher {
             origin: info.origin(),
             trace: TraceParent::read(|name| headers.get(name)?.to_str().ok()),
         };
-        let body = RequestBody::new(
-            request.into_body(),
-            self.gateway.bodies().clone(),
-            tenant,
-            method.expected,
-        );
-        let gateway = self.gateway.clone();
-        let message_bytes_max = method.message_bytes_max;
-        Ok((method.serve)(Call {
-            gateway,
+        let bodies = self.gateway.bodies().clone();
+        let body = RequestBody::new(request.into_body(), bodies, tenant, method.expected);
+
+        let call = Call {
+            gateway: self.gateway.clone(),
             head,
             body: CallBody::Arriving(body),
-            message_bytes_max,
-        }))
+            message_bytes_max: method.message_bytes_max,
+        };
+        Ok((method.serve)(call))
     }
 
     /// Passes a request to tonic's router, which also refuses unknown methods. Without a tenant, it
@@ -271,38 +285,57 @@ impl Dispatcher {
             Some(_) if path.ends_with("/ServerReflectionInfo") => Expected::Stream,
             Some(_) => Expected::One,
         };
+
+        // All methods of health and reflection are streams, except for `Health.Check`.
         let is_open_stream = path.starts_with("/grpc.") && !path.ends_with("/Check");
-        let permit = is_open_stream
-            .then(|| self.open_streams.try_acquire(Tenant::NONE))
-            .transpose()?;
+        let permit = if is_open_stream {
+            Some(self.open_streams.try_acquire(Tenant::NONE)?)
+        } else {
+            None
+        };
+
         request.extensions_mut().insert(info);
         let bodies = self.gateway.bodies().clone();
         let tenant = tenant.unwrap_or(Tenant::NONE);
-        let answer = self
-            .others
-            .clone()
-            .call(request.map(|body| RequestBody::new(body, bodies, tenant, expected)));
-        Ok(Box::pin(answer.map(|Ok(answer)| {
-            Ok(answer.map(|body| match permit {
+        let request = request.map(|body| RequestBody::new(body, bodies, tenant, expected));
+
+        let response = self.other_services.clone().call(request);
+        let answer = response.map(|Ok(response)| {
+            Ok(response.map(|body| match permit {
+                Some(permit) => AnswerBody::Stream(holding_permit(body, permit)),
                 None => AnswerBody::Stream(body),
-                // The answer's body keeps the permit until the stream ends.
-                Some(permit) => {
-                    AnswerBody::Stream(Body::new(body.map_frame(move |frame| (frame, &permit).0)))
-                }
             }))
-        })))
+        });
+        Ok(Box::pin(answer))
     }
+}
+
+fn credentials_of<'r>(headers: &'r HeaderMap, info: &'r RequestInfo) -> HeaderCredentials<'r> {
+    HeaderCredentials {
+        headers,
+        connection: info.connection.as_deref(),
+    }
+}
+
+/// Returns the same body, which keeps the permit until its stream ends.
+fn holding_permit(body: Body, permit: Permit) -> Body {
+    Body::new(body.map_frame(move |frame| {
+        // This use moves the permit into the closure, which the body owns.
+        let _held = &permit;
+        frame
+    }))
 }
 
 /// Refuses compressed requests, as "gRPC Compression" demands of a server that does not know the
 /// algorithm.
 pub(super) fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
-    let Some(encoding) = headers
-        .get(ENCODING)
-        .filter(|encoding| *encoding != "identity")
-    else {
+    let Some(encoding) = headers.get(ENCODING) else {
         return Ok(());
     };
+    if encoding == "identity" {
+        return Ok(());
+    }
+
     let mut status = Status::unimplemented(format!(
         "grpc-encoding: {encoding:?} is not supported, only \"identity\""
     ));
@@ -315,18 +348,21 @@ pub(super) fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
 
 /// Counts the connection for its client. Another node's connection carries many clients' requests,
 /// and belongs to none of them.
-fn claim_connection(shown: &HeaderCredentials<'_>, client: &Authenticated) {
-    if let Some(connection) = shown.connection {
-        let is_nodes = client.is_node()
-            || connection
-                .certificate()
-                .is_some_and(|own| own.node_id().is_some());
-        connection.belongs_to(if is_nodes {
-            Tenant::NONE
-        } else {
-            client.tenant()
-        });
-    }
+fn claim_connection(credentials: &HeaderCredentials<'_>, client: &Authenticated) {
+    let Some(connection) = credentials.connection else {
+        return;
+    };
+
+    let is_from_node = client.is_node()
+        || connection
+            .certificate()
+            .is_some_and(|certificate| certificate.node_id().is_some());
+    let tenant = if is_from_node {
+        Tenant::NONE
+    } else {
+        client.tenant()
+    };
+    connection.belongs_to(tenant);
 }
 
 fn reflection() -> tonic_reflection::server::Builder<'static> {

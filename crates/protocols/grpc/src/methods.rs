@@ -26,7 +26,7 @@ use crate::MESSAGE_BYTES_MAX;
 
 /// What tonic allows by default. Only data and code need more.
 const ADMIN_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Strangers may send a request to `Enroll`.
+/// Anonymous clients may send a request to `Enroll`.
 const SECURITY_MESSAGE_BYTES_MAX: usize = 256 * 1024;
 
 /// An authenticated request.
@@ -40,11 +40,13 @@ pub(super) struct Call {
 // There is one for each request, and boxing the body would cost an allocation.
 #[allow(clippy::large_enum_variant)]
 pub(super) enum CallBody {
+    /// From HTTP/2. It is read frame by frame.
     Arriving(RequestBody),
     /// From gRPC-Web.
     Whole(Bytes),
 }
 
+/// The answer to a request that is being served.
 pub(super) type Pending = BoxFuture<'static, Result<Answer, Status>>;
 
 /// How a method is served.
@@ -61,37 +63,67 @@ pub(super) fn all() -> HashMap<String, Method> {
             [$(method::<v1::$request>(Expected::One, $serve::<v1::$request, _>)),*]
         };
     }
+
     let unary = methods! {
         unary:
-            GetRequest, PutRequest, DeleteRequest, IncrementRequest, BatchRequest, TransactRequest, RedisExecuteRequest,
-            UploadLibraryRequest, ActivateLibraryRequest, RollbackLibraryRequest, SetLibraryLimitsRequest,
-            ListLibrariesRequest, ListLibraryVersionsRequest, GetLibraryRequest, DeleteLibraryRequest, CallRequest,
-            ListRunningCallsRequest, KillCallRequest, ScheduleProcedureRequest, ListSchedulesRequest,
-            DeleteScheduleRequest, ListTimersRequest, ChangeTimersRequest, LintLibraryRequest, TestLibraryRequest,
-            SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlDescribeRequest, SqlListRequest,
-            SqlPutSchemaRequest, SqlGetSchemaRequest, SqlListSchemasRequest, SqlSchemaStatusRequest,
-            SqlPutSphivedbSettingsRequest, SqlRunRequest, SqlTrySchemaRequest, SqlChangeRolloutRequest,
-            StatusRequest, AddNodeRequest, DrainNodeRequest, RemoveNodeRequest, SplitShardsRequest, GetPlanRequest,
-            PauseMovesRequest, ListEventsRequest, GetSettingsRequest, ChangeSettingsRequest, FinalizeUpgradeRequest,
-            LiftQuarantineRequest,
+            // KeyValue
+            GetRequest, PutRequest, DeleteRequest, IncrementRequest, BatchRequest, TransactRequest,
+            // Redis
+            RedisExecuteRequest,
+            // Procedures
+            UploadLibraryRequest, ActivateLibraryRequest, RollbackLibraryRequest,
+            SetLibraryLimitsRequest, ListLibrariesRequest, ListLibraryVersionsRequest,
+            GetLibraryRequest, DeleteLibraryRequest, CallRequest, ListRunningCallsRequest,
+            KillCallRequest, ScheduleProcedureRequest, ListSchedulesRequest, DeleteScheduleRequest,
+            ListTimersRequest, ChangeTimersRequest, LintLibraryRequest, TestLibraryRequest,
+            // Sql
+            SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlDescribeRequest,
+            SqlListRequest, SqlPutSchemaRequest, SqlGetSchemaRequest, SqlListSchemasRequest,
+            SqlSchemaStatusRequest, SqlPutSphivedbSettingsRequest, SqlRunRequest,
+            SqlTrySchemaRequest, SqlChangeRolloutRequest,
+            // Cluster
+            StatusRequest, AddNodeRequest, DrainNodeRequest, RemoveNodeRequest, SplitShardsRequest,
+            GetPlanRequest, PauseMovesRequest, ListEventsRequest, GetSettingsRequest,
+            ChangeSettingsRequest, FinalizeUpgradeRequest, LiftQuarantineRequest,
             InitClusterRequest, RecoverRequest, GetMetricsRequest,
+            // History
             HistoryGetRequest, HistoryQueryRequest,
+            // Backups
             CreateBackupRequest, GetBackupStatusRequest, ScheduleBackupsRequest, StopBackupsRequest,
-            GetAccessRequest, ChangeAccessRequest, CreateTokenRequest, TestAccessRequest, GetUsageRequest,
+            // Access
+            GetAccessRequest, ChangeAccessRequest, CreateTokenRequest, TestAccessRequest,
+            GetUsageRequest,
+            // Security
             GetSecurityStatusRequest, InviteNodeRequest, EnrollRequest, IssueCertificateRequest,
-            RotateAuthorityRequest, RotateClusterKeysRequest, ForgetClusterKeyRequest, EraseUsersRequest,
+            RotateAuthorityRequest, RotateClusterKeysRequest, ForgetClusterKeyRequest,
+            EraseUsersRequest,
     };
     let streaming = methods! {
         streaming:
-            ScanRequest, WatchRequest, FollowRequest, FollowLogsRequest, SqlQueryStreamRequest, SqlExportRequest,
-            SqlQueryAllRequest,
-            SqlMigrateDatabasesRequest, VerifyRequest, RestoreUsersRequest, RestoreRequest, FollowAuditRequest,
+            // KeyValue
+            ScanRequest, WatchRequest,
+            // Changes
+            FollowRequest,
+            // Procedures
+            FollowLogsRequest,
+            // Sql
+            SqlQueryStreamRequest, SqlExportRequest, SqlQueryAllRequest, SqlMigrateDatabasesRequest,
+            // Cluster
+            VerifyRequest,
+            // History
+            RestoreUsersRequest,
+            // Backups
+            RestoreRequest,
+            // Access
+            FollowAuditRequest,
+            // Live
             SubscribeRequest,
     };
     let uploading = [
         method::<Pipeline>(Expected::Stream, pipeline),
         method::<Import>(Expected::Stream, import),
     ];
+
     unary
         .into_iter()
         .chain(streaming)
@@ -99,55 +131,70 @@ pub(super) fn all() -> HashMap<String, Method> {
         .collect()
 }
 
+/// Returns an entry of the table: a method's path, and how it is served.
 fn method<O: Operation>(expected: Expected, serve: fn(Call) -> Pending) -> (String, Method) {
-    let message_bytes_max = match O::NAME.split('/').next() {
+    let service = O::NAME.split('/').next();
+    let message_bytes_max = match service {
         Some("KeyValue" | "Procedures" | "Sql" | "History" | "Redis") => MESSAGE_BYTES_MAX,
         Some("Security") => SECURITY_MESSAGE_BYTES_MAX,
         _ => ADMIN_MESSAGE_BYTES_MAX,
     };
-    (
-        format!("/cirrus.v1.{}", O::NAME),
-        Method {
-            expected,
-            message_bytes_max,
-            serve,
-        },
-    )
+
+    let path = format!("/cirrus.v1.{}", O::NAME);
+    let method = Method {
+        expected,
+        message_bytes_max,
+        serve,
+    };
+    (path, method)
 }
 
+/// Serves a method with one request and one response.
 fn unary<O, R>(mut call: Call) -> Pending
 where
     O: Operation<Response = R> + Message + Default + Shaped + 'static,
     R: Message,
 {
     Box::pin(async move {
-        let message = only_message(&mut call.body, call.message_bytes_max).await?;
+        let message = read_single_message(&mut call.body, call.message_bytes_max).await?;
         drop(call.body);
-        let operation: O = match message.len() {
-            ..LARGE_REQUEST_BYTES => decode_request(message)?,
-            _ => decode_large(&call.gateway, &mut call.head, message).await?,
+
+        // `streaming` repeats this choice on purpose. A shared `async fn` would add a layer to each
+        // put.
+        let operation: O = if message.len() < LARGE_REQUEST_BYTES {
+            decode_request(message)?
+        } else {
+            decode_large(&call.gateway, &mut call.head, message).await?
         };
-        answer::message(call.gateway.serve(call.head, operation).await?)
+
+        let response = call.gateway.serve(call.head, operation).await?;
+        answer::message(response)
     })
 }
 
+/// Serves a method with one request and a stream of responses.
 fn streaming<O, M>(mut call: Call) -> Pending
 where
     O: Operation<Response = Messages<M>> + Message + Default + Shaped + 'static,
     M: Message + 'static,
 {
     Box::pin(async move {
-        let message = only_message(&mut call.body, call.message_bytes_max).await?;
+        let message = read_single_message(&mut call.body, call.message_bytes_max).await?;
         drop(call.body);
-        let operation: O = match message.len() {
-            ..LARGE_REQUEST_BYTES => decode_request(message)?,
-            _ => decode_large(&call.gateway, &mut call.head, message).await?,
+
+        let operation: O = if message.len() < LARGE_REQUEST_BYTES {
+            decode_request(message)?
+        } else {
+            decode_large(&call.gateway, &mut call.head, message).await?
         };
-        answer::stream(call.gateway.serve(call.head, operation).await?)
+
+        let responses = call.gateway.serve(call.head, operation).await?;
+        answer::stream(responses)
     })
 }
 
-/// It is boxed, so that the futures of small requests stay small.
+/// Decodes a large request on another thread. The future is boxed, so that those of small requests
+/// stay small.
 fn decode_large<'a, M: Message + Default + Shaped + 'static>(
     gateway: &'a Gateway,
     head: &'a mut RequestHead,
@@ -160,49 +207,44 @@ fn decode_large<'a, M: Message + Default + Shaped + 'static>(
             .await??;
 
         // The client's time has been running meanwhile.
-        head.timeout = head
-            .timeout
-            .map(|timeout| timeout.saturating_sub(began.elapsed()));
+        if let Some(timeout) = &mut head.timeout {
+            *timeout = timeout.saturating_sub(began.elapsed());
+        }
         Ok(request)
     })
 }
 
-fn pipeline(
-    Call {
-        gateway,
-        head,
-        body,
-        message_bytes_max,
-    }: Call,
-) -> Pending {
+/// Serves `KeyValue.Pipeline`, which has a stream in each direction.
+fn pipeline(call: Call) -> Pending {
     Box::pin(async move {
-        let requests = messages(&gateway, &head.client, body, message_bytes_max)?;
-        answer::stream(gateway.serve(head, Pipeline(requests)).await?)
+        let client = &call.head.client;
+        let requests = decode_stream(&call.gateway, client, call.body, call.message_bytes_max)?;
+
+        let responses = call.gateway.serve(call.head, Pipeline(requests)).await?;
+        answer::stream(responses)
     })
 }
 
-fn import(
-    Call {
-        gateway,
-        head,
-        body,
-        message_bytes_max,
-    }: Call,
-) -> Pending {
+/// Serves the import of a database, which has a stream of requests and one response.
+fn import(call: Call) -> Pending {
     Box::pin(async move {
-        let parts = messages(&gateway, &head.client, body, message_bytes_max)?;
-        answer::message(gateway.serve(head, Import(parts)).await?)
+        let client = &call.head.client;
+        let parts = decode_stream(&call.gateway, client, call.body, call.message_bytes_max)?;
+
+        let response = call.gateway.serve(call.head, Import(parts)).await?;
+        answer::message(response)
     })
 }
 
-async fn only_message(body: &mut CallBody, bytes_max: usize) -> Result<Bytes, Status> {
+/// Reads a body to its end. It must contain exactly one message.
+async fn read_single_message(body: &mut CallBody, bytes_max: usize) -> Result<Bytes, Status> {
     let mut message = OneMessage::new(bytes_max);
     match body {
         CallBody::Arriving(body) => {
             while let Some(frame) = body.frame().await {
-                frame?
-                    .data_ref()
-                    .map_or(Ok(()), |part| message.push(part))?;
+                if let Some(part) = frame?.data_ref() {
+                    message.push(part)?;
+                }
             }
         }
         CallBody::Whole(body) => message.push(body)?,
@@ -210,7 +252,8 @@ async fn only_message(body: &mut CallBody, bytes_max: usize) -> Result<Bytes, St
     message.finish()
 }
 
-fn messages<M: Message + Default + Shaped + 'static>(
+/// Turns a body into a stream of requests. Large ones are decoded on other threads.
+fn decode_stream<M: Message + Default + Shaped + 'static>(
     gateway: &Arc<Gateway>,
     client: &Authenticated,
     body: CallBody,
@@ -219,6 +262,7 @@ fn messages<M: Message + Default + Shaped + 'static>(
     let CallBody::Arriving(body) = body else {
         return Err(Status::unimplemented("a stream of requests needs HTTP/2"));
     };
+
     let gateway = gateway.clone();
     let client = client.clone();
     let decode = move |message: Bytes| {
@@ -234,13 +278,15 @@ fn messages<M: Message + Default + Shaped + 'static>(
         })
     };
 
-    let broken = |status: Status| {
-        Failure::from_status(&status).unwrap_or_else(|| {
-            Failure::invalid_field("request", format!("the stream broke: {}", status.message()))
-        })
-    };
     let encoded = Streaming::new_request(PassThroughDecoder, body, None, Some(bytes_max));
-    Ok(Box::pin(encoded.and_then(decode).map_err(broken)))
+    Ok(Box::pin(encoded.and_then(decode).map_err(stream_failure)))
+}
+
+/// Returns the failure with which a stream of requests has ended.
+fn stream_failure(status: Status) -> Failure {
+    Failure::from_status(&status).unwrap_or_else(|| {
+        Failure::invalid_field("request", format!("the stream broke: {}", status.message()))
+    })
 }
 
 /// Takes a stream's messages as they are.
@@ -259,24 +305,22 @@ impl Decoder for PassThroughDecoder {
 mod tests {
     use std::collections::BTreeSet;
 
+    use cirrus_proto::PUBLIC_FILE_DESCRIPTOR_SET;
+    use prost_types::FileDescriptorSet;
+
     use super::*;
 
     #[test]
     fn the_table_has_exactly_the_methods_of_the_protocol() {
-        let files =
-            prost_types::FileDescriptorSet::decode(cirrus_proto::PUBLIC_FILE_DESCRIPTOR_SET)
-                .unwrap()
-                .file;
+        let descriptors = FileDescriptorSet::decode(PUBLIC_FILE_DESCRIPTOR_SET).unwrap();
         let mut declared = BTreeSet::new();
-        for service in files.iter().flat_map(|file| &file.service) {
-            let path = |name| format!("/cirrus.v1.{}/{name}", service.name());
-            declared.extend(
-                service
-                    .method
-                    .iter()
-                    .map(|method| (path(method.name()), method.client_streaming())),
-            );
+        for service in descriptors.file.iter().flat_map(|file| &file.service) {
+            for method in &service.method {
+                let path = format!("/cirrus.v1.{}/{}", service.name(), method.name());
+                declared.insert((path, method.client_streaming()));
+            }
         }
+
         let served = all()
             .into_iter()
             .map(|(path, method)| (path, method.expected == Expected::Stream));

@@ -42,6 +42,27 @@ pub async fn serve<C>(
 ) where
     C: AsyncRead + AsyncWrite + Connected<ConnectInfo = RequestInfo> + Unpin + Send + 'static,
 {
+    let http = http2_settings(streams_per_connection);
+    let dispatcher = Arc::new(dispatcher);
+    let open_connections = GracefulShutdown::new();
+
+    // The listener closes with this block.
+    {
+        let mut connections = pin!(connections.take_until(closing));
+        while let Some(accepted) = connections.next().await {
+            match accepted {
+                Ok(connection) => {
+                    spawn_connection(connection, dispatcher.clone(), &http, &open_connections);
+                }
+                Err(error) => tracing::debug!(%error, "cannot accept a connection"),
+            }
+        }
+    }
+
+    open_connections.shutdown().await;
+}
+
+fn http2_settings(streams_per_connection: u32) -> Builder<TokioExecutor> {
     let mut http = Builder::new(TokioExecutor::new());
     http.timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)
@@ -54,32 +75,33 @@ pub async fn serve<C>(
         // months.
         .max_local_error_reset_streams(None)
         .auto_date_header(false);
-    let dispatcher = Arc::new(dispatcher);
-    let open = GracefulShutdown::new();
-    // The listener closes with this block.
-    {
-        let mut connections = pin!(connections.take_until(closing));
-        while let Some(accepted) = connections.next().await {
-            let Ok(connection) =
-                accepted.inspect_err(|error| tracing::debug!(%error, "cannot accept a connection"))
-            else {
-                continue;
-            };
-            let dispatcher = dispatcher.clone();
-            let info = connection.connect_info();
-            let service = service_fn(move |request| {
-                let info = info.next();
-                let origin = info.origin();
-                let answer = dispatcher.answer(info, request);
-                answer.map(|answer| {
-                    Ok::<_, Infallible>(answer.map(|body| CountedBody::new(body, origin)))
-                })
-            });
-            let served = open.watch(http.serve_connection(TokioIo::new(connection), service));
-            tokio::spawn(served.map(|served| {
-                served.inspect_err(|error| tracing::debug!(%error, "a connection broke"))
-            }));
+    http
+}
+
+/// Starts the task that serves one connection's requests.
+fn spawn_connection<C>(
+    connection: C,
+    dispatcher: Arc<Dispatcher>,
+    http: &Builder<TokioExecutor>,
+    open_connections: &GracefulShutdown,
+) where
+    C: AsyncRead + AsyncWrite + Connected<ConnectInfo = RequestInfo> + Unpin + Send + 'static,
+{
+    let connection_info = connection.connect_info();
+    let service = service_fn(move |request| {
+        let info = connection_info.next();
+        let origin = info.origin();
+        dispatcher.answer(info, request).map(|answer| {
+            let counted = answer.map(|body| CountedBody::new(body, origin));
+            Ok::<_, Infallible>(counted)
+        })
+    });
+
+    let serving = http.serve_connection(TokioIo::new(connection), service);
+    let serving = open_connections.watch(serving);
+    tokio::spawn(serving.map(|outcome| {
+        if let Err(error) = outcome {
+            tracing::debug!(%error, "a connection broke");
         }
-    }
-    open.shutdown().await;
+    }));
 }
