@@ -39,7 +39,7 @@ use crate::trace;
 /// A request that exceeds its share is not refused sooner than this.
 const REFUSAL_DELAY: Duration = Duration::from_millis(250);
 /// Smaller answers are converted at once, and not counted.
-const CONVERTED_APART_FROM_BYTES: usize = 64 * 1024;
+const LARGE_ANSWER_BYTES: usize = 64 * 1024;
 
 /// The only way from a client's protocol into the cluster. The tables in `operations/` pass each
 /// request to one of these parts.
@@ -72,9 +72,11 @@ impl Gateway {
         settings: Settings,
         stopping: watch::Receiver<bool>,
     ) -> Gateway {
+        // This makes each method appear in the node's metrics before its first request.
         for method in operations::methods() {
             method.metrics.seconds();
         }
+
         let cluster = node.cluster();
         let evaluators = node.evaluators();
         let deadlines = settings.deadlines;
@@ -88,61 +90,73 @@ impl Gateway {
             capacity.requests.clone(),
         ));
         let authorizer = Authorizer::new(cluster, evaluators, node.security());
+
+        let watchers = Watchers::new(
+            cluster,
+            node.changes(),
+            evaluators,
+            authorizer.clone(),
+            deadlines.longest,
+            stopping.clone(),
+        );
+        let live_queries = LiveQueries::new(
+            (cluster, &shards, node.changes()),
+            authorizer.clone(),
+            (capacity.watchers.clone(), capacity.live_results.clone()),
+            stopping.clone(),
+        );
+        let recent_metrics = RecentMetrics::new(cluster, evaluators, node.surveyor());
+        let scans = Scans::new(&shards);
+        let pipelines = Pipelines::new(&shards, forwarder.clone(), &settings, stopping.clone());
+        let database_streams = DatabaseStreams::new(
+            &shards,
+            node.databases(),
+            *cluster.sql_limits(),
+            forwarder,
+            settings.stream_idle,
+        );
+
+        let bodies = Bodies::new(settings.requests, settings.request_bytes, deadlines.longest);
+        let parsers = ParserPool::new(evaluators, settings.request_bytes);
+        let authenticator = Authenticator::new(
+            cluster,
+            node.status(),
+            evaluators,
+            node.security(),
+            settings.identity_provider,
+        );
+
         Gateway {
-            watchers: Watchers::new(
-                cluster,
-                node.changes(),
-                evaluators,
-                authorizer.clone(),
-                deadlines.longest,
-                stopping.clone(),
-            ),
-            live_queries: LiveQueries::new(
-                (cluster, &shards, node.changes()),
-                authorizer.clone(),
-                (capacity.watchers.clone(), capacity.live_results.clone()),
-                stopping.clone(),
-            ),
-            recent_metrics: RecentMetrics::new(cluster, evaluators, node.surveyor()),
-            scans: Scans::new(&shards),
-            pipelines: Pipelines::new(&shards, forwarder.clone(), &settings, stopping.clone()),
-            database_streams: DatabaseStreams::new(
-                &shards,
-                node.databases(),
-                *cluster.sql_limits(),
-                forwarder,
-                settings.stream_idle,
-            ),
-            bodies: Bodies::new(settings.requests, settings.request_bytes, deadlines.longest),
-            parsers: ParserPool::new(evaluators, settings.request_bytes),
-            authenticator: Authenticator::new(
-                cluster,
-                node.status(),
-                evaluators,
-                node.security(),
-                settings.identity_provider,
-            ),
-            authorizer,
             node: node.clone(),
+            authenticator,
+            authorizer,
             audit,
             capacity,
             shards,
+            scans,
+            pipelines,
+            watchers,
+            live_queries,
+            database_streams,
+            recent_metrics,
             stopping,
+            bodies,
+            parsers,
             deadlines,
         }
     }
 
-    /// Finds out who sends a request. Call this before reading its body. `request` names it in the
-    /// audit log if it is refused.
+    /// Finds out who sends a request. Call this before reading its body. `request_name` names it
+    /// in the audit log if it is refused.
     ///
     /// # Errors
     /// UNAUTHENTICATED, NOT_READY; TOO_MANY_REQUESTS if too many passwords wait to be verified.
     pub async fn authenticate(
         &self,
-        shown: &impl Credentials,
-        request: &str,
+        credentials: &impl Credentials,
+        request_name: &str,
     ) -> Result<Authenticated, Failure> {
-        self.authenticator.client(shown, request).await
+        self.authenticator.client(credentials, request_name).await
     }
 
     /// Like [`Gateway::authenticate`], but returns `None` instead of waiting for a password to be
@@ -152,23 +166,24 @@ impl Gateway {
     /// UNAUTHENTICATED, NOT_READY.
     pub fn try_authenticate(
         &self,
-        shown: &impl Credentials,
-        request: &str,
+        credentials: &impl Credentials,
+        request_name: &str,
     ) -> Result<Option<Authenticated>, Failure> {
-        self.authenticator.try_client(shown, request)
+        self.authenticator.try_client(credentials, request_name)
     }
 
-    /// Returns an anonymous client, for a request that is open to all. With `shown`, the connection
-    /// must be as secure as the node demands.
+    /// Returns an anonymous client, for a request that is open to all. With `credentials`, the
+    /// connection must be as secure as the node demands.
     ///
     /// # Errors
     /// UNAUTHENTICATED.
     pub fn authenticate_anonymous(
         &self,
-        shown: Option<&impl Credentials>,
-        request: &str,
+        credentials: Option<&impl Credentials>,
+        request_name: &str,
     ) -> Result<Authenticated, Failure> {
-        self.authenticator.authenticate_anonymous(shown, request)
+        self.authenticator
+            .authenticate_anonymous(credentials, request_name)
     }
 
     /// Checks that a request comes from another node.
@@ -177,11 +192,11 @@ impl Gateway {
     /// UNAUTHENTICATED, PERMISSION_DENIED, WRONG_CLUSTER.
     pub fn authenticate_peer(
         &self,
-        shown: &impl Credentials,
+        credentials: &impl Credentials,
         peer: Peer,
-        request: &str,
+        request_name: &str,
     ) -> Result<(), Failure> {
-        self.authenticator.peer(shown, peer, request)
+        self.authenticator.peer(credentials, peer, request_name)
     }
 
     /// Runs the parser of a request that has `bytes` bytes. From [`LARGE_REQUEST_BYTES`] on, the
@@ -198,6 +213,7 @@ impl Gateway {
         if bytes < LARGE_REQUEST_BYTES {
             return Ok(parse());
         }
+
         let deadline = self.deadlines.deadline(Instant::now(), head.timeout);
         let (job, parsed) = parsing::job(parse);
         self.parsers
@@ -239,6 +255,7 @@ impl Gateway {
             origin,
             trace,
         } = head;
+
         let observation = method.metrics.begin();
         let span = trace::span(method.metrics.name(), trace);
         let context = RequestContext {
@@ -252,38 +269,41 @@ impl Gateway {
             origin,
             holds_permit: true,
         };
+
         let outcome = async {
             let _permit = self.capacity.requests.try_acquire(context.tenant)?;
+
+            // The rights to data depend on what the request names, so its operation checks them.
             if !matches!(method.need, Need::Data) {
                 self.authorizer
                     .check_method(&context.caller, context.method, method.need)
                     .await?;
             }
+
             let routed = operation.run(self, &context).await?;
-            match context
-                .origin
-                .as_ref()
-                .and_then(|origin| origin.answers.dropped(|| O::answer_bytes(&routed.value)))
+
+            // A client that does not read its answers must not make more of them pile up.
+            if let Some(origin) = &context.origin
+                && let Some(failure) = origin.answers.dropped(|| O::answer_bytes(&routed.value))
             {
-                None => Ok(routed),
-                Some(failure) => Err(failure),
+                return Err(failure);
             }
+            Ok(routed)
         }
         .instrument(span.clone())
         .await;
-        if let Err(Failure {
-            reason: Reason::ShareExceeded,
-            ..
-        }) = &outcome
-        {
-            // A client that ignores the retry delay must not keep the node busy with refusing it.
+
+        // A client that ignores the retry delay must not keep the node busy with refusing it.
+        if matches!(&outcome, Err(failure) if failure.reason == Reason::ShareExceeded) {
             Box::pin(tokio::time::sleep_until(context.started + REFUSAL_DELAY)).await;
         }
+
         trace::record(&span, &outcome);
         if O::IS_COUNTED_AT_END && outcome.is_ok() {
-            observation.discard()
+            // A finite stream has only begun. It is counted when it ends.
+            observation.discard();
         } else {
-            observation.answer(&outcome)
+            observation.answer(&outcome);
         }
         outcome
     }
@@ -300,13 +320,27 @@ impl Gateway {
         bytes: usize,
         convert: impl FnOnce() -> T + Send + 'static,
     ) -> Result<(T, Option<Permit>), Failure> {
-        if bytes < CONVERTED_APART_FROM_BYTES {
+        if bytes < LARGE_ANSWER_BYTES {
             return Ok((convert(), None));
         }
-        let permit = self
-            .capacity
+
+        let permit = self.reserve_answer_memory(client, bytes)?;
+        let meter = Meter::new(self.node.evaluators(), &client.caller, user);
+        threads::spawn_blocking(move || (meter.measure(convert), Some(permit)))
+            .await
+            .map_err(Failure::internal)
+    }
+
+    /// Counts a converted answer towards its client's share of memory.
+    fn reserve_answer_memory(
+        &self,
+        client: &Authenticated,
+        bytes: usize,
+    ) -> Result<Permit, Failure> {
+        let kibibytes = bytes.div_ceil(1024);
+        self.capacity
             .converted_answers
-            .try_acquire_many(client.tenant, bytes.div_ceil(1024))
+            .try_acquire_many(client.tenant, kibibytes)
             .map_err(|refusal| {
                 let message = format!(
                     "the answer of about {bytes} bytes was dropped, since {}; what the request \
@@ -314,11 +348,7 @@ impl Gateway {
                     refusal.message
                 );
                 Failure::new(Reason::OutcomeUnknown, message)
-            })?;
-        let meter = Meter::new(self.node.evaluators(), &client.caller, user);
-        threads::spawn_blocking(move || (meter.measure(convert), Some(permit)))
-            .await
-            .map_err(Failure::internal)
+            })
     }
 
     /// Returns the keys for a client's batons for a resource. They are the same on all nodes.
@@ -333,21 +363,19 @@ impl Gateway {
         let security = self.node.security();
         let deadline = Instant::now() + self.deadlines.default;
         let key = security.access().signing_key(deadline).await?;
-        let previous = security.records().secrets()?.previous_token_key;
-        let scope = [
-            &cirrus_auth::sha256(resource),
-            client.caller.label().as_bytes(),
-        ]
-        .concat();
-        Ok(BatonKeys::new([&key, &previous], &scope))
+        let previous_key = security.records().secrets()?.previous_token_key;
+
+        let resource_hash = cirrus_auth::sha256(resource);
+        let scope = [&resource_hash, client.caller.label().as_bytes()].concat();
+        Ok(BatonKeys::new([&key, &previous_key], &scope))
     }
 
     /// Checks that a request which names a cluster's id is meant for this cluster.
     ///
     /// # Errors
     /// WRONG_CLUSTER.
-    pub fn check_cluster(&self, meant: &[u8]) -> Result<(), Failure> {
-        self.node.cluster().check_cluster(meant)
+    pub fn check_cluster(&self, cluster_id: &[u8]) -> Result<(), Failure> {
+        self.node.cluster().check_cluster(cluster_id)
     }
 
     /// Returns the limits on bodies. A protocol registers there each body for which it has to wait.
@@ -384,12 +412,12 @@ impl Gateway {
     /// Takes the samples that `Cluster.GetMetrics` returns, until the future is dropped.
     pub async fn sample_metrics(self: Arc<Self>) {
         let methods = operations::methods().chain([operations::sql::SphivedbCall::method()]);
-        let for_data = methods
+        let sampled = methods
             .filter(|method| matches!(method.need, Need::Data))
-            .map(|method| &method.metrics);
-        self.recent_metrics
-            .sample(for_data.chain(&pipeline::METRICS).collect())
-            .await;
+            .map(|method| &method.metrics)
+            .chain(&pipeline::METRICS)
+            .collect();
+        self.recent_metrics.sample(sampled).await;
     }
 
     /// Keeps the identity provider's keys current, until the future is dropped.

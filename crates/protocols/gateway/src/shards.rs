@@ -94,12 +94,15 @@ impl Shards {
     ) -> Result<Routed<reply::Kind>, Failure> {
         let command = Command::of(&context.caller, kind);
         let shard_id = self.check_command(&context.caller, &command)?;
+
         let span = request_span(context.method, shard_id, &command);
+        let may_forward = !context.is_forwarded;
         let routed = self
             .router
-            .command_inline(shard_id, command, context.deadline, !context.is_forwarded)
+            .command_inline(shard_id, command, context.deadline, may_forward)
             .instrument(span)
             .await?;
+
         Ok(Routed {
             value: reply_kind(routed.value.reply)?,
             leader_address: routed.leader_address,
@@ -117,10 +120,12 @@ impl Shards {
         let query = Query::of(&context.caller, kind, consistency);
         self.rights()
             .check(&context.caller, |check| needs::of_query(&query, check))?;
+
         let routed = self
             .read(context, shard_id, &query)
             .instrument(read_span(context.method, shard_id))
             .await?;
+
         Ok(Routed {
             value: routed.value.kind.ok_or_else(mismatched_reply)?,
             leader_address: routed.leader_address,
@@ -135,19 +140,22 @@ impl Shards {
         shard_id: u32,
         query: &Query,
     ) -> Result<Routed<QueryResult>, Failure> {
+        let may_forward = !context.is_forwarded;
         let routed = self
             .router
-            .query_inline(shard_id, query, context.deadline, !context.is_forwarded)
+            .query_inline(shard_id, query, context.deadline, may_forward)
             .await?;
-        match &context.origin {
-            Some(origin) if origin.lacks_room_for(|| routed.value.encoded_len()) => {
-                drop(routed);
-                self.read_with_room(context, origin, shard_id, query).await
-            }
-            _ => Ok(routed),
+
+        if let Some(origin) = &context.origin
+            && origin.lacks_room_for(|| routed.value.encoded_len())
+        {
+            drop(routed);
+            return self.read_with_room(context, origin, shard_id, query).await;
         }
+        Ok(routed)
     }
 
+    /// Waits until the connection has room for a large answer, and then runs the query.
     fn read_with_room<'a>(
         &'a self,
         context: &'a RequestContext,
@@ -156,17 +164,24 @@ impl Shards {
         query: &'a Query,
     ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
         Box::pin(async move {
-            let aside = context.holds_permit.then(|| self.requests.step_aside());
-            let (_room, deadline) = if context.has_stated_deadline {
-                (origin.room_by(context.deadline).await?, context.deadline)
+            // While it waits for its client, the read leaves its place to other requests.
+            let stepped_aside = context.holds_permit.then(|| self.requests.step_aside());
+            let _room;
+            let deadline;
+            if context.has_stated_deadline {
+                _room = origin.room_by(context.deadline).await?;
+                deadline = context.deadline;
             } else {
                 // The client has set no deadline, so the read may wait for room for as long as
                 // earlier answers are being sent. The default deadline begins only after that.
-                (origin.room().await, Instant::now() + self.deadlines.default)
-            };
-            drop(aside);
+                _room = origin.room().await;
+                deadline = Instant::now() + self.deadlines.default;
+            }
+            drop(stepped_aside);
+
+            let may_forward = !context.is_forwarded;
             self.router
-                .query(shard_id, query, deadline, !context.is_forwarded)
+                .query(shard_id, query, deadline, may_forward)
                 .await
         })
     }
@@ -249,7 +264,7 @@ mod tests {
 
     use super::*;
 
-    fn kept(reason: &str) -> Reply {
+    fn stored_failure(reason: &str) -> Reply {
         let metadata = [("line".to_owned(), "3".to_owned())].into();
         let failure = CommandFailure {
             reason: reason.to_owned(),
@@ -263,7 +278,7 @@ mod tests {
 
     #[test]
     fn a_kept_failure_reaches_the_client_as_it_was() {
-        let failure = reply_kind(kept("PROCEDURE_FAILED")).unwrap_err();
+        let failure = reply_kind(stored_failure("PROCEDURE_FAILED")).unwrap_err();
         assert_eq!(failure.reason, Reason::ProcedureFailed);
         assert_eq!(failure.message, "went wrong");
         assert_eq!(failure.metadata["line"], "3");
@@ -271,7 +286,7 @@ mod tests {
 
     #[test]
     fn a_reason_of_a_newer_version_keeps_its_message() {
-        let failure = reply_kind(kept("FROM_THE_FUTURE")).unwrap_err();
+        let failure = reply_kind(stored_failure("FROM_THE_FUTURE")).unwrap_err();
         assert_eq!(failure.reason, Reason::Internal);
         assert!(failure.message.contains("FROM_THE_FUTURE: went wrong"));
     }
