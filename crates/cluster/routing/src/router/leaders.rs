@@ -7,6 +7,7 @@ use std::time::Duration;
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_replication::{LeaderView, Node, Recipient, Shard};
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{Route, Router};
@@ -17,24 +18,35 @@ const LEADER_POLL: Duration = Duration::from_millis(25);
 /// Leaders reported by other nodes. They count while this node has no replica of the shard, or its
 /// replica has not learned of a later term, for example because its disk does not respond.
 #[derive(Default)]
-pub(super) struct LeaderHints(parking_lot::Mutex<HashMap<u32, (u64, Recipient)>>);
+pub(super) struct LeaderHints {
+    by_shard: Mutex<HashMap<u32, LeaderHint>>,
+}
+
+struct LeaderHint {
+    leader: Recipient,
+    /// The shard's term, as this node knew it when it got the hint.
+    term: u64,
+}
 
 impl LeaderHints {
-    fn of(&self, shard_id: u32, term: u64) -> Option<Recipient> {
-        self.0
-            .lock()
-            .get(&shard_id)
-            .filter(|(learned_in, _)| *learned_in == term)
-            .map(|(_, leader)| leader.clone())
+    /// Returns a shard's reported leader, if this node has learned of it in this term.
+    fn get(&self, shard_id: u32, term: u64) -> Option<Recipient> {
+        let hints = self.by_shard.lock();
+        match hints.get(&shard_id) {
+            Some(hint) if hint.term == term => Some(hint.leader.clone()),
+            _ => None,
+        }
     }
 
     /// Stores a shard's leader, and the term that this node knows. `None` removes the stored
     /// leader, which was wrong.
     fn learn(&self, shard_id: u32, term: u64, leader: Option<Recipient>) {
-        match leader {
-            Some(leader) => self.0.lock().insert(shard_id, (term, leader)),
-            None => self.0.lock().remove(&shard_id),
-        };
+        let mut hints = self.by_shard.lock();
+        if let Some(leader) = leader {
+            hints.insert(shard_id, LeaderHint { leader, term });
+        } else {
+            hints.remove(&shard_id);
+        }
     }
 }
 
@@ -53,10 +65,8 @@ impl Router {
         is_here: impl Fn(&Shard) -> bool,
     ) -> Result<Route, Failure> {
         loop {
-            if let Some(shard) = self
-                .replication
-                .shard(shard_id)
-                .filter(|shard| is_here(shard))
+            if let Some(shard) = self.replication.shard(shard_id)
+                && is_here(&shard)
             {
                 return Ok(Route::Here(shard));
             }
@@ -66,7 +76,9 @@ impl Router {
             if let Some(leader) = self.remote_leader(shard_id) {
                 return Ok(Route::Leader(leader));
             }
-            self.pause_before_retry(shard_id, self.elsewhere(shard_id), deadline, may_forward)
+
+            let failure = self.elsewhere(shard_id);
+            self.pause_before_retry(shard_id, failure, deadline, may_forward)
                 .await?;
         }
     }
@@ -79,16 +91,21 @@ impl Router {
         deadline: Instant,
         ask: impl Fn(Recipient) -> F,
     ) -> Result<T, Failure> {
+        const MAY_FORWARD: bool = true;
         loop {
-            let leader = match self.route(shard_id, deadline, true, Shard::leads).await? {
+            let leader = match self
+                .route(shard_id, deadline, MAY_FORWARD, Shard::leads)
+                .await?
+            {
                 Route::Here(_) => self.replication.node().into(),
                 Route::Leader(leader) => leader,
             };
+
             match ask(leader).await {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => {
-                    self.pause_before_retry(shard_id, failure, deadline, true)
-                        .await?
+                    self.pause_before_retry(shard_id, failure, deadline, MAY_FORWARD)
+                        .await?;
                 }
             }
         }
@@ -105,24 +122,33 @@ impl Router {
     ) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
             self.learn_split(&failure);
-            // Both reasons mean that the request had no effect, so a retry is safe.
-            let leaderless = matches!(failure.reason, Reason::NotLeader | Reason::NoLeader);
-            if leaderless {
-                let leader = Recipient::leader_in(&failure)
-                    .filter(|leader| leader.node_id != self.cluster.node_id());
-                self.hints
-                    .learn(shard_id, self.leader_of(shard_id).term, leader);
+
+            // After these two reasons, the request has had no effect, so a retry is safe.
+            if !matches!(failure.reason, Reason::NotLeader | Reason::NoLeader) {
+                return Err(failure);
             }
-            if !leaderless || !may_forward || Instant::now() + LEADER_POLL >= deadline {
+            self.learn_leader(shard_id, &failure);
+
+            if !may_forward || Instant::now() + LEADER_POLL >= deadline {
                 return Err(failure);
             }
             self.check_wait_for_leader(shard_id, failure)?;
+
             tokio::select! {
                 () = tokio::time::sleep(LEADER_POLL) => {}
                 Some(()) = self.leader_changed(shard_id) => {}
             }
             Ok(())
         })
+    }
+
+    /// Remembers the other node that a failure names as the shard's leader. If it names none,
+    /// forgets the earlier hint.
+    fn learn_leader(&self, shard_id: u32, failure: &Failure) {
+        let leader =
+            Recipient::leader_in(failure).filter(|leader| leader.node_id != self.cluster.node_id());
+        let term = self.leader_of(shard_id).term;
+        self.hints.learn(shard_id, term, leader);
     }
 
     /// Waits until this node's replica learns something about its leader. Returns `None` if no
@@ -145,54 +171,68 @@ impl Router {
     /// broken.
     pub fn leader_of(&self, shard_id: u32) -> LeaderView {
         let shard = self.replication.shard(shard_id);
-        let own = shard
-            .as_ref()
-            .map(|shard| shard.leader().borrow().clone())
-            .unwrap_or_default();
-        let votes = own.is_here || shard.is_some_and(|shard| shard.is_established());
-        let is_unheard = |term, node: &Node| {
-            own.leader.is_none() && term == own.term && self.replication.is_answering(node.node_id)
+        let own_view = match &shard {
+            Some(shard) => shard.leader().borrow().clone(),
+            None => LeaderView::default(),
         };
-        match self.replication.reported_leader(shard_id) {
-            Some((term, node)) if term > own.term || !votes || is_unheard(term, &node) => {
-                LeaderView {
-                    term,
-                    leader: Some(node),
-                    ..LeaderView::default()
-                }
-            }
-            _ if votes => own,
-            _ => LeaderView {
-                is_overdue: own.leader.is_none() && self.replication.is_long_unclaimed(shard_id),
-                ..own
-            },
+        let is_voter = own_view.is_here || shard.is_some_and(|shard| shard.is_established());
+
+        if let Some((term, node)) = self.replication.reported_leader(shard_id)
+            && (term > own_view.term || !is_voter || self.is_cut_off(&own_view, term, &node))
+        {
+            return LeaderView {
+                term,
+                leader: Some(node),
+                ..LeaderView::default()
+            };
         }
+        if is_voter {
+            return own_view;
+        }
+
+        // Without a voter here, only the other nodes' claims tell whether a leader is overdue.
+        let is_overdue = own_view.leader.is_none() && self.replication.is_long_unclaimed(shard_id);
+        LeaderView {
+            is_overdue,
+            ..own_view
+        }
+    }
+
+    /// Whether this node's replica does not hear from the node that claims to lead in the replica's
+    /// own term, although that node answers calls.
+    fn is_cut_off(&self, own_view: &LeaderView, claimed_term: u64, leader: &Node) -> bool {
+        own_view.leader.is_none()
+            && claimed_term == own_view.term
+            && self.replication.is_answering(leader.node_id)
     }
 
     /// Returns the shard's leader, if that is another node.
     fn remote_leader(&self, shard_id: u32) -> Option<Recipient> {
         let view = self.leader_of(shard_id);
-        if let Some(leader) = self.hints.of(shard_id, view.term) {
+        if let Some(leader) = self.hints.get(shard_id, view.term) {
             return Some(leader);
         }
-        match view.leader {
-            Some(node) => (!view.is_here).then(|| self.cluster.recipient(&node)),
-            None if self.replication.feature_level() >= feature_level::LAYOUT
-                || self.replication.shard(shard_id).is_some() =>
-            {
-                None
-            }
-            // Nodes of version 0.1 do not report what they lead. Any of them either serves the
-            // request or names the leader.
-            None => self.any_other_node(),
+
+        match &view.leader {
+            Some(_) if view.is_here => None,
+            Some(node) => Some(self.cluster.recipient(node)),
+            None => self.guess_leader(shard_id),
         }
     }
 
-    fn any_other_node(&self) -> Option<Recipient> {
+    /// Returns a random other node, if this one has no other way to learn who leads the shard.
+    fn guess_leader(&self, shard_id: u32) -> Option<Recipient> {
+        let leaders_report = self.replication.feature_level() >= feature_level::LAYOUT;
+        if leaders_report || self.replication.shard(shard_id).is_some() {
+            return None;
+        }
+
+        // Nodes of version 0.1 do not report what they lead. Any of them either serves the request
+        // or names the leader.
         let mut others = self.cluster.members();
         others.remove(&self.cluster.node_id());
-        let nth = rand::random_range(0..others.len().max(1));
-        others.values().nth(nth).map(Recipient::from)
+        let position = rand::random_range(0..others.len().max(1));
+        others.values().nth(position).map(Recipient::from)
     }
 
     /// From now on, refuses requests to shards without a leader at once, since the node is
@@ -210,6 +250,7 @@ impl Router {
             ));
         }
         self.cluster.check_speaks_for_cluster()?;
+
         // The replicas of a node whose log has failed never learn of a new leader.
         if failure.reason == Reason::NoLeader && self.replication.disk().has_failed {
             return Err(Failure {
@@ -217,6 +258,7 @@ impl Router {
                 ..failure
             });
         }
+
         if self.awaits_leader(shard_id) {
             Ok(())
         } else {

@@ -153,20 +153,27 @@ impl Router {
         pipeline: PipelineId,
     ) -> Option<Result<Queued, Failure>> {
         let shard = self.local_leader(shard_id)?;
-        let admitted = self
-            .cluster
-            .check_not_restoring(Some(&command))
-            .and_then(|()| self.evaluators.admit(&shard, &command));
-        Some(admitted.and_then(|()| {
-            let running = self.evaluators.shares().enter_now(
-                Claim::of_command(&command),
-                &self.evaluators.rights().policy(),
-            )?;
-            Ok(Queued {
-                submitted: shard.submit(command, deadline, Some(pipeline))?,
-                running,
-            })
-        }))
+        Some(self.admit_and_submit(&shard, command, deadline, pipeline))
+    }
+
+    /// On the leader: checks that the command may run, and queues it. Does not wait for its
+    /// caller's share.
+    fn admit_and_submit(
+        &self,
+        shard: &Arc<Shard>,
+        command: Arc<Command>,
+        deadline: Instant,
+        pipeline: PipelineId,
+    ) -> Result<Queued, Failure> {
+        self.cluster.check_not_restoring(Some(&command))?;
+        self.evaluators.admit(shard, &command)?;
+
+        let shares = self.evaluators.shares();
+        let claim = Claim::of_command(&command);
+        let running = shares.enter_now(claim, &self.evaluators.rights().policy())?;
+
+        let submitted = shard.submit(command, deadline, Some(pipeline))?;
+        Ok(Queued { submitted, running })
     }
 
     /// Runs a command on its shard's leader. If `may_forward` is set, the leader may be another
@@ -198,10 +205,10 @@ impl Router {
     ) -> Result<Routed<Executed>, Failure> {
         let command = Arc::new(command);
         loop {
-            let attempt = match self
+            let route = self
                 .route(shard_id, deadline, may_forward, Shard::leads)
-                .await?
-            {
+                .await?;
+            let attempt = match route {
                 Route::Here(shard) => {
                     self.admit_and_execute(&shard, command.clone(), deadline)
                         .await
@@ -211,17 +218,19 @@ impl Router {
                         .await
                 }
             };
+
+            // Both ways to recover return the failure if another attempt is unsafe or pointless.
             match attempt {
                 Ok(executed) => return Ok(executed),
                 Err(failure) if failure.shard_count_after_split().is_some() && may_forward => {
-                    let first = slots_of_command(&command).next();
+                    let first_slots = slots_of_command(&command).next();
                     shard_id = self
-                        .follow_split(shard_id, first, failure, deadline)
+                        .follow_split(shard_id, first_slots, failure, deadline)
                         .await?;
                 }
                 Err(failure) => {
                     self.pause_before_retry(shard_id, failure, deadline, may_forward)
-                        .await?
+                        .await?;
                 }
             }
         }
@@ -238,6 +247,7 @@ impl Router {
         self.cluster.check_not_restoring(Some(&command))?;
         self.evaluators.admit(shard, &command)?;
         self.evaluators.entry_applied(&command, deadline).await?;
+
         let shares = self.evaluators.shares();
         let policy = self.evaluators.rights().policy();
         let running = match &command.kind {
@@ -251,12 +261,13 @@ impl Router {
             // It has had its turn as a query. The debt from that run must not keep it from ever
             // finishing.
             Some(command::Kind::ReadCall(_)) => None,
-            _ => Some(
-                shares
-                    .enter(Claim::of_command(&command), &policy, deadline)
-                    .await?,
-            ),
+            _ => {
+                let claim = Claim::of_command(&command);
+                Some(shares.enter(claim, &policy, deadline).await?)
+            }
         };
+
+        // If Redis's commands are brief reads, they need not pass the shard's executor.
         if let Some(command::Kind::Redis(request)) = &command.kind
             && request.request_id.is_none()
             && let Some(response) = self
@@ -264,13 +275,9 @@ impl Router {
                 .read_for_redis(shard, (&command, request), self.cluster.limits(), deadline)
                 .await?
         {
-            return Ok(Routed::anywhere(Executed {
-                reply: Reply {
-                    kind: Some(reply::Kind::Redis(response)),
-                },
-                applied_index: 0,
-            }));
+            return Ok(without_log_entry(reply::Kind::Redis(response)));
         }
+
         shard
             .execute_holding(command, deadline, running)
             .await
@@ -292,14 +299,11 @@ impl Router {
                 .sql_connections()
                 .run(shard, command, request, deadline)
                 .await?;
-            let kind = reply::Kind::SqlRun(Box::new(response));
-            Ok(Routed::anywhere(Executed {
-                reply: Reply { kind: Some(kind) },
-                applied_index: 0,
-            }))
+            Ok(without_log_entry(reply::Kind::SqlRun(Box::new(response))))
         })
     }
 
+    /// Runs a command on another node, which is believed to lead the shard.
     fn forward_command<'a>(
         &'a self,
         leader: Recipient,
@@ -308,10 +312,12 @@ impl Router {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Routed<Executed>, Failure>> {
         Box::pin(async move {
-            let kind = Some(execute_request::Kind::Command(command.clone()));
-            let response = self
-                .forward(&leader, ExecuteRequest { shard_id, kind }, deadline)
-                .await?;
+            let request = ExecuteRequest {
+                shard_id,
+                kind: Some(execute_request::Kind::Command(command.clone())),
+            };
+            let response = self.forward(&leader, request, deadline).await?;
+
             let Some(execute_response::Kind::Reply(reply)) = response.kind else {
                 return Err(Failure::internal(format!(
                     "{leader} answered without a reply"
@@ -353,10 +359,12 @@ impl Router {
         may_forward: bool,
     ) -> Result<Routed<QueryResult>, Failure> {
         self.cluster.check_not_restoring(None)?;
+
         let consistency = query.consistency();
         let is_here = |shard: &Shard| may_read(shard, consistency);
         loop {
-            let attempt = match self.route(shard_id, deadline, may_forward, is_here).await? {
+            let route = self.route(shard_id, deadline, may_forward, is_here).await?;
+            let attempt = match route {
                 Route::Here(shard) => match self.evaluators.answer(&shard, query, deadline).await {
                     Ok(ReadOutcome::Done(value)) => Ok(Routed::anywhere(value)),
                     Ok(ReadOutcome::Deferred) => break,
@@ -366,19 +374,24 @@ impl Router {
                     self.forward_query(leader, shard_id, query, deadline).await
                 }
             };
+
+            // Both ways to recover return the failure if another attempt is pointless.
             match attempt {
                 Ok(result) => return Ok(result),
                 Err(failure) if failure.shard_count_after_split().is_some() && may_forward => {
+                    let slots = slots_of_query(query);
                     shard_id = self
-                        .follow_split(shard_id, slots_of_query(query), failure, deadline)
+                        .follow_split(shard_id, slots, failure, deadline)
                         .await?;
                 }
                 Err(failure) => {
                     self.pause_before_retry(shard_id, failure, deadline, may_forward)
-                        .await?
+                        .await?;
                 }
             }
         }
+
+        // The replica has deferred the query, since it cannot answer it alone.
         self.read_in_transaction(shard_id, query, deadline, may_forward)
             .await
     }
@@ -392,38 +405,13 @@ impl Router {
         may_forward: bool,
     ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
         Box::pin(async move {
-            let level = self.replication.feature_level();
-            let Some(query::Kind::Call(request)) = query
-                .kind
-                .as_ref()
-                .filter(|_| level >= feature_level::TRANSACTIONS)
-            else {
-                return Err(if level < feature_level::LAYOUT {
-                    Failure::unknown_feature_level()
-                } else {
-                    Failure::cross_shard()
-                });
-            };
-            let kind = Some(command::Kind::ReadCall(ReadCall {
-                request: Some(request.clone()),
-                reports_reads: query.reports_reads,
-            }));
-            let command = Command {
-                kind,
-                caller: query.caller.clone(),
-            };
-            let Routed {
-                value,
-                leader_address,
-            } = match self.command(shard_id, command, deadline, may_forward).await {
-                // A read changes nothing, so it can simply be retried.
-                Err(failure) if failure.reason == Reason::OutcomeUnknown => Err(Failure {
-                    reason: Reason::NoLeader,
-                    ..failure
-                }),
-                other => other,
-            }?;
-            let kind = match value.reply.kind {
+            let command = self.read_call_of(query)?;
+            let routed = self
+                .command(shard_id, command, deadline, may_forward)
+                .await
+                .map_err(read_failure)?;
+
+            let kind = match routed.value.reply.kind {
                 Some(reply::Kind::Call(response)) => query_result::Kind::Call(response),
                 Some(reply::Kind::CallWithReads(answer)) => {
                     query_result::Kind::CallWithReads(answer)
@@ -432,11 +420,32 @@ impl Router {
             };
             Ok(Routed {
                 value: QueryResult { kind: Some(kind) },
-                leader_address,
+                leader_address: routed.leader_address,
             })
         })
     }
 
+    /// Turns a deferred query into the command that runs it in a transaction. That is only possible
+    /// for a call, and only in a cluster that has transactions across shards.
+    fn read_call_of(&self, query: &Query) -> Result<Command, Failure> {
+        let level = self.replication.feature_level();
+        let request = match &query.kind {
+            Some(query::Kind::Call(request)) if level >= feature_level::TRANSACTIONS => request,
+            _ if level < feature_level::LAYOUT => return Err(Failure::unknown_feature_level()),
+            _ => return Err(Failure::cross_shard()),
+        };
+
+        let read_call = ReadCall {
+            request: Some(request.clone()),
+            reports_reads: query.reports_reads,
+        };
+        Ok(Command {
+            kind: Some(command::Kind::ReadCall(read_call)),
+            caller: query.caller.clone(),
+        })
+    }
+
+    /// Runs a query on another node, which is believed to lead the shard.
     fn forward_query<'a>(
         &'a self,
         leader: Recipient,
@@ -445,18 +454,15 @@ impl Router {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
         Box::pin(async move {
-            let kind = Some(execute_request::Kind::Query(query.clone()));
-            let answer = self
-                .forward(&leader, ExecuteRequest { shard_id, kind }, deadline)
-                .await;
-            let response = answer.map_err(|failure| match failure.reason {
-                // A read changes nothing, so after a broken connection it can simply be retried.
-                Reason::OutcomeUnknown => Failure {
-                    reason: Reason::NoLeader,
-                    ..failure
-                },
-                _ => failure,
-            })?;
+            let request = ExecuteRequest {
+                shard_id,
+                kind: Some(execute_request::Kind::Query(query.clone())),
+            };
+            let response = self
+                .forward(&leader, request, deadline)
+                .await
+                .map_err(read_failure)?;
+
             let Some(execute_response::Kind::Result(value)) = response.kind else {
                 return Err(Failure::internal(format!(
                     "{leader} answered without a result"
@@ -473,13 +479,11 @@ impl Router {
     /// forwarded again.
     pub fn forwarded<T>(&self, caller: &Caller, message: T) -> tonic::Request<T> {
         let mut request = crate::peers::request(message);
-        request
-            .metadata_mut()
-            .insert(FORWARDED_METADATA, MetadataValue::from_static("1"));
-        request.metadata_mut().insert_bin(
-            CALLER_METADATA,
-            MetadataValue::from_bytes(&prost::Message::encode_to_vec(caller)),
-        );
+        let encoded_caller = prost::Message::encode_to_vec(caller);
+
+        let metadata = request.metadata_mut();
+        metadata.insert(FORWARDED_METADATA, MetadataValue::from_static("1"));
+        metadata.insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&encoded_caller));
         request
     }
 
@@ -501,27 +505,46 @@ impl Router {
         }
     }
 
-    /// Returns after this node has learned of a leader other than this one, and [`DEPOSED_GRACE`]
+    /// Returns after this node has learned of a leader other than `node_id`, and [`DEPOSED_GRACE`]
     /// has passed.
     async fn deposed(&self, shard_id: u32, node_id: u64) {
-        let term = self.leader_of(shard_id).term;
+        let first_term = self.leader_of(shard_id).term;
         let is_other = |node: Node| node.node_id != node_id;
         loop {
             tokio::time::sleep(DEPOSED_POLL).await;
             let view = self.leader_of(shard_id);
-            if view.term > term && view.leader.is_some_and(is_other) {
-                return tokio::time::sleep(DEPOSED_GRACE).await;
+            if view.term > first_term && view.leader.is_some_and(is_other) {
+                break;
             }
         }
+        tokio::time::sleep(DEPOSED_GRACE).await;
     }
+}
+
+/// Wraps a reply that does not come from the shard's executor, and so has no log index.
+fn without_log_entry(kind: reply::Kind) -> Routed<Executed> {
+    Routed::anywhere(Executed {
+        reply: Reply { kind: Some(kind) },
+        applied_index: 0,
+    })
+}
+
+/// Turns a read's unknown outcome, for example after a broken connection, into NO_LEADER. A read
+/// changes nothing, so it can simply be retried.
+fn read_failure(mut failure: Failure) -> Failure {
+    if failure.reason == Reason::OutcomeUnknown {
+        failure.reason = Reason::NoLeader;
+    }
+    failure
 }
 
 /// Whether this node's replica of the shard may serve a read with that consistency. A data shard's
 /// learner may still be empty.
 pub(crate) fn may_read(shard: &Shard, consistency: ReadConsistency) -> bool {
-    shard.leads()
-        || consistency == ReadConsistency::Stale
-            && (shard.id() == CATALOG_SHARD || shard.is_established())
+    if shard.leads() {
+        return true;
+    }
+    consistency == ReadConsistency::Stale && (shard.id() == CATALOG_SHARD || shard.is_established())
 }
 
 /// Creates the failure that reports a shard's unexpected answer.
