@@ -1,5 +1,17 @@
 //! The evaluator of one shard. Runs key-value commands, procedure calls, schedules, SQL and, on
 //! shard 0, the catalog's commands. A command with a request id takes effect at most once.
+//!
+//! A client's command passes these functions, each of which calls the next:
+//!
+//! | function | what it does |
+//! | --- | --- |
+//! | `evaluate` | informs Redis's runner, and defers a command that the SQL gate has stopped |
+//! | `dispatch` | checks that this shard may run it, and lets slow SQL yield (`yielding`) |
+//! | `run_guarded` | checks the caller's rights, and charges shares and quotas (`guarded`) |
+//! | `run_unguarded` | lets a dry run skip the next step |
+//! | `run_once` | repeats the reply to a known request id, or stores the new reply |
+//! | `run_supervised` | runs users' code through the quarantine |
+//! | `run` | chooses the code for the command's kind |
 
 mod guarded;
 mod participant;
@@ -22,7 +34,9 @@ use cirrus_lua::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::CallResponse;
+use cirrus_proto::v1::{
+    CallRequest, RedisExecuteRequest, RedisExecuteResponse, SqlPutSchemaRequest,
+};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Leak, Quarantine, Suspect};
 use cirrus_redis_commands::RunMode;
@@ -64,31 +78,24 @@ impl Leak for ShardEvaluator {
 }
 
 impl ShardEvaluator {
-    pub(crate) fn new(shard_id: u32, context: &CallContext, sql: SqlLimits, gate: Gate) -> Self {
-        let catalog = context.catalog.clone();
-        let sql = SqlCommands::new(
-            Owner::Shard(shard_id),
-            sql,
-            Schemas::Catalog(catalog.clone()),
-        )
-        .with_gate(gate);
-        let CallContext {
-            rights,
-            shares,
-            stored,
-            quarantine,
-            ..
-        } = context.clone();
+    pub(crate) fn new(
+        shard_id: u32,
+        context: &CallContext,
+        sql_limits: SqlLimits,
+        gate: Gate,
+    ) -> Self {
+        let schemas = Schemas::Catalog(context.catalog.clone());
+        let sql = SqlCommands::new(Owner::Shard(shard_id), sql_limits, schemas).with_gate(gate);
         ShardEvaluator {
             shard_id,
             calls: CallRunner::new(shard_id, context),
             sql,
-            catalog,
-            rights,
-            shares,
-            stored,
-            quarantine,
             redis: None,
+            catalog: context.catalog.clone(),
+            rights: context.rights.clone(),
+            shares: context.shares.clone(),
+            stored: context.stored.clone(),
+            quarantine: context.quarantine.clone(),
             yielding: Yielding::default(),
         }
     }
@@ -98,17 +105,91 @@ impl ShardEvaluator {
         self.calls.control()
     }
 
-    /// Runs users' code through the quarantine. If this fails, the transaction must not be used any
-    /// more.
+    /// Chooses the layers through which a command runs.
     #[inline]
-    fn supervised<R>(
+    fn dispatch(
         &mut self,
-        suspect: &Suspect<'_>,
-        work: impl FnOnce(&mut Self) -> R,
-    ) -> Result<R, Failure> {
-        Arc::clone(&self.quarantine).run_with(suspect, self, work)
+        command: &Arc<Command>,
+        transaction: &mut Transaction<'_>,
+        attempt: Attempt,
+    ) -> Outcome {
+        let properties = describe(command).properties();
+        if !properties.shards.include(self.shard_id) {
+            let problem = format!("shard {} does not evaluate this command", self.shard_id);
+            return Err(Failure::internal(problem).into());
+        }
+
+        // These commands bring the rights and the keys, so they cannot wait for them.
+        let brings_rights =
+            self.shard_id == CATALOG_SHARD || matches!(command.kind, Some(Kind::RequireCatalog(_)));
+        if brings_rights && matches!(command.principal(), Principal::Cluster) {
+            self.run_unguarded(command, transaction, attempt.thread)
+        } else if yielding::may_yield(command) {
+            self.run_in_slice(command, transaction, attempt)
+        } else if matches!(command.kind, Some(Kind::Call(_))) {
+            self.run_call(command, transaction, attempt)
+        } else {
+            self.run_guarded(command, transaction, attempt)
+        }
     }
 
+    /// Runs a command without checking or charging its caller. A dry run ignores its request id.
+    fn run_unguarded(
+        &mut self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Outcome {
+        match &command.kind {
+            Some(Kind::Call(request)) if request.dry_run => {
+                self.run_supervised(command, transaction, thread)
+            }
+            _ => self.run_once(command, transaction, thread),
+        }
+    }
+
+    /// Runs a command, and stores its reply under its request id. If that id was answered before,
+    /// returns the first reply instead.
+    fn run_once(
+        &mut self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Outcome {
+        if let Admission::Repeat(reply) = sessions::admit(transaction, command)? {
+            return Ok(without_procedure(*reply));
+        }
+
+        let before = transaction.savepoint();
+        let evaluated = match self.run_supervised(command, transaction, thread) {
+            Ok(evaluated) => evaluated,
+            // If the request has an id, a procedure's answer is stored under it, even if the answer
+            // is an error.
+            Err(Stopped::Failed(failure))
+                if is_procedures_answer(failure.reason)
+                    && sessions::request_id(command).is_some() =>
+            {
+                transaction.rollback_to(before);
+                without_procedure(failure_reply(failure))
+            }
+            // A database could not be upgraded to its schema. Store only a record of this failure.
+            // The request's id stays unused, so that the client can repeat the request after the
+            // schema is fixed.
+            Err(Stopped::Failed(failure)) if failure.reason == Reason::SchemaUpgradeFailed => {
+                transaction.rollback_to(before);
+                self.sql.record_upgrade_failure(transaction, &failure)?;
+                return Ok(without_procedure(failure_reply(failure)));
+            }
+            Err(stopped) => return Err(stopped),
+        };
+
+        if uses_request_id(command, &evaluated.reply, transaction) {
+            sessions::remember(transaction, command, &evaluated.reply)?;
+        }
+        Ok(evaluated)
+    }
+
+    /// Runs a command, through the quarantine if it names users' code.
     #[inline]
     fn run_supervised(
         &mut self,
@@ -124,6 +205,18 @@ impl ShardEvaluator {
         }
     }
 
+    /// Runs users' code through the quarantine. If this fails, the transaction must not be used any
+    /// more.
+    #[inline]
+    fn supervised<R>(
+        &mut self,
+        suspect: &Suspect<'_>,
+        work: impl FnOnce(&mut Self) -> R,
+    ) -> Result<R, Failure> {
+        Arc::clone(&self.quarantine).run_with(suspect, self, work)
+    }
+
+    /// Passes a command to the code for its kind.
     #[deny(clippy::wildcard_enum_match_arm)]
     fn run(
         &mut self,
@@ -131,121 +224,13 @@ impl ShardEvaluator {
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
     ) -> Outcome {
-        let Some(kind) = command.kind.as_ref() else {
+        let Some(kind) = &command.kind else {
             return Err(Failure::invalid_field("kind", "no command is set").into());
         };
-        Ok(evaluated(match kind {
-            Kind::Call(request) if request.dry_run => reply::Kind::Call(self.calls.dry_run(
-                command.principal(),
-                request,
-                transaction,
-                thread,
-                &mut self.sql,
-            )?),
-            Kind::Call(request) => {
-                let (response, version) = self.calls.call(
-                    command.principal(),
-                    request,
-                    transaction,
-                    thread,
-                    &mut self.sql,
-                )?;
-                let procedure = response
-                    .failure
-                    .is_none()
-                    .then(|| (request.procedure.clone(), version));
-                return Ok(Evaluated {
-                    procedure,
-                    ..evaluated(reply::Kind::Call(response))
-                });
-            }
-            Kind::ReadCall(read) => {
-                let request = read
-                    .request
-                    .as_ref()
-                    .ok_or_else(|| Failure::invalid_field("request", "must be set"))?;
-                match self.calls.read(
-                    command.principal(),
-                    request,
-                    read.reports_reads,
-                    transaction,
-                    &mut self.sql,
-                )? {
-                    (response, None) => reply::Kind::Call(response),
-                    (response, reads) => reply::Kind::CallWithReads(pb::CallWithReads {
-                        response: Some(response),
-                        reads,
-                    }),
-                }
-            }
-            Kind::Lock(request) => {
-                self.sql
-                    .gate
-                    .as_mut()
-                    .map_or(Ok(()), |gate| gate.check_lock(request, transaction))?;
-                reply::Kind::Locked(self.participant().lock(request, transaction)?)
-            }
-            Kind::Release(request) => {
-                let released = self.participant().release(request, transaction)?;
-                let procedure = request
-                    .origin
-                    .as_ref()
-                    .map(|origin| (origin.procedure.clone(), origin.library_version));
-                return Ok(Evaluated {
-                    procedure,
-                    ..evaluated(reply::Kind::Released(released))
-                });
-            }
-            Kind::RunSchedule(request) => return self.run_schedule(request, transaction, thread),
-            Kind::RunTimer(request) => return timers::run(self, request, transaction, thread),
-            Kind::SweepLeftovers(_) => reply::Kind::Sweep(split::sweep_leftovers(transaction)?),
-            Kind::SweepPages(_) => {
-                let before = transaction.savepoint();
-                let outcome = crate::sweep_pages(transaction)?;
-                self.stored.count_swept(
-                    self.shard_id,
-                    &self.rights.policy(),
-                    transaction,
-                    before,
-                )?;
-                reply::Kind::Sweep(outcome)
-            }
-            Kind::Redis(request) => {
-                let runner = self.redis.get_or_insert_default();
-                let mode = if thread == ThreadKind::Shared {
-                    RunMode::SharedThread
-                } else {
-                    RunMode::OwnThread
-                };
-                reply::Kind::Redis(crate::redis::run(
-                    runner,
-                    &self.rights,
-                    &self.quarantine,
-                    (command, request),
-                    transaction,
-                    mode,
-                )?)
-            }
-            Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
-            Kind::RemoveErased(request) => {
-                self.forget_erased(&request.user);
-                restores::remove_erased(request, transaction)?
-            }
+
+        let reply = match kind {
+            // These need neither Lua, SQL nor the catalog, except for a batch with statements.
             Kind::Batch(request) if has_sql(request) => self.sql.batch(request, transaction)?,
-            Kind::SqlExecute(command) => self.sql.execute(command, transaction)?,
-            Kind::SqlRemove(command) => self.sql.remove(command, transaction)?,
-            Kind::SqlImport(command) => self.sql.import(command, transaction)?,
-            Kind::SqlUpgrade(command) => self.sql.upgrade(command, transaction)?,
-            Kind::SqlCommit(commit) => self.sql.commit(
-                commit,
-                erasures_of(&self.rights, describe(command).scope().user())?,
-                transaction,
-            )?,
-            Kind::SqlRun(_) => {
-                return Err(
-                    Failure::internal("a connection's statement has reached the executor").into(),
-                );
-            }
             Kind::Put(_)
             | Kind::Delete(_)
             | Kind::Increment(_)
@@ -264,8 +249,46 @@ impl ShardEvaluator {
                     procedure: None,
                 });
             }
+
+            // Procedures, and Redis's commands.
+            Kind::Call(request) => return self.call(command, request, transaction, thread),
+            Kind::ReadCall(read) => self.read_call(command, read, transaction)?,
+            Kind::RunSchedule(request) => return self.run_schedule(request, transaction, thread),
+            Kind::RunTimer(request) => return timers::run(self, request, transaction, thread),
+            Kind::Redis(request) => {
+                reply::Kind::Redis(self.run_redis(command, request, transaction, thread)?)
+            }
+
+            // Databases.
+            Kind::SqlExecute(execute) => self.sql.execute(execute, transaction)?,
+            Kind::SqlRemove(remove) => self.sql.remove(remove, transaction)?,
+            Kind::SqlImport(import) => self.sql.import(import, transaction)?,
+            Kind::SqlUpgrade(upgrade) => self.sql.upgrade(upgrade, transaction)?,
+            Kind::SqlCommit(commit) => {
+                let erasure_count = erasures_of(&self.rights, describe(command).scope().user())?;
+                self.sql.commit(commit, erasure_count, transaction)?
+            }
+            Kind::SqlRun(_) => {
+                let problem = "a connection's statement has reached the executor";
+                return Err(Failure::internal(problem).into());
+            }
+
+            // Transactions across shards.
+            Kind::Lock(request) => self.lock(request, transaction)?,
+            Kind::Release(request) => return self.release(request, transaction),
+
+            // The shard's upkeep.
             Kind::RequireCatalog(request) => self.require_catalog(request, transaction)?,
+            Kind::SweepLeftovers(_) => reply::Kind::Sweep(split::sweep_leftovers(transaction)?),
+            Kind::SweepPages(_) => self.sweep_pages(transaction)?,
             Kind::Load(request) => restores::load(request, transaction)?,
+            Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
+            Kind::RemoveErased(request) => {
+                self.forget_erased(&request.user);
+                restores::remove_erased(request, transaction)?
+            }
+
+            // The catalog.
             Kind::CreateCluster(request) => catalog::create_cluster(request, transaction)?,
             Kind::RegisterNode(request) => catalog::register_node(request, transaction)?,
             Kind::ChangeLayout(request) => catalog::change_layout(request, transaction)?,
@@ -278,24 +301,114 @@ impl ShardEvaluator {
             Kind::SetLibraryLimits(request) => library_changes::set_limits(request, transaction)?,
             Kind::ScheduleProcedure(request) => schedules::create(request, transaction)?,
             Kind::DeleteSchedule(request) => schedules::delete(request, transaction)?,
-            Kind::SqlPutSchema(request) => {
-                let put = || {
-                    schemas::put(
-                        request,
-                        transaction,
-                        self.sql.limits(),
-                        self.catalog.feature_level(),
-                    )
-                };
-                self.quarantine
-                    .run(&Suspect::definition(&request.encode_to_vec()), put)??
-            }
+            Kind::SqlPutSchema(request) => self.put_schema(request, transaction)?,
             Kind::SqlChangeRollout(request) => rollouts::change(request, transaction)?,
             Kind::SqlAdvanceRollout(page) => rollouts::advance(page, transaction)?,
             Kind::SqlPutSphivedbSettings(request) => {
                 schemas::put_sphivedb_settings(request, transaction)?
             }
+        };
+        Ok(evaluated(reply))
+    }
+
+    /// Calls a procedure, or reports what that would write.
+    fn call(
+        &mut self,
+        command: &Command,
+        request: &CallRequest,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Outcome {
+        let ShardEvaluator { calls, sql, .. } = self;
+        let principal = command.principal();
+        if request.dry_run {
+            let response = calls.dry_run(principal, request, transaction, thread, sql)?;
+            return Ok(evaluated(reply::Kind::Call(response)));
+        }
+
+        let response = calls.call(principal, request, transaction, thread, sql)?;
+        let procedure = if response.failure.is_none() {
+            Some((request.procedure.clone(), response.library_version))
+        } else {
+            None
+        };
+        Ok(Evaluated {
+            procedure,
+            ..evaluated(reply::Kind::Call(response))
+        })
+    }
+
+    /// Calls a read-only procedure that a replica could not run as a query.
+    fn read_call(
+        &mut self,
+        command: &Command,
+        read: &pb::ReadCall,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<reply::Kind, Stopped> {
+        let Some(request) = &read.request else {
+            return Err(Failure::invalid_field("request", "must be set").into());
+        };
+
+        let (response, reads) = self.calls.read(
+            command.principal(),
+            request,
+            read.reports_reads,
+            transaction,
+            &mut self.sql,
+        )?;
+        if reads.is_none() {
+            return Ok(reply::Kind::Call(response));
+        }
+        Ok(reply::Kind::CallWithReads(pb::CallWithReads {
+            response: Some(response),
+            reads,
         }))
+    }
+
+    fn run_redis(
+        &mut self,
+        command: &Command,
+        request: &RedisExecuteRequest,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Result<RedisExecuteResponse, Failure> {
+        let runner = self.redis.get_or_insert_default();
+        let mode = match thread {
+            ThreadKind::Shared => RunMode::SharedThread,
+            ThreadKind::Own => RunMode::OwnThread,
+        };
+        crate::redis::run(
+            runner,
+            &self.rights,
+            &self.quarantine,
+            (command, request),
+            transaction,
+            mode,
+        )
+    }
+
+    fn lock(
+        &mut self,
+        request: &pb::Lock,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<reply::Kind, Failure> {
+        if let Some(gate) = &mut self.sql.gate {
+            gate.check_lock(request, transaction)?;
+        }
+        let locked = self.participant().lock(request, transaction)?;
+        Ok(reply::Kind::Locked(locked))
+    }
+
+    fn release(&self, request: &pb::Release, transaction: &mut Transaction<'_>) -> Outcome {
+        let released = self.participant().release(request, transaction)?;
+        let procedure = request
+            .origin
+            .as_ref()
+            .map(|origin| (origin.procedure.clone(), origin.library_version));
+        Ok(Evaluated {
+            procedure,
+            ..evaluated(reply::Kind::Released(released))
+        })
     }
 
     fn participant(&self) -> Participant<'_> {
@@ -312,6 +425,7 @@ impl ShardEvaluator {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         self.catalog.check_applied(request.catalog_index)?;
+
         if request.replaces {
             transaction.require_nothing();
         }
@@ -322,113 +436,32 @@ impl ShardEvaluator {
         if request.security {
             transaction.require_security(request.catalog_index);
         }
+
         Ok(reply::Kind::Done(pb::Done {}))
     }
 
-    fn admit_and_run(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Outcome {
-        if let Admission::Repeat(reply) = sessions::admit(transaction, command)? {
-            return Ok(Evaluated {
-                reply: *reply,
-                procedure: None,
-            });
-        }
+    fn sweep_pages(&self, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
         let before = transaction.savepoint();
-        let evaluated = match self.run_supervised(command, transaction, thread) {
-            Ok(evaluated) => evaluated,
-            // If the request has an id, a procedure's answer is stored under it, even if the answer
-            // is an error.
-            Err(Stopped::Failed(failure))
-                if is_procedures_answer(Some(failure.reason))
-                    && sessions::request_id(command).is_some() =>
-            {
-                transaction.rollback_to(before);
-                Evaluated {
-                    reply: failure_reply(failure),
-                    procedure: None,
-                }
-            }
-            // A database could not be upgraded to its schema. Store only a record of this failure.
-            // The request's id stays unused, so that the client can repeat the request after the
-            // schema is fixed.
-            Err(Stopped::Failed(failure)) if failure.reason == Reason::SchemaUpgradeFailed => {
-                transaction.rollback_to(before);
-                self.sql.record_upgrade_failure(transaction, &failure)?;
-                return Ok(Evaluated {
-                    reply: failure_reply(failure),
-                    procedure: None,
-                });
-            }
-            Err(stopped) => return Err(stopped),
-        };
-        if let Some(reply::Kind::Call(CallResponse {
-            failure: Some(failure),
-            ..
-        })) = &evaluated.reply.kind
-            && !is_procedures_answer(Reason::parse(&failure.reason))
-        {
-            return Ok(evaluated);
-        }
-        if matches!(&command.kind, Some(Kind::SqlCommit(commit)) if matches!(commit.step, Some(pb::sql_commit::Step::Begin(_))))
-        {
-            return Ok(evaluated);
-        }
-        // Its client either gets this reply, or ignores it and sends an attempt whose reply is
-        // stored. Idle workers thus write nothing.
-        if matches!(&command.kind, Some(Kind::Redis(request)) if request.is_first_attempt)
-            && transaction.write_set_bytes() == 0
-        {
-            return Ok(evaluated);
-        }
-        sessions::remember(transaction, command, &evaluated.reply)?;
-        Ok(evaluated)
+        let outcome = crate::sweep_pages(transaction)?;
+
+        let policy = self.rights.policy();
+        self.stored
+            .count_swept(self.shard_id, &policy, transaction, before)?;
+        Ok(reply::Kind::Sweep(outcome))
     }
 
-    #[inline]
-    fn dispatch(
-        &mut self,
-        command: &Arc<Command>,
+    /// Stores a schema. Its statements are users' code, so this runs through the quarantine.
+    fn put_schema(
+        &self,
+        request: &SqlPutSchemaRequest,
         transaction: &mut Transaction<'_>,
-        attempt: Attempt,
-    ) -> Outcome {
-        let properties = describe(command).properties();
-        if !properties.shards.include(self.shard_id) {
-            return Err(Failure::internal(format!(
-                "shard {} does not evaluate this command",
-                self.shard_id
-            ))
-            .into());
-        }
-        // These commands bring the rights and the keys, so they cannot wait for them.
-        let brings_rights =
-            self.shard_id == CATALOG_SHARD || matches!(command.kind, Some(Kind::RequireCatalog(_)));
-        if brings_rights && matches!(command.principal(), Principal::Cluster) {
-            self.run_unguarded(command, transaction, attempt.thread)
-        } else if yielding::may_yield(command) {
-            self.run_in_slice(command, transaction, attempt)
-        } else if matches!(command.kind, Some(Kind::Call(_))) {
-            self.run_call(command, transaction, attempt)
-        } else {
-            self.run_guarded(command, transaction, attempt)
-        }
-    }
-
-    fn run_unguarded(
-        &mut self,
-        command: &Command,
-        transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Outcome {
-        match &command.kind {
-            Some(Kind::Call(request)) if request.dry_run => {
-                self.run_supervised(command, transaction, thread)
-            }
-            _ => self.admit_and_run(command, transaction, thread),
-        }
+    ) -> Result<reply::Kind, Failure> {
+        let definition = request.encode_to_vec();
+        let suspect = Suspect::definition(&definition);
+        self.quarantine.run(&suspect, || {
+            let level = self.catalog.feature_level();
+            schemas::put(request, transaction, self.sql.limits(), level)
+        })?
     }
 }
 
@@ -440,27 +473,26 @@ impl Evaluator for ShardEvaluator {
         attempt: Attempt,
     ) -> Outcome {
         let start = transaction.savepoint();
-        self.redis
-            .iter_mut()
-            .for_each(|redis| redis.begin_command(transaction));
-        let evaluated = self.dispatch(command, transaction, attempt);
+        if let Some(redis) = &mut self.redis {
+            redis.begin_command(transaction);
+        }
+
+        let outcome = self.dispatch(command, transaction, attempt);
+
         if let Some(redis) = &mut self.redis
-            && evaluated.is_ok()
+            && outcome.is_ok()
             && !transaction.is_discarded()
         {
             redis.end_command(transaction, start);
         }
 
         // A procedure may have caught the error with which the gate has ended its request.
-        match self
-            .sql
-            .gate
-            .as_mut()
-            .and_then(|gate| gate.take_deferral(command))
+        if let Some(gate) = &mut self.sql.gate
+            && let Some(deferral) = gate.take_deferral(command)
         {
-            Some(deferral) => Err(deferral.into()),
-            None => evaluated,
+            return Err(deferral.into());
         }
+        outcome
     }
 
     fn boundary(&self, head: &ShardHead) -> Result<Boundary, Failure> {
@@ -496,9 +528,42 @@ fn evaluated(kind: reply::Kind) -> Evaluated {
     }
 }
 
-fn is_procedures_answer(reason: Option<Reason>) -> bool {
+fn without_procedure(reply: Reply) -> Evaluated {
+    Evaluated {
+        reply,
+        procedure: None,
+    }
+}
+
+/// Whether a command's reply is to be stored under its request id, if it has one.
+#[inline]
+fn uses_request_id(command: &Command, reply: &Reply, transaction: &Transaction<'_>) -> bool {
+    // A failure in the response counts like one that is returned as an error: only a procedure's
+    // own answer is stored.
+    if let Some(reply::Kind::Call(response)) = &reply.kind
+        && let Some(failure) = &response.failure
+        && !Reason::parse(&failure.reason).is_some_and(is_procedures_answer)
+    {
+        return false;
+    }
+
+    match &command.kind {
+        // The first step of a commit changes nothing.
+        Some(Kind::SqlCommit(commit)) => {
+            !matches!(commit.step, Some(pb::sql_commit::Step::Begin(_)))
+        }
+        // A first attempt that writes nothing needs no record. Its client either gets this reply,
+        // or ignores it and sends an attempt whose reply is stored. Idle workers thus write
+        // nothing.
+        Some(Kind::Redis(request)) if request.is_first_attempt => transaction.write_set_bytes() > 0,
+        _ => true,
+    }
+}
+
+/// Whether a failure is a procedure's own answer: it has raised an error, or returned nothing.
+fn is_procedures_answer(reason: Reason) -> bool {
     matches!(
         reason,
-        Some(Reason::ProcedureFailed | Reason::ProcedureReturnedNothing)
+        Reason::ProcedureFailed | Reason::ProcedureReturnedNothing
     )
 }

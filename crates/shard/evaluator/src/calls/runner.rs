@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_catalog::{CATALOG_WAIT, CatalogHandle, Found};
-use cirrus_kv::Transaction;
 use cirrus_kv::schedules::{Tick, call_at};
 use cirrus_kv::timers::{self, Timer};
+use cirrus_kv::{Savepoint, Transaction};
 use cirrus_lua::{
     AnyKey, Arguments, CallControl, CallOutcome, CallResult, Invocation, KeyScope, Runtime, Trace,
     check_trigger, fit_arguments,
@@ -41,7 +41,7 @@ use crate::rights::Rights;
 
 /// A call that was expected to be quick, and therefore runs on a shared thread, is stopped after
 /// this time.
-const SHARED_TIME: Duration = Duration::from_millis(2);
+const SHARED_THREAD_TIME_MAX: Duration = Duration::from_millis(2);
 
 /// The settings and state that all [`CallRunner`]s of a node share.
 #[derive(Clone)]
@@ -74,14 +74,13 @@ pub(crate) struct CallRunner {
 impl CallRunner {
     pub(crate) fn new(shard_id: u32, context: &CallContext) -> Self {
         let lines = context.log_book.lines(shard_id);
+        let extension = &cirrus_lua_tyrant::EXTENSION;
+        let runtime =
+            Runtime::new(context.limits, extension, rand::random()).with_log(lines.clone());
+
         CallRunner {
             shard_id,
-            runtime: Runtime::new(
-                context.limits,
-                &cirrus_lua_tyrant::EXTENSION,
-                rand::random(),
-            )
-            .with_log(lines.clone()),
+            runtime,
             lines,
             catalog: context.catalog.clone(),
             governor: context.governor.clone(),
@@ -111,7 +110,7 @@ impl CallRunner {
         self.quick.contains(&request.procedure)
     }
 
-    /// Runs a call. Returns the answer, and the library version that ran.
+    /// Runs a call. The response names the library version that ran.
     pub(crate) fn call(
         &mut self,
         principal: Principal<'_>,
@@ -119,9 +118,9 @@ impl CallRunner {
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
         sql: &mut SqlCommands,
-    ) -> Result<(CallResponse, u64), Stopped> {
-        let chosen = self.chosen(principal, request, transaction, thread)?;
-        self.answer(request, &chosen, transaction, thread, sql)
+    ) -> Result<CallResponse, Stopped> {
+        let callee = self.resolve(principal, request, transaction, thread)?;
+        self.answer(request, &callee, transaction, thread, sql)
     }
 
     /// Like [`call`](Self::call), but the procedure must be declared read-only. Also returns what
@@ -134,56 +133,197 @@ impl CallRunner {
         transaction: &mut Transaction<'_>,
         sql: &mut SqlCommands,
     ) -> Result<(CallResponse, Option<ReadSet>), Stopped> {
-        let chosen = Chosen {
-            reads: reports_reads.then(RefCell::default),
-            ..self.chosen(principal, request, transaction, ThreadKind::Own)?
-        };
-        if !chosen
-            .declaration()
-            .is_some_and(|declaration| declaration.read_only)
-        {
+        let reads = reports_reads.then(RefCell::default);
+        let mut callee = self.resolve(principal, request, transaction, ThreadKind::Own)?;
+        callee.reads = reads;
+
+        if !callee.is_read_only() {
             let problem = format!(
                 "{} is not declared read-only, and runs on the shard's leader",
                 request.procedure
             );
-            return Err(Failure::new(Reason::NotReadOnly, problem)
-                .with("field", "consistency")
-                .into());
+            let failure = Failure::new(Reason::NotReadOnly, problem).with("field", "consistency");
+            return Err(failure.into());
         }
-        let (response, _) = self.answer(request, &chosen, transaction, ThreadKind::Own, sql)?;
-        Ok((
-            response,
-            chosen.reads.map(|reads| reads.into_inner().into_message()),
-        ))
+
+        let response = self.answer(request, &callee, transaction, ThreadKind::Own, sql)?;
+        let read_set = callee.reads.map(|reads| reads.into_inner().into_message());
+        Ok((response, read_set))
     }
 
-    fn answer(
+    /// Like [`call`](Self::call), but for a schedule's tick, on the shard's own thread. Returns the
+    /// version that ran and the call's outcome. Fails only if the call could not start.
+    pub(crate) fn tick(
         &mut self,
+        (schedule, tick): (&Schedule, Tick),
+        transaction: &mut Transaction<'_>,
+        sql: &mut SqlCommands,
+    ) -> Result<(u64, Result<CallResponse, Failure>), Stopped> {
+        // The arguments depend on the procedure's declaration, so a first request only finds that.
+        let lookup = call_at(schedule, tick, None);
+        let callee = self.resolve(Principal::Cluster, &lookup, transaction, ThreadKind::Own)?;
+        let request = call_at(schedule, tick, callee.declaration());
+
+        let outcome = match self.answer(&request, &callee, transaction, ThreadKind::Own, sql) {
+            Ok(response) => Ok(response),
+            Err(Stopped::Failed(failure)) if failure.reason != Reason::NotReady => Err(failure),
+            Err(stopped) => return Err(stopped),
+        };
+        Ok((callee.library_version(), outcome))
+    }
+
+    /// Calls the handler of a timer or a message, on the shard's own thread. Returns the library
+    /// version that ran.
+    pub(crate) fn handle(
+        &mut self,
+        timer: &Timer,
+        transaction: &mut Transaction<'_>,
+        sql: &mut SqlCommands,
+    ) -> Result<u64, Stopped> {
+        let lookup = timer.call()?;
+        let mut callee = self.resolve_for(
+            timer.trigger(),
+            Principal::Cluster,
+            &lookup,
+            transaction,
+            ThreadKind::Own,
+        )?;
+        callee.user = &timer.id.user;
+
+        let mut request = lookup.clone();
+        fit_arguments(&mut request, callee.declaration());
+
+        self.answer(&request, &callee, transaction, ThreadKind::Own, sql)?;
+        Ok(callee.library_version())
+    }
+
+    /// Evaluates a call and reports what it would write.
+    pub(crate) fn dry_run(
+        &mut self,
+        principal: Principal<'_>,
         request: &CallRequest,
-        chosen: &Chosen<'_>,
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
         sql: &mut SqlCommands,
-    ) -> Result<(CallResponse, u64), Stopped> {
+    ) -> Result<CallResponse, Stopped> {
+        let callee = self.resolve(principal, request, transaction, thread)?;
+
+        let before = transaction.savepoint();
+        let trace = Trace::begin();
+        let outcome = match self.invoke(request, &callee, Some(&trace), transaction, thread, sql) {
+            Ok(outcome) => Ok(outcome),
+            // Report the procedure's failure as the result of the dry run. But if the call was
+            // refused, the procedure never ran, so the dry run itself fails.
+            Err(Stopped::Failed(failure)) if !is_refusal(failure.reason) => Err(failure),
+            Err(stopped) => return Err(stopped),
+        };
+
+        // A call that fails would write nothing.
+        let mut report = if outcome.is_ok() {
+            report_writes(transaction, before)?
+        } else {
+            DryRun::default()
+        };
+        transaction.rollback_to(before);
+
+        let mut response = match outcome {
+            Ok(outcome) => call_response(callee.library_version(), outcome),
+            Err(failure) if failure.reason == Reason::Internal => return Err(failure.into()),
+            Err(failure) => {
+                report.failure = Some(failure.into());
+                self.failed_response(callee.library_version())
+            }
+        };
+        response.steps = steps(trace);
+        response.dry_run = Some(report);
+        Ok(response)
+    }
+
+    /// Finds the procedure for a call that no timer or message has triggered.
+    fn resolve<'r>(
+        &mut self,
+        principal: Principal<'r>,
+        request: &'r CallRequest,
+        transaction: &Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Result<Callee<'r>, Stopped> {
+        self.resolve_for(
+            Trigger::Unspecified,
+            principal,
+            request,
+            transaction,
+            thread,
+        )
+    }
+
+    /// Finds the procedure in a catalog that is as new as the shard's log requires, and checks that
+    /// it accepts the trigger.
+    fn resolve_for<'r>(
+        &mut self,
+        trigger: Trigger,
+        principal: Principal<'r>,
+        request: &'r CallRequest,
+        transaction: &Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Result<Callee<'r>, Stopped> {
+        let procedure = ProcedureName::parse(&request.procedure)?;
+
+        // Only the shard's own thread may wait for this node's catalog to catch up.
+        let wait = match thread {
+            ThreadKind::Own => CATALOG_WAIT,
+            ThreadKind::Shared => Duration::ZERO,
+        };
+        let index = transaction.head().catalog_index;
+        let found = match self.catalog.runnable(&procedure, &request.key, index, wait) {
+            Ok(found) => found,
+            Err(failure) if failure.reason == Reason::NotReady && thread == ThreadKind::Shared => {
+                return Err(self.move_to_own_thread(request));
+            }
+            Err(failure) => return Err(failure.into()),
+        };
+
+        let callee = Callee {
+            procedure,
+            found,
+            principal,
+            user: routing_key(&request.key),
+            reads: None,
+        };
+        check_trigger(&request.procedure, callee.declaration(), trigger)?;
+        Ok(callee)
+    }
+
+    /// Runs the procedure, and builds the response. If the request asks for it, the procedure's
+    /// failure is part of the response.
+    fn answer(
+        &mut self,
+        request: &CallRequest,
+        callee: &Callee<'_>,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+        sql: &mut SqlCommands,
+    ) -> Result<CallResponse, Stopped> {
         let trace = request.trace.then(Trace::begin);
         let before = transaction.savepoint();
-        let version = chosen.found.runnable.source.version;
-        let response = match self.invoke(request, chosen, trace.as_ref(), transaction, thread, sql)
-        {
-            Ok(outcome) => call_response(version, outcome),
+        let outcome = self.invoke(request, callee, trace.as_ref(), transaction, thread, sql);
+
+        let mut response = match outcome {
+            Ok(outcome) => call_response(callee.library_version(), outcome),
             Err(Stopped::Failed(failure))
                 if request.failure_in_response && is_of_procedure(&failure) =>
             {
                 transaction.rollback_to(before);
                 CallResponse {
                     failure: Some(failure.into()),
-                    ..self.failed_response(version)
+                    ..self.failed_response(callee.library_version())
                 }
             }
             Err(stopped) => return Err(stopped),
         };
-        let steps = trace.map(steps).unwrap_or_default();
-        Ok((CallResponse { steps, ..response }, version))
+        if let Some(trace) = trace {
+            response.steps = steps(trace);
+        }
+        Ok(response)
     }
 
     /// Returns a response with the version and the costs of a call that has just failed.
@@ -196,86 +336,201 @@ impl CallRunner {
         }
     }
 
-    /// Like [`call`](Self::call), but for a schedule's tick, on the shard's own thread. Returns the
-    /// version that ran and the call's outcome. Fails only if the call could not start.
-    pub(crate) fn tick(
+    /// Runs the procedure with the governor's permission, and records how that went.
+    fn invoke(
         &mut self,
-        (schedule, tick): (&Schedule, Tick),
-        transaction: &mut Transaction<'_>,
-        sql: &mut SqlCommands,
-    ) -> Result<(u64, Result<CallResponse, Failure>), Stopped> {
-        let plain = call_at(schedule, tick, None);
-        let chosen = self.chosen(Principal::Cluster, &plain, transaction, ThreadKind::Own)?;
-        let request = call_at(schedule, tick, chosen.declaration());
-        let outcome = match self.answer(&request, &chosen, transaction, ThreadKind::Own, sql) {
-            Ok((response, _)) => Ok(response),
-            Err(Stopped::Failed(failure)) if failure.reason != Reason::NotReady => Err(failure),
-            Err(stopped) => return Err(stopped),
-        };
-        Ok((chosen.found.runnable.source.version, outcome))
-    }
-
-    /// Calls the handler of a timer or a message, on the shard's own thread. Returns the library
-    /// version that ran.
-    pub(crate) fn handle(
-        &mut self,
-        timer: &Timer,
-        transaction: &mut Transaction<'_>,
-        sql: &mut SqlCommands,
-    ) -> Result<u64, Stopped> {
-        let plain = timer.call()?;
-        let chosen = Chosen {
-            user: &timer.id.user,
-            ..self.chosen_for(
-                timer.trigger(),
-                Principal::Cluster,
-                &plain,
-                transaction,
-                ThreadKind::Own,
-            )?
-        };
-        let mut request = plain.clone();
-        fit_arguments(&mut request, chosen.declaration());
-        Ok(self
-            .answer(&request, &chosen, transaction, ThreadKind::Own, sql)?
-            .1)
-    }
-
-    /// Evaluates a call and reports what it would write.
-    pub(crate) fn dry_run(
-        &mut self,
-        principal: Principal<'_>,
         request: &CallRequest,
+        callee: &Callee<'_>,
+        trace: Option<&Trace>,
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
         sql: &mut SqlCommands,
-    ) -> Result<CallResponse, Stopped> {
-        let chosen = self.chosen(principal, request, transaction, thread)?;
-        let before = transaction.savepoint();
-        let trace = Trace::begin();
-        let outcome = match self.invoke(request, &chosen, Some(&trace), transaction, thread, sql) {
-            Ok(outcome) => Ok(outcome),
-            // Report the procedure's failure as the result of the dry run. But if the call was
-            // refused, the procedure never ran, so the dry run itself fails.
-            Err(Stopped::Failed(failure)) if !is_refusal(failure.reason) => Err(failure),
-            Err(stopped) => return Err(stopped),
+    ) -> Result<CallOutcome, Stopped> {
+        if let Some(refusal) = transaction.refusal() {
+            return Err(refusal.clone().into());
+        }
+        // If this version is not loaded yet, the call may be slow, even if calls to earlier
+        // versions were quick.
+        if thread == ThreadKind::Shared && !self.has_loaded(callee) {
+            return Err(self.move_to_own_thread(request));
+        }
+
+        // In a cluster that checks rights, the call may only do what its library may.
+        let policy = self.rights.policy();
+        let library_scope = if policy.is_enforced() {
+            Some(LibraryScope {
+                slots: self.catalog.slots_of(self.shard_id, transaction.head())?,
+                rights: &self.rights,
+                policy: &policy,
+                library: callee.procedure.library,
+                declaration: callee.declaration(),
+                users: users_of(request),
+            })
+        } else {
+            None
         };
-        let (written, changed, (timers, cancelled_timers)) = match &outcome {
-            Ok(_) => (
-                transaction.values_written_after(before)?,
-                changed_databases(transaction, before),
-                timers::written_after(transaction, before)?,
-            ),
-            Err(_) => Default::default(),
+        let mut scope: &dyn KeyScope = match &library_scope {
+            Some(library_scope) => library_scope,
+            None => &AnyKey,
         };
-        transaction.rollback_to(before);
-        let version = chosen.found.runnable.source.version;
-        let (response, failure) = match outcome {
-            Ok(outcome) => (call_response(version, outcome), None),
-            Err(failure) if failure.reason == Reason::Internal => return Err(failure.into()),
-            Err(failure) => (self.failed_response(version), Some(failure.into())),
+        let recorder;
+        if let Some(reads) = &callee.reads {
+            recorder = ReadRecorder { scope, reads };
+            scope = &recorder;
+        }
+        let handlers = CatalogHandlers {
+            catalog: &self.catalog,
+            scope: library_scope.as_ref(),
         };
-        let effects = written.into_iter().map(|(key, value)| match value {
+        let invocation = callee.invocation(request, &handlers, trace, thread);
+
+        let began = Instant::now();
+        let function = callee.procedure.function;
+        let called = callee.found.called(function, callee.principal, callee.user);
+        let permit = self.governor.begin(called, began)?;
+        let mut databases = CallDatabases::new(sql);
+        let outcome = self
+            .runtime
+            .call(invocation, transaction, scope, Some(&mut databases));
+        let took = began.elapsed();
+        let cpu = self.runtime.cpu_of_last_call();
+
+        // A run that will be repeated does not count as a call that has ended.
+        if transaction.scheduling().needs_own_thread() {
+            permit.give_up(cpu, began + took);
+            return Err(self.move_to_own_thread(request));
+        }
+        if transaction.is_discarded() {
+            permit.give_up(cpu, began + took);
+            return Ok(outcome?);
+        }
+
+        permit.end(&outcome, cpu, began + took);
+        if databases.was_used() {
+            self.quick.record_sql(&request.procedure);
+        } else {
+            self.quick.record(&request.procedure, Some(took));
+        }
+        self.count_call(request, callee, &outcome, took, transaction);
+        Ok(outcome?)
+    }
+
+    /// Whether the runtime has loaded the procedure's library, and all that it requires.
+    fn has_loaded(&self, callee: &Callee<'_>) -> bool {
+        let runnable = &callee.found.runnable;
+        let libraries = runnable.required.iter().chain([&runnable.source]);
+        self.runtime.has_loaded(libraries)
+    }
+
+    /// Defers a call to the shard's own thread. Its procedure no longer counts as quick.
+    fn move_to_own_thread(&mut self, request: &CallRequest) -> Stopped {
+        self.quick.record(&request.procedure, None);
+        Deferral::OwnThread.into()
+    }
+
+    /// Adds a call that has ended to the metrics, and to the counts of its library's version.
+    #[inline]
+    fn count_call(
+        &mut self,
+        request: &CallRequest,
+        callee: &Callee<'_>,
+        outcome: &Result<CallOutcome, Failure>,
+        took: Duration,
+        transaction: &Transaction<'_>,
+    ) {
+        let library = callee.procedure.library;
+        let function = callee.procedure.function;
+        let written_bytes = transaction.write_set_bytes();
+        self.metrics
+            .record((library, function), request, outcome, took, written_bytes);
+
+        if !request.dry_run {
+            self.versions
+                .record(library, callee.library_version(), outcome.is_err());
+        }
+    }
+}
+
+impl Leak for CallRunner {
+    fn leak(&mut self) {
+        self.runtime.reset_after_abort();
+    }
+}
+
+/// The procedure that a call runs, as found in the catalog.
+struct Callee<'r> {
+    procedure: ProcedureName<'r>,
+    found: Found,
+    principal: Principal<'r>,
+    /// Who is to blame if it is killed. For a message that is the sender, who chooses the
+    /// receivers.
+    user: &'r [u8],
+    /// Set if a live query wants to know what the call reads.
+    reads: Option<RefCell<Reads>>,
+}
+
+impl Callee<'_> {
+    fn declaration(&self) -> Option<&ProcedureDeclaration> {
+        self.found.runnable.declaration(self.procedure.function)
+    }
+
+    fn is_read_only(&self) -> bool {
+        self.declaration()
+            .is_some_and(|declaration| declaration.read_only)
+    }
+
+    fn library_version(&self) -> u64 {
+        self.found.runnable.source.version
+    }
+
+    /// Describes the call for the runtime.
+    #[inline]
+    fn invocation<'a>(
+        &'a self,
+        request: &'a CallRequest,
+        handlers: &'a CatalogHandlers<'a>,
+        trace: Option<&'a Trace>,
+        thread: ThreadKind,
+    ) -> Invocation<'a> {
+        let arguments = if request.values.is_empty() {
+            Arguments::Strings(&request.args)
+        } else {
+            Arguments::Values(&request.values)
+        };
+        let patience = match thread {
+            ThreadKind::Shared => Some(SHARED_THREAD_TIME_MAX),
+            ThreadKind::Own => None,
+        };
+
+        Invocation {
+            library: &self.found.runnable.source,
+            required: &self.found.runnable.required,
+            function: self.procedure.function,
+            declaration: self.declaration(),
+            key: &request.key,
+            more_keys: &request.more_keys,
+            arguments,
+            typed_result: request.typed_result,
+            handlers: Some(handlers),
+            trace,
+            dry_run: request.dry_run,
+            patience,
+        }
+    }
+}
+
+/// Returns the users of a call's keys.
+fn users_of(request: &CallRequest) -> Vec<&[u8]> {
+    let keys = std::iter::once(&request.key).chain(&request.more_keys);
+    keys.map(|key| routing_key(key)).collect()
+}
+
+/// Describes what a dry run has written since the savepoint.
+fn report_writes(transaction: &Transaction<'_>, since: Savepoint) -> Result<DryRun, Failure> {
+    let mut report = DryRun::default();
+
+    for (key, value) in transaction.values_written_after(since)? {
+        let effect = match value {
             Some(value) => CallEffect {
                 key,
                 deleted: false,
@@ -287,210 +542,22 @@ impl CallRunner {
                 deleted: true,
                 ..Default::default()
             },
-        });
-        let databases = changed.into_iter().map(|(id, change)| DatabaseEffect {
+        };
+        report.effects.push(effect);
+    }
+
+    for (id, change) in changed_databases(transaction, since) {
+        report.databases.push(DatabaseEffect {
             database: Some(database_message(&id)),
             pages: change.pages as u64,
             bytes: change.bytes as u64,
         });
-        let dry_run = Some(DryRun {
-            effects: effects.collect(),
-            failure,
-            databases: databases.collect(),
-            timers,
-            cancelled_timers,
-        });
-        Ok(CallResponse {
-            steps: steps(trace),
-            dry_run,
-            ..response
-        })
     }
 
-    fn chosen<'r>(
-        &mut self,
-        principal: Principal<'r>,
-        request: &'r CallRequest,
-        transaction: &Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<Chosen<'r>, Stopped> {
-        self.chosen_for(
-            Trigger::Unspecified,
-            principal,
-            request,
-            transaction,
-            thread,
-        )
-    }
-
-    fn chosen_for<'r>(
-        &mut self,
-        trigger: Trigger,
-        principal: Principal<'r>,
-        request: &'r CallRequest,
-        transaction: &Transaction<'_>,
-        thread: ThreadKind,
-    ) -> Result<Chosen<'r>, Stopped> {
-        let procedure = ProcedureName::parse(&request.procedure)?;
-        let index = transaction.head().catalog_index;
-        let wait = if thread == ThreadKind::Own {
-            CATALOG_WAIT
-        } else {
-            Duration::ZERO
-        };
-        match self.catalog.runnable(&procedure, &request.key, index, wait) {
-            Err(failure) if failure.reason == Reason::NotReady && thread == ThreadKind::Shared => {
-                self.quick.record(&request.procedure, None);
-                Err(Deferral::OwnThread.into())
-            }
-            Err(failure) => Err(failure.into()),
-            Ok(found) => {
-                let chosen = Chosen {
-                    procedure,
-                    found,
-                    principal,
-                    user: routing_key(&request.key),
-                    reads: None,
-                };
-                check_trigger(&request.procedure, chosen.declaration(), trigger)?;
-                Ok(chosen)
-            }
-        }
-    }
-
-    fn invoke(
-        &mut self,
-        request: &CallRequest,
-        chosen: &Chosen<'_>,
-        trace: Option<&Trace>,
-        transaction: &mut Transaction<'_>,
-        thread: ThreadKind,
-        sql: &mut SqlCommands,
-    ) -> Result<CallOutcome, Stopped> {
-        if let Some(refusal) = transaction.refusal() {
-            return Err(refusal.clone().into());
-        }
-        let runnable = &chosen.found.runnable;
-        if thread == ThreadKind::Shared
-            && !self
-                .runtime
-                .has_loaded(runnable.required.iter().chain([&runnable.source]))
-        {
-            // This version is not loaded yet, so the call may be slow, even if calls to earlier
-            // versions were quick.
-            self.quick.record(&request.procedure, None);
-            return Err(Deferral::OwnThread.into());
-        }
-        let ProcedureName {
-            library, function, ..
-        } = chosen.procedure;
-        let policy = self.rights.policy();
-        let confined = policy.is_enforced().then(|| {
-            Ok::<_, Failure>(LibraryScope {
-                slots: self.catalog.slots_of(self.shard_id, transaction.head())?,
-                rights: &self.rights,
-                policy: &policy,
-                library,
-                declaration: chosen.declaration(),
-                users: [&request.key]
-                    .into_iter()
-                    .chain(&request.more_keys)
-                    .map(|key| routing_key(key))
-                    .collect(),
-            })
-        });
-        let confined = confined.transpose()?;
-        let scope = confined
-            .as_ref()
-            .map_or(&AnyKey as &dyn KeyScope, |confined| confined);
-        let recorder = chosen
-            .reads
-            .as_ref()
-            .map(|reads| ReadRecorder { scope, reads });
-        let scope = recorder.as_ref().map_or(scope, |recorder| recorder);
-        let handlers = CatalogHandlers {
-            catalog: &self.catalog,
-            scope: confined.as_ref(),
-        };
-        let invocation = Invocation {
-            handlers: Some(&handlers),
-            library: &runnable.source,
-            required: &runnable.required,
-            function,
-            declaration: chosen.declaration(),
-            key: &request.key,
-            more_keys: &request.more_keys,
-            arguments: match request.values.is_empty() {
-                true => Arguments::Strings(&request.args),
-                false => Arguments::Values(&request.values),
-            },
-            typed_result: request.typed_result,
-            trace,
-            dry_run: request.dry_run,
-            patience: (thread == ThreadKind::Shared).then_some(SHARED_TIME),
-        };
-        let began = Instant::now();
-        let permit = self.governor.begin(
-            chosen.found.called(function, chosen.principal, chosen.user),
-            began,
-        )?;
-        let mut databases = CallDatabases::new(sql);
-        let outcome = self
-            .runtime
-            .call(invocation, transaction, scope, Some(&mut databases));
-        let took = began.elapsed();
-        let cpu = self.runtime.cpu_of_last_call();
-        if transaction.scheduling().needs_own_thread() {
-            permit.give_up(cpu, began + took);
-            self.quick.record(&request.procedure, None);
-            return Err(Deferral::OwnThread.into());
-        }
-        if transaction.is_discarded() {
-            permit.give_up(cpu, began + took);
-            return Ok(outcome?);
-        }
-        permit.end(&outcome, cpu, began + took);
-        match databases.was_used() {
-            true => self.quick.record_sql(&request.procedure),
-            false => self.quick.record(&request.procedure, Some(took)),
-        }
-        self.metrics.record(
-            (library, function),
-            request,
-            &outcome,
-            took,
-            transaction.write_set_bytes(),
-        );
-        if !request.dry_run {
-            self.versions
-                .record(library, runnable.source.version, outcome.is_err());
-        }
-        Ok(outcome?)
-    }
-}
-
-impl Leak for CallRunner {
-    fn leak(&mut self) {
-        self.runtime.reset_after_abort();
-    }
-}
-
-/// The procedure that a call runs, as found in the catalog.
-struct Chosen<'r> {
-    procedure: ProcedureName<'r>,
-    found: Found,
-    principal: Principal<'r>,
-    /// Who is to blame if it is killed. For a message that is the sender, who chooses the
-    /// receivers.
-    user: &'r [u8],
-    /// Set if a live query wants to know what the call reads.
-    reads: Option<RefCell<Reads>>,
-}
-
-impl Chosen<'_> {
-    fn declaration(&self) -> Option<&ProcedureDeclaration> {
-        self.found.runnable.declaration(self.procedure.function)
-    }
+    let (set_timers, cancelled_timers) = timers::written_after(transaction, since)?;
+    report.timers = set_timers;
+    report.cancelled_timers = cancelled_timers;
+    Ok(report)
 }
 
 /// Returns whether the same call would fail again in the same way. A failed schema upgrade is

@@ -1,20 +1,23 @@
 //! What surrounds a data shard's command: the caller's rights, its share of the node, and the
 //! users' quotas.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_auth::{Action, Resource, needs};
+use cirrus_auth::{Action, Policy, Resource, needs};
 use cirrus_catalog::CATALOG_WAIT;
 use cirrus_kv::{Cost, Transaction, describe};
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::{Principal, Reason};
-use cirrus_replication::{Attempt, Deferral, Outcome, ThreadKind};
+use cirrus_replication::{Attempt, Deferral, Outcome, Stopped, ThreadKind};
 
 use super::ShardEvaluator;
 use crate::quotas::Claim;
 
 impl ShardEvaluator {
+    /// Runs a command if its caller may send it, and charges it. The cluster's own commands only
+    /// wait for the rights and the keys.
     pub(super) fn run_guarded(
         &mut self,
         command: &Command,
@@ -22,54 +25,87 @@ impl ShardEvaluator {
         attempt: Attempt,
     ) -> Outcome {
         let thread = attempt.thread;
-        let wait = if thread == ThreadKind::Own {
-            CATALOG_WAIT
-        } else {
-            Duration::ZERO
-        };
-        let policy = match self.rights.for_command(transaction.head(), wait) {
-            Err(failure) if failure.reason == Reason::NotReady && thread == ThreadKind::Shared => {
-                return Err(Deferral::OwnThread.into());
-            }
-            other => other?,
-        };
+        let policy = self.required_policy(transaction, thread)?;
         let Principal::Client(caller) = command.principal() else {
             return self.run_unguarded(command, transaction, thread);
         };
         self.rights
             .check_quietly(&policy, caller, |check| needs::of_command(command, check))?;
+
         let claim = Claim::of_command(command);
         let before = transaction.savepoint();
         let mut evaluated = if is_measured(command, thread) {
-            let shares = self.shares.clone();
-            // A call that is refused for the debt of its own earlier runs would begin anew, and
-            // never finish.
-            let has_run =
-                transaction.replay().is_some() || matches!(command.kind, Some(Kind::ReadCall(_)));
-            if !attempt.is_prepared && !has_run {
-                shares.check_debt(claim)?;
-            }
-            shares.measure(claim, || self.run_unguarded(command, transaction, thread))?
+            self.run_measured(command, claim, transaction, attempt)?
         } else {
+            // What the command has read is charged even if it fails.
             let outcome = self.run_unguarded(command, transaction, thread);
             self.shares
                 .charge_bytes(claim, transaction.read_bytes(), false);
             outcome?
         };
+
+        // What it has written counts towards its users' quotas and its caller's share.
         if policy.has_byte_quotas() && !transaction.is_discarded() {
             self.stored
                 .count(self.shard_id, &policy, transaction, before)?;
         }
         self.shares
             .charge_bytes(claim, transaction.write_set_bytes(), true);
+
+        // A caller may have the right to change a key, but not to read it.
         if let Some(reply) = &mut evaluated.reply.kind {
-            describe(command).redact(reply, &|key| {
-                policy
-                    .decide(caller, Action::Read, &Resource::Key(key))
-                    .allowed
-            });
+            let may_read = |key: &[u8]| {
+                let decision = policy.decide(caller, Action::Read, &Resource::Key(key));
+                decision.allowed
+            };
+            describe(command).redact(reply, &may_read);
         }
         Ok(evaluated)
+    }
+
+    /// Returns a policy that is as new as the shard's log requires. Only the shard's own thread may
+    /// wait for it, so the command moves there if this node's catalog lags.
+    #[inline]
+    fn required_policy(
+        &self,
+        transaction: &Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Result<Arc<Policy>, Stopped> {
+        let wait = match thread {
+            ThreadKind::Own => CATALOG_WAIT,
+            ThreadKind::Shared => Duration::ZERO,
+        };
+        match self.rights.for_command(transaction.head(), wait) {
+            Ok(policy) => Ok(policy),
+            Err(failure) if failure.reason == Reason::NotReady && thread == ThreadKind::Shared => {
+                Err(Deferral::OwnThread.into())
+            }
+            Err(failure) => Err(failure.into()),
+        }
+    }
+
+    /// Runs a command unless its caller is in debt, and charges its processor time.
+    #[inline]
+    fn run_measured(
+        &mut self,
+        command: &Command,
+        claim: Claim<'_>,
+        transaction: &mut Transaction<'_>,
+        attempt: Attempt,
+    ) -> Outcome {
+        // A call that is refused for the debt of its own earlier runs would begin anew, and never
+        // finish.
+        let has_run = attempt.is_prepared
+            || transaction.replay().is_some()
+            || matches!(command.kind, Some(Kind::ReadCall(_)));
+        if !has_run {
+            self.shares.check_debt(claim)?;
+        }
+
+        let shares = self.shares.clone();
+        shares.measure(claim, || {
+            self.run_unguarded(command, transaction, attempt.thread)
+        })
     }
 }
 

@@ -34,11 +34,13 @@ pub(super) struct Yielding {
     /// Where a preparation puts its result, just before its command is evaluated again.
     delivered: Arc<Mutex<PreparedSql>>,
     /// Number of slices so far.
-    slices: u64,
+    slice_count: u64,
 }
 
+/// The result of a preparation.
 #[derive(Default)]
 struct PreparedSql {
+    /// `None` if the statements have not run.
     outcomes: Option<Prepared>,
     /// For a call: the database whose upgrade is slow.
     upgraded: Option<DatabaseId>,
@@ -59,7 +61,8 @@ struct SqlPreparation {
 pub(super) fn may_yield(command: &Command) -> bool {
     match &command.kind {
         Some(Kind::Batch(batch)) => has_sql(batch),
-        kind => matches!(kind, Some(Kind::SqlExecute(_) | Kind::SqlUpgrade(_))),
+        Some(Kind::SqlExecute(_) | Kind::SqlUpgrade(_)) => true,
+        _ => false,
     }
 }
 
@@ -69,16 +72,18 @@ impl Yielding {
         if !attempt.may_yield {
             return None;
         }
-        self.slices += 1;
-        if threads::are_simulated() {
-            return self
-                .slices
-                .is_multiple_of(SIMULATED_YIELD_INTERVAL)
-                .then_some(Duration::ZERO);
+
+        self.slice_count += 1;
+        if !threads::are_simulated() {
+            Some(SLICE)
+        } else if self.slice_count.is_multiple_of(SIMULATED_YIELD_INTERVAL) {
+            Some(Duration::ZERO)
+        } else {
+            None
         }
-        Some(SLICE)
     }
 
+    /// Returns what the command's preparation has delivered, or nothing if it has had none.
     fn take_prepared(&self, attempt: Attempt) -> PreparedSql {
         if attempt.is_prepared {
             std::mem::take(&mut self.delivered.lock())
@@ -101,16 +106,18 @@ impl ShardEvaluator {
         self.sql
             .databases()?
             .begin_command(slice, prepared.outcomes);
+
         let outcome = self.run_guarded(command, transaction, attempt);
 
+        // The slice and the prepared outcomes must not apply to the next command.
         let databases = self.sql.databases()?;
         let has_yielded = databases.has_yielded();
         databases.begin_command(None, None);
+
         if has_yielded {
-            Err(self.preparation(command, None).into())
-        } else {
-            outcome
+            return Err(self.preparation(command, None).into());
         }
+        outcome
     }
 
     /// Evaluates a call, which yields only to let a slow upgrade of a database run.
@@ -127,19 +134,18 @@ impl ShardEvaluator {
             prepared: upgraded.zip(outcomes),
             slow: None,
         });
+
         let outcome = self.run_guarded(command, transaction, attempt);
 
-        match self
-            .sql
-            .call_upgrades
-            .take()
-            .and_then(|upgrades| upgrades.slow)
-        {
-            Some(database) => Err(self.preparation(command, Some(database)).into()),
-            None => outcome,
+        let upgrades = self.sql.call_upgrades.take();
+        if let Some(slow_database) = upgrades.and_then(|upgrades| upgrades.slow) {
+            return Err(self.preparation(command, Some(slow_database)).into());
         }
+        outcome
     }
 
+    /// Defers a command until its SQL has run on another thread. For a call, that is only the
+    /// upgrade of the database `upgraded`.
     fn preparation(&self, command: &Arc<Command>, upgraded: Option<DatabaseId>) -> Deferral {
         Deferral::Preparation(Box::new(SqlPreparation {
             command: command.clone(),
@@ -157,9 +163,10 @@ impl ShardEvaluator {
 }
 
 impl SqlPreparation {
+    /// Runs the statements, and returns their outcomes.
     fn record_outcomes(&self, transaction: &mut Transaction<'_>) -> Result<Prepared, Failure> {
-        let mut sql =
-            SqlCommands::for_preparation(self.limits, Schemas::Catalog(self.catalog.clone()));
+        let schemas = Schemas::Catalog(self.catalog.clone());
+        let mut sql = SqlCommands::for_preparation(self.limits, schemas);
         sql.databases()?.begin_preparing();
 
         // A statement's failure is among the outcomes. Any other one occurs again when the command
@@ -168,17 +175,16 @@ impl SqlPreparation {
             Some(Kind::Batch(batch)) => sql.batch(batch, transaction),
             Some(Kind::SqlExecute(execute)) => sql.execute(execute, transaction),
             Some(Kind::SqlUpgrade(upgrade)) => sql.upgrade(upgrade, transaction),
+            // This is a call, of which only the slow upgrade is prepared.
             _ => {
-                let database = self.result.upgraded.as_ref().map(database_message);
-                sql.upgrade(
-                    &SqlUpgrade {
-                        database,
-                        is_rollout: false,
-                    },
-                    transaction,
-                )
+                let upgrade = SqlUpgrade {
+                    database: self.result.upgraded.as_ref().map(database_message),
+                    is_rollout: false,
+                };
+                sql.upgrade(&upgrade, transaction)
             }
         };
+
         Ok(sql.databases()?.take_prepared())
     }
 }
