@@ -21,21 +21,24 @@ use crate::call_log::{CallLog, LogSink};
 use crate::control::CallControl;
 use crate::databases::SqlDatabases;
 use crate::errors::{LuaErrorKind, ScriptError, call_killed, call_memory, call_timeout, classify};
-use crate::invocation::{CallOutcome, Invocation};
+use crate::invocation::{CallOutcome, CallResult, Invocation};
 use crate::library::{LibrarySource, compile, is_export_name};
-use crate::parameters::{Checked, check};
+use crate::parameters::check;
 use crate::platform::Platform;
 use crate::vm::machine::{Parameters, VirtualMachine};
 use crate::vm::modules::Modules;
 
 /// Maximum number of compiled libraries that a runtime keeps.
-const LIBRARIES_KEPT: usize = 64;
+const CACHED_LIBRARIES_MAX: usize = 64;
 
 /// Garbage from past calls is collected once it exceeds this size, in bytes.
-const GARBAGE_BYTES: usize = 512 * 1024;
+const GARBAGE_BYTES_MAX: usize = 512 * 1024;
 
 /// Maximum total size of the bytecode that a runtime keeps, in bytes.
-const BYTECODE_BYTES_KEPT: usize = 32 * 1024 * 1024;
+const CACHED_BYTECODE_BYTES_MAX: usize = 32 * 1024 * 1024;
+
+/// An error quotes at most this many characters of an unknown function's name.
+const QUOTED_NAME_CHARS_MAX: usize = 64;
 
 /// Runs calls, one at a time. It keeps the recently compiled libraries, and a Luau virtual machine,
 /// which it creates for the first call and replaces whenever a call is killed.
@@ -65,6 +68,7 @@ const _: () = {
     can_be_sent::<Runtime>();
 };
 
+/// A library's version in the runtime's cache.
 struct Compiled {
     name: String,
     version: u64,
@@ -112,12 +116,15 @@ impl Runtime {
     /// Creates the virtual machine in advance, so that the first call takes no longer than later
     /// ones.
     pub fn warm_up(&mut self) -> Result<(), Failure> {
-        if self.machine.is_none() {
-            let machine =
-                VirtualMachine::new(self.control.killed(), self.platform.clone(), self.extension);
-            let machine = self.machine.insert(machine.map_err(Failure::internal)?);
-            self.idle_bytes = machine.used_bytes();
+        if self.machine.is_some() {
+            return Ok(());
         }
+
+        let killed = self.control.killed();
+        let machine = VirtualMachine::new(killed, self.platform.clone(), self.extension)
+            .map_err(Failure::internal)?;
+        self.idle_bytes = machine.used_bytes();
+        self.machine = Some(machine);
         Ok(())
     }
 
@@ -167,92 +174,80 @@ impl Runtime {
         scope: &dyn KeyScope,
         databases: Option<&mut dyn SqlDatabases>,
     ) -> Result<CallOutcome, Failure> {
-        let Invocation {
-            library,
-            function,
-            declaration,
-            ..
-        } = invocation;
         self.cpu = Duration::ZERO;
         self.memory_bytes = 0;
-        let checked = declaration
-            .map(|declaration| {
-                check(
-                    declaration,
-                    1 + invocation.more_keys.len(),
-                    invocation.arguments,
-                )
-            })
-            .transpose()?;
-        let arguments = checked
-            .as_ref()
-            .map_or(invocation.arguments, Checked::arguments);
-        let invocation = Invocation {
-            arguments,
-            ..invocation
-        };
-        transaction.set_read_only(declaration.is_some_and(|declaration| declaration.read_only));
+
+        // The check also converts strings to the declared types of their parameters.
+        let checked;
+        let mut invocation = invocation;
+        let mut is_read_only = false;
+        if let Some(declaration) = invocation.declaration {
+            let key_count = 1 + invocation.more_keys.len();
+            checked = check(declaration, key_count, invocation.arguments)?;
+            invocation.arguments = checked.arguments();
+            is_read_only = declaration.read_only;
+        }
+
+        transaction.set_read_only(is_read_only);
+        self.control.begin(&invocation);
         // A script may be hostile, and might find a bug in the virtual machine. A panic there must
         // end only the call, not the shard.
-        self.control.begin(&invocation);
-        let attempt = || self.attempt(invocation, transaction, scope, databases);
-        let called = catch_unwind(AssertUnwindSafe(|| cirrus_guarded_stack::run(attempt)));
+        let run = || self.run(&invocation, transaction, scope, databases);
+        let caught = catch_unwind(AssertUnwindSafe(|| cirrus_guarded_stack::run(run)));
         transaction.set_read_only(false);
-        let outcome = called.unwrap_or_else(|_| {
-            tracing::error!(library = library.name, function, "a call panicked");
-            Err(Failure::internal(format!(
-                "{}.{function} hit a fault in the Lua runtime",
-                library.name
-            )))
-        });
-        let outcome = match self.control.end() {
-            true => Err(call_killed(&library.name, function)),
-            false => outcome,
-        };
-        self.state
-            .settle(outcome.is_ok() && !invocation.dry_run && !transaction.is_discarded());
+        let mut outcome = caught.unwrap_or_else(|_| Err(report_panic(&invocation)));
+
+        // Once a kill is accepted, the call fails, even if its script has ended by itself.
+        let was_killed = self.control.end();
+        if was_killed {
+            outcome = Err(call_killed(&invocation.library.name, invocation.function));
+        }
+
+        let takes_effect = outcome.is_ok() && !invocation.dry_run && !transaction.is_discarded();
+        self.state.settle(takes_effect);
         self.state.end_call();
+
         match &outcome {
-            Err(failure) if is_kill(failure.reason) => self.discard_machine(),
+            Err(failure) if spoils_machine(failure.reason) => self.discard_machine(),
             _ => self.collect_garbage_if_due(),
         }
         outcome
     }
 
-    fn attempt(
+    /// Runs a call whose arguments are checked, within its limits.
+    fn run(
         &mut self,
-        invocation: Invocation<'_>,
+        invocation: &Invocation<'_>,
         transaction: &mut Transaction<'_>,
         scope: &dyn KeyScope,
         databases: Option<&mut dyn SqlDatabases>,
     ) -> Result<CallOutcome, Failure> {
-        let Invocation {
-            library,
-            required,
-            function,
-            declaration,
-            trace,
-            ..
-        } = invocation;
-        let limits =
-            declaration.map_or(self.limits, |declaration| lowered(self.limits, declaration));
-        for library in required.iter().chain([library]) {
-            self.compiled_first(library)?;
+        let library = invocation.library;
+        let function = invocation.function;
+        let limits = match invocation.declaration {
+            Some(declaration) => declared_limits(self.limits, declaration),
+            None => self.limits,
+        };
+
+        for required in invocation.required {
+            self.cache_library(required)?;
         }
+        self.cache_library(library)?;
         self.warm_up()?;
         let Some(machine) = &self.machine else {
             return Err(Failure::internal("the runtime has no machine"));
         };
-        let libraries = &mut self.libraries;
-        let budget = machine.budget();
+
+        // The log holds its lines back, since this run may be repeated.
         let sink = self.log.as_deref();
         let log = CallLog::new((&library.name, library.version), function, sink, true);
+        let budget = machine.budget();
         let mut access = Access::new(
             transaction,
             scope,
             budget,
             log,
-            trace,
+            invocation.trace,
             self.extension,
             &mut *self.state,
         );
@@ -264,80 +259,45 @@ impl Runtime {
             key: invocation.key,
         });
         if let Some(databases) = databases {
-            let others_wait = invocation.patience.is_some();
             access.sql = Some(Sql {
                 databases,
                 context: machine.context(),
                 key: Some(invocation.key),
-                others_wait,
+                others_wait: invocation.patience.is_some(),
             });
         }
+
         machine
             .begin(&limits, invocation.patience)
             .map_err(Failure::internal)?;
         if let Some(replay) = access.transaction.replay() {
             machine.seed_with(replay.seed).map_err(Failure::internal)?;
         }
-        let result = (|| {
-            let mut modules = Modules::default();
-            for library in required {
-                let defined = machine.define_pinned(
-                    library,
-                    loaded(libraries, library, machine)?,
-                    &modules,
-                )?;
-                modules.insert(library, defined.exports);
-            }
-            let defined =
-                machine.define_pinned(library, loaded(libraries, library, machine)?, &modules)?;
-            let Some(function) = exported(&defined.exports, function)? else {
-                return Err(function_not_found(&library.name, function).into());
-            };
-            let Invocation {
-                key,
-                more_keys,
-                arguments,
-                typed_result,
-                ..
-            } = invocation;
-            let parameters = Parameters {
-                key,
-                more_keys,
-                arguments,
-            };
-            let result_bytes_max = limits.call_reply_bytes;
-            machine.call(
-                &function,
-                &defined.environment,
-                parameters,
-                &mut access,
-                typed_result,
-                result_bytes_max,
-            )
-        })();
-        let cpu = budget.used();
-        let memory_bytes = machine.taken_bytes();
-        self.cpu = cpu;
-        self.memory_bytes = memory_bytes;
+        let libraries = &mut self.libraries;
+        let result = run_script(machine, libraries, invocation, &limits, &mut access);
+        self.cpu = budget.used();
+        self.memory_bytes = machine.taken_bytes();
+
         let was_killed = self.control.killed().load(Ordering::Relaxed);
         // Asked once. If its patience ended between two readings of the clock, a quick call would
         // time out instead of moving.
         let is_exhausted = budget.is_exhausted();
+
         // If a call was stopped because other tasks must not wait for it or for the disk, or if its
         // run is discarded, it will run again and log the same lines, so do not write them now.
-        let moves = invocation.patience.is_some() && (is_exhausted || access.fault.is_some());
-        if moves && !was_killed {
+        let must_move = invocation.patience.is_some() && (is_exhausted || access.fault.is_some());
+        if was_killed {
+            access.log.release();
+        } else if must_move {
             access.transaction.scheduling().request_own_thread();
-        }
-        if was_killed || !(moves || access.transaction.is_discarded()) {
+        } else if !access.transaction.is_discarded() {
             access.log.release();
         }
+
+        // These two come before the script's result, since the script may have caught their errors.
         if is_exhausted {
-            return Err(call_timeout(
-                &library.name,
-                function,
-                Duration::from_millis(limits.call_cpu_ms),
-            ));
+            let cpu_limit = Duration::from_millis(limits.call_cpu_ms);
+            return Err(call_timeout(&library.name, function, cpu_limit));
         }
         if let Some(fault) = access.fault {
             return Err(fault);
@@ -345,25 +305,10 @@ impl Runtime {
         match result {
             Ok(result) => Ok(CallOutcome {
                 result,
-                cpu,
-                memory_bytes,
+                cpu: self.cpu,
+                memory_bytes: self.memory_bytes,
             }),
-            Err(ScriptError::Failure(failure)) => Err(failure
-                .with("library", &library.name)
-                .with("function", function)),
-            Err(ScriptError::Lua(error)) => match classify(&error, &library.name) {
-                LuaErrorKind::OutOfMemory => Err(call_memory(
-                    &library.name,
-                    function,
-                    limits.call_memory_bytes,
-                )),
-                LuaErrorKind::Raised { message, line } => {
-                    let failure = call_failed(&library.name, message, line, access.raised);
-                    Err(failure
-                        .with("library", &library.name)
-                        .with("function", function))
-                }
-            },
+            Err(error) => Err(script_failure(error, invocation, &limits, access.raised)),
         }
     }
 
@@ -373,17 +318,22 @@ impl Runtime {
         let is_loaded = |library| {
             self.libraries
                 .iter()
-                .any(|kept| kept.is(library) && kept.main.is_some())
+                .any(|compiled| compiled.is(library) && compiled.main.is_some())
         };
         libraries.into_iter().all(is_loaded)
     }
 
-    /// Compiles the library if necessary, and moves it to `libraries[0]`.
-    fn compiled_first(&mut self, library: &LibrarySource) -> Result<(), Failure> {
-        if let Some(place) = self.libraries.iter().position(|kept| kept.is(library)) {
-            self.libraries[..=place].rotate_right(1);
+    /// Compiles the library if necessary, and makes it the most recently used one.
+    fn cache_library(&mut self, library: &LibrarySource) -> Result<(), Failure> {
+        let cached = self
+            .libraries
+            .iter()
+            .position(|compiled| compiled.is(library));
+        if let Some(position) = cached {
+            self.libraries[..=position].rotate_right(1);
             return Ok(());
         }
+
         let bytecode = compile(&library.name, &library.source)?;
         let compiled = Compiled {
             name: library.name.clone(),
@@ -392,30 +342,46 @@ impl Runtime {
             main: None,
         };
         self.libraries.insert(0, compiled);
-        self.libraries.truncate(LIBRARIES_KEPT);
-        let mut bytes = 0;
-        let kept = self.libraries.iter().take_while(|kept| {
-            bytes += kept.bytecode.len();
-            bytes <= BYTECODE_BYTES_KEPT
-        });
-        let kept = kept.count().max(1);
-        self.libraries.truncate(kept);
+        self.evict_libraries();
         Ok(())
+    }
+
+    /// Drops the least recently used libraries that exceed the cache's limits.
+    fn evict_libraries(&mut self) {
+        self.libraries.truncate(CACHED_LIBRARIES_MAX);
+
+        let mut total_bytes = 0;
+        let mut fitting = 0;
+        for compiled in &self.libraries {
+            total_bytes += compiled.bytecode.len();
+            if total_bytes > CACHED_BYTECODE_BYTES_MAX {
+                break;
+            }
+            fitting += 1;
+        }
+
+        // The first library is about to run, so it stays, however large it is.
+        self.libraries.truncate(fitting.max(1));
     }
 
     /// Collects the garbage of past calls once there is a lot of it. Luau's own collector only runs
     /// during calls that allocate a lot of memory themselves.
     fn collect_garbage_if_due(&mut self) {
-        let Some(machine) = &self.machine else { return };
-        let limit = self.limits.call_memory_bytes;
-        if !machine.is_collecting()
-            && machine.used_bytes() <= self.idle_bytes + GARBAGE_BYTES.min(limit / 4)
-        {
+        let Some(machine) = &self.machine else {
+            return;
+        };
+
+        let call_bytes_max = self.limits.call_memory_bytes;
+        let garbage_bytes_max = GARBAGE_BYTES_MAX.min(call_bytes_max / 4);
+        let is_due =
+            machine.is_collecting() || machine.used_bytes() > self.idle_bytes + garbage_bytes_max;
+        if !is_due {
             return;
         }
+
         let collected = machine.collect_garbage();
         self.idle_bytes = machine.used_bytes();
-        if collected.is_err() || self.idle_bytes > limit {
+        if collected.is_err() || self.idle_bytes > call_bytes_max {
             self.discard_machine();
         }
     }
@@ -423,15 +389,18 @@ impl Runtime {
     /// Ends a call that [`cirrus_guarded_stack::supervise`] has aborted. Leaks all that the call
     /// may have left half changed.
     pub fn reset_after_abort(&mut self) {
-        std::mem::forget(self.machine.take());
-        std::mem::forget(std::mem::take(&mut self.libraries));
-        std::mem::forget(std::mem::replace(
-            &mut self.state,
-            (self.extension.new_state)(),
-        ));
+        let machine = self.machine.take();
+        let libraries = std::mem::take(&mut self.libraries);
+        std::mem::forget(machine);
+        std::mem::forget(libraries);
+
+        let state = std::mem::replace(&mut self.state, (self.extension.new_state)());
+        std::mem::forget(state);
+
         self.control.end();
     }
 
+    /// Drops the virtual machine, and what is loaded into it. The bytecode stays in the cache.
     fn discard_machine(&mut self) {
         for library in &mut self.libraries {
             library.main = None;
@@ -440,50 +409,122 @@ impl Runtime {
     }
 }
 
-/// Returns the limits for a function, whose declaration may lower them.
-fn lowered(limits: Limits, declaration: &ProcedureDeclaration) -> Limits {
+/// Returns the limits for a function, whose declaration may lower them. A declared 0 means that
+/// the limit stays.
+fn declared_limits(mut limits: Limits, declaration: &ProcedureDeclaration) -> Limits {
     let lower = |limit: usize, declared: u64| match usize::try_from(declared) {
         Ok(declared) if declared != 0 => limit.min(declared),
         _ => limit,
     };
-    Limits {
-        call_cpu_ms: if declaration.cpu_ms == 0 {
-            limits.call_cpu_ms
-        } else {
-            limits.call_cpu_ms.min(declaration.cpu_ms)
-        },
-        call_memory_bytes: lower(limits.call_memory_bytes, declaration.memory_bytes),
-        call_reply_bytes: lower(limits.call_reply_bytes, declaration.result_bytes),
-        ..limits
+
+    if declaration.cpu_ms != 0 {
+        limits.call_cpu_ms = limits.call_cpu_ms.min(declaration.cpu_ms);
     }
+    limits.call_memory_bytes = lower(limits.call_memory_bytes, declaration.memory_bytes);
+    limits.call_reply_bytes = lower(limits.call_reply_bytes, declaration.result_bytes);
+    limits
+}
+
+/// Runs the top level of each library, which defines its functions, and then the called function.
+fn run_script(
+    machine: &VirtualMachine,
+    libraries: &mut [Compiled],
+    invocation: &Invocation<'_>,
+    limits: &Limits,
+    access: &mut Access<'_, '_>,
+) -> Result<CallResult, ScriptError> {
+    let mut modules = Modules::default();
+    for required in invocation.required {
+        let main = load_main(libraries, required, machine)?;
+        let defined = machine.define_pinned(required, main, &modules)?;
+        modules.insert(required, defined.exports);
+    }
+
+    let library = invocation.library;
+    let main = load_main(libraries, library, machine)?;
+    let defined = machine.define_pinned(library, main, &modules)?;
+    let Some(function) = exported(&defined.exports, invocation.function)? else {
+        return Err(function_not_found(&library.name, invocation.function).into());
+    };
+
+    let parameters = Parameters {
+        key: invocation.key,
+        more_keys: invocation.more_keys,
+        arguments: invocation.arguments,
+    };
+    machine.call(
+        &function,
+        &defined.environment,
+        parameters,
+        access,
+        invocation.typed_result,
+        limits.call_reply_bytes,
+    )
 }
 
 /// Returns a library's main function. Loads it into the current virtual machine if necessary.
-fn loaded<'a>(
+fn load_main<'a>(
     libraries: &'a mut [Compiled],
     library: &LibrarySource,
     machine: &VirtualMachine,
 ) -> Result<&'a Function, ScriptError> {
-    let Some(compiled) = libraries.iter_mut().find(|kept| kept.is(library)) else {
+    // The call has just cached all its libraries, so one of them must have evicted this one.
+    let Some(compiled) = libraries.iter_mut().find(|compiled| compiled.is(library)) else {
         let problem = format!(
             "{} and what it requires are too large to be kept compiled",
             library.name
         );
         return Err(Failure::internal(problem).into());
     };
+
     match &mut compiled.main {
         Some(main) => Ok(main),
-        none => Ok(none.insert(machine.load(&library.name, &compiled.bytecode)?)),
+        empty @ None => {
+            let main = machine.load(&library.name, &compiled.bytecode)?;
+            Ok(empty.insert(main))
+        }
     }
 }
 
 /// Whether a call that failed for this reason may leave its virtual machine in a state that is
 /// unfit for the next call: with a full heap, or interrupted at any point.
-fn is_kill(reason: Reason) -> bool {
+fn spoils_machine(reason: Reason) -> bool {
     matches!(
         reason,
         Reason::CallTimeout | Reason::CallKilled | Reason::CallMemory | Reason::Internal
     )
+}
+
+/// Logs that a call has panicked, and returns its failure.
+fn report_panic(invocation: &Invocation<'_>) -> Failure {
+    let library = &invocation.library.name;
+    let function = invocation.function;
+    tracing::error!(library, function, "a call panicked");
+    Failure::internal(format!(
+        "{library}.{function} hit a fault in the Lua runtime"
+    ))
+}
+
+/// Converts the error with which a script has ended. `raised` is [`Access::raised`].
+fn script_failure(
+    error: ScriptError,
+    invocation: &Invocation<'_>,
+    limits: &Limits,
+    raised: Option<(String, Failure)>,
+) -> Failure {
+    let library = &invocation.library.name;
+    let function = invocation.function;
+
+    let failure = match error {
+        ScriptError::Failure(failure) => failure,
+        ScriptError::Lua(error) => match classify(&error, library) {
+            LuaErrorKind::Raised { message, line } => call_failed(library, message, line, raised),
+            LuaErrorKind::OutOfMemory => {
+                return call_memory(library, function, limits.call_memory_bytes);
+            }
+        },
+    };
+    failure.with("library", library).with("function", function)
 }
 
 /// Creates the failure of a call that ended with an uncaught error. If an operation on a key or a
@@ -495,22 +536,18 @@ fn call_failed(
     line: Option<u32>,
     raised: Option<(String, Failure)>,
 ) -> Failure {
-    let failure = match (raised, line) {
-        (Some((text, failure)), Some(line))
-            if message.ends_with(&text) && failure.reason != Reason::ProcedureFailed =>
-        {
-            Failure {
-                message: format!("{library}:{line}: {}", failure.message),
-                ..failure
-            }
-        }
-        (Some((text, failure)), _) if message.ends_with(&text) => failure,
+    let mut failure = match raised {
+        Some((text, failure)) if message.ends_with(&text) => failure,
         _ => Failure::new(Reason::ProcedureFailed, message),
     };
-    match line {
-        Some(line) => failure.with("line", line),
-        None => failure,
+    let Some(line) = line else {
+        return failure;
+    };
+
+    if failure.reason != Reason::ProcedureFailed {
+        failure.message = format!("{library}:{line}: {}", failure.message);
     }
+    failure.with("line", line)
 }
 
 /// Returns the exported function with this name, if there is one. Fields that the table only
@@ -526,7 +563,7 @@ fn exported(exports: &mlua::Table, function: &str) -> mlua::Result<Option<Functi
 }
 
 fn function_not_found(library: &str, function: &str) -> Failure {
-    let name: String = function.chars().take(64).collect();
+    let name: String = function.chars().take(QUOTED_NAME_CHARS_MAX).collect();
     Failure::new(
         Reason::FunctionNotFound,
         format!("library {library} exports no function {name:?}"),
