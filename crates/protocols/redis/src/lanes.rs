@@ -9,9 +9,9 @@
 //! | A submits `a1`, which opens the lane | `a1` | |
 //! | B submits `b1 b2`, and C submits `c1` | `a1` | `b1 b2`, `c1` |
 //! | A gets its result | `b1 b2 c1` | |
-//! | The leader's entry is full after `b1`, so B gets only that result | `c1` | |
-//! | C gets its result, and B submits `b2` again | `b2` | |
-//! | B gets its result, and the lane closes | | |
+//! | The leader's entry is full after `b1`, so B gets only that result | | `c1` |
+//! | B submits `b2` again while the lane's task yields | `c1 b2` | |
+//! | C and B get their results, and the lane closes | | |
 //!
 //! Invariants:
 //! - A lane has an entry in the map exactly while it has a task.
