@@ -199,6 +199,17 @@ impl SpareFiles {
     }
 
     fn prepare(&mut self, number: u64) -> Prepared {
+        let prepared = self.recycle_or_create(number);
+        if prepared.is_ok() || self.retired.is_empty() {
+            return prepared;
+        }
+
+        // The disk may be full of freed segments. Waiting for them is better than failing the log.
+        while self.put_away_oldest().is_continue() {}
+        self.recycle_or_create(number)
+    }
+
+    fn recycle_or_create(&mut self, number: u64) -> Prepared {
         if self.spares.is_empty() {
             // Recycling a freed segment is much faster than filling a new file. If there is none, a
             // new file does.
@@ -354,6 +365,25 @@ mod tests {
         });
 
         assert_eq!(segments_at_delivery, [2, 3, 4, 5, 6]);
+    }
+
+    #[test]
+    fn freed_files_are_put_away_before_a_request_fails() {
+        let directory = tempfile::tempdir().unwrap();
+        // No new file can be created, and a reader holds the oldest freed one.
+        let held = segment(directory.path(), 1);
+        let unused = segment(directory.path(), 2);
+        std::fs::create_dir(temporary_path(directory.path())).unwrap();
+        let mut files = SpareFiles {
+            disk: Arc::new(SystemDisk),
+            directory: directory.path().to_owned(),
+            segment_bytes: BYTES,
+            spares: VecDeque::new(),
+            retired: VecDeque::from([(1, held.clone()), (2, unused)]),
+        };
+
+        files.prepare(3).unwrap();
+        assert_eq!(list(&SystemDisk, directory.path(), SEGMENT).unwrap(), [3]);
     }
 
     #[test]
