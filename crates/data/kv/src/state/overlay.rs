@@ -16,8 +16,7 @@
 //! | `settle(9)` | | | 3, 2, none |
 //!
 //! Settling never changes what a read returns. After `settle(7)`, `b` comes from the state, to
-//! which
-//! #7 has been applied. The change to `a` stays, since #8 changed that key after #7.
+//! which #7 has been applied. The change to `a` stays, since #8 changed that key after #7.
 //!
 //! Invariants:
 //! - The proposals in flight are in ascending order, and each lists the keys that it changes once.
