@@ -8,6 +8,10 @@ use crate::number::format_double;
 
 /// Deeper replies are not decoded.
 const DEPTH_MAX: usize = 128;
+/// The length of the format with which a verbatim string begins, such as `txt:`.
+const VERBATIM_FORMAT_BYTES: usize = 4;
+/// Ends each line and each bulk string.
+pub(crate) const CRLF: &[u8] = b"\r\n";
 
 /// A command's reply. RESP2 lacks most of these types, and has strings, integers and arrays in
 /// their place.
@@ -43,39 +47,6 @@ pub enum Reply {
     Push(Vec<Reply>),
 }
 
-pub(crate) fn write_header(out: &mut Vec<u8>, kind: u8, number: i64) {
-    out.push(kind);
-    if number < 0 {
-        out.push(b'-');
-    }
-    let start = out.len();
-    let mut rest = number.unsigned_abs();
-    while rest > 0 || out.len() == start {
-        out.push(b'0' + (rest % 10) as u8);
-        rest /= 10;
-    }
-    out[start..].reverse();
-    out.extend_from_slice(b"\r\n");
-}
-
-pub(crate) fn write_bulk(out: &mut Vec<u8>, kind: u8, bytes: &[u8]) {
-    write_header(out, kind, bytes.len() as i64);
-    out.extend_from_slice(bytes);
-    out.extend_from_slice(b"\r\n");
-}
-
-fn write_line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
-    out.push(kind);
-    out.extend(text.iter().map(|byte| {
-        if matches!(byte, b'\r' | b'\n') {
-            b' '
-        } else {
-            *byte
-        }
-    }));
-    out.extend_from_slice(b"\r\n");
-}
-
 impl Reply {
     /// The status OK.
     pub const OK: Reply = Reply::status("OK");
@@ -94,10 +65,9 @@ impl Reply {
 
     /// Creates the reply to TIME: seconds and microseconds.
     pub fn time(now_ms: u64) -> Reply {
-        Reply::pair(
-            (now_ms / 1000).to_string(),
-            (now_ms % 1000 * 1000).to_string(),
-        )
+        let seconds = now_ms / 1000;
+        let microseconds = now_ms % 1000 * 1000;
+        Reply::pair(seconds.to_string(), microseconds.to_string())
     }
 
     /// Creates an array.
@@ -112,54 +82,68 @@ impl Reply {
 
     /// Creates a map with fixed keys.
     pub fn record(fields: Vec<(&'static str, Reply)>) -> Reply {
-        Reply::Map(
-            fields
-                .into_iter()
-                .flat_map(|(name, value)| [name.into(), value])
-                .collect(),
-        )
+        let elements = fields
+            .into_iter()
+            .flat_map(|(name, value)| [name.into(), value]);
+        Reply::Map(elements.collect())
     }
 
     /// Appends the reply in RESP.
     pub fn encode(&self, resp3: bool, out: &mut Vec<u8>) {
-        match (self, resp3) {
-            (Reply::Null | Reply::NullArray, true) => write_line(out, b'_', b""),
-            (Reply::Null, false) => write_header(out, b'$', -1),
-            (Reply::NullArray, false) => write_header(out, b'*', -1),
-            (Reply::Status(text), _) => write_line(out, b'+', text),
-            (Reply::Error(text), _) => write_line(out, b'-', text.as_bytes()),
-            (Reply::Integer(number), _) => write_header(out, b':', *number),
-            (Reply::Boolean(is_true), true) => {
-                write_line(out, b'#', if *is_true { b"t" } else { b"f" })
+        if resp3 {
+            self.encode_resp3(out);
+        } else {
+            self.encode_resp2(out);
+        }
+    }
+
+    fn encode_resp2(&self, out: &mut Vec<u8>) {
+        match self {
+            Reply::Null => write_header(out, b'$', -1),
+            Reply::NullArray => write_header(out, b'*', -1),
+            Reply::Status(text) => write_line(out, b'+', text),
+            Reply::Error(text) => write_line(out, b'-', text.as_bytes()),
+            Reply::Integer(number) => write_header(out, b':', *number),
+            Reply::Boolean(is_true) => write_header(out, b':', i64::from(*is_true)),
+            Reply::Double(bytes) | Reply::BigNumber(bytes) | Reply::Bulk(bytes) => {
+                write_bulk(out, b'$', bytes);
             }
-            (Reply::Boolean(is_true), false) => write_header(out, b':', (*is_true).into()),
-            (Reply::Double(digits), true) => write_line(out, b',', digits),
-            (Reply::BigNumber(digits), true) => write_line(out, b'(', digits),
-            (Reply::Bulk(bytes) | Reply::Double(bytes) | Reply::BigNumber(bytes), _) => {
-                write_bulk(out, b'$', bytes)
+            Reply::Verbatim(text) => {
+                let without_format = text.get(VERBATIM_FORMAT_BYTES..).unwrap_or_default();
+                write_bulk(out, b'$', without_format);
             }
-            (Reply::Verbatim(text), true) => write_bulk(out, b'=', text),
-            (Reply::Verbatim(text), false) => {
-                write_bulk(out, b'$', text.get(4..).unwrap_or_default())
-            }
-            (
-                Reply::Array(elements)
-                | Reply::Set(elements)
-                | Reply::Map(elements)
-                | Reply::Push(elements),
-                _,
-            ) => {
-                let (kind, width) = match (self, resp3) {
-                    (Reply::Set(_), true) => (b'~', 1),
-                    (Reply::Map(_), true) => (b'%', 2),
-                    (Reply::Push(_), true) => (b'>', 1),
-                    _ => (b'*', 1),
-                };
-                write_header(out, kind, elements.len() as i64 / width);
-                elements
-                    .iter()
-                    .for_each(|element| element.encode(resp3, out));
-            }
+            Reply::Array(elements)
+            | Reply::Set(elements)
+            | Reply::Map(elements)
+            | Reply::Push(elements) => write_header(out, b'*', elements.len() as i64),
+        }
+
+        for element in self.elements() {
+            element.encode_resp2(out);
+        }
+    }
+
+    fn encode_resp3(&self, out: &mut Vec<u8>) {
+        match self {
+            Reply::Null | Reply::NullArray => write_line(out, b'_', b""),
+            Reply::Status(text) => write_line(out, b'+', text),
+            Reply::Error(text) => write_line(out, b'-', text.as_bytes()),
+            Reply::Integer(number) => write_header(out, b':', *number),
+            Reply::Boolean(true) => write_line(out, b'#', b"t"),
+            Reply::Boolean(false) => write_line(out, b'#', b"f"),
+            Reply::Double(digits) => write_line(out, b',', digits),
+            Reply::BigNumber(digits) => write_line(out, b'(', digits),
+            Reply::Bulk(bytes) => write_bulk(out, b'$', bytes),
+            Reply::Verbatim(text) => write_bulk(out, b'=', text),
+            Reply::Array(elements) => write_header(out, b'*', elements.len() as i64),
+            Reply::Set(elements) => write_header(out, b'~', elements.len() as i64),
+            // The header of a map counts its pairs.
+            Reply::Map(elements) => write_header(out, b'%', elements.len() as i64 / 2),
+            Reply::Push(elements) => write_header(out, b'>', elements.len() as i64),
+        }
+
+        for element in self.elements() {
+            element.encode_resp3(out);
         }
     }
 
@@ -184,7 +168,8 @@ impl Reply {
     /// malformed.
     pub fn decode(input: &Bytes) -> Option<(Reply, usize)> {
         let mut rest = input.clone();
-        Some((decode(&mut rest, DEPTH_MAX)?, input.len() - rest.len()))
+        let reply = take_reply(&mut rest, DEPTH_MAX)?;
+        Some((reply, input.len() - rest.len()))
     }
 
     /// Returns the elements of an array, a set, a map or a push. Other replies have none.
@@ -208,42 +193,100 @@ impl Reply {
     }
 }
 
-fn decode(input: &mut Bytes, depth_left: usize) -> Option<Reply> {
-    let take = |input: &mut Bytes, length: usize| {
-        let taken = input
-            .get(length..)?
-            .starts_with(b"\r\n")
-            .then(|| input.split_to(length))?;
-        input.advance(2);
-        Some(taken)
-    };
-    let kind = input.try_get_u8().ok()?;
-    let line = take(input, input.iter().position(|byte| *byte == b'\r')?)?;
-    let length = || usize::try_from(parse_integer(&line)?).ok();
-    let mut elements = |width: usize| {
-        (0..length()? * width)
-            .map(|_| decode(input, depth_left.checked_sub(1)?))
-            .collect::<Option<_>>()
-    };
-    Some(match (kind, &line[..]) {
-        (b'_', _) | (b'$', b"-1") => Reply::Null,
-        (b'*', b"-1") => Reply::NullArray,
-        (b'+', _) => Reply::Status(line),
-        (b'-', text) => Reply::Error(String::from_utf8_lossy(text).into_owned()),
-        (b':', digits) => Reply::Integer(parse_integer(digits)?),
-        (b'#', letter) => Reply::Boolean(letter == b"t"),
-        (b',', _) => Reply::Double(line),
-        (b'(', _) => Reply::BigNumber(line),
-        (b'$', _) => Reply::Bulk(take(input, length()?)?),
-        (b'=', _) => Reply::Verbatim(take(input, length()?)?),
-        (b'*', _) => Reply::Array(elements(1)?),
-        (b'~', _) => Reply::Set(elements(1)?),
-        (b'%', _) => Reply::Map(elements(2)?),
-        (b'>', _) => Reply::Push(elements(1)?),
-        _ => return None,
-    })
+/// Appends a line with a type's marker and a number.
+pub(crate) fn write_header(out: &mut Vec<u8>, marker: u8, number: i64) {
+    out.push(marker);
+    if number < 0 {
+        out.push(b'-');
+    }
+
+    // Division yields the lowest digit first, so the digits are reversed afterwards.
+    let first_digit = out.len();
+    let mut rest = number.unsigned_abs();
+    loop {
+        out.push(b'0' + (rest % 10) as u8);
+        rest /= 10;
+        if rest == 0 {
+            break;
+        }
+    }
+    out[first_digit..].reverse();
+
+    out.extend_from_slice(CRLF);
 }
 
+/// Appends any bytes, after a header with their length.
+pub(crate) fn write_bulk(out: &mut Vec<u8>, marker: u8, bytes: &[u8]) {
+    write_header(out, marker, bytes.len() as i64);
+    out.extend_from_slice(bytes);
+    out.extend_from_slice(CRLF);
+}
+
+/// Appends one line. Line breaks in the text would end the reply early, so they become spaces.
+fn write_line(out: &mut Vec<u8>, marker: u8, text: &[u8]) {
+    let one_line = text.iter().map(|&byte| match byte {
+        b'\r' | b'\n' => b' ',
+        other => other,
+    });
+
+    out.push(marker);
+    out.extend(one_line);
+    out.extend_from_slice(CRLF);
+}
+
+/// Takes the first reply off the input; `None` if it is incomplete, malformed or too deep.
+fn take_reply(input: &mut Bytes, depth_left: usize) -> Option<Reply> {
+    let marker = input.try_get_u8().ok()?;
+    let line_bytes = input.iter().position(|byte| *byte == b'\r')?;
+    let line = take_terminated(input, line_bytes)?;
+
+    let reply = match marker {
+        b'_' => Reply::Null,
+        b'$' if line == "-1" => Reply::Null,
+        b'*' if line == "-1" => Reply::NullArray,
+        b'+' => Reply::Status(line),
+        b'-' => Reply::Error(String::from_utf8_lossy(&line).into_owned()),
+        b':' => Reply::Integer(parse_integer(&line)?),
+        b'#' => Reply::Boolean(line == "t"),
+        b',' => Reply::Double(line),
+        b'(' => Reply::BigNumber(line),
+        b'$' => Reply::Bulk(take_terminated(input, parse_length(&line)?)?),
+        b'=' => Reply::Verbatim(take_terminated(input, parse_length(&line)?)?),
+        b'*' => Reply::Array(take_elements(input, parse_length(&line)?, depth_left)?),
+        b'~' => Reply::Set(take_elements(input, parse_length(&line)?, depth_left)?),
+        b'%' => Reply::Map(take_elements(input, parse_length(&line)? * 2, depth_left)?),
+        b'>' => Reply::Push(take_elements(input, parse_length(&line)?, depth_left)?),
+        _ => return None,
+    };
+    Some(reply)
+}
+
+fn take_elements(input: &mut Bytes, count: usize, depth_left: usize) -> Option<Vec<Reply>> {
+    // The count is not trusted, so no room is reserved for it.
+    let mut elements = Vec::new();
+    for _ in 0..count {
+        let element = take_reply(input, depth_left.checked_sub(1)?)?;
+        elements.push(element);
+    }
+    Some(elements)
+}
+
+/// Takes this many bytes, and skips the line break that must follow them.
+fn take_terminated(input: &mut Bytes, length: usize) -> Option<Bytes> {
+    if !input.get(length..)?.starts_with(CRLF) {
+        return None;
+    }
+
+    let bytes = input.split_to(length);
+    input.advance(CRLF.len());
+    Some(bytes)
+}
+
+fn parse_length(digits: &[u8]) -> Option<usize> {
+    usize::try_from(parse_integer(digits)?).ok()
+}
+
+/// Implements `From` for [`Reply`], once for each row.
 macro_rules! conversions {
     ($($value:ident: $from:ty => $reply:expr;)*) => {
         $(impl From<$from> for Reply {

@@ -3,28 +3,30 @@
 //! The parsers in libraries allocate what a length announces, or recurse without a limit. This one
 //! allocates nothing before a request is complete, and reads no byte twice while it waits.
 
+use std::fmt::Display;
+
 use bytes::Bytes;
 
 use crate::arguments::parse_integer;
-use crate::reply::{write_bulk, write_header};
-use crate::{Error, Result};
+use crate::reply::{CRLF, write_bulk, write_header};
+use crate::{Reply, Result, fail};
 
 /// Maximum length of an inline command, as in Redis.
 const LINE_BYTES_MAX: usize = 64 << 10;
 const HEADER_BYTES_MAX: usize = 32;
-const ARGUMENTS_MAX: i64 = 1 << 18;
+const WORDS_MAX: i64 = 1 << 18;
 const BULK_BYTES_MAX: i64 = 512 << 20;
 
-fn malformed<T>(problem: impl std::fmt::Display) -> Result<T> {
-    Err(Error::new(format!("Protocol error: {problem}")))
+fn malformed<T>(problem: impl Display) -> Result<T> {
+    fail(format!("Protocol error: {problem}"))
 }
 
 /// Appends a command.
 pub fn encode(words: &[impl AsRef<[u8]>], out: &mut Vec<u8>) {
     write_header(out, b'*', words.len() as i64);
-    words
-        .iter()
-        .for_each(|word| write_bulk(out, b'$', word.as_ref()));
+    for word in words {
+        write_bulk(out, b'$', word.as_ref());
+    }
 }
 
 /// Returns a command in RESP.
@@ -34,12 +36,48 @@ pub fn to_bytes(words: &[impl AsRef<[u8]>]) -> Bytes {
     out.into()
 }
 
+/// Whether a request is an array. Any other is an inline command.
+fn is_array(request: &[u8]) -> bool {
+    request.first() == Some(&b'*')
+}
+
+/// The line with which an array or a bulk string begins, such as `*3` or `$5`.
+#[derive(Clone, Copy)]
+struct Header {
+    /// `None` if the line is malformed.
+    number: Option<i64>,
+    /// The length of the line, with its line break.
+    length: usize,
+}
+
+impl Header {
+    const TOO_LONG: Header = Header {
+        number: None,
+        length: 0,
+    };
+
+    /// Reads the first line, whatever its marker; `None` if it is incomplete.
+    fn parse(input: &[u8]) -> Option<Header> {
+        let searched = &input[..input.len().min(HEADER_BYTES_MAX)];
+        let Some(line_feed) = searched.iter().position(|byte| *byte == b'\n') else {
+            return (input.len() >= HEADER_BYTES_MAX).then_some(Header::TOO_LONG);
+        };
+
+        let after_marker = input.get(1..line_feed)?;
+        Some(Header {
+            number: after_marker.strip_suffix(b"\r").and_then(parse_integer),
+            length: line_feed + 1,
+        })
+    }
+}
+
 /// Finds the ends of requests that arrive in pieces.
 #[derive(Default)]
 pub struct Framer {
     /// What is known to belong to the request. Some of it may not have arrived.
     length: usize,
-    arguments_left: Option<i64>,
+    /// How many of an array's words lie beyond `length`. `None` until its header has been read.
+    words_left: Option<i64>,
 }
 
 impl Framer {
@@ -49,38 +87,55 @@ impl Framer {
     /// # Errors
     /// Redis's protocol errors, after which the connection must be closed.
     pub fn frame(&mut self, input: &[u8], bytes_max: usize) -> Result<Option<usize>> {
-        if input.first() != Some(&b'*') {
-            let end = input[self.length..]
-                .iter()
-                .position(|byte| *byte == b'\n')
-                .map(|end| self.length + end + 1);
-            self.length = if end.is_some() { 0 } else { input.len() };
-            return if end.unwrap_or(input.len()) > LINE_BYTES_MAX.min(bytes_max) {
-                malformed("too big inline request")
-            } else {
-                Ok(end)
-            };
+        if is_array(input) {
+            self.frame_array(input, bytes_max)
+        } else {
+            self.frame_inline(input, bytes_max)
         }
-        while let Some(rest) = input.get(self.length..) {
-            match (self.arguments_left, rest.first()) {
-                (Some(..=0), _) => return Ok(Some(std::mem::take(self).length)),
-                (Some(_), Some(other)) if *other != b'$' => {
-                    return malformed(format!("expected '$', got '{}'", char::from(*other)));
-                }
-                _ => {}
+    }
+
+    fn frame_inline(&mut self, input: &[u8], bytes_max: usize) -> Result<Option<usize>> {
+        let unread = &input[self.length..];
+        let line_feed = unread.iter().position(|byte| *byte == b'\n');
+        let line_length = line_feed.map(|offset| self.length + offset + 1);
+
+        // The next call either begins another request, or goes on where this one has stopped.
+        self.length = match line_length {
+            Some(_) => 0,
+            None => input.len(),
+        };
+
+        if line_length.unwrap_or(input.len()) > LINE_BYTES_MAX.min(bytes_max) {
+            return malformed("too big inline request");
+        }
+        Ok(line_length)
+    }
+
+    /// Goes from header to header, without looking at the words between them.
+    fn frame_array(&mut self, input: &[u8], bytes_max: usize) -> Result<Option<usize>> {
+        while let Some(unread) = input.get(self.length..) {
+            // As in Redis, an array with a negative length counts as empty.
+            if self.words_left.is_some_and(|words_left| words_left <= 0) {
+                let length = self.length;
+                *self = Framer::default();
+                return Ok(Some(length));
             }
-            let Some((number, header_bytes)) = header(rest) else {
+
+            if self.words_left.is_some()
+                && let Some(&marker) = unread.first()
+                && marker != b'$'
+            {
+                return malformed(format!("expected '$', got '{}'", char::from(marker)));
+            }
+
+            let Some(header) = Header::parse(unread) else {
                 break;
             };
-            (self.arguments_left, self.length) = match (self.arguments_left, number) {
-                (None, Some(count @ ..=ARGUMENTS_MAX)) => (Some(count), header_bytes),
-                (None, _) => return malformed("invalid multibulk length"),
-                (Some(left), Some(bytes @ 0..=BULK_BYTES_MAX)) => (
-                    Some(left - 1),
-                    self.length + header_bytes + bytes as usize + 2,
-                ),
-                (Some(_), _) => return malformed("invalid bulk length"),
-            };
+            match self.words_left {
+                None => self.begin_array(header)?,
+                Some(words_left) => self.skip_word(header, words_left)?,
+            }
+
             if self.length > bytes_max {
                 return malformed(format!(
                     "the request has at least {} bytes, above the limit of {bytes_max}",
@@ -90,24 +145,25 @@ impl Framer {
         }
         Ok(None)
     }
-}
 
-/// Returns the number in a header, if it is one, and the header's length; `None` if it is
-/// incomplete.
-fn header(input: &[u8]) -> Option<(Option<i64>, usize)> {
-    match input
-        .iter()
-        .take(HEADER_BYTES_MAX)
-        .position(|byte| *byte == b'\n')
-    {
-        Some(end) => Some((
-            input
-                .get(1..end)?
-                .strip_suffix(b"\r")
-                .and_then(parse_integer),
-            end + 1,
-        )),
-        None => (input.len() >= HEADER_BYTES_MAX).then_some((None, 0)),
+    fn begin_array(&mut self, header: Header) -> Result<()> {
+        let Some(word_count @ ..=WORDS_MAX) = header.number else {
+            return malformed("invalid multibulk length");
+        };
+
+        self.words_left = Some(word_count);
+        self.length = header.length;
+        Ok(())
+    }
+
+    fn skip_word(&mut self, header: Header, words_left: i64) -> Result<()> {
+        let Some(word_bytes @ 0..=BULK_BYTES_MAX) = header.number else {
+            return malformed("invalid bulk length");
+        };
+
+        self.words_left = Some(words_left - 1);
+        self.length += header.length + word_bytes as usize + CRLF.len();
+        Ok(())
     }
 }
 
@@ -116,24 +172,23 @@ fn header(input: &[u8]) -> Option<(Option<i64>, usize)> {
 /// # Errors
 /// If an inline command has unbalanced quotes.
 pub fn words(request: &Bytes) -> Result<Vec<Bytes>> {
-    if !request.starts_with(b"*") {
-        return inline_words(request).map_or_else(|| malformed("unbalanced quotes in request"), Ok);
+    if is_array(request) {
+        return Ok(array_words(request));
     }
-    let mut words = Vec::new();
-    let mut at = header(request).map_or(0, |(_, length)| length);
-    while let Some((Some(bytes), header_bytes)) = header(&request[at..]) {
-        at += header_bytes;
-        words.push(request.slice(at..at + bytes as usize));
-        at += bytes as usize + 2;
+    match inline_words(request) {
+        Some(words) => Ok(words),
+        None => malformed("unbalanced quotes in request"),
     }
-    Ok(words)
 }
 
 /// Returns how many words the first request announces, without reading them; 0 for an inline or
 /// malformed one.
 pub(crate) fn announced_words(requests: &[u8]) -> usize {
-    match header(requests) {
-        Some((Some(count @ 0..=ARGUMENTS_MAX), _)) if requests.starts_with(b"*") => count as usize,
+    if !is_array(requests) {
+        return 0;
+    }
+    match Header::parse(requests).and_then(|header| header.number) {
+        Some(word_count @ 0..=WORDS_MAX) => word_count as usize,
         _ => 0,
     }
 }
@@ -143,77 +198,133 @@ pub(crate) fn announced_words(requests: &[u8]) -> usize {
 /// # Errors
 /// If it is malformed, incomplete or empty.
 pub fn take(requests: &mut Bytes) -> Result<Vec<Bytes>> {
-    let words = Framer::default()
-        .frame(requests, usize::MAX)?
-        .map(|length| words(&requests.split_to(length)))
-        .transpose()?;
-    words
-        .filter(|words| !words.is_empty())
-        .map_or_else(|| malformed("the command is empty or incomplete"), Ok)
+    let words = match Framer::default().frame(requests, usize::MAX)? {
+        Some(length) => words(&requests.split_to(length))?,
+        None => Vec::new(),
+    };
+
+    if words.is_empty() {
+        return malformed("the command is empty or incomplete");
+    }
+    Ok(words)
 }
 
+/// Splits an array, whose lengths the [`Framer`] has checked. The words share its memory.
+fn array_words(request: &Bytes) -> Vec<Bytes> {
+    let mut words = Vec::new();
+    let mut offset = Header::parse(request).map_or(0, |header| header.length);
+    while let Some(header) = Header::parse(&request[offset..])
+        && let Some(word_bytes) = header.number
+    {
+        let start = offset + header.length;
+        let end = start + word_bytes as usize;
+        words.push(request.slice(start..end));
+        offset = end + CRLF.len();
+    }
+    words
+}
+
+/// Splits an inline command; `None` if its quotes are unbalanced.
 fn inline_words(mut line: &[u8]) -> Option<Vec<Bytes>> {
     let mut words = Vec::new();
-    let digit = |byte: &u8| char::from(*byte).to_digit(16).map(|digit| digit as u8);
-    while let start @ [_, ..] = line.trim_ascii_start() {
-        let mut word = Vec::new();
-        let mut quote = None;
-        line = start;
-        loop {
-            let (byte, rest) = match (quote, line) {
-                (None, [] | [b' ' | b'\t' | b'\r' | b'\n', ..]) => break,
-                (Some(_), []) => return None,
-                (None, [opening @ (b'"' | b'\''), rest @ ..]) => {
-                    quote = Some(*opening);
-                    line = rest;
-                    continue;
-                }
-                (Some(opening), [closing, rest @ ..]) if opening == *closing => {
-                    line = rest
-                        .first()
-                        .is_none_or(u8::is_ascii_whitespace)
-                        .then_some(rest)?;
-                    break;
-                }
-                (Some(b'"'), [b'\\', b'x', high, low, rest @ ..])
-                    if digit(high).and(digit(low)).is_some() =>
-                {
-                    (digit(high)? * 16 + digit(low)?, rest)
-                }
-                (Some(b'"'), [b'\\', letter, rest @ ..]) => (
-                    b"nrtba"
-                        .iter()
-                        .position(|known| known == letter)
-                        .map_or(*letter, |index| b"\n\r\t\x08\x07"[index]),
-                    rest,
-                ),
-                (Some(b'\''), [b'\\', byte @ b'\'', rest @ ..]) | (_, [byte, rest @ ..]) => {
-                    (*byte, rest)
-                }
-            };
-            word.push(byte);
-            line = rest;
+    loop {
+        line = line.trim_ascii_start();
+        if line.is_empty() {
+            return Some(words);
         }
+
+        let mut word = Vec::new();
+        line = read_inline_word(line, &mut word)?;
         words.push(word.into());
     }
-    Some(words)
+}
+
+/// Appends the first word of a line to `word`, and returns the rest of the line. A quote may begin
+/// in the middle of a word.
+fn read_inline_word<'a>(mut line: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
+    loop {
+        match line {
+            [] | [b' ' | b'\t' | b'\r' | b'\n', ..] => return Some(line),
+            [quote @ (b'"' | b'\''), rest @ ..] => return read_quoted(*quote, rest, word),
+            [byte, rest @ ..] => {
+                word.push(*byte);
+                line = rest;
+            }
+        }
+    }
+}
+
+/// Like [`read_inline_word`], for what follows an opening quote. The closing one must end the word.
+fn read_quoted<'a>(quote: u8, mut line: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
+    // Between single quotes, only the quote itself can be escaped.
+    let has_all_escapes = quote == b'"';
+    loop {
+        match line {
+            [] => return None,
+            [closing, rest @ ..] if *closing == quote => {
+                let ends_word = rest.first().is_none_or(u8::is_ascii_whitespace);
+                return ends_word.then_some(rest);
+            }
+            [b'\\', b'x', high, low, rest @ ..]
+                if has_all_escapes && high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
+            {
+                word.push(hex_digit(*high)? * 16 + hex_digit(*low)?);
+                line = rest;
+            }
+            [b'\\', escaped, rest @ ..] if has_all_escapes || *escaped == quote => {
+                word.push(unescape(*escaped));
+                line = rest;
+            }
+            [byte, rest @ ..] => {
+                word.push(*byte);
+                line = rest;
+            }
+        }
+    }
+}
+
+fn hex_digit(byte: u8) -> Option<u8> {
+    let digit = char::from(byte).to_digit(16)?;
+    Some(digit as u8)
+}
+
+/// Returns what a byte means after a backslash.
+fn unescape(byte: u8) -> u8 {
+    match byte {
+        b'n' => b'\n',
+        b'r' => b'\r',
+        b't' => b'\t',
+        b'b' => b'\x08',
+        b'a' => b'\x07',
+        other => other,
+    }
 }
 
 /// For fuzzing: checks that a request is the same whether it arrives whole or byte by byte, and
 /// that it survives being written again.
 #[doc(hidden)]
 pub fn fuzz(input: &[u8]) {
+    const BYTES_MAX: usize = 4 << 10;
+
     let mut framer = Framer::default();
-    let limit = 1 << 12;
-    let in_pieces = (0..=input.len())
-        .map(|end| framer.frame(&input[..end], limit).ok())
-        .find(|found| *found != Some(None));
-    let whole = Framer::default().frame(input, limit).ok();
-    assert_eq!(in_pieces.unwrap_or(Some(None)), whole);
+    let mut in_pieces = Ok(None);
+    for end in 0..=input.len() {
+        in_pieces = framer.frame(&input[..end], BYTES_MAX);
+        let is_incomplete = matches!(in_pieces, Ok(None));
+        if !is_incomplete {
+            break;
+        }
+    }
+    let whole = Framer::default().frame(input, BYTES_MAX);
+    assert_eq!(in_pieces.ok(), whole.ok());
+
+    // As a reply, the input only has to cause no panic.
     let mut input = Bytes::copy_from_slice(input);
-    crate::Reply::decode(&input);
+    Reply::decode(&input);
+
     if let Ok(words) = take(&mut input) {
-        assert_eq!(take(&mut to_bytes(&words)).ok(), Some(words));
+        let mut written_again = to_bytes(&words);
+        assert_eq!(take(&mut written_again).ok(), Some(words));
     }
 }
 
