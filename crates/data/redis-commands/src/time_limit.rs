@@ -49,34 +49,34 @@ impl RequestClock {
     pub(crate) fn raise_limit(&self, limit: Duration) {
         self.limit.set(limit);
         if self.first_reading.get().is_none() {
-            self.read();
+            self.read_cpu_clock();
         }
     }
 
+    /// Returns the time that the request had used at the last reading.
     pub(crate) fn used(&self) -> Duration {
         self.used.get()
     }
 
     #[cold]
-    fn read(&self) {
+    fn read_cpu_clock(&self) {
         let now = threads::cpu_time();
         let first = self.first_reading.get().unwrap_or(now);
         self.first_reading.set(Some(first));
         self.work_since_reading.set(0);
 
-        self.used.set(now.saturating_sub(first));
-        self.is_exceeded
-            .set(self.used.get() > self.excused.get() + self.limit.get());
+        let used = now.saturating_sub(first);
+        let allowed = self.excused.get() + self.limit.get();
+        self.used.set(used);
+        self.is_exceeded.set(used > allowed);
     }
 
     #[cold]
     fn failure(&self) -> Failure {
-        let actual_ms = self
-            .used
-            .get()
-            .saturating_sub(self.excused.get())
-            .as_millis();
+        let counted = self.used.get().saturating_sub(self.excused.get());
+        let actual_ms = counted.as_millis();
         let limit_ms = self.limit.get().as_millis();
+
         let message = format!(
             "the request was stopped after {actual_ms} ms of CPU time, at the limit of {limit_ms} \
              ms (see limits.call_cpu_ms)"
@@ -90,19 +90,17 @@ impl RequestClock {
 
 impl TimeLimit for RequestClock {
     fn check(&self, work: usize) -> Result<(), Failure> {
-        let work = self
-            .work_since_reading
-            .get()
-            .saturating_add(work.max(STEP_WORK_MIN));
-        self.work_since_reading.set(work);
-        if work >= WORK_BETWEEN_READINGS {
-            self.read();
+        let step_work = work.max(STEP_WORK_MIN);
+        let work_since_reading = self.work_since_reading.get().saturating_add(step_work);
+        self.work_since_reading.set(work_since_reading);
+        if work_since_reading >= WORK_BETWEEN_READINGS {
+            self.read_cpu_clock();
         }
+
         if self.is_exceeded.get() {
-            Err(self.failure())
-        } else {
-            Ok(())
+            return Err(self.failure());
         }
+        Ok(())
     }
 }
 

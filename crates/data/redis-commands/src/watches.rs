@@ -11,6 +11,8 @@ use cirrus_proto::routing::routing_key;
 use hashbrown::DefaultHashBuilder;
 
 const KEYS_MAX: usize = 16_384;
+/// Only a hash of each key is kept, so all keys weigh the same.
+const KEY_WEIGHT: usize = 1;
 
 /// The missing keys that are watched, by their hashes.
 #[derive(Default)]
@@ -28,41 +30,43 @@ impl MissingKeys {
         self.tokens.is_empty()
     }
 
+    /// Returns the token of a missing key. It stays the same until it is forgotten.
     pub(crate) fn token(&mut self, key: &[u8]) -> i64 {
         let hash = self.hasher.hash_one(key);
-        let token = self
-            .tokens
-            .get(hash)
-            .copied()
-            .unwrap_or_else(|| rand::random_range(i64::MIN..0));
-        self.tokens.insert(
-            Tenant::of_user(routing_key(key)),
-            hash,
-            token,
-            1,
-            self.now_ms,
-        );
+        let token = match self.tokens.get(hash) {
+            Some(token) => *token,
+            None => rand::random_range(i64::MIN..0),
+        };
+
+        // A known token is inserted again, which makes it the cache's newest entry.
+        let tenant = Tenant::of_user(routing_key(key));
+        self.tokens
+            .insert(tenant, hash, token, KEY_WEIGHT, self.now_ms);
         token
     }
 
-    /// Forgets everything if another leader has written since. A transaction across shards raises
-    /// the revision by itself.
-    pub(crate) fn begin_command(&mut self, tx: &Transaction<'_>) {
-        self.now_ms = tx.now_ms();
-        if tx.replay().is_some() {
+    /// Forgets everything if another leader has written since.
+    pub(crate) fn begin_command(&mut self, transaction: &Transaction<'_>) {
+        self.now_ms = transaction.now_ms();
+
+        // A transaction across shards raises the revision by itself.
+        if transaction.replay().is_some() {
             return;
         }
 
-        if self.revision != tx.head().revision && !self.tokens.is_empty() {
+        let revision = transaction.head().revision;
+        if revision != self.revision && !self.tokens.is_empty() {
             self.tokens = FairCache::default();
         }
-        self.revision = tx.head().revision;
+        self.revision = revision;
     }
 
-    pub(crate) fn end_command(&mut self, tx: &Transaction<'_>, start: Savepoint) {
-        self.revision = tx.head().revision;
-        for (key, _) in tx.written_after(start, Table::Data) {
-            self.tokens.remove(self.hasher.hash_one(&key[..]));
+    /// Forgets the keys that a command has written since `start`.
+    pub(crate) fn end_command(&mut self, transaction: &Transaction<'_>, start: Savepoint) {
+        self.revision = transaction.head().revision;
+        for (key, _) in transaction.written_after(start, Table::Data) {
+            let hash = self.hasher.hash_one(&key[..]);
+            self.tokens.remove(hash);
         }
     }
 }
