@@ -1,7 +1,11 @@
 //! What a command sees: the keys of one database, as far as its rights and its limit of work reach.
+//!
+//! A *key* is what a client names, such as `k`. Its *stored key* begins with the database's prefix,
+//! as in `{db0}k`. Only the methods and parameters that say "stored" take the latter.
 
 use std::cell::Cell;
 use std::cmp::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_kv::{KeyScope, Transaction, Value, check_key};
@@ -10,8 +14,9 @@ use cirrus_proto::{Failure, Reason};
 
 use crate::{Cursors, Error, Kind, Reply, Result, Spec, TimeLimit, fail, names};
 
-/// Looking up a key counts as reading this many bytes, and handling an element as that many.
+/// Looking up a key counts as reading this many bytes.
 pub(crate) const KEY_WORK: usize = 256;
+/// Handling an element counts as reading this many bytes.
 pub(crate) const ELEMENT_WORK: usize = 96;
 
 /// This many elements are sorted without a look at the clock.
@@ -19,7 +24,7 @@ const FIRST_RUN_ELEMENTS: usize = 256;
 
 /// What the commands of one unit, script or `redis.call` share.
 pub struct Context<'a, 'v> {
-    pub(crate) tx: &'a mut Transaction<'v>,
+    pub(crate) transaction: &'a mut Transaction<'v>,
     pub(crate) scope: &'a dyn KeyScope,
     /// What the stored keys begin with: a hash tag, or nothing.
     pub prefix: Bytes,
@@ -28,12 +33,12 @@ pub struct Context<'a, 'v> {
     /// Whether replies have their shapes of RESP3.
     pub resp3: bool,
     /// The processor time that scripts have used.
-    pub script_time: std::time::Duration,
+    pub script_time: Duration,
     /// `None` in a procedure.
     pub(crate) cursors: Option<&'a mut Cursors>,
     /// Set by a blocking command that has found nothing.
     pub(crate) wait: Option<RedisWait>,
-    pub(crate) work: Cell<usize>,
+    work_spent: Cell<usize>,
     work_max: usize,
     time_limit: Option<&'a dyn TimeLimit>,
 }
@@ -41,19 +46,21 @@ pub struct Context<'a, 'v> {
 impl<'a, 'v> Context<'a, 'v> {
     /// Creates a context for the whole keyspace. Work is counted in bytes that are read, each of
     /// which takes about a nanosecond.
-    pub fn new(tx: &'a mut Transaction<'v>, scope: &'a dyn KeyScope, work_max: usize) -> Self {
-        let prefix = Bytes::new();
-        let home = names::FIRST_DATABASE;
+    pub fn new(
+        transaction: &'a mut Transaction<'v>,
+        scope: &'a dyn KeyScope,
+        work_max: usize,
+    ) -> Self {
         Context {
-            tx,
+            transaction,
             scope,
-            prefix,
-            home,
+            prefix: Bytes::new(),
+            home: names::FIRST_DATABASE,
             resp3: false,
-            script_time: Default::default(),
+            script_time: Duration::ZERO,
             cursors: None,
             wait: None,
-            work: Cell::new(0),
+            work_spent: Cell::new(0),
             work_max,
             time_limit: None,
         }
@@ -70,7 +77,12 @@ impl<'a, 'v> Context<'a, 'v> {
 
     /// Returns the transaction.
     pub fn transaction(&self) -> &Transaction<'v> {
-        self.tx
+        self.transaction
+    }
+
+    /// Returns the shard's time, in Unix milliseconds.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.transaction.now_ms()
     }
 
     /// Runs a command, whose row [`find`](crate::table::find) has returned. A blocking one answers
@@ -82,21 +94,87 @@ impl<'a, 'v> Context<'a, 'v> {
         let Some(run) = spec.run else {
             return fail("This Redis command is not allowed from script");
         };
-        if let Some(key) = spec
-            .keys_of(words)
-            .next()
-            .filter(|_| spec.kind > Kind::Read)
-        {
-            self.scope.check_write(&self.stored_key(key))?;
+
+        // A command that may write needs that right for its first key, even if it changes nothing.
+        let may_write = matches!(spec.kind, Kind::Free | Kind::Write);
+        if may_write && let Some(first_key) = spec.keys_of(words).next() {
+            self.scope.check_write(&self.stored_key(first_key))?;
         }
+
         self.spend(words.len() * ELEMENT_WORK)?;
         run(self, words)
+    }
+
+    /// Notes what a blocking command waits for, and returns its reply in case it does not wait.
+    pub(crate) fn block(
+        &mut self,
+        keys: &[Bytes],
+        value_type: ValueType,
+        timeout_ms: u64,
+    ) -> Reply {
+        let stored_keys = keys.iter().map(|key| self.stored_key(key)).collect();
+        self.wait = Some(RedisWait {
+            keys: stored_keys,
+            value_type: value_type.into(),
+            timeout_ms,
+            command: Bytes::new(),
+        });
+        Reply::NullArray
+    }
+
+    /// Returns an array of pairs, which RESP2 flattens.
+    pub(crate) fn pairs_reply(&self, pairs: Vec<[Reply; 2]>) -> Reply {
+        if self.resp3 {
+            Reply::array(pairs.into_iter().map(Reply::array))
+        } else {
+            Reply::Array(pairs.into_flattened())
+        }
+    }
+}
+
+/// The limits on work, time and size.
+impl Context<'_, '_> {
+    /// Counts work.
+    ///
+    /// # Errors
+    /// RESULT_TOO_LARGE once there has been too much; the failure of the [`TimeLimit`].
+    pub fn spend(&self, bytes: usize) -> Result<()> {
+        let work_spent = self.work_spent.get().saturating_add(bytes);
+        self.work_spent.set(work_spent);
+
+        if work_spent > self.work_max {
+            // A shared thread has lower limits, so the request may still succeed on its own thread.
+            self.require_own_thread()?;
+            let failure = Failure::too_large(
+                Reason::ResultTooLarge,
+                "what the request handles",
+                work_spent,
+                self.work_max,
+            );
+            return Err(failure.into());
+        }
+        self.check_time(bytes)
+    }
+
+    pub(crate) fn work_spent(&self) -> usize {
+        self.work_spent.get()
+    }
+
+    /// Fails if the time is up. For a step of work that was counted in advance.
+    pub(crate) fn check_time(&self, work: usize) -> Result<()> {
+        if let Some(time_limit) = self.time_limit
+            && let Err(failure) = time_limit.check(work)
+        {
+            self.require_own_thread()?;
+            return Err(failure.into());
+        }
+        Ok(())
     }
 
     /// If other tasks wait for this thread, ends the run, and has the executor repeat it on the
     /// shard's own.
     pub(crate) fn require_own_thread(&self) -> Result<()> {
-        let scheduling = self.tx.scheduling();
+        let scheduling = self.transaction.scheduling();
         if scheduling.is_thread_shared() {
             scheduling.request_own_thread();
             return Err(cirrus_kv::deferred().into());
@@ -104,30 +182,11 @@ impl<'a, 'v> Context<'a, 'v> {
         Ok(())
     }
 
-    /// Counts work.
-    ///
-    /// # Errors
-    /// RESULT_TOO_LARGE once there has been too much; the failure of the [`TimeLimit`].
-    pub fn spend(&self, bytes: usize) -> Result<()> {
-        self.work.set(self.work.get().saturating_add(bytes));
-        if self.work.get() > self.work_max {
-            self.require_own_thread()?;
-            return Err(Failure::too_large(
-                Reason::ResultTooLarge,
-                "what the request handles",
-                self.work.get(),
-                self.work_max,
-            )
-            .into());
-        }
-        self.check_time(bytes)
-    }
-
-    /// Fails if the time is up. For a step of work that was counted in advance.
-    pub(crate) fn check_time(&self, work: usize) -> Result<()> {
-        if let Some(Err(failure)) = self.time_limit.map(|time_limit| time_limit.check(work)) {
-            self.require_own_thread()?;
-            return Err(failure.into());
+    /// Fails if a value or an element is too large to store. The failure calls it `field`.
+    pub(crate) fn check_size(&self, field: &str, bytes: usize) -> Result<()> {
+        let limit = self.transaction.limits().value_bytes;
+        if bytes > limit {
+            return Err(Failure::too_large(Reason::ValueTooLarge, field, bytes, limit).into());
         }
         Ok(())
     }
@@ -151,103 +210,96 @@ impl<'a, 'v> Context<'a, 'v> {
             run_length *= 2;
         }
     }
+}
 
-    /// Returns the stored key with the messages or the functions that belong here.
-    pub fn reserved_key(&self, name: &[u8]) -> Bytes {
-        names::stored(
-            name,
-            if self.prefix.is_empty() {
-                &self.home
-            } else {
-                &self.prefix
-            },
-        )
-    }
-
+/// The keys. Each access checks the caller's rights, and counts as work.
+impl Context<'_, '_> {
+    /// Returns a key as it is stored.
     pub(crate) fn stored_key(&self, key: &[u8]) -> Bytes {
         names::stored(&self.prefix, key)
     }
 
-    /// Reads a key as it is stored.
-    pub(crate) fn read(&self, stored_key: &[u8]) -> Result<Option<Value>> {
-        check_key(stored_key, self.tx.limits())?;
-        self.scope.check(stored_key)?;
-        let value = self.tx.get_any(stored_key)?;
-        self.spend(KEY_WORK + value.as_ref().map_or(0, reading_work))?;
-        Ok(value)
+    /// Returns the stored key with the messages or the functions that belong here.
+    pub fn reserved_key(&self, name: &[u8]) -> Bytes {
+        let hash_tag = if self.prefix.is_empty() {
+            &self.home
+        } else {
+            &self.prefix
+        };
+        names::stored(name, hash_tag)
     }
 
-    /// Writes or removes a key as it is stored.
-    pub(crate) fn write(&mut self, stored_key: Bytes, value: Option<Value>) -> Result<()> {
-        self.scope.check_write(&stored_key)?;
-        let before = self.tx.read_bytes();
-        let written = value.as_ref().map_or(0, |value| value.value.len());
-        match value {
-            Some(value) => _ = self.tx.put_any(stored_key, value)?,
-            None => _ = self.tx.delete(&stored_key)?,
-        }
-        self.spend(KEY_WORK + (written + self.tx.read_bytes() - before) / 4)
-    }
-
+    /// Returns a key's value, of whatever type.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Value>> {
-        self.read(&self.stored_key(key))
+        self.read_stored(&self.stored_key(key))
     }
 
-    pub(crate) fn string(&self, key: &[u8]) -> Result<Option<Value>> {
+    /// Returns a key's value, and fails if that is a collection.
+    pub(crate) fn get_string(&self, key: &[u8]) -> Result<Option<Value>> {
         match self.get(key)? {
             Some(value) if value.collection.is_some() => Err(Error::WRONG_TYPE),
-            value => Ok(value),
+            string => Ok(string),
         }
     }
 
     /// Returns a string's bytes. A missing key has none.
-    pub(crate) fn bytes(&self, key: &[u8]) -> Result<Bytes> {
-        Ok(self.string(key)?.unwrap_or_default().value)
+    pub(crate) fn get_bytes(&self, key: &[u8]) -> Result<Bytes> {
+        let string = self.get_string(key)?.unwrap_or_default();
+        Ok(string.value)
     }
 
     /// Stores a value, or removes the key if the value has expired.
     pub(crate) fn put(&mut self, key: &[u8], value: Value) -> Result<()> {
-        let is_live = !(1..=self.tx.now_ms()).contains(&value.expires_at_ms);
-        self.write(self.stored_key(key), is_live.then_some(value))
-    }
-
-    pub(crate) fn delete(&mut self, key: &[u8]) -> Result<bool> {
-        let exists = self.get(key)?.is_some();
-        self.write(self.stored_key(key), None).map(|()| exists)
-    }
-
-    /// Notes what a blocking command waits for, and returns its reply in case it does not wait.
-    pub(crate) fn block(
-        &mut self,
-        keys: &[Bytes],
-        value_type: ValueType,
-        timeout_ms: u64,
-    ) -> Reply {
-        let keys = keys.iter().map(|key| self.stored_key(key)).collect();
-        self.wait = Some(RedisWait {
-            keys,
-            value_type: value_type.into(),
-            timeout_ms,
-            command: Bytes::new(),
-        });
-        Reply::NullArray
-    }
-
-    /// Returns an array of pairs, which RESP2 flattens.
-    pub(crate) fn pairs(&self, pairs: Vec<[Reply; 2]>) -> Reply {
-        if self.resp3 {
-            Reply::array(pairs.into_iter().map(Reply::array))
+        let stored_key = self.stored_key(key);
+        let has_expired = value.expires_at_ms != 0 && value.expires_at_ms <= self.now_ms();
+        if has_expired {
+            self.write_stored(stored_key, None)
         } else {
-            Reply::Array(pairs.into_flattened())
+            self.write_stored(stored_key, Some(value))
         }
+    }
+
+    /// Removes a key, and returns whether it existed.
+    pub(crate) fn delete(&mut self, key: &[u8]) -> Result<bool> {
+        let existed = self.get(key)?.is_some();
+        self.write_stored(self.stored_key(key), None)?;
+        Ok(existed)
+    }
+
+    /// Reads a key as it is stored.
+    pub(crate) fn read_stored(&self, stored_key: &[u8]) -> Result<Option<Value>> {
+        check_key(stored_key, self.transaction.limits())?;
+        self.scope.check(stored_key)?;
+
+        let value = self.transaction.get_any(stored_key)?;
+        self.spend(KEY_WORK + value.as_ref().map_or(0, reading_work))?;
+        Ok(value)
+    }
+
+    /// Writes a key as it is stored. `None` removes it.
+    pub(crate) fn write_stored(&mut self, stored_key: Bytes, value: Option<Value>) -> Result<()> {
+        self.scope.check_write(&stored_key)?;
+
+        let read_bytes_before = self.transaction.read_bytes();
+        let written_bytes = value.as_ref().map_or(0, |value| value.value.len());
+        if let Some(value) = value {
+            self.transaction.put_any(stored_key, value)?;
+        } else {
+            self.transaction.delete(&stored_key)?;
+        }
+
+        // A write may have to read the value that it replaces.
+        let handled_bytes = written_bytes + self.transaction.read_bytes() - read_bytes_before;
+        self.spend(KEY_WORK + handled_bytes / 4)
     }
 }
 
-/// A collection's root is read with its key, and counts like any other page.
+/// Returns the work of reading a value. A collection's root is read with its key, and counts like
+/// any other page.
 pub(crate) fn reading_work(value: &Value) -> usize {
-    value.value.len()
-        + value
-            .collection
-            .as_ref()
-            .map_or(0, |collection| collection.root.len() / 4)
+    let root_bytes = match &value.collection {
+        Some(collection) => collection.root.len(),
+        None => 0,
+    };
+    value.value.len() + root_bytes / 4
 }

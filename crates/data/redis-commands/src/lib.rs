@@ -25,6 +25,7 @@ mod error;
 pub mod names;
 pub mod number;
 pub mod pattern;
+mod ranks;
 mod reply;
 pub mod request;
 mod runner;

@@ -8,10 +8,13 @@
 
 use bytes::Bytes;
 use cirrus_proto::routing::key_of_user;
+use sha1::{Digest as _, Sha1};
 
-use crate::error::ensure;
-use crate::{Result, arguments};
+use crate::arguments::{integer_between, parse_integer};
+use crate::{Result, fail};
 
+/// The version of Redis by which libraries choose their commands.
+pub const VERSION: &str = "7.0.15";
 /// Number of databases.
 pub const DATABASES: i64 = 16;
 /// What the keys of messages begin with, before their hash tags.
@@ -32,28 +35,29 @@ pub fn database_prefix(index: i64) -> Bytes {
 
 /// Returns the database that has this prefix, if there is one.
 pub fn database_of(prefix: &[u8]) -> Option<i64> {
-    let index = arguments::integer(prefix.strip_prefix(ANY_DATABASE)?.strip_suffix(b"}")?).ok()?;
+    let digits = prefix.strip_prefix(ANY_DATABASE)?.strip_suffix(b"}")?;
+    let index = parse_integer(digits)?;
     (0..DATABASES).contains(&index).then_some(index)
 }
 
 /// Returns the prefix after a SELECT. One user's Redis, and the whole keyspace, have only
 /// database 0.
 pub fn select(prefix: &Bytes, index: &[u8]) -> Result<Bytes> {
-    let index = arguments::within(index, i32::MIN.into(), i32::MAX.into())?;
-    let is_numbered = database_of(prefix).is_some();
-    ensure(
-        index == 0 || !prefix.is_empty(),
-        "SELECT is not allowed in cluster mode",
-    )?;
-    ensure(
-        index == 0 || is_numbered && (0..DATABASES).contains(&index),
-        "DB index is out of range",
-    )?;
-    Ok(if is_numbered {
-        database_prefix(index)
+    let index = integer_between(index, i32::MIN.into(), i32::MAX.into())?;
+
+    let has_databases = database_of(prefix).is_some();
+    if has_databases && (0..DATABASES).contains(&index) {
+        return Ok(database_prefix(index));
+    }
+    if index == 0 {
+        return Ok(prefix.clone());
+    }
+
+    if prefix.is_empty() {
+        fail("SELECT is not allowed in cluster mode")
     } else {
-        prefix.clone()
-    })
+        fail("DB index is out of range")
+    }
 }
 
 /// Returns a key as it is stored.
@@ -63,8 +67,5 @@ pub fn stored(prefix: &[u8], key: &[u8]) -> Bytes {
 
 /// Returns the name of a script.
 pub fn sha1_hex(source: &[u8]) -> String {
-    cirrus_proto::hex(&<sha1::Sha1 as sha1::Digest>::digest(source))
+    cirrus_proto::hex(&Sha1::digest(source))
 }
-
-/// The version of Redis by which libraries choose their commands.
-pub const VERSION: &str = "7.0.15";

@@ -1,4 +1,8 @@
 //! Runs the units of a request on a shard's leader.
+//!
+//! A unit is a series of commands that run with nothing in between, such as those between MULTI and
+//! EXEC. A response may have fewer results than its request has units. The other units have then
+//! not taken effect.
 
 use std::time::Duration;
 
@@ -16,11 +20,11 @@ use crate::context::ELEMENT_WORK;
 use crate::names::sha1_hex;
 use crate::time_limit::RequestClock;
 use crate::watches::MissingKeys;
-use crate::{Context, Cursors, Error, Kind, Reply, Result, Spec, request, table};
+use crate::{Context, Cursors, Error, Kind, Reply, Result, Spec, fail, request, table};
 
-/// A request takes no further unit after this much work, or after this many bytes of writes and
-/// replies.
+/// A request takes no further unit after this much work.
 const WORK_TARGET: usize = 2 << 20;
+/// A request takes no further unit after this many bytes of writes and replies.
 const BYTES_TARGET: usize = 512 << 10;
 /// A unit may handle this many times as much as it may write.
 const WORK_PER_WRITTEN_BYTE: usize = 64;
@@ -48,7 +52,7 @@ pub trait Scripts {
     /// See [`Error`].
     fn run(
         &mut self,
-        cx: &mut Context<'_, '_>,
+        context: &mut Context<'_, '_>,
         owner: ScriptOwner,
         spec: &Spec,
         words: &[Bytes],
@@ -111,26 +115,20 @@ impl ScriptSupervisor for Unsupervised {
 pub struct Runner<S> {
     scripts: S,
     cursors: Cursors,
-    missing: MissingKeys,
-}
-
-/// What a unit needs besides its context.
-struct Unit<'r> {
-    request: &'r RedisExecuteRequest,
-    unit: &'r RedisUnit,
-    scope: &'r dyn Scope,
-    scripts: Option<&'r mut dyn Scripts>,
-    supervisor: &'r dyn ScriptSupervisor,
-    missing: &'r mut MissingKeys,
-    clock: &'r RequestClock,
-    /// Where the request began.
-    start: Savepoint,
+    missing_keys: MissingKeys,
 }
 
 impl<S: Scripts> Runner<S> {
     /// Must be called before each of the shard's commands, of whatever kind.
-    pub fn begin_command(&mut self, tx: &Transaction<'_>) {
-        self.missing.begin_command(tx);
+    pub fn begin_command(&mut self, transaction: &Transaction<'_>) {
+        self.missing_keys.begin_command(transaction);
+    }
+
+    /// Must be called after each of them that takes effect.
+    pub fn end_command(&mut self, transaction: &Transaction<'_>, start: Savepoint) {
+        if !self.missing_keys.is_empty() {
+            self.missing_keys.end_command(transaction, start);
+        }
     }
 
     /// Drops the cursors of erased users, and all compiled scripts, whose sources come with each
@@ -143,101 +141,53 @@ impl<S: Scripts> Runner<S> {
         self.scripts = S::default();
     }
 
-    /// Must be called after each of them that takes effect.
-    pub fn end_command(&mut self, tx: &Transaction<'_>, start: Savepoint) {
-        if !self.missing.is_empty() {
-            self.missing.end_command(tx, start);
-        }
-    }
-
     /// Runs a request that was validated.
     ///
     /// # Errors
-    /// INTERNAL, NOT_READY, and see [`RunMode::Brief`]. Other failures abort only their unit.
+    /// INTERNAL, NOT_READY, and see [`RunMode`]. Other failures abort only their unit.
     pub fn run(
         &mut self,
         request: &RedisExecuteRequest,
-        tx: &mut Transaction<'_>,
+        transaction: &mut Transaction<'_>,
         scope: &dyn Scope,
         mode: RunMode,
     ) -> std::result::Result<RedisExecuteResponse, Failure> {
-        self.run_supervised(request, tx, scope, mode, &Unsupervised)
+        self.run_supervised(request, transaction, scope, mode, &Unsupervised)
     }
 
     /// Like [`Self::run`], with the same errors. Scripts run through `supervisor`.
     pub fn run_supervised(
         &mut self,
         request: &RedisExecuteRequest,
-        tx: &mut Transaction<'_>,
+        transaction: &mut Transaction<'_>,
         scope: &dyn Scope,
         mode: RunMode,
         supervisor: &dyn ScriptSupervisor,
     ) -> std::result::Result<RedisExecuteResponse, Failure> {
-        let prefix = request.key.slice(
-            ..if request.within_user {
-                routing_key(&request.key).len() + 2
-            } else {
-                0
-            },
-        );
-        let work_max = if mode != RunMode::OwnThread {
-            WORK_TARGET
-        } else {
-            tx.limits().write_set_bytes * WORK_PER_WRITTEN_BYTE
-        };
+        let mut run = RequestRun::begin(request, transaction, scope, mode, supervisor);
         let mut results = Vec::with_capacity(request.units.len());
-        let mut work = 0;
-        let mut reply_bytes = 0;
-        let start = tx.savepoint();
-        let clock = &RequestClock::default();
-        clock.allow(SHARED_THREAD_TIME);
+
         for unit in &request.units {
-            if mode == RunMode::OwnThread {
-                clock.allow(unit_time(tx.limits()));
-            }
-            let before = tx.savepoint();
             let is_first = results.is_empty();
-            let mut cx = Context::new(tx, scope, work_max).with_time_limit(clock);
-            cx.prefix = prefix.clone();
-            cx.resp3 = unit.resp3;
-            cx.cursors = Some(&mut self.cursors);
-            let scripts =
-                (mode == RunMode::OwnThread).then_some(&mut self.scripts as &mut dyn Scripts);
-            let outcome = Unit {
-                request,
-                unit,
-                scope,
-                scripts,
-                supervisor,
-                missing: &mut self.missing,
-                clock,
-                start,
-            }
-            .run(&mut cx);
-            work = cx.work.get().saturating_add(work);
-            let result = match outcome.inspect_err(|_| tx.rollback_to(before)) {
+            let result = match self.run_unit(&mut run, unit, transaction) {
                 Ok(result) => result,
-                Err(Error::Failure(failure)) => match failure.reason {
-                    _ if mode == RunMode::Read || tx.scheduling().needs_own_thread() => {
-                        return Err(*failure);
-                    }
-                    Reason::Internal | Reason::NotReady => return Err(*failure),
-                    // Earlier units must not make it fail, so it begins the next request.
-                    Reason::WriteSetTooLarge | Reason::ConditionFailed if !is_first => break,
-                    _ => aborted(&Error::Failure(failure).into(), unit),
-                },
-                Err(malformed) => aborted(&malformed.into(), unit),
+                Err(Error::Failure(failure)) if run.is_ended_by(&failure, transaction) => {
+                    return Err(*failure);
+                }
+                // Earlier units must not make it fail, so it begins the next request.
+                Err(Error::Failure(failure)) if !is_first && may_succeed_alone(&failure) => break,
+                Err(error) => aborted(&error.into(), unit),
             };
-            reply_bytes += result.replies.iter().map(Bytes::len).sum::<usize>();
+
+            run.reply_bytes += result.replies.iter().map(Bytes::len).sum::<usize>();
             results.push(result);
-            if work >= WORK_TARGET
-                || reply_bytes + tx.write_set_bytes() >= BYTES_TARGET
-                || clock.used() >= TIME_TARGET
-            {
+            if run.has_reached_target(transaction) {
                 break;
             }
         }
-        if mode == RunMode::Read && !self.missing.is_empty() {
+
+        // This runner is about to be dropped, and the tokens that it has handed out with it.
+        if mode == RunMode::Read && !self.missing_keys.is_empty() {
             return Err(Failure::new(
                 Reason::ConditionFailed,
                 "only the executor can watch a missing key",
@@ -245,11 +195,293 @@ impl<S: Scripts> Runner<S> {
         }
         Ok(RedisExecuteResponse { results })
     }
+
+    /// Runs a unit, and adds its work to the request's. If it fails, its writes are undone.
+    fn run_unit(
+        &mut self,
+        run: &mut RequestRun<'_>,
+        unit: &RedisUnit,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<RedisResult> {
+        // Elsewhere, no script runs, and all units share the time of the request.
+        let mut scripts: Option<&mut dyn Scripts> = None;
+        if run.mode == RunMode::OwnThread {
+            run.clock.allow(unit_time(transaction.limits()));
+            scripts = Some(&mut self.scripts);
+        }
+
+        let unit_start = transaction.savepoint();
+        let mut context =
+            Context::new(transaction, run.scope, run.unit_work_max).with_time_limit(&run.clock);
+        context.prefix = run.prefix.clone();
+        context.resp3 = unit.resp3;
+        context.cursors = Some(&mut self.cursors);
+
+        let mut unit_run = UnitRun {
+            run,
+            unit,
+            scripts,
+            missing_keys: &mut self.missing_keys,
+        };
+        let outcome = unit_run.execute(&mut context);
+        run.work_spent = run.work_spent.saturating_add(context.work_spent());
+
+        if outcome.is_err() {
+            transaction.rollback_to(unit_start);
+        }
+        outcome
+    }
+}
+
+/// A request while it runs: what its units share, and what they have used so far.
+struct RequestRun<'r> {
+    request: &'r RedisExecuteRequest,
+    scope: &'r dyn Scope,
+    mode: RunMode,
+    supervisor: &'r dyn ScriptSupervisor,
+    /// The [`Context::prefix`] with which each unit begins.
+    prefix: Bytes,
+    unit_work_max: usize,
+    /// Where the request began.
+    start: Savepoint,
+    clock: RequestClock,
+    work_spent: usize,
+    reply_bytes: usize,
+}
+
+impl<'r> RequestRun<'r> {
+    fn begin(
+        request: &'r RedisExecuteRequest,
+        transaction: &mut Transaction<'_>,
+        scope: &'r dyn Scope,
+        mode: RunMode,
+        supervisor: &'r dyn ScriptSupervisor,
+    ) -> Self {
+        let prefix = if request.within_user {
+            let hash_tag_bytes = routing_key(&request.key).len() + "{}".len();
+            request.key.slice(..hash_tag_bytes)
+        } else {
+            Bytes::new()
+        };
+        let unit_work_max = match mode {
+            RunMode::Read | RunMode::SharedThread => WORK_TARGET,
+            RunMode::OwnThread => transaction.limits().write_set_bytes * WORK_PER_WRITTEN_BYTE,
+        };
+
+        let clock = RequestClock::default();
+        clock.allow(SHARED_THREAD_TIME);
+
+        RequestRun {
+            request,
+            scope,
+            mode,
+            supervisor,
+            prefix,
+            unit_work_max,
+            start: transaction.savepoint(),
+            clock,
+            work_spent: 0,
+            reply_bytes: 0,
+        }
+    }
+
+    /// Whether a unit's failure is that of the whole request.
+    fn is_ended_by(&self, failure: &Failure, transaction: &Transaction<'_>) -> bool {
+        let must_run_elsewhere =
+            self.mode == RunMode::Read || transaction.scheduling().needs_own_thread();
+        must_run_elsewhere || matches!(failure.reason, Reason::Internal | Reason::NotReady)
+    }
+
+    /// Whether the request has done enough, and takes no further unit.
+    fn has_reached_target(&self, transaction: &Transaction<'_>) -> bool {
+        self.work_spent >= WORK_TARGET
+            || self.reply_bytes + transaction.write_set_bytes() >= BYTES_TARGET
+            || self.clock.used() >= TIME_TARGET
+    }
+}
+
+/// A unit while it runs: what it needs besides its context.
+struct UnitRun<'r> {
+    run: &'r RequestRun<'r>,
+    unit: &'r RedisUnit,
+    /// `None` unless the request has the shard's own thread.
+    scripts: Option<&'r mut dyn Scripts>,
+    missing_keys: &'r mut MissingKeys,
+}
+
+impl UnitRun<'_> {
+    fn execute(&mut self, context: &mut Context<'_, '_>) -> Result<RedisResult> {
+        if self.has_watched_key_changed(context)? {
+            return Ok(aborted(&Reply::NullArray, self.unit));
+        }
+
+        let mut commands = self.unit.commands.clone();
+        let mut replies = Vec::with_capacity(1);
+        let mut reply_bytes = 0;
+        while !commands.is_empty() {
+            // Splitting is work beside the command's own, and cannot be stopped. Counted in
+            // advance, it runs on the clock, and a long one never on a shared thread.
+            context.spend(request::announced_words(&commands) * ELEMENT_WORK)?;
+            let words = request::take(&mut commands)?;
+
+            // One of Redis's errors is only that command's reply. A failure ends the unit.
+            let reply = match self.run_command(context, &words) {
+                Ok(reply) => reply,
+                Err(error @ Error::Reply(_)) => error.into(),
+                Err(failure @ Error::Failure(_)) => return Err(failure),
+            };
+
+            // Encoding cannot be stopped either, so it only begins if the strings fit.
+            let limits = context.transaction.limits();
+            check_reply_bytes(reply_bytes + reply.bulk_bytes(), limits)?;
+            let encoded = reply.to_bytes(self.unit.resp3);
+            reply_bytes += encoded.len();
+            check_reply_bytes(reply_bytes, limits)?;
+            replies.push(encoded);
+        }
+
+        Ok(RedisResult {
+            replies,
+            is_aborted: false,
+            wait: context.wait.take(),
+        })
+    }
+
+    fn run_command(&mut self, context: &mut Context<'_, '_>, words: &[Bytes]) -> Result<Reply> {
+        // Only a unit's last command can make it wait.
+        context.wait = None;
+
+        let spec = table::find(words)?;
+        if spec.kind == Kind::Write && self.run.request.needs_no_space {
+            let problem = format!("{} needs space", spec.name);
+            return Err(Failure::invalid_field("needs_no_space", problem).into());
+        }
+
+        if spec.is_callable() {
+            context.call(spec, words)
+        } else if spec.kind == Kind::Local {
+            fail(format!(
+                "'{}' needs a connection to the port for Redis's clients",
+                spec.name
+            ))
+        } else if spec.name == "watch" {
+            self.watch(context, &words[1..])
+        } else {
+            self.run_script(context, spec, words)
+        }
+    }
+
+    /// Runs a command of the group "scripting".
+    fn run_script(
+        &mut self,
+        context: &mut Context<'_, '_>,
+        spec: &Spec,
+        words: &[Bytes],
+    ) -> Result<Reply> {
+        let run = self.run;
+        let Some(scripts) = &mut self.scripts else {
+            context.require_own_thread()?;
+            return Err(Failure::internal("only the executor runs scripts").into());
+        };
+
+        // The request's own key may be that of another command, which was only sent together with
+        // this one.
+        let key = match spec.keys_of(words).next() {
+            Some(first_key) => context.stored_key(first_key),
+            None if context.prefix.is_empty() => run.request.key.clone(),
+            None => context.prefix.clone(),
+        };
+        run.scope.check_scripts(&key)?;
+
+        let limits = context.transaction.limits();
+        run.clock
+            .raise_limit(unit_time(limits) + script_time(limits));
+
+        let prefix_before = context.prefix.clone();
+        let mut outcome = None;
+        let mut work = || {
+            let owner = run.scope.script_owner();
+            outcome = Some(scripts.run(context, owner, spec, words, &run.request.scripts));
+        };
+        match script_id(spec, words) {
+            Some(script) => run.supervisor.supervise(&script, &mut work)?,
+            None => work(),
+        }
+        let outcome = outcome.expect("a supervisor runs the script, or fails");
+
+        // A script's choice of database and protocol ends with it, and it never waits.
+        context.prefix = prefix_before;
+        context.resp3 = self.unit.resp3;
+        context.wait = None;
+        outcome
+    }
+
+    /// `WATCH key [key ...]`. It answers with a token for each key, which comes back in a later
+    /// unit.
+    fn watch(&mut self, context: &Context<'_, '_>, keys: &[Bytes]) -> Result<Reply> {
+        let mut tokens = Vec::new();
+        for key in keys {
+            let token = self.watch_token(context, &context.stored_key(key))?;
+            tokens.push(Reply::Integer(token));
+        }
+        Ok(Reply::Array(tokens))
+    }
+
+    fn has_watched_key_changed(&mut self, context: &Context<'_, '_>) -> Result<bool> {
+        let request = self.run.request;
+        for watched in &self.unit.watched {
+            let token = self.watch_token(context, &watched.key)?;
+            if token == watched.token {
+                continue;
+            }
+
+            // Only its own shard knows the token of a missing key. For another user's key, it is
+            // therefore enough that it is still missing.
+            let is_still_missing = token < 0 && watched.token < 0;
+            let is_of_other_user =
+                request.within_user && routing_key(&watched.key) != routing_key(&request.key);
+            if !(is_still_missing && is_of_other_user) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns a number that changes with a key: its version, or a negative one if it is missing.
+    fn watch_token(&mut self, context: &Context<'_, '_>, stored_key: &Bytes) -> Result<i64> {
+        if let Some(value) = context.read_stored(stored_key)? {
+            return Ok(value.version as i64);
+        }
+
+        // The tokens learn of this request's writes only when it has ended.
+        let transaction = context.transaction();
+        context.spend(transaction.write_set_bytes() / 16)?;
+        let mut writes = transaction.written_after(self.run.start, Table::Data);
+        if writes.any(|(written_key, _)| written_key == stored_key) {
+            let message = "a unit cannot watch a key that it has deleted";
+            return Err(Failure::new(Reason::ConditionFailed, message).into());
+        }
+
+        Ok(self.missing_keys.token(stored_key))
+    }
+}
+
+/// Whether a unit may have failed only because of what earlier units of its request have written.
+fn may_succeed_alone(failure: &Failure) -> bool {
+    matches!(
+        failure.reason,
+        Reason::WriteSetTooLarge | Reason::ConditionFailed
+    )
 }
 
 /// Returns the CPU time of a unit without scripts.
 fn unit_time(limits: &Limits) -> Duration {
     Duration::from_millis(limits.call_cpu_ms).max(UNIT_TIME_MIN)
+}
+
+/// Returns the CPU time that a unit with scripts gets in addition.
+fn script_time(limits: &Limits) -> Duration {
+    Duration::from_millis(limits.call_cpu_ms * SCRIPT_CPU_FACTOR)
 }
 
 /// Identifies a command's script by its digest, however it is sent, or a function by its name.
@@ -264,143 +496,18 @@ fn script_id(spec: &Spec, words: &[Bytes]) -> Option<Vec<u8>> {
 }
 
 fn check_reply_bytes(bytes: usize, limits: &Limits) -> Result<()> {
-    if bytes > limits.call_reply_bytes {
-        return Err(Failure::too_large(
-            Reason::ResultTooLarge,
-            "reply",
-            bytes,
-            limits.call_reply_bytes,
-        )
-        .into());
+    let limit = limits.call_reply_bytes;
+    if bytes > limit {
+        return Err(Failure::too_large(Reason::ResultTooLarge, "reply", bytes, limit).into());
     }
     Ok(())
 }
 
+/// Returns the result of a unit that has not taken effect.
 fn aborted(reply: &Reply, unit: &RedisUnit) -> RedisResult {
     RedisResult {
         replies: vec![reply.to_bytes(unit.resp3)],
         is_aborted: true,
         wait: None,
-    }
-}
-
-impl Unit<'_> {
-    fn run(&mut self, cx: &mut Context<'_, '_>) -> Result<RedisResult> {
-        for watched in &self.unit.watched {
-            let token = self.token(cx, &watched.key)?;
-            // Only its own shard knows the token of a missing key.
-            let is_still_missing = token.max(watched.token) < 0
-                && routing_key(&watched.key) != routing_key(&self.request.key)
-                && self.request.within_user;
-            if token != watched.token && !is_still_missing {
-                return Ok(aborted(&Reply::NullArray, self.unit));
-            }
-        }
-        let mut commands = self.unit.commands.clone();
-        let mut replies = Vec::with_capacity(1);
-        let mut bytes = 0;
-        while !commands.is_empty() {
-            // Splitting is work beside the command's own, and cannot be stopped. Counted in
-            // advance, it runs on the clock, and a long one never on a shared thread.
-            cx.spend(request::announced_words(&commands) * ELEMENT_WORK)?;
-            let words = request::take(&mut commands)?;
-
-            let reply = match self.command(cx, &words) {
-                Err(error @ Error::Reply(_)) => error.into(),
-                outcome => outcome?,
-            };
-
-            // Encoding cannot be stopped either, so it only begins if the strings fit.
-            check_reply_bytes(bytes + reply.bulk_bytes(), cx.tx.limits())?;
-            let reply = reply.to_bytes(self.unit.resp3);
-            bytes += reply.len();
-            check_reply_bytes(bytes, cx.tx.limits())?;
-            replies.push(reply);
-        }
-        Ok(RedisResult {
-            replies,
-            is_aborted: false,
-            wait: cx.wait.take(),
-        })
-    }
-
-    fn command(&mut self, cx: &mut Context<'_, '_>, words: &[Bytes]) -> Result<Reply> {
-        cx.wait = None;
-        let spec = table::find(words)?;
-        match (spec.kind, &mut self.scripts) {
-            (Kind::Write, _) if self.request.needs_no_space => Err(Failure::invalid_field(
-                "needs_no_space",
-                format!("{} needs space", spec.name),
-            )
-            .into()),
-            _ if spec.is_callable() => cx.call(spec, words),
-            (Kind::Local, _) => crate::fail(format!(
-                "'{}' needs a connection to the port for Redis's clients",
-                spec.name
-            )),
-            _ if spec.name == "watch" => words[1..]
-                .iter()
-                .map(|key| self.token(cx, &cx.stored_key(key)))
-                .collect::<Result<Vec<_>>>()
-                .map(Reply::array),
-            (_, None) => {
-                cx.require_own_thread()?;
-                Err(Failure::internal("only the executor runs scripts").into())
-            }
-            (_, Some(scripts)) => {
-                // The request's own key may be that of another command, which was only sent
-                // together with this one.
-                let key = match spec.keys_of(words).next() {
-                    Some(first) => cx.stored_key(first),
-                    None if cx.prefix.is_empty() => self.request.key.clone(),
-                    None => cx.prefix.clone(),
-                };
-                self.scope.check_scripts(&key)?;
-                let script_time =
-                    Duration::from_millis(cx.tx.limits().call_cpu_ms * SCRIPT_CPU_FACTOR);
-                self.clock
-                    .raise_limit(unit_time(cx.tx.limits()) + script_time);
-                let prefix = cx.prefix.clone();
-                let mut outcome = None;
-                let mut run = || {
-                    outcome = Some(scripts.run(
-                        cx,
-                        self.scope.script_owner(),
-                        spec,
-                        words,
-                        &self.request.scripts,
-                    ));
-                };
-                match script_id(spec, words) {
-                    Some(script) => self.supervisor.supervise(&script, &mut run)?,
-                    None => run(),
-                }
-                let outcome = outcome.expect("a supervisor runs the script, or fails");
-                cx.prefix = prefix;
-                cx.resp3 = self.unit.resp3;
-                cx.wait = None;
-                outcome
-            }
-        }
-    }
-
-    fn token(&mut self, cx: &Context<'_, '_>, key: &Bytes) -> Result<i64> {
-        if let Some(value) = cx.read(key)? {
-            return Ok(value.version as i64);
-        }
-        // The tokens learn of this request's writes only when it has ended.
-        cx.spend(cx.tx.write_set_bytes() / 16)?;
-        if cx
-            .tx
-            .written_after(self.start, Table::Data)
-            .any(|(written, _)| written == key)
-        {
-            return Err(Failure::new(
-                Reason::ConditionFailed,
-                "a unit cannot watch a key that it has deleted",
-            )
-            .into());
-        }
-        Ok(self.missing.token(key))
     }
 }

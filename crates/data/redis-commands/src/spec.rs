@@ -55,42 +55,85 @@ pub enum Keys {
     Streams,
 }
 
+/// The words of one command that are keys: every `step`-th of `word_count` words from `first` on.
+struct KeyPositions {
+    first: usize,
+    /// It may reach beyond the last word.
+    word_count: usize,
+    step: usize,
+}
+
+impl KeyPositions {
+    fn of(keys: Keys, words: &[Bytes]) -> KeyPositions {
+        match keys {
+            Keys::None => KeyPositions::consecutive(0, 0),
+            Keys::Range(first, last, step) => {
+                let last = last.rem_euclid(words.len() as isize) as usize;
+                KeyPositions {
+                    first,
+                    word_count: last + 1 - first,
+                    step,
+                }
+            }
+            Keys::Counted(count_index) => KeyPositions::after_count(words, count_index),
+            Keys::Store => KeyPositions::after_count(words, 2),
+            Keys::Streams => KeyPositions::after_streams(words),
+        }
+    }
+
+    fn consecutive(first: usize, word_count: usize) -> KeyPositions {
+        KeyPositions {
+            first,
+            word_count,
+            step: 1,
+        }
+    }
+
+    fn after_count(words: &[Bytes], count_index: usize) -> KeyPositions {
+        let count = parse_integer(&words[count_index]).unwrap_or(0);
+        KeyPositions::consecutive(count_index + 1, count.max(0) as usize)
+    }
+
+    fn after_streams(words: &[Bytes]) -> KeyPositions {
+        // The names after GROUP are skipped, since a group or a consumer may be called "streams".
+        let first_option = if is(&words[1], "group") { 4 } else { 1 };
+        let keyword = (first_option..words.len()).find(|index| is(&words[*index], "streams"));
+        let first = keyword.map_or(words.len(), |index| index + 1);
+
+        // The other half has an id for each key.
+        KeyPositions::consecutive(first, (words.len() - first) / 2)
+    }
+}
+
 impl Spec {
     /// Returns a command's keys, as far as it is well-formed. Those in options, as after STORE, are
     /// left out.
     pub fn keys_of<'a>(&self, words: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
-        let counted = |at: usize| {
-            (
-                at + 1,
-                parse_integer(&words[at]).map_or(0, |count| count.max(0) as usize),
-                1,
-            )
+        let destination = match self.keys {
+            Keys::Store => words.get(1),
+            _ => None,
         };
-        let (first, count, step) = match self.keys {
-            Keys::None => (0, 0, 1),
-            Keys::Range(first, last, step) => (
-                first,
-                last.rem_euclid(words.len() as isize) as usize + 1 - first,
-                step,
-            ),
-            Keys::Counted(at) => counted(at),
-            Keys::Store => counted(2),
-            Keys::Streams => {
-                let from = if is(&words[1], "group") { 4 } else { 1 };
-                let first = (from..words.len())
-                    .find(|at| is(&words[*at], "streams"))
-                    .map_or(words.len(), |at| at + 1);
-                (first, (words.len() - first) / 2, 1)
-            }
-        };
-        let destination = words.get(1).filter(|_| self.keys == Keys::Store);
-        destination
-            .into_iter()
-            .chain(words[first..].iter().take(count).step_by(step))
+
+        let positions = KeyPositions::of(self.keys, words);
+        let other_keys = words[positions.first..]
+            .iter()
+            .take(positions.word_count)
+            .step_by(positions.step);
+        destination.into_iter().chain(other_keys)
     }
 
     /// Whether scripts and procedures can call it.
     pub fn is_callable(&self) -> bool {
         self.run.is_some()
+    }
+
+    /// Whether the command may have this many words, with its name.
+    pub(crate) fn accepts_word_count(&self, word_count: usize) -> bool {
+        let word_count = word_count as i64;
+        if self.arity < 0 {
+            word_count >= -self.arity
+        } else {
+            word_count == self.arity
+        }
     }
 }

@@ -1,13 +1,27 @@
 //! All commands. Dispatch, routing, rights, COMMAND and the list in the documentation come from
 //! these rows.
+//!
+//! ```text
+//! "blpop" -3 Free blocks, BUT_LAST => pop::blocking(List, Front);
+//!  │       │ │    │       │           └─ its function, if it has one, and any further parameters
+//!  │       │ │    │       └─ where its keys are
+//!  │       │ │    └─ present if it may wait for other clients
+//!  │       │ └─ its `Kind`
+//!  │       └─ its number of words, with the name; if negative, the least number
+//!  └─ its name, or `command|subcommand`
+//! ```
 
 use std::sync::LazyLock;
 
 use bytes::Bytes;
+use cirrus_proto::v1::ValueType::{Hash, List, Set, Zset};
 use hashbrown::HashMap;
 
 use crate::arguments::{lower, shown};
+use crate::commands::algebra::Operator::{Difference, Intersection, Union};
+use crate::commands::zrange::By;
 use crate::commands::*;
+use crate::ranks::End::{Back, Front};
 use crate::spec::Keys::{Counted, Range, Store, Streams};
 use crate::{Error, Keys, Kind, Result, Spec, fail};
 
@@ -18,8 +32,31 @@ const ALL: Keys = Range(1, -1, 1);
 const SECOND: Keys = Range(2, 2, 1);
 const BUT_LAST: Keys = Range(1, -2, 1);
 
+/// Only this much of a name is looked up. Every command's is shorter.
+const NAME_BYTES_MAX: usize = 32;
+/// The error for an unknown command lists about this much of its arguments.
+const LISTED_BYTES_MAX: usize = 128;
+
+/// Turns the end of a row into its [`Spec::run`]. Parameters follow the context and the arguments.
+macro_rules! run {
+    () => {
+        None
+    };
+    ($($function:ident)::+) => {
+        Some($($function)::+)
+    };
+    ($($function:ident)::+ ($($parameter:expr),+)) => {
+        Some(|context, arguments| $($function)::+(context, arguments, $($parameter),+))
+    };
+}
+
 macro_rules! table {
-    ($($group:literal { $($name:literal $arity:literal $kind:ident $($blocks:ident)?, $keys:expr $(=> $run:expr)?;)* })*) => {
+    ($(
+        $group:literal {$(
+            $name:literal $arity:literal $kind:ident $($blocks:ident)?, $keys:expr
+            $(=> $($function:ident)::+ $(($($parameter:expr),+))?)?;
+        )*}
+    )*) => {
         /// All commands, by group.
         pub static COMMANDS: &[Spec] = &[$($(Spec {
             name: $name,
@@ -28,33 +65,31 @@ macro_rules! table {
             keys: $keys,
             blocks: !stringify!($($blocks)?).is_empty(),
             group: $group,
-            run: table!(@run $($run)?),
+            run: run!($($($function)::+ $(($($parameter),+))?)?),
         },)*)*];
     };
-    (@run) => { None };
-    (@run $run:expr) => { Some($run) };
 }
 
 table! {
     "string" {
         "append" 3 Write, ONE => string::append;
-        "decr" 2 Write, ONE => |cx, args| string::add(cx, &args[1], -1);
+        "decr" 2 Write, ONE => string::add_constant(-1);
         "decrby" 3 Write, ONE => string::decrby;
         "get" 2 Read, ONE => string::get;
         "getdel" 2 Free, ONE => string::getdel;
         "getex" -2 Free, ONE => string::getex;
         "getrange" 4 Read, ONE => string::getrange;
         "getset" 3 Write, ONE => string::getset;
-        "incr" 2 Write, ONE => |cx, args| string::add(cx, &args[1], 1);
+        "incr" 2 Write, ONE => string::add_constant(1);
         "incrby" 3 Write, ONE => string::incrby;
         "incrbyfloat" 3 Write, ONE => string::incrbyfloat;
         "lcs" -3 Read, TWO => lcs::lcs;
         "mget" -2 Read, ALL => string::mget;
         "mset" -3 Write, Range(1, -1, 2) => string::mset;
         "msetnx" -3 Write, Range(1, -1, 2) => string::msetnx;
-        "psetex" 4 Write, ONE => |cx, args| string::setex(cx, args, "px");
+        "psetex" 4 Write, ONE => string::setex("px");
         "set" -3 Write, ONE => string::set;
-        "setex" 4 Write, ONE => |cx, args| string::setex(cx, args, "ex");
+        "setex" 4 Write, ONE => string::setex("ex");
         "setnx" 3 Write, ONE => string::msetnx;
         "setrange" 4 Write, ONE => string::setrange;
         "strlen" 2 Read, ONE => string::strlen;
@@ -62,8 +97,8 @@ table! {
     }
     "bitmap" {
         "bitcount" -2 Read, ONE => bitmap::bitcount;
-        "bitfield" -2 Write, ONE => |cx, args| bitmap::bitfield(cx, args, true);
-        "bitfield_ro" -2 Read, ONE => |cx, args| bitmap::bitfield(cx, args, false);
+        "bitfield" -2 Write, ONE => bitmap::bitfield;
+        "bitfield_ro" -2 Read, ONE => bitmap::bitfield_ro;
         "bitop" -4 Write, Range(2, -1, 1) => bitmap::bitop;
         "bitpos" -3 Read, ONE => bitmap::bitpos;
         "getbit" 3 Read, ONE => bitmap::getbit;
@@ -74,43 +109,43 @@ table! {
         "del" -2 Free, ALL => key::del;
         "dump" 2 Read, ONE => dump::dump;
         "exists" -2 Read, ALL => key::exists;
-        "expire" -3 Free, ONE => |cx, args| expiry::expire(cx, args, "ex");
-        "expireat" -3 Free, ONE => |cx, args| expiry::expire(cx, args, "exat");
-        "expiretime" 2 Read, ONE => |cx, args| expiry::ttl(cx, args, "exat");
+        "expire" -3 Free, ONE => expiry::expire("ex");
+        "expireat" -3 Free, ONE => expiry::expire("exat");
+        "expiretime" 2 Read, ONE => expiry::ttl("exat");
         "keys" 2 Read, NONE => scan::keys;
         "move" 3 Write, ONE => key::move_to_database;
         "object|encoding" 3 Read, SECOND => key::encoding;
         "persist" 2 Free, ONE => expiry::persist;
-        "pexpire" -3 Free, ONE => |cx, args| expiry::expire(cx, args, "px");
-        "pexpireat" -3 Free, ONE => |cx, args| expiry::expire(cx, args, "pxat");
-        "pexpiretime" 2 Read, ONE => |cx, args| expiry::ttl(cx, args, "pxat");
-        "pttl" 2 Read, ONE => |cx, args| expiry::ttl(cx, args, "px");
+        "pexpire" -3 Free, ONE => expiry::expire("px");
+        "pexpireat" -3 Free, ONE => expiry::expire("pxat");
+        "pexpiretime" 2 Read, ONE => expiry::ttl("pxat");
+        "pttl" 2 Read, ONE => expiry::ttl("px");
         "randomkey" 1 Read, NONE => scan::randomkey;
-        "rename" 3 Write, TWO => |cx, args| key::rename(cx, args, true);
-        "renamenx" 3 Write, TWO => |cx, args| key::rename(cx, args, false);
+        "rename" 3 Write, TWO => key::rename;
+        "renamenx" 3 Write, TWO => key::renamenx;
         "restore" -4 Write, ONE => dump::restore;
         "scan" -2 Read, NONE => scan::scan;
-        "sort" -2 Write, ONE => |cx, args| sort::sort(cx, args, true);
-        "sort_ro" -2 Read, ONE => |cx, args| sort::sort(cx, args, false);
+        "sort" -2 Write, ONE => sort::sort;
+        "sort_ro" -2 Read, ONE => sort::sort_ro;
         "touch" -2 Read, ALL => key::exists;
-        "ttl" 2 Read, ONE => |cx, args| expiry::ttl(cx, args, "ex");
+        "ttl" 2 Read, ONE => expiry::ttl("ex");
         "type" 2 Read, ONE => key::value_type;
         "unlink" -2 Free, ALL => key::del;
         "wait" 3 Read, NONE => server::wait;
     }
     "hash" {
-        "hdel" -3 Free, ONE => |cx, args| members::remove_many(cx, args, Hash);
-        "hexists" 3 Read, ONE => |cx, args| members::contains(cx, args, Hash);
+        "hdel" -3 Free, ONE => members::remove_many(Hash);
+        "hexists" 3 Read, ONE => members::contains(Hash);
         "hget" 3 Read, ONE => hash::hget;
         "hgetall" 2 Read, ONE => hash::hgetall;
         "hincrby" 4 Write, ONE => hash::hincrby;
         "hincrbyfloat" 4 Write, ONE => hash::hincrbyfloat;
         "hkeys" 2 Read, ONE => hash::hkeys;
-        "hlen" 2 Read, ONE => |cx, args| members::length(cx, args, Hash);
+        "hlen" 2 Read, ONE => members::length(Hash);
         "hmget" -3 Read, ONE => hash::hmget;
         "hmset" -4 Write, ONE => hash::hmset;
-        "hrandfield" -2 Read, ONE => |cx, args| members::random(cx, args, Hash);
-        "hscan" -3 Read, ONE => |cx, args| scan::members(cx, args, Hash);
+        "hrandfield" -2 Read, ONE => members::random(Hash);
+        "hscan" -3 Read, ONE => scan::members(Hash);
         "hset" -4 Write, ONE => hash::hset;
         "hsetnx" 4 Write, ONE => hash::hsetnx;
         "hstrlen" 3 Read, ONE => hash::hstrlen;
@@ -118,83 +153,83 @@ table! {
     }
     "list" {
         "blmove" 6 Write blocks, TWO => list::lmove;
-        "blmpop" -5 Free blocks, Counted(2) => |cx, args| pop::many(cx, &args[2..], Some(&args[1]), List);
-        "blpop" -3 Free blocks, BUT_LAST => |cx, args| pop::blocking(cx, args, List, FRONT);
-        "brpop" -3 Free blocks, BUT_LAST => |cx, args| pop::blocking(cx, args, List, BACK);
+        "blmpop" -5 Free blocks, Counted(2) => pop::many_blocking(List);
+        "blpop" -3 Free blocks, BUT_LAST => pop::blocking(List, Front);
+        "brpop" -3 Free blocks, BUT_LAST => pop::blocking(List, Back);
         "brpoplpush" 4 Write blocks, TWO => list::rpoplpush;
         "lindex" 3 Read, ONE => list::lindex;
         "linsert" 5 Write, ONE => list::linsert;
         "llen" 2 Read, ONE => list::llen;
         "lmove" 5 Write, TWO => list::lmove;
-        "lmpop" -4 Free, Counted(1) => |cx, args| pop::many(cx, &args[1..], None, List);
-        "lpop" -2 Free, ONE => |cx, args| pop::list(cx, args, FRONT);
+        "lmpop" -4 Free, Counted(1) => pop::many(List);
+        "lpop" -2 Free, ONE => pop::list(Front);
         "lpos" -3 Read, ONE => list::lpos;
-        "lpush" -3 Write, ONE => |cx, args| list::push(cx, &args[1], &args[2..], FRONT);
-        "lpushx" -3 Write, ONE => |cx, args| list::pushx(cx, args, FRONT);
+        "lpush" -3 Write, ONE => list::push(Front);
+        "lpushx" -3 Write, ONE => list::pushx(Front);
         "lrange" 4 Read, ONE => list::lrange;
         "lrem" 4 Free, ONE => list::lrem;
         "lset" 4 Write, ONE => list::lset;
         "ltrim" 4 Free, ONE => list::ltrim;
-        "rpop" -2 Free, ONE => |cx, args| pop::list(cx, args, BACK);
+        "rpop" -2 Free, ONE => pop::list(Back);
         "rpoplpush" 3 Write, TWO => list::rpoplpush;
-        "rpush" -3 Write, ONE => |cx, args| list::push(cx, &args[1], &args[2..], BACK);
-        "rpushx" -3 Write, ONE => |cx, args| list::pushx(cx, args, BACK);
+        "rpush" -3 Write, ONE => list::push(Back);
+        "rpushx" -3 Write, ONE => list::pushx(Back);
     }
     "set" {
         "sadd" -3 Write, ONE => set::sadd;
-        "scard" 2 Read, ONE => |cx, args| members::length(cx, args, Set);
-        "sdiff" -2 Read, ALL => |cx, args| algebra::sets(cx, None, &args[1..], Difference);
-        "sdiffstore" -3 Write, ALL => |cx, args| algebra::sets(cx, Some(&args[1]), &args[2..], Difference);
-        "sinter" -2 Read, ALL => |cx, args| algebra::sets(cx, None, &args[1..], Intersection);
+        "scard" 2 Read, ONE => members::length(Set);
+        "sdiff" -2 Read, ALL => algebra::sets(Difference);
+        "sdiffstore" -3 Write, ALL => algebra::store_sets(Difference);
+        "sinter" -2 Read, ALL => algebra::sets(Intersection);
         "sintercard" -3 Read, Counted(1) => algebra::sintercard;
-        "sinterstore" -3 Write, ALL => |cx, args| algebra::sets(cx, Some(&args[1]), &args[2..], Intersection);
-        "sismember" 3 Read, ONE => |cx, args| members::contains(cx, args, Set);
+        "sinterstore" -3 Write, ALL => algebra::store_sets(Intersection);
+        "sismember" 3 Read, ONE => members::contains(Set);
         "smembers" 2 Read, ONE => set::smembers;
         "smismember" -3 Read, ONE => set::smismember;
         "smove" 4 Write, TWO => set::smove;
         "spop" -2 Free, ONE => set::spop;
-        "srandmember" -2 Read, ONE => |cx, args| members::random(cx, args, Set);
-        "srem" -3 Free, ONE => |cx, args| members::remove_many(cx, args, Set);
-        "sscan" -3 Read, ONE => |cx, args| scan::members(cx, args, Set);
-        "sunion" -2 Read, ALL => |cx, args| algebra::sets(cx, None, &args[1..], Union);
-        "sunionstore" -3 Write, ALL => |cx, args| algebra::sets(cx, Some(&args[1]), &args[2..], Union);
+        "srandmember" -2 Read, ONE => members::random(Set);
+        "srem" -3 Free, ONE => members::remove_many(Set);
+        "sscan" -3 Read, ONE => scan::members(Set);
+        "sunion" -2 Read, ALL => algebra::sets(Union);
+        "sunionstore" -3 Write, ALL => algebra::store_sets(Union);
     }
     "sorted-set" {
-        "bzmpop" -5 Free blocks, Counted(2) => |cx, args| pop::many(cx, &args[2..], Some(&args[1]), Zset);
-        "bzpopmax" -3 Free blocks, BUT_LAST => |cx, args| pop::blocking(cx, args, Zset, BACK);
-        "bzpopmin" -3 Free blocks, BUT_LAST => |cx, args| pop::blocking(cx, args, Zset, FRONT);
-        "zadd" -4 Write, ONE => |cx, args| zset::zadd(cx, args, false);
-        "zcard" 2 Read, ONE => |cx, args| members::length(cx, args, Zset);
-        "zcount" 4 Read, ONE => |cx, args| zrange::count(cx, args, By::Score);
-        "zdiff" -3 Read, Counted(1) => |cx, args| algebra::sorted(cx, args, Difference);
-        "zdiffstore" -4 Write, Store => |cx, args| algebra::store_sorted(cx, args, Difference);
-        "zincrby" 4 Write, ONE => |cx, args| zset::zadd(cx, args, true);
-        "zinter" -3 Read, Counted(1) => |cx, args| algebra::sorted(cx, args, Intersection);
+        "bzmpop" -5 Free blocks, Counted(2) => pop::many_blocking(Zset);
+        "bzpopmax" -3 Free blocks, BUT_LAST => pop::blocking(Zset, Back);
+        "bzpopmin" -3 Free blocks, BUT_LAST => pop::blocking(Zset, Front);
+        "zadd" -4 Write, ONE => zset::zadd;
+        "zcard" 2 Read, ONE => members::length(Zset);
+        "zcount" 4 Read, ONE => zrange::count(By::Score);
+        "zdiff" -3 Read, Counted(1) => algebra::sorted(Difference);
+        "zdiffstore" -4 Write, Store => algebra::store_sorted(Difference);
+        "zincrby" 4 Write, ONE => zset::zincrby;
+        "zinter" -3 Read, Counted(1) => algebra::sorted(Intersection);
         "zintercard" -3 Read, Counted(1) => algebra::zintercard;
-        "zinterstore" -4 Write, Store => |cx, args| algebra::store_sorted(cx, args, Intersection);
-        "zlexcount" 4 Read, ONE => |cx, args| zrange::count(cx, args, By::Member);
-        "zmpop" -4 Free, Counted(1) => |cx, args| pop::many(cx, &args[1..], None, Zset);
+        "zinterstore" -4 Write, Store => algebra::store_sorted(Intersection);
+        "zlexcount" 4 Read, ONE => zrange::count(By::Member);
+        "zmpop" -4 Free, Counted(1) => pop::many(Zset);
         "zmscore" -3 Read, ONE => zset::zmscore;
-        "zpopmax" -2 Free, ONE => |cx, args| pop::sorted(cx, args, BACK);
-        "zpopmin" -2 Free, ONE => |cx, args| pop::sorted(cx, args, FRONT);
-        "zrandmember" -2 Read, ONE => |cx, args| members::random(cx, args, Zset);
-        "zrange" -4 Read, ONE => |cx, args| zrange::range(cx, args, None);
-        "zrangebylex" -4 Read, ONE => |cx, args| zrange::range(cx, args, Some((By::Member, FRONT)));
-        "zrangebyscore" -4 Read, ONE => |cx, args| zrange::range(cx, args, Some((By::Score, FRONT)));
+        "zpopmax" -2 Free, ONE => pop::sorted(Back);
+        "zpopmin" -2 Free, ONE => pop::sorted(Front);
+        "zrandmember" -2 Read, ONE => members::random(Zset);
+        "zrange" -4 Read, ONE => zrange::zrange;
+        "zrangebylex" -4 Read, ONE => zrange::range(By::Member, Front);
+        "zrangebyscore" -4 Read, ONE => zrange::range(By::Score, Front);
         "zrangestore" -5 Write, TWO => zrange::store;
-        "zrank" -3 Read, ONE => |cx, args| zset::rank(cx, args, FRONT);
-        "zrem" -3 Free, ONE => |cx, args| members::remove_many(cx, args, Zset);
-        "zremrangebylex" 4 Free, ONE => |cx, args| zrange::remove(cx, args, By::Member);
-        "zremrangebyrank" 4 Free, ONE => |cx, args| zrange::remove(cx, args, By::Rank);
-        "zremrangebyscore" 4 Free, ONE => |cx, args| zrange::remove(cx, args, By::Score);
-        "zrevrange" -4 Read, ONE => |cx, args| zrange::range(cx, args, Some((By::Rank, BACK)));
-        "zrevrangebylex" -4 Read, ONE => |cx, args| zrange::range(cx, args, Some((By::Member, BACK)));
-        "zrevrangebyscore" -4 Read, ONE => |cx, args| zrange::range(cx, args, Some((By::Score, BACK)));
-        "zrevrank" -3 Read, ONE => |cx, args| zset::rank(cx, args, BACK);
-        "zscan" -3 Read, ONE => |cx, args| scan::members(cx, args, Zset);
+        "zrank" -3 Read, ONE => zset::rank(Front);
+        "zrem" -3 Free, ONE => members::remove_many(Zset);
+        "zremrangebylex" 4 Free, ONE => zrange::remove(By::Member);
+        "zremrangebyrank" 4 Free, ONE => zrange::remove(By::Rank);
+        "zremrangebyscore" 4 Free, ONE => zrange::remove(By::Score);
+        "zrevrange" -4 Read, ONE => zrange::range(By::Rank, Back);
+        "zrevrangebylex" -4 Read, ONE => zrange::range(By::Member, Back);
+        "zrevrangebyscore" -4 Read, ONE => zrange::range(By::Score, Back);
+        "zrevrank" -3 Read, ONE => zset::rank(Back);
+        "zscan" -3 Read, ONE => scan::members(Zset);
         "zscore" 3 Read, ONE => zset::zscore;
-        "zunion" -3 Read, Counted(1) => |cx, args| algebra::sorted(cx, args, Union);
-        "zunionstore" -4 Write, Store => |cx, args| algebra::store_sorted(cx, args, Union);
+        "zunion" -3 Read, Counted(1) => algebra::sorted(Union);
+        "zunionstore" -4 Write, Store => algebra::store_sorted(Union);
     }
     "geo" {
         "geoadd" -5 Write, ONE => geo::geoadd;
@@ -224,10 +259,10 @@ table! {
         "xinfo|stream" -3 Read, SECOND => stream::info::stream;
         "xlen" 2 Read, ONE => stream::entries::xlen;
         "xpending" -3 Read, ONE => stream::pending::xpending;
-        "xrange" -4 Read, ONE => |cx, args| stream::entries::xrange(cx, args, FRONT);
+        "xrange" -4 Read, ONE => stream::entries::xrange(Front);
         "xread" -4 Read blocks, Streams => stream::read::xread;
         "xreadgroup" -7 Write blocks, Streams => stream::read::xread;
-        "xrevrange" -4 Read, ONE => |cx, args| stream::entries::xrange(cx, args, BACK);
+        "xrevrange" -4 Read, ONE => stream::entries::xrange(Back);
         "xsetid" -3 Write, ONE => stream::entries::xsetid;
         "xtrim" -4 Free, ONE => stream::entries::xtrim;
     }
@@ -314,16 +349,27 @@ table! {
     }
 }
 
-/// `None` stands for a command with subcommands.
-static BY_NAME: LazyLock<HashMap<&'static [u8], Option<&'static Spec>>> = LazyLock::new(|| {
-    let containers = COMMANDS
-        .iter()
-        .filter_map(|spec| Some((spec.name.split_once('|')?.0.as_bytes(), None)));
-    COMMANDS
-        .iter()
-        .map(|spec| (spec.name.as_bytes(), Some(spec)))
-        .chain(containers)
-        .collect()
+/// What a name stands for.
+#[derive(Clone, Copy)]
+enum Entry {
+    Command(&'static Spec),
+    /// A command with subcommands, whose rows are named `command|subcommand`.
+    Container,
+}
+
+static BY_NAME: LazyLock<HashMap<&'static [u8], Entry>> = LazyLock::new(|| {
+    let mut entries = HashMap::new();
+    for spec in COMMANDS {
+        entries.insert(spec.name.as_bytes(), Entry::Command(spec));
+    }
+
+    // Containers come second, since one that also has a row of its own must replace that entry.
+    for spec in COMMANDS {
+        if let Some((container, _)) = spec.name.split_once('|') {
+            entries.insert(container.as_bytes(), Entry::Container);
+        }
+    }
+    entries
 });
 
 /// Finds a command's row, and checks the number of its words, which must not be 0.
@@ -331,50 +377,69 @@ static BY_NAME: LazyLock<HashMap<&'static [u8], Option<&'static Spec>>> = LazyLo
 /// # Errors
 /// Those of Redis for an unknown command or subcommand, and for a wrong number of arguments.
 pub fn find(words: &[Bytes]) -> Result<&'static Spec> {
-    let mut buffer = [0; 32];
-    let name = &mut buffer[..words[0].len().min(32)];
-    name.iter_mut()
-        .zip(&words[0][..])
-        .for_each(|(lower, byte)| *lower = byte.to_ascii_lowercase());
-    let spec = match (
-        BY_NAME.get(&*name).filter(|_| !name.contains(&b'|')),
-        words.get(1),
-    ) {
-        (Some(Some(spec)), _) => *spec,
-        (Some(None), None) => COMMANDS
-            .iter()
-            .find(|spec| spec.name.as_bytes() == name)
-            .ok_or_else(|| Error::arity(&lower(name)))?,
-        (Some(None), Some(second)) => {
-            match BY_NAME.get(format!("{}|{}", lower(name), lower(second)).as_bytes()) {
-                Some(Some(spec)) => *spec,
-                _ => {
-                    return fail(format!(
-                        "unknown subcommand '{}'. Try {} HELP.",
-                        shown(second),
-                        shown(name).to_uppercase()
-                    ));
-                }
-            }
-        }
-        (None, _) => {
-            let mut listed = String::new();
-            for word in &words[1..] {
-                let Some(room @ 1..) = 128usize.checked_sub(listed.len()) else {
-                    break;
-                };
-                listed += &format!("'{:.room$}' ", shown(word));
-            }
-            return fail(format!(
-                "unknown command '{}', with args beginning with: {listed}",
-                shown(&words[0])
-            ));
-        }
-    };
-    let count = words.len() as i64;
-    if count == spec.arity || spec.arity < 0 && count >= -spec.arity {
-        Ok(spec)
-    } else {
-        Err(Error::arity(spec.name))
+    let mut buffer = [0; NAME_BYTES_MAX];
+    let name = lower_into(&mut buffer, &words[0]);
+
+    // A subcommand cannot be called by the name of its row.
+    if name.contains(&b'|') {
+        return Err(unknown_command(words));
     }
+
+    let spec = match BY_NAME.get(name) {
+        Some(Entry::Command(spec)) => *spec,
+        Some(Entry::Container) => match words.get(1) {
+            Some(subcommand) => find_subcommand(name, subcommand)?,
+            None => find_bare_container(name)?,
+        },
+        None => return Err(unknown_command(words)),
+    };
+
+    if !spec.accepts_word_count(words.len()) {
+        return Err(Error::arity(spec.name));
+    }
+    Ok(spec)
+}
+
+/// Returns as much of a name as fits the buffer, in lower case. Unlike [`lower`], it allocates
+/// nothing.
+fn lower_into<'a>(buffer: &'a mut [u8], name: &[u8]) -> &'a [u8] {
+    let length = name.len().min(buffer.len());
+    for (lowered, byte) in buffer.iter_mut().zip(name) {
+        *lowered = byte.to_ascii_lowercase();
+    }
+    &buffer[..length]
+}
+
+fn find_subcommand(container: &[u8], subcommand: &[u8]) -> Result<&'static Spec> {
+    let name = format!("{}|{}", lower(container), lower(subcommand));
+    match BY_NAME.get(name.as_bytes()) {
+        Some(Entry::Command(spec)) => Ok(spec),
+        Some(Entry::Container) | None => fail(format!(
+            "unknown subcommand '{}'. Try {} HELP.",
+            shown(subcommand),
+            shown(container).to_uppercase()
+        )),
+    }
+}
+
+/// Finds the row of a container that also works without a subcommand, as COMMAND does.
+fn find_bare_container(name: &[u8]) -> Result<&'static Spec> {
+    let spec = COMMANDS.iter().find(|spec| spec.name.as_bytes() == name);
+    spec.ok_or_else(|| Error::arity(&lower(name)))
+}
+
+fn unknown_command(words: &[Bytes]) -> Error {
+    let mut listed = String::new();
+    for word in &words[1..] {
+        if listed.len() >= LISTED_BYTES_MAX {
+            break;
+        }
+        let room = LISTED_BYTES_MAX - listed.len();
+        listed += &format!("'{:.room$}' ", shown(word));
+    }
+
+    let name = shown(&words[0]);
+    Error::new(format!(
+        "unknown command '{name}', with args beginning with: {listed}"
+    ))
 }

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use cirrus_proto::v1::ValueType;
 
-use super::list::or_unlimited;
-use super::members::{Members, decode_score};
+use super::members::{Member, Members, ScoredMember, SortedSet, decode_score};
 use super::{set, zset};
-use crate::arguments::{Words, at_least, double_or, integer, lower, parse_integer};
+use crate::arguments::{
+    Words, double_or, integer, integer_at_least, lower, or_unlimited, parse_integer,
+};
 use crate::error::ensure;
 use crate::{Context, Error, Reply, Result, fail};
 
@@ -32,11 +33,11 @@ fn sum(one: f64, other: f64) -> f64 {
 }
 
 fn combine(
-    cx: &Context<'_, '_>,
+    context: &Context<'_, '_>,
     mut sources: Sources,
     operator: Operator,
     aggregate: Aggregate,
-) -> Result<Vec<(Bytes, f64)>> {
+) -> Result<Vec<ScoredMember>> {
     if operator != Operator::Difference {
         sources.sort_by_key(|(source, _)| source.len());
     }
@@ -47,11 +48,11 @@ fn combine(
     });
     let mut found = BTreeMap::new();
     for (source, weight) in listed {
-        'members: for (member, score) in source.all(cx)? {
-            cx.check_time(member.len())?;
-            let mut score = or_zero(decode_score(&score) * weight);
+        'members: for Member { name, value } in source.all(context)? {
+            context.check_time(name.len())?;
+            let mut score = or_zero(decode_score(&value) * weight);
             for (other, weight) in searched {
-                match (other.score(cx, &member)?, operator) {
+                match (other.score(context, &name)?, operator) {
                     (Some(more), Operator::Intersection) => {
                         score = aggregate(score, more * weight) + 0.0
                     }
@@ -60,71 +61,101 @@ fn combine(
                 }
             }
             found
-                .entry(member)
+                .entry(name)
                 .and_modify(|earlier| *earlier = aggregate(*earlier, score))
                 .or_insert(score);
         }
     }
-    Ok(found.into_iter().collect())
+    Ok(found
+        .into_iter()
+        .map(|(name, score)| ScoredMember { name, score })
+        .collect())
 }
 
-fn open_sets(cx: &Context<'_, '_>, keys: &[Bytes]) -> Result<Sources> {
+fn open_sets(context: &Context<'_, '_>, keys: &[Bytes]) -> Result<Sources> {
     keys.iter()
-        .map(|key| Ok((Members::open(cx, key, ValueType::Set)?, 1.0)))
+        .map(|key| Ok((Members::open(context, key, ValueType::Set)?, 1.0)))
         .collect()
 }
 
-pub(crate) fn sets(
-    cx: &mut Context<'_, '_>,
-    destination: Option<&Bytes>,
+fn combine_sets(
+    context: &Context<'_, '_>,
     keys: &[Bytes],
     operator: Operator,
+) -> Result<Vec<ScoredMember>> {
+    let mut found = combine(context, open_sets(context, keys)?, operator, sum)?;
+    found.sort_by_cached_key(|member| parse_integer(&member.name));
+    Ok(found)
+}
+
+pub(crate) fn sets(
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
+    operator: Operator,
 ) -> Result<Reply> {
-    let mut found = combine(cx, open_sets(cx, keys)?, operator, sum)?;
-    found.sort_by_cached_key(|(member, _)| parse_integer(member));
-    match destination {
-        Some(key) => Members::store(cx, key, ValueType::Set, &found),
-        None => Ok(set::reply(found)),
-    }
+    let found = combine_sets(context, &arguments[1..], operator)?;
+    Ok(set::reply(found.into_iter().map(|member| member.name)))
+}
+
+pub(crate) fn store_sets(
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
+    operator: Operator,
+) -> Result<Reply> {
+    let found = combine_sets(context, &arguments[2..], operator)?;
+    Members::store_set(
+        context,
+        &arguments[1],
+        found.iter().map(|member| &member.name),
+    )?;
+    Ok(found.len().into())
 }
 
 fn limit(mut words: Words<'_>) -> Result<usize> {
     let mut limit = 0;
-    while words.skip("limit") {
-        limit = at_least(words.value()?, 0, "LIMIT can't be negative")?;
+    while words.accept("limit") {
+        limit = integer_at_least(words.value()?, 0, "LIMIT can't be negative")?;
     }
-    words.end().map(|()| or_unlimited(limit) as usize)
+    words.expect_end().map(|()| or_unlimited(limit) as usize)
 }
 
-pub(crate) fn sintercard(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let count = at_least(&args[1], 1, "numkeys should be greater than 0")?;
-    let mut words = Words(&args[2..]);
+pub(crate) fn sintercard(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let count = integer_at_least(&arguments[1], 1, "numkeys should be greater than 0")?;
+    let mut words = Words(&arguments[2..]);
     let keys = words
         .values(count as usize)
         .or_else(|_| fail("Number of keys can't be greater than number of args"))?;
     Ok(limit(words)?
-        .min(combine(cx, open_sets(cx, keys)?, Operator::Intersection, sum)?.len())
+        .min(
+            combine(
+                context,
+                open_sets(context, keys)?,
+                Operator::Intersection,
+                sum,
+            )?
+            .len(),
+        )
         .into())
 }
 
 /// Opens sorted sets or sets, whose number is the argument at an index. Also returns the options
 /// after them.
 fn open_sorted<'a>(
-    cx: &Context<'_, '_>,
-    args: &'a [Bytes],
+    context: &Context<'_, '_>,
+    arguments: &'a [Bytes],
     at: usize,
 ) -> Result<(Sources, Words<'a>)> {
-    let count = integer(&args[at])?;
-    let mut words = Words(&args[at + 1..]);
+    let count = integer(&arguments[at])?;
+    let mut words = Words(&arguments[at + 1..]);
     ensure(
         count > 0,
         &format!(
             "at least 1 input key is needed for '{}' command",
-            lower(&args[0])
+            lower(&arguments[0])
         ),
     )?;
-    let open = |key: &Bytes| match Members::open(cx, key, ValueType::Zset) {
-        Err(Error::Reply(_)) => Members::open(cx, key, ValueType::Set),
+    let open = |key: &Bytes| match Members::open(context, key, ValueType::Zset) {
+        Err(Error::Reply(_)) => Members::open(context, key, ValueType::Set),
         opened => opened,
     };
     Ok((
@@ -137,20 +168,20 @@ fn open_sorted<'a>(
     ))
 }
 
-pub(crate) fn zintercard(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (sources, words) = open_sorted(cx, args, 1)?;
+pub(crate) fn zintercard(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let (sources, words) = open_sorted(context, arguments, 1)?;
     Ok(limit(words)?
-        .min(combine(cx, sources, Operator::Intersection, sum)?.len())
+        .min(combine(context, sources, Operator::Intersection, sum)?.len())
         .into())
 }
 
 fn query(
-    cx: &Context<'_, '_>,
-    args: &[Bytes],
+    context: &Context<'_, '_>,
+    arguments: &[Bytes],
     operator: Operator,
     is_stored: bool,
-) -> Result<(Vec<(Bytes, f64)>, bool)> {
-    let (mut sources, mut words) = open_sorted(cx, args, 1 + usize::from(is_stored))?;
+) -> Result<(Vec<ScoredMember>, bool)> {
+    let (mut sources, mut words) = open_sorted(context, arguments, 1 + usize::from(is_stored))?;
     let mut aggregate = sum as Aggregate;
     let mut with_scores = false;
     while let Some(keyword) = words.keyword() {
@@ -170,28 +201,26 @@ fn query(
             _ => return Err(Error::SYNTAX),
         }
     }
-    let mut found = combine(cx, sources, operator, aggregate)?;
-    cx.sort_by(&mut found, |one, other| one.1.total_cmp(&other.1))?;
+    let mut found = combine(context, sources, operator, aggregate)?;
+    context.sort_by(&mut found, |one, other| one.score.total_cmp(&other.score))?;
     Ok((found, with_scores))
 }
 
 pub(crate) fn sorted(
-    cx: &mut Context<'_, '_>,
-    args: &[Bytes],
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
     operator: Operator,
 ) -> Result<Reply> {
-    query(cx, args, operator, false).map(|(found, with_scores)| zset::reply(cx, found, with_scores))
+    query(context, arguments, operator, false)
+        .map(|(found, with_scores)| zset::reply(context, found, with_scores))
 }
 
 pub(crate) fn store_sorted(
-    cx: &mut Context<'_, '_>,
-    args: &[Bytes],
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
     operator: Operator,
 ) -> Result<Reply> {
-    Members::store(
-        cx,
-        &args[1],
-        ValueType::Zset,
-        &query(cx, args, operator, true)?.0,
-    )
+    let (found, _) = query(context, arguments, operator, true)?;
+    SortedSet::store(context, &arguments[1], &found)?;
+    Ok(found.len().into())
 }

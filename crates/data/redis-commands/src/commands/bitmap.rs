@@ -6,7 +6,7 @@ use bytes::Bytes;
 use cirrus_kv::Value;
 
 use super::string::{clamped, padded, update};
-use crate::arguments::{Words, either, integer, lower, parse_integer};
+use crate::arguments::{Words, integer, lower, one_of, parse_integer};
 use crate::error::ensure;
 use crate::{Context, Error, Reply, Result, fail};
 
@@ -26,24 +26,24 @@ fn offset(text: &[u8], factor: usize) -> Result<usize> {
     Ok(offset.ok_or_else(|| Error::new("bit offset is not an integer or out of range"))? as usize)
 }
 
-pub(crate) fn getbit(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let at = offset(&args[2], 1)?;
-    Ok(bit(&cx.bytes(&args[1])?, at).into())
+pub(crate) fn getbit(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let at = offset(&arguments[2], 1)?;
+    Ok(bit(&context.get_bytes(&arguments[1])?, at).into())
 }
 
-pub(crate) fn setbit(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let at = offset(&args[2], 1)?;
-    let is_set =
-        either(&args[3], ["0", "1"]).or_else(|_| fail("bit is not an integer or out of range"))?;
-    let old = cx.string(&args[1])?;
-    let mut bytes = padded(cx, old.as_ref(), at / 8 + 1)?;
+pub(crate) fn setbit(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let at = offset(&arguments[2], 1)?;
+    let is_set = one_of(&arguments[3], &[("0", false), ("1", true)])
+        .or_else(|_| fail("bit is not an integer or out of range"))?;
+    let old = context.get_string(&arguments[1])?;
+    let mut bytes = padded(context, old.as_ref(), at / 8 + 1)?;
     let was_set = bit(&bytes, at);
     set_bit(&mut bytes, at, is_set);
-    store_if_changed(cx, &args[1], old, bytes).map(|()| was_set.into())
+    store_if_changed(context, &arguments[1], old, bytes).map(|()| was_set.into())
 }
 
 fn store_if_changed(
-    cx: &mut Context<'_, '_>,
+    context: &mut Context<'_, '_>,
     key: &[u8],
     old: Option<Value>,
     bytes: Vec<u8>,
@@ -51,18 +51,12 @@ fn store_if_changed(
     if old.as_ref().is_some_and(|old| old.value == bytes) {
         Ok(())
     } else {
-        update(cx, key, old, bytes)
+        update(context, key, old, bytes)
     }
 }
 
 fn unit_bits(unit: Option<&Bytes>) -> Result<usize> {
-    Ok(
-        if unit.map_or(Ok(false), |unit| either(unit, ["byte", "bit"]))? {
-            1
-        } else {
-            8
-        },
-    )
+    unit.map_or(Ok(8), |unit| one_of(unit, &[("byte", 8), ("bit", 1)]))
 }
 
 fn bit_range(bytes: &[u8], first: i64, last: i64, unit_bits: usize) -> Range<usize> {
@@ -81,65 +75,65 @@ fn masks(bits: Range<usize>) -> impl Iterator<Item = (usize, u8)> {
     })
 }
 
-pub(crate) fn bitcount(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let Some(Value { value: bytes, .. }) = cx.string(&args[1])? else {
+pub(crate) fn bitcount(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let Some(Value { value: bytes, .. }) = context.get_string(&arguments[1])? else {
         return Ok(Reply::Integer(0));
     };
-    let (first, last) = match args.len() {
+    let (first, last) = match arguments.len() {
         2 => (0, -1),
-        4 | 5 => (integer(&args[2])?, integer(&args[3])?),
+        4 | 5 => (integer(&arguments[2])?, integer(&arguments[3])?),
         _ => return Err(Error::SYNTAX),
     };
     let bits = if last < first && first < 0 {
         0..0
     } else {
-        bit_range(&bytes, first, last, unit_bits(args.get(4))?)
+        bit_range(&bytes, first, last, unit_bits(arguments.get(4))?)
     };
-    cx.spend(bits.len())?;
+    context.spend(bits.len())?;
     Ok(masks(bits)
         .map(|(at, mask)| u64::from((bytes[at] & mask).count_ones()))
         .sum::<u64>()
         .into())
 }
 
-pub(crate) fn bitpos(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let wanted = integer(&args[2])?;
+pub(crate) fn bitpos(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let wanted = integer(&arguments[2])?;
     ensure(matches!(wanted, 0 | 1), "The bit argument must be 1 or 0.")?;
-    let Some(Value { value: bytes, .. }) = cx.string(&args[1])? else {
+    let Some(Value { value: bytes, .. }) = context.get_string(&arguments[1])? else {
         return Ok((-wanted).into());
     };
-    ensure(args.len() <= 6, "syntax error")?;
-    let index = |at: usize, default| args.get(at).map_or(Ok(default), |text| integer(text));
+    ensure(arguments.len() <= 6, "syntax error")?;
+    let index = |at: usize, default| arguments.get(at).map_or(Ok(default), |text| integer(text));
     let first = index(3, 0)?;
-    let unit = unit_bits(args.get(5))?;
+    let unit = unit_bits(arguments.get(5))?;
     let last = index(4, -1)?;
     let bits = bit_range(&bytes, first, last, unit);
-    cx.spend(bits.len())?;
+    context.spend(bits.len())?;
     let mut hits = masks(bits.clone())
         .map(|(at, mask)| (at, mask & if wanted == 1 { bytes[at] } else { !bytes[at] }));
     Ok(match hits.find(|(_, hit)| *hit != 0) {
         Some((at, hit)) => (at * 8 + hit.leading_zeros() as usize).into(),
         // Without an end, zeros follow the string.
-        None if wanted == 0 && args.len() < 5 && !bits.is_empty() => bits.end.into(),
+        None if wanted == 0 && arguments.len() < 5 && !bits.is_empty() => bits.end.into(),
         None => Reply::Integer(-1),
     })
 }
 
-pub(crate) fn bitop(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (start, combine): (u8, fn(u8, u8) -> u8) = match &*lower(&args[1]) {
+pub(crate) fn bitop(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let (start, combine): (u8, fn(u8, u8) -> u8) = match &*lower(&arguments[1]) {
         "and" => (0xff, |one, other| one & other),
         "or" => (0, |one, other| one | other),
         "xor" => (0, |one, other| one ^ other),
-        "not" if args.len() == 4 => (0, |_, byte| !byte),
+        "not" if arguments.len() == 4 => (0, |_, byte| !byte),
         "not" => return fail("BITOP NOT must be called with a single source key."),
         _ => return Err(Error::SYNTAX),
     };
-    let sources = args[3..]
+    let sources = arguments[3..]
         .iter()
-        .map(|key| cx.bytes(key))
+        .map(|key| context.get_bytes(key))
         .collect::<Result<Vec<_>>>()?;
     let length = sources.iter().map(Bytes::len).max().unwrap_or(0);
-    cx.spend(4 * length * sources.len())?;
+    context.spend(4 * length * sources.len())?;
     let value = (0..length)
         .map(|at| {
             sources
@@ -148,14 +142,15 @@ pub(crate) fn bitop(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
                 .fold(start, combine)
         })
         .collect();
-    cx.write(
-        cx.stored_key(&args[2]),
-        (length > 0).then_some(Value {
-            value,
-            ..Value::default()
-        }),
-    )
-    .map(|()| length.into())
+    context
+        .write_stored(
+            context.stored_key(&arguments[2]),
+            (length > 0).then_some(Value {
+                value,
+                ..Value::default()
+            }),
+        )
+        .map(|()| length.into())
 }
 
 /// One operation of BITFIELD.
@@ -229,8 +224,20 @@ impl Field {
     }
 }
 
-pub(crate) fn bitfield(cx: &mut Context<'_, '_>, args: &[Bytes], may_write: bool) -> Result<Reply> {
-    let mut words = Words(&args[2..]);
+pub(crate) fn bitfield(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    run_bitfield(context, arguments, true)
+}
+
+pub(crate) fn bitfield_ro(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    run_bitfield(context, arguments, false)
+}
+
+fn run_bitfield(
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
+    may_write: bool,
+) -> Result<Reply> {
+    let mut words = Words(&arguments[2..]);
     let mut fields = Vec::new();
     let mut overflow = "wrap".to_owned();
     while let Some(keyword) = words.keyword() {
@@ -254,10 +261,12 @@ pub(crate) fn bitfield(cx: &mut Context<'_, '_>, args: &[Bytes], may_write: bool
         may_write || written_bytes.is_none(),
         "BITFIELD_RO only supports the GET subcommand",
     )?;
-    let old = cx.string(&args[1])?;
-    let mut bytes = padded(cx, old.as_ref(), written_bytes.unwrap_or(0))?;
+    let old = context.get_string(&arguments[1])?;
+    let mut bytes = padded(context, old.as_ref(), written_bytes.unwrap_or(0))?;
     let reply = Reply::array(fields.iter().map(|field| field.apply(&mut bytes)));
     written_bytes
-        .map_or(Ok(()), |_| store_if_changed(cx, &args[1], old, bytes))
+        .map_or(Ok(()), |_| {
+            store_if_changed(context, &arguments[1], old, bytes)
+        })
         .map(|()| reply)
 }

@@ -7,26 +7,26 @@ use crate::arguments::{integer, is, lower, shown};
 use crate::error::ensure;
 use crate::{Context, Reply, Result, fail};
 
-fn unit_and_origin_ms(cx: &Context<'_, '_>, form: &str) -> (i64, i64) {
+fn unit_and_origin_ms(context: &Context<'_, '_>, form: &str) -> (i64, i64) {
     (
         if form.starts_with('p') { 1 } else { 1000 },
         if form.ends_with("at") {
             0
         } else {
-            cx.tx.now_ms() as i64
+            context.now_ms() as i64
         },
     )
 }
 
 /// Reads a time that is at least `least`, and returns it in Unix milliseconds.
 pub(super) fn moment(
-    cx: &Context<'_, '_>,
+    context: &Context<'_, '_>,
     command: &[u8],
     form: &str,
     text: &[u8],
     least: i64,
 ) -> Result<u64> {
-    let (unit_ms, origin_ms) = unit_and_origin_ms(cx, form);
+    let (unit_ms, origin_ms) = unit_and_origin_ms(context, form);
     match Some(integer(text)?)
         .filter(|time| *time >= least)
         .and_then(|time| time.checked_mul(unit_ms)?.checked_add(origin_ms))
@@ -39,15 +39,19 @@ pub(super) fn moment(
     }
 }
 
-pub(crate) fn expire(cx: &mut Context<'_, '_>, args: &[Bytes], form: &str) -> Result<Reply> {
+pub(crate) fn expire(
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
+    form: &str,
+) -> Result<Reply> {
     let options = ["nx", "xx", "gt", "lt"];
-    if let Some(unknown) = args[3..]
+    if let Some(unknown) = arguments[3..]
         .iter()
         .find(|word| !options.iter().any(|option| is(word, option)))
     {
         return fail(format!("Unsupported option {}", shown(unknown)));
     }
-    let [nx, xx, gt, lt] = options.map(|option| args[3..].iter().any(|word| is(word, option)));
+    let [nx, xx, gt, lt] = options.map(|option| arguments[3..].iter().any(|word| is(word, option)));
     ensure(
         !(nx && (xx || gt || lt)),
         "NX and XX, GT or LT options at the same time are not compatible",
@@ -56,46 +60,51 @@ pub(crate) fn expire(cx: &mut Context<'_, '_>, args: &[Bytes], form: &str) -> Re
         !(gt && lt),
         "GT and LT options at the same time are not compatible",
     )?;
-    let expires_at_ms = moment(cx, &args[0], form, &args[2], i64::MIN)?;
+    let expires_at_ms = moment(context, &arguments[0], form, &arguments[2], i64::MIN)?;
     let is_refused = |old_ms| match old_ms {
         0 => xx || gt,
         _ => nx || gt && expires_at_ms <= old_ms || lt && expires_at_ms >= old_ms,
     };
-    let Some(old) = cx
-        .get(&args[1])?
+    let Some(old) = context
+        .get(&arguments[1])?
         .filter(|old| !is_refused(old.expires_at_ms))
     else {
         return Ok(false.into());
     };
-    cx.put(
-        &args[1],
-        Value {
-            expires_at_ms,
-            ..old
-        },
-    )
-    .map(|()| true.into())
+    context
+        .put(
+            &arguments[1],
+            Value {
+                expires_at_ms,
+                ..old
+            },
+        )
+        .map(|()| true.into())
 }
 
-pub(crate) fn persist(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let Some(old) = cx.get(&args[1])?.filter(|old| old.expires_at_ms != 0) else {
+pub(crate) fn persist(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let Some(old) = context
+        .get(&arguments[1])?
+        .filter(|old| old.expires_at_ms != 0)
+    else {
         return Ok(false.into());
     };
-    cx.put(
-        &args[1],
-        Value {
-            expires_at_ms: 0,
-            ..old
-        },
-    )
-    .map(|()| true.into())
+    context
+        .put(
+            &arguments[1],
+            Value {
+                expires_at_ms: 0,
+                ..old
+            },
+        )
+        .map(|()| true.into())
 }
 
-pub(crate) fn ttl(cx: &mut Context<'_, '_>, args: &[Bytes], form: &str) -> Result<Reply> {
-    let (unit_ms, origin_ms) = unit_and_origin_ms(cx, form);
+pub(crate) fn ttl(context: &mut Context<'_, '_>, arguments: &[Bytes], form: &str) -> Result<Reply> {
+    let (unit_ms, origin_ms) = unit_and_origin_ms(context, form);
     Ok(Reply::Integer(
-        match cx
-            .get(&args[1])?
+        match context
+            .get(&arguments[1])?
             .map(|value| value.expires_at_ms.try_into().unwrap_or(i64::MAX))
         {
             None => -2,

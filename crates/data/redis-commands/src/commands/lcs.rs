@@ -6,14 +6,14 @@ use crate::arguments::{Words, integer};
 use crate::error::ensure;
 use crate::{Context, Error, Reply, Result};
 
-pub(crate) fn lcs(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let one = cx.get(&args[1])?.unwrap_or_default();
-    let other = cx.get(&args[2])?.unwrap_or_default();
+pub(crate) fn lcs(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let one = context.get(&arguments[1])?.unwrap_or_default();
+    let other = context.get(&arguments[2])?.unwrap_or_default();
     ensure(
         one.collection.is_none() && other.collection.is_none(),
         "The specified keys must contain string values",
     )?;
-    let mut words = Words(&args[3..]);
+    let mut words = Words(&arguments[3..]);
     let mut only_length = false;
     let mut with_indexes = false;
     let mut with_lengths = false;
@@ -31,8 +31,8 @@ pub(crate) fn lcs(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
         !(only_length && with_indexes),
         "If you want both the length and indexes, please just use IDX.",
     )?;
-    cx.spend((one.value.len() + 1) * (other.value.len() + 1) * 8)?;
-    let common = common_positions(cx, &one.value, &other.value)?;
+    context.spend((one.value.len() + 1) * (other.value.len() + 1) * 8)?;
+    let common = common_positions(context, &one.value, &other.value)?;
     if !with_indexes {
         return Ok(if only_length {
             common.len().into()
@@ -58,11 +58,15 @@ pub(crate) fn lcs(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 }
 
 /// Returns where the subsequence's bytes are in both strings, from the last to the first.
-fn common_positions(cx: &Context<'_, '_>, one: &[u8], other: &[u8]) -> Result<Vec<(usize, usize)>> {
+fn common_positions(
+    context: &Context<'_, '_>,
+    one: &[u8],
+    other: &[u8],
+) -> Result<Vec<(usize, usize)>> {
     let width = other.len() + 1;
     let mut lengths = vec![0u32; (one.len() + 1) * width];
     for (row, byte) in one.iter().enumerate() {
-        cx.check_time(width)?;
+        context.check_time(width)?;
         for (at, other_byte) in (row * width..).zip(other) {
             lengths[at + width + 1] = if byte == other_byte {
                 lengths[at] + 1

@@ -1,5 +1,9 @@
 //! What each command does. The order of its checks is that of Redis, since it decides which error a
 //! client gets.
+//!
+//! A command's function gets the [`Context`](crate::Context), and all of the command's words as
+//! `arguments`. The name is at index 0, and [`table::find`](crate::table::find) has checked that
+//! their number fits the arity.
 
 pub(crate) mod algebra;
 pub(crate) mod bitmap;
@@ -20,12 +24,3 @@ pub(crate) mod stream;
 pub(crate) mod string;
 pub(crate) mod zrange;
 pub(crate) mod zset;
-
-pub(crate) use cirrus_proto::v1::ValueType::{Hash, List, Set, Zset};
-
-pub(crate) use self::algebra::Operator::{Difference, Intersection, Union};
-pub(crate) use self::zrange::By;
-
-/// The end at which a command begins.
-pub(crate) const FRONT: bool = false;
-pub(crate) const BACK: bool = true;

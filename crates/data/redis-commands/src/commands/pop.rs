@@ -4,42 +4,43 @@ use bytes::Bytes;
 use cirrus_proto::v1::ValueType;
 
 use super::list;
-use super::members::Members;
-use crate::arguments::{Words, at_least, either, lower, pop_count, take, timeout_ms};
+use super::members::SortedSet;
+use crate::arguments::{Words, integer_at_least, lower, one_of, pop_count, timeout_ms};
 use crate::error::ensure;
+use crate::ranks::{self, End};
 use crate::tree::Tree;
 use crate::{Context, Error, Reply, Result};
 
 /// Returns a list's elements, or a sorted set's members in pairs with their scores; `None` if the
 /// key is missing.
 fn pop(
-    cx: &mut Context<'_, '_>,
+    context: &mut Context<'_, '_>,
     key: &[u8],
     value_type: ValueType,
     count: u64,
-    at_back: bool,
+    end: End,
 ) -> Result<Option<Vec<Reply>>> {
-    let tree = Tree::open(cx, key, value_type)?;
+    let tree = Tree::open(context, key, value_type)?;
     if tree.is_empty() {
         return Ok(None);
     }
     if value_type == ValueType::List {
         return Ok(Some(
-            list::pop(cx, tree, count, at_back)?
+            list::pop(context, tree, count, end)?
                 .into_iter()
                 .map(Reply::from)
                 .collect(),
         ));
     }
-    let mut zset = Members(tree);
-    let taken = take(0..zset.len(), count, at_back);
-    let popped = zset.ranked(cx, taken.clone(), at_back)?;
-    zset.remove_ranked(cx, taken)?;
-    zset.0.save(cx).map(|()| {
+    let mut zset = SortedSet::from_tree(tree);
+    let taken = ranks::take(0..zset.len(), count, end);
+    let popped = zset.range(context, taken.clone(), end)?;
+    zset.remove_range(context, taken)?;
+    zset.save(context).map(|()| {
         Some(
             popped
                 .into_iter()
-                .map(|(member, score)| Reply::pair(member, score))
+                .map(|member| Reply::pair(member.name, member.score))
                 .collect(),
         )
     })
@@ -55,28 +56,32 @@ fn flattened(popped: Vec<Reply>) -> impl Iterator<Item = Reply> {
     })
 }
 
-pub(crate) fn list(cx: &mut Context<'_, '_>, args: &[Bytes], at_back: bool) -> Result<Reply> {
-    Ok(match args {
-        [_, key] => pop(cx, key, ValueType::List, 1, at_back)?
+pub(crate) fn list(context: &mut Context<'_, '_>, arguments: &[Bytes], end: End) -> Result<Reply> {
+    Ok(match arguments {
+        [_, key] => pop(context, key, ValueType::List, 1, end)?
             .and_then(|mut popped| popped.pop())
             .into(),
-        [_, key, count] => pop(cx, key, ValueType::List, pop_count(count)?, at_back)?
+        [_, key, count] => pop(context, key, ValueType::List, pop_count(count)?, end)?
             .map_or(Reply::NullArray, Reply::Array),
-        _ => return Err(Error::arity(&lower(&args[0]))),
+        _ => return Err(Error::arity(&lower(&arguments[0]))),
     })
 }
 
-pub(crate) fn sorted(cx: &mut Context<'_, '_>, args: &[Bytes], at_back: bool) -> Result<Reply> {
-    ensure(args.len() <= 3, "syntax error")?;
+pub(crate) fn sorted(
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
+    end: End,
+) -> Result<Reply> {
+    ensure(arguments.len() <= 3, "syntax error")?;
     let popped = pop(
-        cx,
-        &args[1],
+        context,
+        &arguments[1],
         ValueType::Zset,
-        args.get(2).map_or(Ok(1), pop_count)?,
-        at_back,
+        arguments.get(2).map_or(Ok(1), pop_count)?,
+        end,
     )?
     .unwrap_or_default();
-    Ok(if cx.resp3 && args.len() == 3 {
+    Ok(if context.resp3 && arguments.len() == 3 {
         Reply::Array(popped)
     } else {
         Reply::array(flattened(popped))
@@ -84,54 +89,72 @@ pub(crate) fn sorted(cx: &mut Context<'_, '_>, args: &[Bytes], at_back: bool) ->
 }
 
 pub(crate) fn blocking(
-    cx: &mut Context<'_, '_>,
-    args: &[Bytes],
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
     value_type: ValueType,
-    at_back: bool,
+    end: End,
 ) -> Result<Reply> {
-    let keys = &args[1..args.len() - 1];
-    let timeout = timeout_ms(&args[args.len() - 1])?;
+    let keys = &arguments[1..arguments.len() - 1];
+    let timeout = timeout_ms(&arguments[arguments.len() - 1])?;
     for key in keys {
-        if let Some(popped) = pop(cx, key, value_type, 1, at_back)? {
+        if let Some(popped) = pop(context, key, value_type, 1, end)? {
             return Ok(Reply::array(
                 [key.into()].into_iter().chain(flattened(popped)),
             ));
         }
     }
-    Ok(cx.block(keys, value_type, timeout))
+    Ok(context.block(keys, value_type, timeout))
 }
 
-/// LMPOP, ZMPOP and their blocking forms. The words begin with the number of keys.
+/// LMPOP and ZMPOP.
 pub(crate) fn many(
-    cx: &mut Context<'_, '_>,
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
+    value_type: ValueType,
+) -> Result<Reply> {
+    pop_many(context, &arguments[1..], None, value_type)
+}
+
+/// BLMPOP and BZMPOP.
+pub(crate) fn many_blocking(
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
+    value_type: ValueType,
+) -> Result<Reply> {
+    pop_many(context, &arguments[2..], Some(&arguments[1]), value_type)
+}
+
+/// The words begin with the number of keys.
+fn pop_many(
+    context: &mut Context<'_, '_>,
     words: &[Bytes],
     timeout: Option<&Bytes>,
     value_type: ValueType,
 ) -> Result<Reply> {
-    let key_count = at_least(&words[0], 1, "numkeys should be greater than 0")?;
+    let key_count = integer_at_least(&words[0], 1, "numkeys should be greater than 0")?;
     let mut words = Words(&words[1..]);
     let keys = words.values(key_count as usize)?;
-    let at_back = either(
+    let end = one_of(
         words.value()?,
         if value_type == ValueType::List {
-            list::ENDS
+            &list::ENDS
         } else {
-            ["min", "max"]
+            &[("min", End::Front), ("max", End::Back)]
         },
     )?;
-    let count = if words.skip("count") {
-        at_least(words.value()?, 1, "count should be greater than 0")?
+    let count = if words.accept("count") {
+        integer_at_least(words.value()?, 1, "count should be greater than 0")?
     } else {
         1
     };
-    words.end()?;
+    words.expect_end()?;
     let timeout = timeout.map(|text| timeout_ms(text)).transpose()?;
     for key in keys {
-        if let Some(popped) = pop(cx, key, value_type, count as u64, at_back)? {
+        if let Some(popped) = pop(context, key, value_type, count as u64, end)? {
             return Ok(Reply::pair(key, Reply::Array(popped)));
         }
     }
     Ok(timeout.map_or(Reply::NullArray, |timeout| {
-        cx.block(keys, value_type, timeout)
+        context.block(keys, value_type, timeout)
     }))
 }

@@ -9,7 +9,7 @@ use cirrus_limiter::Tenant;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::ValueType;
 
-use super::members::{self, Members};
+use super::members::{self, Member, Members};
 use crate::arguments::{Words, flush_mode, integer, is, shown};
 use crate::context::{KEY_WORK, reading_work};
 use crate::error::ensure;
@@ -76,16 +76,16 @@ impl<'a> ScanOptions<'a> {
     }
 }
 
-fn matches(cx: &Context<'_, '_>, pattern: &[u8], text: &[u8]) -> Result<bool> {
-    cx.spend(2 * pattern::cost(pattern, text))?;
-    pattern::try_matches(pattern, text, |steps| cx.check_time(steps))
+fn matches(context: &Context<'_, '_>, pattern: &[u8], text: &[u8]) -> Result<bool> {
+    context.spend(2 * pattern::cost(pattern, text))?;
+    pattern::try_matches(pattern, text, |steps| context.check_time(steps))
 }
 
 /// Looks at stored keys with a prefix, from `start` on, until `is_enough` holds for their number
 /// and bytes. Returns those that are wanted, without the database's prefix, and the stored key at
 /// which to go on.
 fn walk(
-    cx: &Context<'_, '_>,
+    context: &Context<'_, '_>,
     (prefix, start): (&[u8], &[u8]),
     options: &ScanOptions<'_>,
     is_enough: &dyn Fn(usize, usize) -> bool,
@@ -100,36 +100,43 @@ fn walk(
     let mut seen = 0;
     let mut bytes = 0;
     let mut outcome = Ok(false);
-    cx.scope.check_scan(prefix, Some(&end))?;
-    cx.tx.scan(start, Some(&end), &mut |stored_key, value| {
-        if is_enough(seen, bytes) {
-            next = Some(Bytes::copy_from_slice(stored_key));
-            return ControlFlow::Break(());
-        }
-        let key = &stored_key[cx.prefix.len()..];
-        let size = value.as_ref().map_or(0, |value| reading_work(value) / 16);
-        seen += usize::from(value.is_some());
-        bytes += stored_key.len() + size;
-        outcome = cx
-            .spend(2 * KEY_WORK + key.len() + 4 * size)
-            .and_then(|()| matches(cx, options.pattern, key));
-        if matches!(outcome, Ok(true))
-            && value.is_some_and(|value| options.wants(value.value_type()))
-            && cx.scope.shows(stored_key)
-        {
-            found.push(Bytes::copy_from_slice(key));
-        }
-        if outcome.is_ok() {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
-    })?;
+    context.scope.check_scan(prefix, Some(&end))?;
+    context
+        .transaction
+        .scan(start, Some(&end), &mut |stored_key, value| {
+            if is_enough(seen, bytes) {
+                next = Some(Bytes::copy_from_slice(stored_key));
+                return ControlFlow::Break(());
+            }
+            let key = &stored_key[context.prefix.len()..];
+            let size = value.as_ref().map_or(0, |value| reading_work(value) / 16);
+            seen += usize::from(value.is_some());
+            bytes += stored_key.len() + size;
+            outcome = context
+                .spend(2 * KEY_WORK + key.len() + 4 * size)
+                .and_then(|()| matches(context, options.pattern, key));
+            if matches!(outcome, Ok(true))
+                && value.is_some_and(|value| options.wants(value.value_type()))
+                && context.scope.shows(stored_key)
+            {
+                found.push(Bytes::copy_from_slice(key));
+            }
+            if outcome.is_ok() {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        })?;
     outcome.map(|_| (found, next))
 }
 
-fn matching(cx: &Context<'_, '_>, pattern: &[u8], from: &[u8], count: usize) -> Result<Vec<Bytes>> {
-    let prefix = cx.stored_key(pattern::literal_prefix(pattern));
+fn matching(
+    context: &Context<'_, '_>,
+    pattern: &[u8],
+    from: &[u8],
+    count: usize,
+) -> Result<Vec<Bytes>> {
+    let prefix = context.stored_key(pattern::literal_prefix(pattern));
     let options = ScanOptions {
         cursor: 0,
         pattern,
@@ -137,7 +144,7 @@ fn matching(cx: &Context<'_, '_>, pattern: &[u8], from: &[u8], count: usize) -> 
         value_type: None,
     };
     Ok(walk(
-        cx,
+        context,
         (&prefix, &names::stored(&prefix, from)),
         &options,
         &|seen, _| seen >= count,
@@ -145,82 +152,91 @@ fn matching(cx: &Context<'_, '_>, pattern: &[u8], from: &[u8], count: usize) -> 
     .0)
 }
 
-pub(crate) fn scan(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let options = ScanOptions::parse(&args[1..], true)?;
-    let prefix = cx.stored_key(pattern::literal_prefix(options.pattern));
-    let cursors = cx
+pub(crate) fn scan(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let options = ScanOptions::parse(&arguments[1..], true)?;
+    let prefix = context.stored_key(pattern::literal_prefix(options.pattern));
+    let cursors = context
         .cursors
         .as_ref()
         .ok_or_else(|| Error::new("a procedure has no cursors: use kv.scan"))?;
     let start = cursors
         .get(options.cursor, &prefix)
         .map_or(prefix.clone(), |(next, _)| next);
-    let (found, next) = walk(cx, (&prefix, &start), &options, &|seen, bytes| {
+    let (found, next) = walk(context, (&prefix, &start), &options, &|seen, bytes| {
         seen >= options.count || bytes >= STEP_BYTES
     })?;
-    let cursor = match (next, &mut cx.cursors) {
+    let cursor = match (next, &mut context.cursors) {
         (Some(next), Some(cursors)) => cursors.add(
             Tenant::of_user(routing_key(&next)),
             &next,
             Vec::new(),
-            cx.tx.now_ms(),
+            context.transaction.now_ms(),
         ),
         _ => 0,
     };
     Ok(Reply::pair(cursor.to_string(), Reply::array(found)))
 }
 
-pub(crate) fn keys(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    matching(cx, &args[1], b"", usize::MAX).map(Reply::array)
+pub(crate) fn keys(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    matching(context, &arguments[1], b"", usize::MAX).map(Reply::array)
 }
 
-pub(crate) fn dbsize(cx: &mut Context<'_, '_>, _: &[Bytes]) -> Result<Reply> {
-    Ok(matching(cx, b"*", b"", usize::MAX)?.len().into())
+pub(crate) fn dbsize(context: &mut Context<'_, '_>, _: &[Bytes]) -> Result<Reply> {
+    Ok(matching(context, b"*", b"", usize::MAX)?.len().into())
 }
 
-pub(crate) fn randomkey(cx: &mut Context<'_, '_>, _: &[Bytes]) -> Result<Reply> {
-    let mut keys = matching(cx, b"*", &[rand::random()], SAMPLED_KEYS)?;
-    keys.append(&mut matching(cx, b"*", b"", SAMPLED_KEYS - keys.len())?);
+pub(crate) fn randomkey(context: &mut Context<'_, '_>, _: &[Bytes]) -> Result<Reply> {
+    let mut keys = matching(context, b"*", &[rand::random()], SAMPLED_KEYS)?;
+    keys.append(&mut matching(
+        context,
+        b"*",
+        b"",
+        SAMPLED_KEYS - keys.len(),
+    )?);
     Ok(keys.get(rand::random_range(0..keys.len().max(1))).into())
 }
 
-pub(crate) fn flushdb(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    flush_mode(&args[1..])?;
-    matching(cx, b"*", b"", usize::MAX)?
+pub(crate) fn flushdb(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    flush_mode(&arguments[1..])?;
+    matching(context, b"*", b"", usize::MAX)?
         .iter()
-        .try_for_each(|key| cx.write(cx.stored_key(key), None))
+        .try_for_each(|key| context.write_stored(context.stored_key(key), None))
         .map(|()| Reply::OK)
 }
 
-pub(crate) fn flushall(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let own = cx.prefix.clone();
-    let reply = flushdb(cx, args)?;
+pub(crate) fn flushall(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let own = context.prefix.clone();
+    let reply = flushdb(context, arguments)?;
     for index in (0..names::DATABASES).filter(|_| names::database_of(&own).is_some()) {
-        cx.prefix = names::database_prefix(index);
-        flushdb(cx, args)?;
+        context.prefix = names::database_prefix(index);
+        flushdb(context, arguments)?;
     }
-    cx.prefix = own;
+    context.prefix = own;
     Ok(reply)
 }
 
 /// HSCAN, SSCAN and ZSCAN. The cursor is the next member's checksum, so it needs no state.
 pub(crate) fn members(
-    cx: &mut Context<'_, '_>,
-    args: &[Bytes],
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
     value_type: ValueType,
 ) -> Result<Reply> {
-    ScanOptions::parse(&args[2..3], false)?;
-    let collection = Members::open(cx, &args[1], value_type)?;
+    ScanOptions::parse(&arguments[2..3], false)?;
+    let collection = Members::open(context, &arguments[1], value_type)?;
     let options = ScanOptions::parse(
-        &args[2..if collection.len() == 0 { 3 } else { args.len() }],
+        &arguments[2..if collection.is_empty() {
+            3
+        } else {
+            arguments.len()
+        }],
         false,
     )?;
     let is_short =
-        |(member, value): &(Bytes, Bytes)| member.len().max(value.len()) <= WHOLE_ELEMENT_BYTES_MAX;
+        |member: &Member| member.name.len().max(member.value.len()) <= WHOLE_ELEMENT_BYTES_MAX;
     let count = if collection.len() <= WHOLE_MAX
         && collection
-            .step(cx, 0, COUNT_MAX, STEP_BYTES)?
-            .0
+            .scan(context, 0, COUNT_MAX, STEP_BYTES)?
+            .members
             .iter()
             .all(is_short)
     {
@@ -228,18 +244,21 @@ pub(crate) fn members(
     } else {
         options.count
     };
-    let (found, cursor) = collection.step(
-        cx,
+    let step = collection.scan(
+        context,
         options.cursor.try_into().unwrap_or(u32::MAX),
         count,
         STEP_BYTES,
     )?;
     let mut words = Vec::new();
-    for (member, value) in found {
-        if matches(cx, options.pattern, &member)? {
-            words.push(member);
+    for Member { name, value } in step.members {
+        if matches(context, options.pattern, &name)? {
+            words.push(name);
             words.extend(members::value_reply(value_type, value).word());
         }
     }
-    Ok(Reply::pair(cursor.to_string(), Reply::array(words)))
+    Ok(Reply::pair(
+        step.next_cursor.to_string(),
+        Reply::array(words),
+    ))
 }

@@ -7,48 +7,48 @@ use cirrus_proto::{Failure, Reason};
 use crate::request;
 use crate::{Context, Error, Reply, Result, names};
 
-pub(crate) fn ping(_: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    match args {
+pub(crate) fn ping(_: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    match arguments {
         [_] => Ok(Reply::status("PONG")),
         [_, message] => Ok(message.into()),
         _ => Err(Error::arity("ping")),
     }
 }
 
-pub(crate) fn select(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    cx.prefix = names::select(&cx.prefix, &args[1])?;
+pub(crate) fn select(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    context.prefix = names::select(&context.prefix, &arguments[1])?;
     Ok(Reply::OK)
 }
 
-pub(crate) fn time(cx: &mut Context<'_, '_>, _: &[Bytes]) -> Result<Reply> {
-    let now_ms = cx
-        .tx
+pub(crate) fn time(context: &mut Context<'_, '_>, _: &[Bytes]) -> Result<Reply> {
+    let now_ms = context
+        .transaction
         .replay()
         .and_then(|replay| replay.now_ms)
-        .unwrap_or(cx.tx.now_ms());
+        .unwrap_or(context.now_ms());
     Ok(Reply::time(now_ms))
 }
 
 /// The leader knows no subscribers. The node with the publisher's connection counts its own.
-pub(crate) fn publish(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    if args[1].len() > names::CHANNEL_BYTES_MAX {
+pub(crate) fn publish(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    if arguments[1].len() > names::CHANNEL_BYTES_MAX {
         return Err(Failure::too_large(
             Reason::KeyTooLarge,
             "channel",
-            args[1].len(),
+            arguments[1].len(),
             names::CHANNEL_BYTES_MAX,
         )
         .into());
     }
     let key = names::stored(
-        &cx.reserved_key(names::MESSAGES),
-        cx.tx.head().revision.to_string().as_bytes(),
+        &context.reserved_key(names::MESSAGES),
+        context.transaction.head().revision.to_string().as_bytes(),
     );
-    cx.write(
+    context.write_stored(
         key,
         Some(Value {
-            value: request::to_bytes(args),
-            expires_at_ms: cx.tx.now_ms(),
+            value: request::to_bytes(arguments),
+            expires_at_ms: context.now_ms(),
             ..Value::default()
         }),
     )?;
@@ -57,8 +57,8 @@ pub(crate) fn publish(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply>
 
 /// Every write has reached a quorum before its reply. Replicas in Redis's sense, which could lag,
 /// do not exist.
-pub(crate) fn wait(_: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    args[1..]
+pub(crate) fn wait(_: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    arguments[1..]
         .iter()
         .try_for_each(|number| crate::arguments::integer(number).map(drop))
         .map(|()| Reply::Integer(0))

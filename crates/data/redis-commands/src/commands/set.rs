@@ -8,63 +8,60 @@ use crate::arguments::pop_count;
 use crate::error::ensure;
 use crate::{Context, Reply, Result};
 
-pub(super) fn reply<T>(members: Vec<(Bytes, T)>) -> Reply {
-    Reply::Set(
-        members
-            .into_iter()
-            .map(|(member, _)| member.into())
-            .collect(),
+pub(super) fn reply(names: impl Iterator<Item = Bytes>) -> Reply {
+    Reply::Set(names.map(Reply::from).collect())
+}
+
+pub(crate) fn sadd(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let mut set = Members::open(context, &arguments[1], ValueType::Set)?;
+    let added = arguments[2..]
+        .iter()
+        .map(|member| set.add(context, member).map(u64::from))
+        .sum::<Result<u64>>()?;
+    set.save(context)?;
+    Ok(added.into())
+}
+
+pub(crate) fn smembers(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let members = Members::open(context, &arguments[1], ValueType::Set)?.all(context)?;
+    Ok(reply(members.into_iter().map(|member| member.name)))
+}
+
+pub(crate) fn smismember(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    Members::open(context, &arguments[1], ValueType::Set)?.reply_for_each(
+        context,
+        &arguments[2..],
+        |found| found.is_some().into(),
     )
 }
 
-pub(crate) fn sadd(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let mut set = Members::open(cx, &args[1], ValueType::Set)?;
-    let added = args[2..]
-        .iter()
-        .map(|member| Ok(u64::from(set.set(cx, member, b"")?.is_none())))
-        .sum::<Result<u64>>()?;
-    set.save(cx, added)
-}
-
-pub(crate) fn smembers(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    Members::open(cx, &args[1], ValueType::Set)?
-        .all(cx)
-        .map(reply)
-}
-
-pub(crate) fn smismember(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    Members::open(cx, &args[1], ValueType::Set)?
-        .each(cx, &args[2..], |found| found.is_some().into())
-}
-
-pub(crate) fn smove(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let mut source = Members::open(cx, &args[1], ValueType::Set)?;
-    if source.len() == 0 || args[1] == args[2] {
-        return Ok(source.get(cx, &args[3])?.is_some().into());
+pub(crate) fn smove(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let mut source = Members::open(context, &arguments[1], ValueType::Set)?;
+    if source.is_empty() || arguments[1] == arguments[2] {
+        return Ok(source.contains(context, &arguments[3])?.into());
     }
-    let mut destination = Members::open(cx, &args[2], ValueType::Set)?;
-    let has_moved = source.remove(cx, &args[3])?;
+    let mut destination = Members::open(context, &arguments[2], ValueType::Set)?;
+    let has_moved = source.remove(context, &arguments[3])?;
     if has_moved {
-        destination.set(cx, &args[3], b"")?;
+        destination.add(context, &arguments[3])?;
     }
-    source.0.save(cx)?;
-    destination.save(cx, has_moved)
+    source.save(context)?;
+    destination.save(context)?;
+    Ok(has_moved.into())
 }
 
-pub(crate) fn spop(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    ensure(args.len() <= 3, "syntax error")?;
-    let count = args.get(2).map(pop_count).transpose()?;
-    let mut set = Members::open(cx, &args[1], ValueType::Set)?;
-    let mut chosen = set.sample(cx, count.unwrap_or(1) as i64)?;
+pub(crate) fn spop(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    ensure(arguments.len() <= 3, "syntax error")?;
+    let count = arguments.get(2).map(pop_count).transpose()?;
+    let mut set = Members::open(context, &arguments[1], ValueType::Set)?;
+    let mut chosen = set.sample(context, count.unwrap_or(1) as i64)?;
     chosen
         .iter()
-        .try_for_each(|(member, _)| set.remove(cx, member).map(drop))?;
-    set.save(
-        cx,
-        if count.is_some() {
-            reply(chosen)
-        } else {
-            chosen.pop().map(|(member, _)| member).into()
-        },
-    )
+        .try_for_each(|member| set.remove(context, &member.name).map(drop))?;
+    set.save(context)?;
+    Ok(if count.is_some() {
+        reply(chosen.into_iter().map(|member| member.name))
+    } else {
+        chosen.pop().map(|member| member.name).into()
+    })
 }

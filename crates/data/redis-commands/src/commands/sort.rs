@@ -3,16 +3,17 @@
 use bytes::Bytes;
 use cirrus_proto::v1::ValueType;
 
+use super::list;
 use super::members::Members;
-use super::{BACK, list};
-use crate::arguments::{Words, double_or};
+use crate::arguments::{Limit, Words, double_or};
+use crate::ranks::End;
 use crate::tree::Tree;
 use crate::{Context, Error, Reply, Result};
 
 /// Returns what a pattern of BY or GET names for an element: the element, a string, or the field of
 /// a hash.
-fn look_up(cx: &Context<'_, '_>, pattern: &[u8], element: &Bytes) -> Result<Option<Bytes>> {
-    cx.spend(crate::context::ELEMENT_WORK + pattern.len() + element.len())?;
+fn look_up(context: &Context<'_, '_>, pattern: &[u8], element: &Bytes) -> Result<Option<Bytes>> {
+    context.spend(crate::context::ELEMENT_WORK + pattern.len() + element.len())?;
     let Some(star) = pattern.iter().position(|byte| *byte == b'*') else {
         return Ok((pattern == b"#").then(|| element.clone()));
     };
@@ -25,26 +26,28 @@ fn look_up(cx: &Context<'_, '_>, pattern: &[u8], element: &Bytes) -> Result<Opti
     ]
     .concat();
     match (
-        cx.get(&key)?.map(|found| (found.value_type(), found.value)),
+        context
+            .get(&key)?
+            .map(|found| (found.value_type(), found.value)),
         arrow,
     ) {
         (Some((ValueType::STRING, value)), None) => Ok(Some(value)),
         (Some((ValueType::Hash, _)), Some(arrow)) => {
-            Members::open(cx, &key, ValueType::Hash)?.get(cx, &rest[arrow + 2..])
+            Members::open(context, &key, ValueType::Hash)?.get(context, &rest[arrow + 2..])
         }
         _ => Ok(None),
     }
 }
 
 fn sorted(
-    cx: &Context<'_, '_>,
+    context: &Context<'_, '_>,
     elements: Vec<Bytes>,
     by: &[u8],
     is_text: bool,
 ) -> Result<Vec<Bytes>> {
     let mut keyed = Vec::new();
     for element in elements {
-        let (number, text) = match look_up(cx, by, &element)? {
+        let (number, text) = match look_up(context, by, &element)? {
             text if is_text => (0.0, text),
             // C's strings end at a zero.
             Some(ref text) if let Some(digits @ [_, ..]) = text.split(|byte| *byte == 0).next() => {
@@ -55,27 +58,34 @@ fn sorted(
             }
             _ => (0.0, Some(element.clone())),
         };
-        cx.spend(crate::context::KEY_WORK)?;
+        context.spend(crate::context::KEY_WORK)?;
         keyed.push(((super::members::encode_score(number), text), element));
     }
-    cx.sort_by(&mut keyed, |one, other| one.0.cmp(&other.0))?;
+    context.sort_by(&mut keyed, |one, other| one.0.cmp(&other.0))?;
     Ok(keyed.into_iter().map(|(_, element)| element).collect())
 }
 
-pub(crate) fn sort(cx: &mut Context<'_, '_>, args: &[Bytes], may_store: bool) -> Result<Reply> {
-    let mut words = Words(&args[2..]);
+pub(crate) fn sort(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    run(context, arguments, true)
+}
+
+pub(crate) fn sort_ro(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    run(context, arguments, false)
+}
+
+fn run(context: &mut Context<'_, '_>, arguments: &[Bytes], may_store: bool) -> Result<Reply> {
+    let mut words = Words(&arguments[2..]);
     let mut by = Some(&b"#"[..]);
     let mut gets = Vec::new();
     let mut destination = None;
     let mut is_descending = false;
     let mut is_text = false;
-    let mut offset = 0;
-    let mut count = -1;
+    let mut limit = Limit::NONE;
     while let Some(keyword) = words.keyword() {
         match &*keyword {
             "asc" | "desc" => is_descending = keyword == "desc",
             "alpha" => is_text = true,
-            "limit" => (offset, count) = words.limit()?,
+            "limit" => limit = words.limit()?,
             "store" if may_store => destination = Some(words.value()?),
             "by" => {
                 by = by.and(Some(&words.value()?[..]).filter(|pattern| pattern.contains(&b'*')))
@@ -84,8 +94,8 @@ pub(crate) fn sort(cx: &mut Context<'_, '_>, args: &[Bytes], may_store: bool) ->
             _ => return Err(Error::SYNTAX),
         }
     }
-    let mut elements = match cx
-        .get(&args[1])?
+    let mut elements = match context
+        .get(&arguments[1])?
         .map_or(ValueType::List, |found| found.value_type())
     {
         value_type @ (ValueType::Set | ValueType::Zset) => {
@@ -94,21 +104,21 @@ pub(crate) fn sort(cx: &mut Context<'_, '_>, args: &[Bytes], may_store: bool) ->
                 by = Some(&b"#"[..]);
                 is_text = true;
             }
-            Members::open(cx, &args[1], value_type)?
-                .all(cx)?
+            Members::open(context, &arguments[1], value_type)?
+                .all(context)?
                 .into_iter()
-                .map(|(member, _)| member)
+                .map(|member| member.name)
                 .collect()
         }
         _ => list::values(
-            cx,
-            &Tree::open(cx, &args[1], ValueType::List)?,
+            context,
+            &Tree::open(context, &arguments[1], ValueType::List)?,
             0..u64::MAX,
-            false,
+            End::Front,
         )?,
     };
     if let Some(by) = by {
-        elements = sorted(cx, elements, by, is_text)?;
+        elements = sorted(context, elements, by, is_text)?;
     }
     if is_descending {
         elements.reverse();
@@ -116,25 +126,25 @@ pub(crate) fn sort(cx: &mut Context<'_, '_>, args: &[Bytes], may_store: bool) ->
     let mut found = Vec::new();
     for element in elements
         .iter()
-        .skip(offset.max(0) as usize)
-        .take(count as usize)
+        .skip(limit.offset.max(0) as usize)
+        .take(limit.count as usize)
     {
         for pattern in gets
             .iter()
             .copied()
             .chain(gets.is_empty().then_some(&b"#"[..]))
         {
-            found.push(look_up(cx, pattern, element)?);
+            found.push(look_up(context, pattern, element)?);
         }
     }
     let Some(destination) = destination else {
         return Ok(Reply::array(found));
     };
-    cx.delete(destination)?;
-    list::push(
-        cx,
+    context.delete(destination)?;
+    list::push_all(
+        context,
         destination,
         &Vec::from_iter(found.into_iter().map(Option::unwrap_or_default)),
-        BACK,
+        End::Back,
     )
 }

@@ -4,12 +4,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use cirrus_kv::Value;
-use cirrus_proto::{Failure, Reason};
 
 use super::expiry::moment;
-use crate::arguments::{Words, double, integer, lower, ranks};
+use crate::arguments::{Words, double, integer, pairs};
 use crate::error::ensure;
-use crate::number::decimal_sum;
+use crate::number::{Decimal, checked_sum, decimal_sum};
+use crate::ranks;
 use crate::{Context, Error, Reply, Result, fail};
 
 fn new(bytes: &Bytes, expires_at_ms: u64) -> Value {
@@ -22,12 +22,12 @@ fn new(bytes: &Bytes, expires_at_ms: u64) -> Value {
 
 /// Stores other bytes with the same expiry and flags.
 pub(super) fn update(
-    cx: &mut Context<'_, '_>,
+    context: &mut Context<'_, '_>,
     key: &[u8],
     old: Option<Value>,
     bytes: impl Into<Bytes>,
 ) -> Result<()> {
-    cx.put(
+    context.put(
         key,
         Value {
             value: bytes.into(),
@@ -37,25 +37,19 @@ pub(super) fn update(
 }
 
 /// Returns a copy that is filled up with zeros to at least this length.
-pub(super) fn padded(cx: &Context<'_, '_>, old: Option<&Value>, length: usize) -> Result<Vec<u8>> {
+pub(super) fn padded(
+    context: &Context<'_, '_>,
+    old: Option<&Value>,
+    length: usize,
+) -> Result<Vec<u8>> {
     ensure(
         length <= 512 << 20,
         "string exceeds maximum allowed size (proto-max-bulk-len)",
     )?;
-    check_size(cx, "value", length)?;
+    context.check_size("value", length)?;
     let mut bytes = old.map(|old| old.value.to_vec()).unwrap_or_default();
     bytes.resize(length.max(bytes.len()), 0);
     Ok(bytes)
-}
-
-/// Checks the size of a value or an element.
-pub(super) fn check_size(cx: &Context<'_, '_>, field: &str, bytes: usize) -> Result<()> {
-    let limit = cx.tx.limits().value_bytes;
-    if bytes > limit {
-        Err(Failure::too_large(Reason::ValueTooLarge, field, bytes, limit).into())
-    } else {
-        Ok(())
-    }
 }
 
 /// The options of SET and GETEX.
@@ -94,128 +88,139 @@ impl<'a> Options<'a> {
     }
 }
 
-pub(crate) fn set(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
+pub(crate) fn set(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let Options {
         must_exist,
         returns_old,
         expiry,
-    } = Options::parse(Words(&args[3..]), true)?;
+    } = Options::parse(Words(&arguments[3..]), true)?;
     let expires_at_ms = match expiry {
-        Some((form, Some(time))) => moment(cx, &args[0], &form, time, 1)?,
-        Some((_, None)) => cx.get(&args[1])?.map_or(0, |old| old.expires_at_ms),
+        Some((form, Some(time))) => moment(context, &arguments[0], &form, time, 1)?,
+        Some((_, None)) => context
+            .get(&arguments[1])?
+            .map_or(0, |old| old.expires_at_ms),
         None => 0,
     };
-    let old = returns_old.then(|| get(cx, args)).transpose()?;
-    if must_exist.is_some() && must_exist != Some(cx.get(&args[1])?.is_some()) {
+    let old = returns_old.then(|| get(context, arguments)).transpose()?;
+    if must_exist.is_some() && must_exist != Some(context.get(&arguments[1])?.is_some()) {
         return Ok(old.into());
     }
-    cx.put(&args[1], new(&args[2], expires_at_ms))
+    context
+        .put(&arguments[1], new(&arguments[2], expires_at_ms))
         .map(|()| old.unwrap_or(Reply::OK))
 }
 
-pub(crate) fn setex(cx: &mut Context<'_, '_>, args: &[Bytes], form: &str) -> Result<Reply> {
-    cx.put(
-        &args[1],
-        new(&args[3], moment(cx, &args[0], form, &args[2], 1)?),
-    )
-    .map(|()| Reply::OK)
+pub(crate) fn setex(
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
+    form: &str,
+) -> Result<Reply> {
+    context
+        .put(
+            &arguments[1],
+            new(
+                &arguments[3],
+                moment(context, &arguments[0], form, &arguments[2], 1)?,
+            ),
+        )
+        .map(|()| Reply::OK)
 }
 
-pub(crate) fn get(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    Ok(cx.string(&args[1])?.map(|found| found.value).into())
+pub(crate) fn get(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    Ok(context
+        .get_string(&arguments[1])?
+        .map(|found| found.value)
+        .into())
 }
 
-pub(crate) fn getdel(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let old = get(cx, args)?;
-    cx.delete(&args[1]).map(|_| old)
+pub(crate) fn getdel(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let old = get(context, arguments)?;
+    context.delete(&arguments[1]).map(|_| old)
 }
 
-pub(crate) fn getset(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let old = get(cx, args)?;
-    cx.put(&args[1], new(&args[2], 0)).map(|()| old)
+pub(crate) fn getset(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let old = get(context, arguments)?;
+    context
+        .put(&arguments[1], new(&arguments[2], 0))
+        .map(|()| old)
 }
 
-pub(crate) fn getex(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let options = Options::parse(Words(&args[2..]), false)?;
-    let Some(old) = cx.string(&args[1])? else {
+pub(crate) fn getex(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let options = Options::parse(Words(&arguments[2..]), false)?;
+    let Some(old) = context.get_string(&arguments[1])? else {
         return Ok(Reply::Null);
     };
     match options.expiry {
-        Some((form, Some(time))) => cx.put(
-            &args[1],
+        Some((form, Some(time))) => context.put(
+            &arguments[1],
             Value {
-                expires_at_ms: moment(cx, &args[0], &form, time, 1)?,
+                expires_at_ms: moment(context, &arguments[0], &form, time, 1)?,
                 ..old.clone()
             },
         )?,
-        Some((_, None)) => _ = super::expiry::persist(cx, args)?,
+        Some((_, None)) => _ = super::expiry::persist(context, arguments)?,
         None => {}
     }
     Ok(old.value.into())
 }
 
-pub(crate) fn mget(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
+pub(crate) fn mget(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let one = |key: &Bytes| {
-        Ok(cx
+        Ok(context
             .get(key)?
             .filter(|found| found.collection.is_none())
             .map(|found| found.value)
             .into())
     };
-    args[1..]
+    arguments[1..]
         .iter()
         .map(one)
         .collect::<Result<_>>()
         .map(Reply::Array)
 }
 
-/// Returns the arguments from an index on, two by two.
-pub(super) fn pairs(args: &[Bytes], from: usize) -> Result<&[[Bytes; 2]]> {
-    let (pairs, rest) = args[from..].as_chunks();
-    if rest.is_empty() {
-        Ok(pairs)
-    } else {
-        Err(Error::arity(&lower(&args[0])))
-    }
-}
-
-pub(crate) fn mset(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    pairs(args, 1)?
+pub(crate) fn mset(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    pairs(arguments, 1)?
         .iter()
-        .try_for_each(|[key, value]| cx.put(key, new(value, 0)))
+        .try_for_each(|[key, value]| context.put(key, new(value, 0)))
         .map(|()| Reply::OK)
 }
 
-pub(crate) fn msetnx(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    for [key, _] in pairs(args, 1)? {
-        if cx.get(key)?.is_some() {
+pub(crate) fn msetnx(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    for [key, _] in pairs(arguments, 1)? {
+        if context.get(key)?.is_some() {
             return Ok(false.into());
         }
     }
-    mset(cx, args).map(|_| true.into())
+    mset(context, arguments).map(|_| true.into())
 }
 
-pub(crate) fn strlen(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    Ok(cx.bytes(&args[1])?.len().into())
+pub(crate) fn strlen(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    Ok(context.get_bytes(&arguments[1])?.len().into())
 }
 
-pub(crate) fn append(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let old = cx.string(&args[1])?;
-    let bytes = [old.as_ref().map_or(&[][..], |old| &old.value), &args[2]].concat();
+pub(crate) fn append(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let old = context.get_string(&arguments[1])?;
+    let bytes = [
+        old.as_ref().map_or(&[][..], |old| &old.value),
+        &arguments[2],
+    ]
+    .concat();
     let length = bytes.len();
-    update(cx, &args[1], old, bytes).map(|()| length.into())
+    update(context, &arguments[1], old, bytes).map(|()| length.into())
 }
 
 /// Unlike in a list, a last index before the start means the first byte.
 pub(super) fn clamped(first: i64, last: i64, length: usize) -> Range<usize> {
-    let Range { start, end } = ranks(first, last.max(-(length as i64)), length as u64);
+    let Range { start, end } =
+        ranks::from_indexes(first, last.max(-(length as i64)), length as u64);
     start as usize..end as usize
 }
 
-pub(crate) fn getrange(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let first = integer(&args[2])?;
-    let last = integer(&args[3])?;
-    let bytes = cx.bytes(&args[1])?;
+pub(crate) fn getrange(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let first = integer(&arguments[2])?;
+    let last = integer(&arguments[3])?;
+    let bytes = context.get_bytes(&arguments[1])?;
     Ok(bytes
         .slice(if last < first && first < 0 {
             0..0
@@ -225,51 +230,63 @@ pub(crate) fn getrange(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply
         .into())
 }
 
-pub(crate) fn setrange(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let start = usize::try_from(integer(&args[2])?).or_else(|_| fail("offset is out of range"))?;
-    if args[3].is_empty() {
-        return strlen(cx, args);
+pub(crate) fn setrange(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let start =
+        usize::try_from(integer(&arguments[2])?).or_else(|_| fail("offset is out of range"))?;
+    if arguments[3].is_empty() {
+        return strlen(context, arguments);
     }
-    let old = cx.string(&args[1])?;
-    let end = start + args[3].len();
-    let mut bytes = padded(cx, old.as_ref(), end)?;
-    bytes[start..end].copy_from_slice(&args[3]);
+    let old = context.get_string(&arguments[1])?;
+    let end = start + arguments[3].len();
+    let mut bytes = padded(context, old.as_ref(), end)?;
+    bytes[start..end].copy_from_slice(&arguments[3]);
     let length = bytes.len();
-    update(cx, &args[1], old, bytes).map(|()| length.into())
+    update(context, &arguments[1], old, bytes).map(|()| length.into())
 }
 
-pub(super) fn checked_sum(number: i64, delta: i64) -> Result<i64> {
-    number
-        .checked_add(delta)
-        .ok_or_else(|| Error::new("increment or decrement would overflow"))
-}
-
-pub(crate) fn add(cx: &mut Context<'_, '_>, key: &[u8], delta: i64) -> Result<Reply> {
-    let old = cx.string(key)?;
+fn add(context: &mut Context<'_, '_>, key: &[u8], delta: i64) -> Result<Reply> {
+    let old = context.get_string(key)?;
     let sum = checked_sum(
         old.as_ref().map_or(Ok(0), |old| integer(&old.value))?,
         delta,
     )?;
-    update(cx, key, old, sum.to_string()).map(|()| sum.into())
+    update(context, key, old, sum.to_string()).map(|()| sum.into())
 }
 
-pub(crate) fn incrby(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    add(cx, &args[1], integer(&args[2])?)
+/// INCR and DECR.
+pub(crate) fn add_constant(
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
+    delta: i64,
+) -> Result<Reply> {
+    add(context, &arguments[1], delta)
 }
 
-pub(crate) fn decrby(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
+pub(crate) fn incrby(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    add(context, &arguments[1], integer(&arguments[2])?)
+}
+
+pub(crate) fn decrby(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     add(
-        cx,
-        &args[1],
-        integer(&args[2])?
+        context,
+        &arguments[1],
+        integer(&arguments[2])?
             .checked_neg()
             .ok_or_else(|| Error::new("decrement would overflow"))?,
     )
 }
 
-pub(crate) fn incrbyfloat(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let old = cx.string(&args[1])?;
+pub(crate) fn incrbyfloat(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let old = context.get_string(&arguments[1])?;
     let text = old.as_ref().map_or(&b"0"[..], |old| &old.value);
-    let sum = decimal_sum([(text, double(text)?), (&args[2], double(&args[2])?)])?;
-    update(cx, &args[1], old, sum.clone()).map(|()| sum.into())
+    let number = Decimal {
+        text,
+        value: double(text)?,
+    };
+    let delta = Decimal {
+        text: &arguments[2],
+        value: double(&arguments[2])?,
+    };
+    let sum = decimal_sum(number, delta)?;
+    update(context, &arguments[1], old, sum.clone()).map(|()| sum.into())
 }

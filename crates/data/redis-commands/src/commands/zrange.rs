@@ -3,12 +3,12 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use cirrus_proto::v1::ValueType;
 
-use super::members::{Members, encode_score};
+use super::members::{EncodedScore, ScoredMember, SortedSet, encode_score};
 use super::zset;
-use crate::arguments::{Words, double_or, integer, ranks, take};
+use crate::arguments::{Limit, Words, double_or, integer};
 use crate::error::ensure;
+use crate::ranks::{self, End};
 use crate::{Context, Error, Reply, Result, fail};
 
 /// What the bounds of a range are.
@@ -20,7 +20,7 @@ pub(crate) enum By {
 }
 
 /// Returns the lowest encoded score that lies in a range, or beyond it.
-fn score_bound(text: &[u8], is_upper: bool) -> Result<[u8; 8]> {
+fn score_bound(text: &[u8], is_upper: bool) -> Result<EncodedScore> {
     let (number, is_open) = text
         .strip_prefix(b"(")
         .map_or((text, false), |number| (number, true));
@@ -44,32 +44,35 @@ fn member_bound(text: &[u8], is_upper: bool) -> Result<Option<Vec<u8>>> {
 }
 
 fn open(
-    cx: &Context<'_, '_>,
+    context: &Context<'_, '_>,
     key: &[u8],
     by: By,
     min: &[u8],
     max: &[u8],
-) -> Result<(Members, Range<u64>)> {
-    let open = || Members::open(cx, key, ValueType::Zset);
+) -> Result<(SortedSet, Range<u64>)> {
+    let open = || SortedSet::open(context, key);
     let (found, zset) = match by {
         By::Rank => {
             let first = integer(min)?;
             let last = integer(max)?;
             let zset = open()?;
-            (ranks(first, last, zset.len()), zset)
+            (ranks::from_indexes(first, last, zset.len()), zset)
         }
         By::Score => {
             let start = score_bound(min, false)?;
             let end = score_bound(max, true)?;
             let zset = open()?;
-            (zset.rank(cx, &start, b"")?..zset.rank(cx, &end, b"")?, zset)
+            (
+                zset.count_below(context, start)?..zset.count_below(context, end)?,
+                zset,
+            )
         }
         By::Member => {
             let start = member_bound(min, false)?;
             let end = member_bound(max, true)?;
             let zset = open()?;
             (
-                rank_of_name(cx, &zset, start)?..rank_of_name(cx, &zset, end)?,
+                rank_of_name(context, &zset, start)?..rank_of_name(context, &zset, end)?,
                 zset,
             )
         }
@@ -79,13 +82,13 @@ fn open(
 
 /// Redis defines this only if all scores are equal. A binary search also serves those whose scores
 /// rise with the names.
-fn rank_of_name(cx: &Context<'_, '_>, zset: &Members, name: Option<Vec<u8>>) -> Result<u64> {
+fn rank_of_name(context: &Context<'_, '_>, zset: &SortedSet, name: Option<Vec<u8>>) -> Result<u64> {
     let (Some(name), mut low, mut high) = (name, 0, zset.len()) else {
         return Ok(zset.len());
     };
     while low < high {
         let middle = u64::midpoint(low, high);
-        (low, high) = if zset.ranked(cx, middle..middle + 1, false)?[0].0 < name {
+        (low, high) = if zset.range(context, middle..middle + 1, End::Front)?[0].name < name {
             (middle + 1, high)
         } else {
             (low, middle)
@@ -97,30 +100,30 @@ fn rank_of_name(cx: &Context<'_, '_>, zset: &Members, name: Option<Vec<u8>>) -> 
 /// Runs ZRANGE or one of its older forms, whose names say what its options would. Also returns
 /// whether scores are wanted.
 fn query(
-    cx: &Context<'_, '_>,
-    args: &[Bytes],
-    form: Option<(By, bool)>,
+    context: &Context<'_, '_>,
+    arguments: &[Bytes],
+    form: Option<(By, End)>,
     is_stored: bool,
-) -> Result<(Vec<(Bytes, f64)>, bool)> {
-    let (mut by, mut backwards) = form.unzip();
-    let mut words = Words(&args[4..]);
+) -> Result<(Vec<ScoredMember>, bool)> {
+    let (mut by, mut from) = form.unzip();
+    let mut words = Words(&arguments[4..]);
     let mut with_scores = false;
-    let mut offset = 0;
-    let mut count = -1;
+    let mut limit = Limit::NONE;
     while let Some(keyword) = words.keyword() {
         match &*keyword {
             "withscores" if !is_stored => with_scores = true,
-            "limit" => (offset, count) = words.limit()?,
-            "rev" if backwards.is_none() => backwards = Some(true),
+            "limit" => limit = words.limit()?,
+            "rev" if from.is_none() => from = Some(End::Back),
             "byscore" if by.is_none() => by = Some(By::Score),
             "bylex" if by.is_none() => by = Some(By::Member),
             _ => return Err(Error::SYNTAX),
         }
     }
     let by = by.unwrap_or(By::Rank);
-    let backwards = backwards == Some(true);
+    let from = from.unwrap_or(End::Front);
+    let backwards = from == End::Back;
     ensure(
-        count == -1 || by != By::Rank,
+        limit.count == -1 || by != By::Rank,
         "syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
     )?;
     ensure(
@@ -128,52 +131,62 @@ fn query(
         "syntax error, WITHSCORES not supported in combination with BYLEX",
     )?;
     let (min, max) = if backwards && by != By::Rank {
-        (&args[3], &args[2])
+        (&arguments[3], &arguments[2])
     } else {
-        (&args[2], &args[3])
+        (&arguments[2], &arguments[3])
     };
-    let (zset, found) = open(cx, &args[1], by, min, max)?;
+    let (zset, found) = open(context, &arguments[1], by, min, max)?;
     let found = match by {
         By::Rank if backwards => zset.len() - found.end..zset.len() - found.start,
         By::Rank => found,
         // Negative numbers become huge ones: such an offset skips everything, and such a count is
         // no limit.
-        _ => take(
-            take(
+        _ => ranks::take(
+            ranks::take(
                 found.clone(),
-                (found.end - found.start).saturating_sub(offset as u64),
-                !backwards,
+                (found.end - found.start).saturating_sub(limit.offset as u64),
+                from.opposite(),
             ),
-            count as u64,
-            backwards,
+            limit.count as u64,
+            from,
         ),
     };
-    Ok((zset.ranked(cx, found, backwards)?, with_scores))
+    Ok((zset.range(context, found, from)?, with_scores))
 }
 
+pub(crate) fn zrange(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    reply(context, arguments, None)
+}
+
+/// The older forms of ZRANGE.
 pub(crate) fn range(
-    cx: &mut Context<'_, '_>,
-    args: &[Bytes],
-    form: Option<(By, bool)>,
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
+    by: By,
+    from: End,
 ) -> Result<Reply> {
-    query(cx, args, form, false).map(|(found, with_scores)| zset::reply(cx, found, with_scores))
+    reply(context, arguments, Some((by, from)))
 }
 
-pub(crate) fn store(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    Members::store(
-        cx,
-        &args[1],
-        ValueType::Zset,
-        &query(cx, &args[1..], None, true)?.0,
-    )
+fn reply(context: &Context<'_, '_>, arguments: &[Bytes], form: Option<(By, End)>) -> Result<Reply> {
+    query(context, arguments, form, false)
+        .map(|(found, with_scores)| zset::reply(context, found, with_scores))
 }
 
-pub(crate) fn count(cx: &mut Context<'_, '_>, args: &[Bytes], by: By) -> Result<Reply> {
-    open(cx, &args[1], by, &args[2], &args[3]).map(|(_, found)| (found.end - found.start).into())
+pub(crate) fn store(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let (found, _) = query(context, &arguments[1..], None, true)?;
+    SortedSet::store(context, &arguments[1], &found)?;
+    Ok(found.len().into())
 }
 
-pub(crate) fn remove(cx: &mut Context<'_, '_>, args: &[Bytes], by: By) -> Result<Reply> {
-    let (mut zset, found) = open(cx, &args[1], by, &args[2], &args[3])?;
-    zset.remove_ranked(cx, found.clone())?;
-    zset.save(cx, found.end - found.start)
+pub(crate) fn count(context: &mut Context<'_, '_>, arguments: &[Bytes], by: By) -> Result<Reply> {
+    open(context, &arguments[1], by, &arguments[2], &arguments[3])
+        .map(|(_, found)| (found.end - found.start).into())
+}
+
+pub(crate) fn remove(context: &mut Context<'_, '_>, arguments: &[Bytes], by: By) -> Result<Reply> {
+    let (mut zset, found) = open(context, &arguments[1], by, &arguments[2], &arguments[3])?;
+    zset.remove_range(context, found.clone())?;
+    zset.save(context)?;
+    Ok((found.end - found.start).into())
 }

@@ -1,36 +1,48 @@
 //! Single members of sorted sets.
 
 use bytes::Bytes;
-use cirrus_proto::v1::ValueType;
 
-use super::members::{Members, decode_score, encode_score};
+use super::members::{ScoredMember, SortedSet};
 use crate::arguments::{Words, double};
 use crate::error::ensure;
+use crate::ranks::End;
 use crate::{Context, Error, Reply, Result};
 
-pub(super) fn reply(cx: &Context<'_, '_>, scored: Vec<(Bytes, f64)>, with_scores: bool) -> Reply {
+pub(super) fn reply(
+    context: &Context<'_, '_>,
+    scored: Vec<ScoredMember>,
+    with_scores: bool,
+) -> Reply {
     match with_scores {
-        true => cx.pairs(
+        true => context.pairs_reply(
             scored
                 .into_iter()
-                .map(|(member, score)| [member.into(), score.into()])
+                .map(|member| [member.name.into(), member.score.into()])
                 .collect(),
         ),
-        false => Reply::array(scored.into_iter().map(|(member, _)| member)),
+        false => Reply::array(scored.into_iter().map(|member| member.name)),
     }
 }
 
-pub(crate) fn zadd(cx: &mut Context<'_, '_>, args: &[Bytes], increments: bool) -> Result<Reply> {
-    let mut words = Words(&args[2..]);
+pub(crate) fn zadd(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    add(context, arguments, false)
+}
+
+pub(crate) fn zincrby(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    add(context, arguments, true)
+}
+
+fn add(context: &mut Context<'_, '_>, arguments: &[Bytes], increments: bool) -> Result<Reply> {
+    let mut words = Words(&arguments[2..]);
     let mut flags = [false, false, false, false, false, increments];
     while let Some(index) = ["nx", "xx", "gt", "lt", "ch", "incr"]
         .iter()
-        .position(|flag| words.skip(flag))
+        .position(|flag| words.accept(flag))
     {
         flags[index] = true;
     }
     let [nx, xx, gt, lt, counts_changes, increments] = flags;
-    let (pairs @ [_, ..], []) = words.0.as_chunks() else {
+    let (pairs @ [_, ..], []) = words.remaining().as_chunks() else {
         return Err(Error::SYNTAX);
     };
     ensure(
@@ -49,12 +61,12 @@ pub(crate) fn zadd(cx: &mut Context<'_, '_>, args: &[Bytes], increments: bool) -
         .iter()
         .map(|[score, _]| double(score))
         .collect::<Result<Vec<_>>>()?;
-    let mut zset = Members::open(cx, &args[1], ValueType::Zset)?;
+    let mut zset = SortedSet::open(context, &arguments[1])?;
     let mut count = 0u64;
     let mut last = None;
     for ([_, member], mut score) in pairs.iter().zip(scores) {
         match if flags.contains(&true) {
-            zset.score(cx, member)?
+            zset.score(context, member)?
         } else {
             None
         } {
@@ -69,58 +81,52 @@ pub(crate) fn zadd(cx: &mut Context<'_, '_>, args: &[Bytes], increments: bool) -
                 }
             }
         }
-        count += u64::from(
-            zset.set(cx, member, &encode_score(score))?
-                .is_none_or(|old| counts_changes && decode_score(&old) != score),
-        );
+        let old = zset.insert(context, member, score)?;
+        count += u64::from(old.is_none_or(|old| counts_changes && old != score));
         last = Some(score);
     }
-    zset.save(
-        cx,
-        if increments {
-            Reply::from(last)
-        } else {
-            count.into()
-        },
-    )
-}
-
-pub(crate) fn zscore(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    Ok(Members::open(cx, &args[1], ValueType::Zset)?
-        .score(cx, &args[2])?
-        .into())
-}
-
-pub(crate) fn zmscore(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    Members::open(cx, &args[1], ValueType::Zset)?.each(cx, &args[2..], |score| {
-        score.as_deref().map(decode_score).into()
+    zset.save(context)?;
+    Ok(if increments {
+        Reply::from(last)
+    } else {
+        count.into()
     })
 }
 
+pub(crate) fn zscore(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    Ok(SortedSet::open(context, &arguments[1])?
+        .score(context, &arguments[2])?
+        .into())
+}
+
+pub(crate) fn zmscore(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    SortedSet::open(context, &arguments[1])?.reply_for_each(context, &arguments[2..], Reply::from)
+}
+
 /// WITHSCORE came with Redis 7.2.
-pub(crate) fn rank(cx: &mut Context<'_, '_>, args: &[Bytes], from_back: bool) -> Result<Reply> {
-    let mut words = Words(&args[3..]);
-    let with_score = words.skip("withscore");
+pub(crate) fn rank(context: &mut Context<'_, '_>, arguments: &[Bytes], from: End) -> Result<Reply> {
+    let mut words = Words(&arguments[3..]);
+    let with_score = words.accept("withscore");
     words
-        .end()
-        .map_err(|_| Error::arity(&crate::arguments::lower(&args[0])))?;
-    let zset = Members::open(cx, &args[1], ValueType::Zset)?;
-    let Some(score) = zset.get(cx, &args[2])? else {
+        .expect_end()
+        .map_err(|_| Error::arity(&crate::arguments::lower(&arguments[0])))?;
+    let zset = SortedSet::open(context, &arguments[1])?;
+    let Some(score) = zset.score(context, &arguments[2])? else {
         return Ok(if with_score {
             Reply::NullArray
         } else {
             Reply::Null
         });
     };
-    let rank = zset.rank(cx, &score, &args[2]).map(|rank| {
-        if from_back {
+    let rank = zset.rank(context, score, &arguments[2]).map(|rank| {
+        if from == End::Back {
             zset.len() - 1 - rank
         } else {
             rank
         }
     })?;
     Ok(if with_score {
-        Reply::pair(rank, decode_score(&score))
+        Reply::pair(rank, score)
     } else {
         rank.into()
     })

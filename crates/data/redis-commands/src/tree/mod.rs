@@ -4,12 +4,57 @@
 //! The root is a part of the key's value. A change writes the element's page and those above it.
 //! Nothing scans the store, so the tombstones that a queue leaves behind cost nothing. A list is a
 //! tree whose keys are all empty.
+//!
+//! # An example
+//! This tree has seven elements, whose values are left out. Real pages hold about 1 KiB.
+//!
+//! ```text
+//!                  root: level 1, count 7
+//!                  ┌─────────────┬───────┬───────┐
+//!                  │ lower bound │ child │ count │
+//!                  ├─────────────┼───────┼───────┤
+//!                  │ (unused)    │   1   │   3   │   ranks 0..3
+//!                  │ "d"         │   2   │   2   │   ranks 3..5
+//!                  │ "gr"        │   3   │   2   │   ranks 5..7
+//!                  └─────────────┴───────┴───────┘
+//!
+//!   page 1: level 0, count 3   page 2: level 0, count 2   page 3: level 0, count 2
+//!   ┌─────────────────────┐    ┌─────────────────────┐    ┌─────────────────────┐
+//!   │ apple banana cherry │    │ date goji           │    │ grape kiwi          │
+//!   └─────────────────────┘    └─────────────────────┘    └─────────────────────┘
+//! ```
+//!
+//! - **By key.** The last bound that is not above "goji" is "d", so it is in page 2. The root
+//!   counts 3 elements before that page, and 1 precedes it there. Its rank is 4.
+//! - **By rank.** Rank 6 lies in 5..7, so it is the element 6 - 5 = 1 of page 3: "kiwi".
+//! - **Adding** "fig" writes page 2, and the root with the counts 3, 3 and 2. No rank is stored, so
+//!   page 3 stays as it is. If page 2 becomes too large, its second half moves to a new page 4,
+//!   which gets an entry in the root. A root that becomes too large moves down a level.
+//! - **Removing** the ranks 2..6 takes "cherry" from page 1, deletes page 2 without reading it, and
+//!   takes "grape" from page 3.
+//!
+//! # Invariants
+//! 1. The root is in the key's value. As a leaf, it has at most [`INLINE_BYTES`].
+//! 2. A child is one level below its parent, so all leaves are equally deep.
+//! 3. A page's count, which its parent's entry repeats, is the number of elements below it.
+//! 4. Keys are unique and ascending. The lower bound of each child but the first is above all keys
+//!    of earlier children, and above none of its own. A list has no keys, and is only addressed by
+//!    rank.
+//! 5. No stored page is empty, and a key without elements does not exist. Pages have no other
+//!    minimum size.
+//! 6. Except for a root that is a leaf, a page exceeds [`PAGE_BYTES`] only if it has too few
+//!    entries to be split.
+//! 7. The pages below the root form one [`PageSet`], and are numbered from 1. Page 0 names the key
+//!    that owns the set.
+//!
+//! The code asserts what it establishes itself. It asserts nothing about pages that it only reads,
+//! since those may be damaged. The tests check whole trees.
 
 mod page;
 #[cfg(test)]
 mod tests;
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 use cirrus_kv::tables::collection_keys::PageSet;
@@ -19,9 +64,10 @@ use cirrus_proto::internal::v1::{StoredCollection, Table};
 use cirrus_proto::routing::{routing_key, slot};
 use cirrus_proto::v1::ValueType;
 
-pub(crate) use self::page::varint;
-use self::page::{Entry, HEADER_BYTES, is_leaf};
+use self::page::{Entry, Link};
+pub(crate) use self::page::{VARINT_BYTES_MAX, read_varint};
 use crate::context::{ELEMENT_WORK, KEY_WORK};
+use crate::ranks::End;
 use crate::{Context, Error, Result};
 
 /// A larger page is split, unless it has too few entries. Each change writes whole pages to the
@@ -29,300 +75,415 @@ use crate::{Context, Error, Result};
 const PAGE_BYTES: usize = 1024;
 /// A collection up to this size has no pages, and leaves nothing to sweep.
 const INLINE_BYTES: usize = 2048;
+/// A leaf that shrinks below this size is merged into its left neighbour, if that has room.
+const SMALL_LEAF_BYTES: usize = PAGE_BYTES / 4;
+/// A leaf below this size has room for a small one.
+const ROOMY_LEAF_BYTES: usize = PAGE_BYTES / 2;
 
-/// Gets an element's key and value, and returns whether to go on.
-type Visit<'f> = &'f mut dyn FnMut(Bytes, Bytes) -> Result<bool>;
+/// The page that names the key which owns a set of pages. A sweep spares the set while that key
+/// still has it.
+const OWNER_PAGE: u64 = 0;
+/// An odd factor, which spreads consecutive revisions over all stamps.
+const STAMP_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// An open collection. After a change it must be [saved](Tree::save), before anything else uses its
 /// key.
 pub(crate) struct Tree {
-    key: Bytes,
+    stored_key: Bytes,
     expires_at_ms: u64,
-    stored: Box<StoredCollection>,
+    collection: Box<StoredCollection>,
     is_changed: bool,
 }
+
+/// An element of a tree. It shares the memory of its page.
+pub(crate) struct Element {
+    /// Empty in a list.
+    pub(crate) key: Bytes,
+    pub(crate) value: Bytes,
+}
+
+/// Where a key is in a tree, or where it would be.
+pub(crate) struct Lookup {
+    /// The number of elements with lower keys.
+    pub(crate) rank: u64,
+    /// `None` if the key is missing.
+    pub(crate) value: Option<Bytes>,
+}
+
+/// Gets an element, and decides whether to go on.
+type Visitor<'f> = &'f mut dyn FnMut(Element) -> Result<ControlFlow<()>>;
 
 /// Where an element goes.
 #[derive(Clone, Copy)]
 enum Position<'k> {
     /// It replaces one with the same key.
     Key(&'k [u8]),
+    /// It comes before the one that has this rank now.
     Rank(u64),
 }
 
+/// How a removal changes a page.
+struct Edit {
+    /// The place of the entries that go.
+    replaced: Range<usize>,
+    /// The encoded entries for what is left of their children.
+    entries: Vec<u8>,
+}
+
+/// The leaf to the left of a small one.
+struct Neighbour<'p> {
+    /// Its entry in the parent of both.
+    entry: Entry<'p>,
+    leaf: Bytes,
+}
+
+/// Opening and saving.
 impl Tree {
     /// Opens a key. If it is missing, the collection is empty.
-    pub(crate) fn open(cx: &Context<'_, '_>, key: &[u8], value_type: ValueType) -> Result<Tree> {
-        let key = cx.stored_key(key);
-        let Some(value) = cx.read(&key)? else {
-            return Ok(Tree::new(key, value_type));
+    pub(crate) fn open(
+        context: &Context<'_, '_>,
+        key: &[u8],
+        value_type: ValueType,
+    ) -> Result<Tree> {
+        let stored_key = context.stored_key(key);
+        let Some(value) = context.read_stored(&stored_key)? else {
+            return Ok(Tree::empty(stored_key, value_type));
         };
-        Tree::of(key, value)
-            .filter(|tree| tree.value_type() == value_type)
-            .ok_or(Error::WRONG_TYPE)
+
+        match Tree::from_value(stored_key, value) {
+            Some(tree) if tree.value_type() == value_type => Ok(tree),
+            _ => Err(Error::WRONG_TYPE),
+        }
     }
 
     /// Opens what was read from a key; `None` if that is a string.
-    pub(crate) fn of(stored_key: Bytes, value: Value) -> Option<Tree> {
+    pub(crate) fn from_value(stored_key: Bytes, value: Value) -> Option<Tree> {
         Some(Tree {
-            key: stored_key,
+            stored_key,
             expires_at_ms: value.expires_at_ms,
-            stored: value.collection?,
+            collection: value.collection?,
             is_changed: false,
         })
     }
 
     /// Begins a collection that replaces whatever the key holds.
-    pub(crate) fn replacing(cx: &Context<'_, '_>, key: &[u8], value_type: ValueType) -> Tree {
+    pub(crate) fn replacing(context: &Context<'_, '_>, key: &[u8], value_type: ValueType) -> Tree {
+        // It counts as changed, so that saving it removes the old value even if nothing is added.
         Tree {
             is_changed: true,
-            ..Tree::new(cx.stored_key(key), value_type)
+            ..Tree::empty(context.stored_key(key), value_type)
         }
     }
 
-    fn new(key: Bytes, value_type: ValueType) -> Tree {
-        let stored = StoredCollection {
+    fn empty(stored_key: Bytes, value_type: ValueType) -> Tree {
+        let collection = StoredCollection {
             value_type: value_type.into(),
             root: page::EMPTY.into(),
             ..Default::default()
         };
         Tree {
-            key,
+            stored_key,
             expires_at_ms: 0,
-            stored: Box::new(stored),
+            collection: Box::new(collection),
             is_changed: false,
         }
     }
 
     /// Stores the root, or removes the key if nothing is left.
-    pub(crate) fn save(mut self, cx: &mut Context<'_, '_>) -> Result<()> {
+    pub(crate) fn save(mut self, context: &mut Context<'_, '_>) -> Result<()> {
         if !self.is_changed {
             return Ok(());
         }
-        if self.stored.page_set != 0 {
-            // A revision is unique within its slot. The odd factor spreads it, so that other slots'
-            // stamps differ, too.
-            self.stored.stamp = cx.tx.head().revision.wrapping_mul(0x9e37_79b9_7f4a_7c15)
-                ^ u64::from(slot(&self.key));
+        if self.is_empty() {
+            return context.write_stored(self.stored_key, None);
         }
-        let exists = !self.is_empty();
+
+        // The stamp changes with the pages below the root. A revision is unique within its slot.
+        // The odd factor spreads it, so that other slots' stamps differ, too.
+        if self.has_page_set() {
+            let revision = context.transaction.head().revision;
+            let slot = u64::from(slot(&self.stored_key));
+            self.collection.stamp = revision.wrapping_mul(STAMP_FACTOR) ^ slot;
+        }
+
         let value = Value {
             expires_at_ms: self.expires_at_ms,
-            collection: Some(self.stored),
+            collection: Some(self.collection),
             ..Value::default()
         };
-        cx.write(self.key, exists.then_some(value))
+        context.write_stored(self.stored_key, Some(value))
     }
 
-    /// Stores the collection under another key. With `takes_pages`, that takes constant time within
-    /// one user, and the old key must go.
-    pub(crate) fn save_as(
-        &self,
-        cx: &mut Context<'_, '_>,
-        stored_key: Bytes,
-        takes_pages: bool,
-    ) -> Result<()> {
-        let mut copy = Tree {
-            key: stored_key,
-            stored: self.stored.clone(),
+    /// Stores a copy of the collection, and of all its pages, under another key.
+    pub(crate) fn copy_to(&self, context: &mut Context<'_, '_>, stored_key: Bytes) -> Result<()> {
+        let mut copy = self.with_key(stored_key);
+        if self.has_page_set() {
+            copy.begin_page_set(context)?;
+            self.copy_pages(context, &copy)?;
+        }
+        copy.save(context)
+    }
+
+    /// Stores the collection under another key, in constant time if that has the same user. The
+    /// caller must remove the old key.
+    pub(crate) fn move_to(&self, context: &mut Context<'_, '_>, stored_key: Bytes) -> Result<()> {
+        // Pages are stored under their user, so another user cannot take them over.
+        if routing_key(&stored_key) != routing_key(&self.stored_key) {
+            return self.copy_to(context, stored_key);
+        }
+
+        let moved = self.with_key(stored_key);
+        if moved.has_page_set() {
+            moved.write_owner_page(context)?;
+        }
+        moved.save(context)
+    }
+
+    fn with_key(&self, stored_key: Bytes) -> Tree {
+        Tree {
+            stored_key,
+            expires_at_ms: self.expires_at_ms,
+            collection: self.collection.clone(),
             is_changed: true,
-            ..*self
-        };
-        if self.stored.page_set != 0 {
-            let mut parents = Vec::new();
-            if !takes_pages || routing_key(&self.key) != routing_key(&copy.key) {
-                copy.stored.page_set = collections::new_page_set(cx.tx);
-                parents.push(self.stored.root.clone());
+        }
+    }
+
+    /// Writes all pages below the root to the copy's set, under the same numbers.
+    fn copy_pages(&self, context: &mut Context<'_, '_>, copy: &Tree) -> Result<()> {
+        let mut parents = vec![self.collection.root.clone()];
+        while let Some(parent) = parents.pop() {
+            if page::is_leaf(&parent) {
+                continue;
             }
-            copy.write(cx, 0, copy.key.clone())?;
-            while let Some(parent) = parents.pop() {
-                for entry in page::entries(&parent).take_while(|_| !is_leaf(&parent)) {
-                    let child = self.read(cx, entry.child)?;
-                    copy.write(cx, entry.child, child.clone())?;
-                    parents.push(child);
-                }
+            for entry in page::entries(&parent) {
+                let child = self.read_page(context, entry.child)?;
+                copy.write_page(context, entry.child, child.clone())?;
+                parents.push(child);
             }
         }
-        copy.save(cx)
+        Ok(())
+    }
+}
+
+/// Reading.
+impl Tree {
+    pub(crate) fn value_type(&self) -> ValueType {
+        self.collection.value_type()
     }
 
-    pub(crate) fn value_type(&self) -> ValueType {
-        self.stored.value_type()
+    fn is_list(&self) -> bool {
+        self.value_type() == ValueType::List
     }
 
     pub(crate) fn len(&self) -> u64 {
-        page::count(&self.stored.root)
+        page::count(&self.collection.root)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Returns a number that is higher each time.
-    pub(crate) fn next_insertion(&mut self) -> u64 {
-        self.stored.insertions += 1;
-        self.stored.insertions
-    }
+    /// Returns a key's rank and its value.
+    pub(crate) fn seek(&self, context: &Context<'_, '_>, key: &[u8]) -> Result<Lookup> {
+        debug_assert!(!self.is_list(), "a list has no keys to look up");
+        context.spend(KEY_WORK + key.len() + self.collection.root.len() / 2)?;
 
-    /// Returns the number of elements with lower keys, and the key's own value.
-    pub(crate) fn seek(&self, cx: &Context<'_, '_>, key: &[u8]) -> Result<(u64, Option<Bytes>)> {
-        cx.spend(KEY_WORK + key.len() + self.stored.root.len() / 2)?;
-        let mut page = self.stored.root.clone();
-        let mut rank = 0;
-        while let Some(child) = child_for(&page, Position::Key(key)) {
-            rank += child.ranks.start;
-            page = self.read(cx, child.child)?;
+        let mut page = self.collection.root.clone();
+        let mut elements_before_page = 0;
+        while let Some(entry) = child_for(&page, Position::Key(key)) {
+            elements_before_page += entry.ranks.start;
+            page = self.read_page(context, entry.child)?;
         }
+
         let Some(entry) = page::entries(&page).find(|entry| entry.key >= key) else {
-            return Ok((rank + page::count(&page), None));
+            return Ok(Lookup {
+                rank: elements_before_page + page::count(&page),
+                value: None,
+            });
         };
-        cx.spend(entry.value.len())?;
-        Ok((
-            rank + entry.ranks.start,
-            (entry.key == key).then(|| page.slice_ref(entry.value)),
-        ))
+        context.spend(entry.value.len())?;
+        Ok(Lookup {
+            rank: elements_before_page + entry.ranks.start,
+            value: (entry.key == key).then(|| page.slice_ref(entry.value)),
+        })
     }
 
-    pub(crate) fn get(&self, cx: &Context<'_, '_>, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.seek(cx, key)?.1)
+    /// Returns a key's value.
+    pub(crate) fn get(&self, context: &Context<'_, '_>, key: &[u8]) -> Result<Option<Bytes>> {
+        Ok(self.seek(context, key)?.value)
     }
 
     /// Returns the ranks of the elements with `start <= key < end`.
-    pub(crate) fn between(
+    pub(crate) fn ranks_between(
         &self,
-        cx: &Context<'_, '_>,
+        context: &Context<'_, '_>,
         start: &[u8],
         end: &[u8],
     ) -> Result<Range<u64>> {
-        let start = self.seek(cx, start)?.0;
-        Ok(start..self.seek(cx, end)?.0.max(start))
+        let start_rank = self.seek(context, start)?.rank;
+        let end_rank = self.seek(context, end)?.rank;
+        Ok(start_rank..end_rank.max(start_rank))
     }
 
-    /// Visits the elements with these ranks.
-    pub(crate) fn visit(
-        &self,
-        cx: &Context<'_, '_>,
-        ranks: Range<u64>,
-        backwards: bool,
-        visit: Visit<'_>,
-    ) -> Result<()> {
-        self.visit_page(cx, &self.stored.root, ranks, backwards, visit)
-            .map(drop)
-    }
-
-    fn visit_page(
-        &self,
-        cx: &Context<'_, '_>,
-        page: &Bytes,
-        ranks: Range<u64>,
-        backwards: bool,
-        visit: Visit<'_>,
-    ) -> Result<bool> {
-        let mut entries = overlapping(page, &ranks);
-        if backwards {
-            entries.reverse();
-        }
-        for entry in entries {
-            cx.spend(ELEMENT_WORK + entry.bytes.len())?;
-            let goes_on = match is_leaf(page) {
-                true => visit(page.slice_ref(entry.key), page.slice_ref(entry.value))?,
-                false => self.visit_page(
-                    cx,
-                    &self.read(cx, entry.child)?,
-                    within(&entry, &ranks),
-                    backwards,
-                    visit,
-                )?,
-            };
-            if !goes_on {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Returns the keys and values with these ranks.
+    /// Returns the elements with these ranks, beginning at one end. Ranks beyond the last element
+    /// are ignored.
     pub(crate) fn elements(
         &self,
-        cx: &Context<'_, '_>,
+        context: &Context<'_, '_>,
         ranks: Range<u64>,
-        backwards: bool,
-    ) -> Result<Vec<(Bytes, Bytes)>> {
+        from: End,
+    ) -> Result<Vec<Element>> {
         let mut elements = Vec::new();
-        self.visit(cx, ranks, backwards, &mut |key, value| {
-            elements.push((key, value));
-            Ok(true)
+        self.visit(context, ranks, from, &mut |element| {
+            elements.push(element);
+            Ok(ControlFlow::Continue(()))
         })?;
         Ok(elements)
     }
 
-    /// Adds an element, or replaces its value.
-    pub(crate) fn put(&mut self, cx: &mut Context<'_, '_>, key: &[u8], value: &[u8]) -> Result<()> {
-        let root = self.add(cx, &self.stored.root.clone(), Position::Key(key), value)?;
-        self.set_root(cx, root)
+    /// Like [`Self::elements`], but shows them one by one, and reads no further than the visitor
+    /// wants.
+    pub(crate) fn visit(
+        &self,
+        context: &Context<'_, '_>,
+        ranks: Range<u64>,
+        from: End,
+        visitor: Visitor<'_>,
+    ) -> Result<()> {
+        let _ = self.visit_page(context, &self.collection.root, ranks, from, visitor)?;
+        Ok(())
     }
 
-    /// Adds an element to a list.
+    fn visit_page(
+        &self,
+        context: &Context<'_, '_>,
+        page: &Bytes,
+        ranks: Range<u64>,
+        from: End,
+        visitor: Visitor<'_>,
+    ) -> Result<ControlFlow<()>> {
+        let mut entries = page::overlapping(page, &ranks);
+        if from == End::Back {
+            entries.reverse();
+        }
+
+        for entry in entries {
+            context.spend(ELEMENT_WORK + entry.bytes.len())?;
+            let flow = if page::is_leaf(page) {
+                visitor(Element {
+                    key: page.slice_ref(entry.key),
+                    value: page.slice_ref(entry.value),
+                })?
+            } else {
+                let child = self.read_page(context, entry.child)?;
+                self.visit_page(context, &child, entry.ranks_in_child(&ranks), from, visitor)?
+            };
+            if flow.is_break() {
+                return Ok(flow);
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+}
+
+/// Adding.
+impl Tree {
+    /// Returns a number that is higher each time.
+    pub(crate) fn next_insertion(&mut self) -> u64 {
+        self.collection.insertions += 1;
+        self.collection.insertions
+    }
+
+    /// Adds an element, or replaces its value.
+    pub(crate) fn put(
+        &mut self,
+        context: &mut Context<'_, '_>,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<()> {
+        debug_assert!(!self.is_list(), "a list's elements have no keys");
+
+        let old_root = self.collection.root.clone();
+        let root = self.add_below(context, &old_root, Position::Key(key), value)?;
+        debug_assert!(
+            page::count(&root)
+                .checked_sub(self.len())
+                .is_some_and(|added| added <= 1),
+            "a put must add one element to the count, or none"
+        );
+        self.set_root(context, root)
+    }
+
+    /// Adds an element to a list, so that it has this rank.
     pub(crate) fn insert(
         &mut self,
-        cx: &mut Context<'_, '_>,
+        context: &mut Context<'_, '_>,
         rank: u64,
         value: &[u8],
     ) -> Result<()> {
-        let root = self.add(cx, &self.stored.root.clone(), Position::Rank(rank), value)?;
-        self.set_root(cx, root)
+        debug_assert!(
+            self.is_list(),
+            "an element without a key would break the order of keys"
+        );
+        debug_assert!(rank <= self.len(), "a list has no gaps");
+
+        let old_root = self.collection.root.clone();
+        let root = self.add_below(context, &old_root, Position::Rank(rank), value)?;
+        debug_assert_eq!(
+            page::count(&root),
+            self.len() + 1,
+            "an insertion must add one element to the count"
+        );
+        self.set_root(context, root)
     }
 
-    /// Returns the page with the element. It may be too large.
-    fn add(
+    /// Adds an element to a page or its descendants, and writes the latter. Returns the page's new
+    /// contents, which may be too large, for the caller to store.
+    fn add_below(
         &mut self,
-        cx: &mut Context<'_, '_>,
+        context: &mut Context<'_, '_>,
         page: &[u8],
         position: Position<'_>,
         value: &[u8],
     ) -> Result<Vec<u8>> {
-        let mut entries = Vec::new();
-        if let Some(entry) = child_for(page, position) {
-            let position = if let Position::Rank(rank) = position {
-                Position::Rank(rank - entry.ranks.start)
-            } else {
-                position
-            };
-            let old = self.read(cx, entry.child)?;
-            let child = self.add(cx, &old, position, value)?;
-            let count = page::count(page) + page::count(&child) - page::count(&old);
-            self.store(cx, (entry.key, entry.child), child, &mut entries)?;
-            return Ok(page::splice(page, entry.bytes, &entries, count));
-        }
-        let (key, next) = match position {
-            Position::Key(key) => (
-                Some(key),
-                page::entries(page).find(|entry| entry.key >= key),
-            ),
-            Position::Rank(rank) if rank == page::count(page) => (None, None),
-            Position::Rank(rank) => (None, page::entries(page).nth(rank as usize)),
+        let Some(entry) = child_for(page, position) else {
+            return Ok(add_to_leaf(page, position, value));
         };
-        let replaced = match next {
-            Some(entry) if Some(entry.key) == key => entry.bytes,
-            Some(entry) => entry.bytes.start..entry.bytes.start,
-            None => page.len()..page.len(),
-        };
-        page::push(&mut entries, key.unwrap_or_default(), value);
-        let count = page::count(page) + u64::from(replaced.is_empty());
-        Ok(page::splice(page, replaced, &entries, count))
-    }
 
+        let position_in_child = match position {
+            Position::Key(key) => Position::Key(key),
+            Position::Rank(rank) => Position::Rank(rank - entry.ranks.start),
+        };
+        let old_child = self.read_page(context, entry.child)?;
+        let child = self.add_below(context, &old_child, position_in_child, value)?;
+        let count = page::count(page) + page::count(&child) - page::count(&old_child);
+
+        // If the child is split, several entries replace its old one.
+        let mut entries = Vec::new();
+        self.store_child(context, entry.link(), child, &mut entries)?;
+        Ok(page::splice(page, entry.bytes, &entries, count))
+    }
+}
+
+/// Removing.
+impl Tree {
     /// Removes an element, and returns its value.
-    pub(crate) fn remove(&mut self, cx: &mut Context<'_, '_>, key: &[u8]) -> Result<Option<Bytes>> {
-        let (rank, value) = self.seek(cx, key)?;
-        self.remove_ranks(cx, rank..rank + u64::from(value.is_some()))
-            .map(|()| value)
+    pub(crate) fn remove(
+        &mut self,
+        context: &mut Context<'_, '_>,
+        key: &[u8],
+    ) -> Result<Option<Bytes>> {
+        let Lookup { rank, value } = self.seek(context, key)?;
+        if value.is_some() {
+            self.remove_ranks(context, rank..rank + 1)?;
+        }
+        Ok(value)
     }
 
     /// Removes elements, which must exist.
     pub(crate) fn remove_ranks(
         &mut self,
-        cx: &mut Context<'_, '_>,
+        context: &mut Context<'_, '_>,
         ranks: Range<u64>,
     ) -> Result<()> {
         if ranks.is_empty() {
@@ -330,158 +491,295 @@ impl Tree {
         }
         if ranks == (0..self.len()) {
             // The pages go with the key, in constant time.
-            return self.set_root(cx, page::EMPTY.to_vec());
+            return self.set_root(context, page::EMPTY.to_vec());
         }
-        let mut root = self.cut(cx, &self.stored.root.clone(), ranks)?;
-        while let Some(only) =
-            child_for(&root, Position::Rank(0)).filter(|first| first.bytes.end == root.len())
-        {
-            let child = self.read(cx, only.child)?;
+
+        let old_root = self.collection.root.clone();
+        let root = self.remove_below(context, &old_root, ranks)?;
+        let root = self.collapse_root(context, root)?;
+        self.set_root(context, root)
+    }
+
+    /// Removes elements from a page or its descendants, and writes or deletes the latter. Returns
+    /// the page's new contents, which may be empty, for the caller to store.
+    fn remove_below(
+        &mut self,
+        context: &mut Context<'_, '_>,
+        page: &[u8],
+        ranks: Range<u64>,
+    ) -> Result<Vec<u8>> {
+        let affected = page::overlapping(page, &ranks);
+        let first = &affected[0];
+        let last = &affected[affected.len() - 1];
+        let mut edit = Edit {
+            replaced: first.bytes.start..last.bytes.end,
+            entries: Vec::new(),
+        };
+
+        if !page::is_leaf(page) {
+            for entry in &affected {
+                self.remove_from_child(context, page, entry, &ranks, &mut edit)?;
+            }
+        }
+
+        let count = page::count(page) - (ranks.end - ranks.start);
+        Ok(page::splice(page, edit.replaced, &edit.entries, count))
+    }
+
+    /// Removes those of a parent's ranks that one child has, and notes what is left of it in the
+    /// parent's `edit`.
+    fn remove_from_child(
+        &mut self,
+        context: &mut Context<'_, '_>,
+        parent: &[u8],
+        entry: &Entry<'_>,
+        ranks: &Range<u64>,
+        edit: &mut Edit,
+    ) -> Result<()> {
+        // A leaf that goes as a whole need not be read. An inner page must be, to find its
+        // children.
+        let is_leaf = page::level(parent) == 1;
+        let goes_as_a_whole = ranks.start <= entry.ranks.start && entry.ranks.end <= ranks.end;
+        if is_leaf && goes_as_a_whole {
+            return self.delete_page(context, entry.child);
+        }
+
+        let old_child = self.read_page(context, entry.child)?;
+        let child = self.remove_below(context, &old_child, entry.ranks_in_child(ranks))?;
+        if page::count(&child) == 0 {
+            return self.delete_page(context, entry.child);
+        }
+
+        let Some(left) = self.neighbour_to_merge_into(context, parent, &child, edit)? else {
+            return self.store_child(context, entry.link(), child, &mut edit.entries);
+        };
+        let merged = page::merge(&left.leaf, &child);
+        self.store_child(context, left.entry.link(), merged, &mut edit.entries)?;
+        edit.replaced.start = left.entry.bytes.start;
+        self.delete_page(context, entry.child)
+    }
+
+    /// Returns the left neighbour of a child that has shrunk, if the two should become one leaf.
+    fn neighbour_to_merge_into<'p>(
+        &self,
+        context: &Context<'_, '_>,
+        parent: &'p [u8],
+        child: &[u8],
+        edit: &Edit,
+    ) -> Result<Option<Neighbour<'p>>> {
+        if !page::is_leaf(child) || child.len() >= SMALL_LEAF_BYTES {
+            return Ok(None);
+        }
+
+        // The candidate is the entry before the affected ones. It is no neighbour if an earlier
+        // child of these has remained.
+        if !edit.entries.is_empty() {
+            return Ok(None);
+        }
+        let is_candidate = |entry: &Entry<'_>| entry.bytes.end == edit.replaced.start;
+        let Some(entry) = page::entries(parent).find(is_candidate) else {
+            return Ok(None);
+        };
+
+        let leaf = self.read_page(context, entry.child)?;
+        if leaf.len() >= ROOMY_LEAF_BYTES {
+            return Ok(None);
+        }
+        Ok(Some(Neighbour { entry, leaf }))
+    }
+
+    /// Replaces the root by its child for as long as it has only one, unless that is oversized.
+    fn collapse_root(&self, context: &mut Context<'_, '_>, mut root: Vec<u8>) -> Result<Vec<u8>> {
+        while let Some(number) = only_child(&root) {
+            let child = self.read_page(context, number)?;
             if child.len() > PAGE_BYTES {
                 break;
             }
-            cx.tx.remove(Table::Objects, self.page_key(only.child))?;
+            self.delete_page(context, number)?;
             root = child.into();
         }
-        self.set_root(cx, root)
+        Ok(root)
     }
+}
 
-    /// Returns the page without these elements.
-    fn cut(&mut self, cx: &mut Context<'_, '_>, page: &[u8], ranks: Range<u64>) -> Result<Vec<u8>> {
-        let affected = overlapping(page, &ranks);
-        let mut entries = Vec::new();
-        let mut replaced = affected[0].bytes.start..affected[affected.len() - 1].bytes.end;
-        for entry in affected.iter().take_while(|_| !is_leaf(page)) {
-            let is_whole_leaf =
-                page[0] == 1 && ranks.start <= entry.ranks.start && entry.ranks.end <= ranks.end;
-            let child = if is_whole_leaf {
-                page::EMPTY.to_vec()
-            } else {
-                self.cut(cx, &self.read(cx, entry.child)?, within(entry, &ranks))?
-            };
-            if page::count(&child) > 0 {
-                let is_small =
-                    is_leaf(&child) && child.len() < PAGE_BYTES / 4 && entries.is_empty();
-                let left = if is_small {
-                    page::entries(page).find(|left| left.bytes.end == replaced.start)
-                } else {
-                    None
-                };
-                let left = left
-                    .map(|left| self.read(cx, left.child).map(|leaf| (left, leaf)))
-                    .transpose()?;
-                let Some((left, leaf)) = left.filter(|(_, leaf)| leaf.len() < PAGE_BYTES / 2)
-                else {
-                    self.store(cx, (entry.key, entry.child), child, &mut entries)?;
-                    continue;
-                };
-                let both = page::splice(
-                    &leaf,
-                    leaf.len()..leaf.len(),
-                    &child[HEADER_BYTES..],
-                    page::count(&leaf) + page::count(&child),
-                );
-                self.store(cx, (left.key, left.child), both, &mut entries)?;
-                replaced.start = left.bytes.start;
-            }
-            cx.tx.remove(Table::Objects, self.page_key(entry.child))?;
-        }
-        Ok(page::splice(
-            page,
-            replaced,
-            &entries,
-            page::count(page) - (ranks.end - ranks.start),
-        ))
-    }
+/// The pages.
+impl Tree {
+    /// Makes a page the root. While that is too large, it moves down, below a new root.
+    fn set_root(&mut self, context: &mut Context<'_, '_>, mut root: Vec<u8>) -> Result<()> {
+        context.spend(page_work(&root))?;
 
-    fn set_root(&mut self, cx: &mut Context<'_, '_>, mut root: Vec<u8>) -> Result<()> {
-        cx.spend(KEY_WORK + root.len() / 4)?;
-        while if is_leaf(&root) {
-            root.len() > INLINE_BYTES
-        } else {
-            root.len() > PAGE_BYTES && page::split(&root).is_some()
-        } {
-            let level = root[0] + 1;
+        while is_too_large_for_root(&root) {
+            let level = page::level(&root) + 1;
             let count = page::count(&root);
+            let link = Link {
+                lower_bound: b"",
+                number: self.allocate_page(context)?,
+            };
+
             let mut entries = Vec::new();
-            let number = self.new_page(cx)?;
-            self.store(cx, (b"", number), root, &mut entries)?;
+            self.store_child(context, link, root, &mut entries)?;
             root = page::new(level, count, &entries);
+            debug_assert_eq!(
+                page::entries(&root).last().map(|entry| entry.ranks.end),
+                Some(count),
+                "the counts of a new root's children must add up to its own"
+            );
         }
-        self.stored.root = root.into();
+
+        self.collection.root = root.into();
         self.is_changed = true;
         Ok(())
     }
 
-    /// Writes a page, in parts if it is too large, and appends the entries for its parent.
-    fn store(
+    /// Writes a page, in parts if it is too large, and appends an entry for each part to those of
+    /// its parent.
+    fn store_child(
         &mut self,
-        cx: &mut Context<'_, '_>,
-        (bound, number): (&[u8], u64),
-        page: Vec<u8>,
-        entries: &mut Vec<u8>,
+        context: &mut Context<'_, '_>,
+        link: Link<'_>,
+        child: Vec<u8>,
+        parent_entries: &mut Vec<u8>,
     ) -> Result<()> {
-        if page.len() > PAGE_BYTES
-            && let Some((left, middle, right)) = page::split(&page)
+        if child.len() > PAGE_BYTES
+            && let Some(halves) = page::split(&child)
         {
-            self.store(cx, (bound, number), left, entries)?;
-            let number = self.new_page(cx)?;
-            return self.store(cx, (middle, number), right, entries);
+            // Either half may still be too large.
+            self.store_child(context, link, halves.left, parent_entries)?;
+            let right_link = Link {
+                lower_bound: halves.separator,
+                number: self.allocate_page(context)?,
+            };
+            return self.store_child(context, right_link, halves.right, parent_entries);
         }
-        page::push_child(entries, bound, number, page::count(&page));
-        self.write(cx, number, page.into())
+
+        page::push_child(parent_entries, link, page::count(&child));
+        self.write_page(context, link.number, child.into())
     }
 
-    fn new_page(&mut self, cx: &mut Context<'_, '_>) -> Result<u64> {
-        if self.stored.page_set == 0 {
-            cx.scope.check_write(&self.key)?;
-            self.stored.page_set = collections::new_page_set(cx.tx);
-            self.write(cx, 0, self.key.clone())?;
+    /// Whether the collection has ever had pages below its root.
+    fn has_page_set(&self) -> bool {
+        self.collection.page_set != 0
+    }
+
+    /// Returns a number that no page of the collection has had.
+    fn allocate_page(&mut self, context: &mut Context<'_, '_>) -> Result<u64> {
+        if !self.has_page_set() {
+            context.scope.check_write(&self.stored_key)?;
+            self.begin_page_set(context)?;
         }
-        self.stored.last_page += 1;
-        Ok(self.stored.last_page)
+
+        self.collection.last_page += 1;
+        Ok(self.collection.last_page)
+    }
+
+    fn begin_page_set(&mut self, context: &mut Context<'_, '_>) -> Result<()> {
+        self.collection.page_set = collections::new_page_set(context.transaction);
+        self.write_owner_page(context)
+    }
+
+    fn write_owner_page(&self, context: &mut Context<'_, '_>) -> Result<()> {
+        debug_assert!(self.has_page_set(), "only a set of pages has an owner");
+        self.write_page(context, OWNER_PAGE, self.stored_key.clone())
     }
 
     fn page_key(&self, number: u64) -> Bytes {
-        PageSet::new(routing_key(&self.key), self.stored.page_set).page_key(number)
+        let user = routing_key(&self.stored_key);
+        PageSet::new(user, self.collection.page_set).page_key(number)
     }
 
-    /// Another shard's page is missing until it is fetched. That run is discarded, whatever its
-    /// failure.
-    fn read(&self, cx: &Context<'_, '_>, number: u64) -> Result<Bytes> {
-        let page = cx.tx.read(Table::Objects, &self.page_key(number))?;
-        let page = page.ok_or_else(|| {
-            Failure::internal(format!("page {number} of a collection is missing"))
-        })?;
-        cx.spend(KEY_WORK + page.len() / 4).map(|()| page)
+    fn read_page(&self, context: &Context<'_, '_>, number: u64) -> Result<Bytes> {
+        let page_key = self.page_key(number);
+        let Some(page) = context.transaction.read(Table::Objects, &page_key)? else {
+            // Another shard's page is missing until it is fetched. That run is discarded, whatever
+            // its failure.
+            let problem = format!("page {number} of a collection is missing");
+            return Err(Failure::internal(problem).into());
+        };
+
+        context.spend(page_work(&page))?;
+        Ok(page)
     }
 
-    fn write(&self, cx: &mut Context<'_, '_>, number: u64, page: Bytes) -> Result<()> {
-        cx.spend(KEY_WORK + page.len() / 4)?;
-        Ok(cx.tx.write(Table::Objects, self.page_key(number), page)?)
+    fn write_page(&self, context: &mut Context<'_, '_>, number: u64, page: Bytes) -> Result<()> {
+        context.spend(page_work(&page))?;
+
+        let page_key = self.page_key(number);
+        context.transaction.write(Table::Objects, page_key, page)?;
+        Ok(())
     }
+
+    fn delete_page(&self, context: &mut Context<'_, '_>, number: u64) -> Result<()> {
+        let page_key = self.page_key(number);
+        context.transaction.remove(Table::Objects, page_key)?;
+        Ok(())
+    }
+}
+
+/// Returns the work of reading or writing a page.
+fn page_work(page: &[u8]) -> usize {
+    KEY_WORK + page.len() / 4
+}
+
+fn is_too_large_for_root(page: &[u8]) -> bool {
+    if page::is_leaf(page) {
+        return page.len() > INLINE_BYTES;
+    }
+
+    // A page that cannot be split would only move down as it is.
+    page.len() > PAGE_BYTES && page::split(page).is_some()
 }
 
 /// Returns the child to which a position belongs; `None` for a leaf.
 fn child_for<'p>(page: &'p [u8], position: Position<'_>) -> Option<Entry<'p>> {
+    if page::is_leaf(page) {
+        return None;
+    }
+
+    let mut children = page::entries(page);
     match position {
-        _ if is_leaf(page) => None,
-        Position::Key(key) => page::entries(page)
-            .take_while(|entry| entry.bytes.start == HEADER_BYTES || entry.key <= key)
+        // The first child takes all keys below the second one's bound, whatever its own says.
+        Position::Key(key) => children
+            .take_while(|child| child.is_first() || child.key <= key)
             .last(),
-        Position::Rank(rank) => page::entries(page).find(|entry| rank <= entry.ranks.end),
+        // A rank just past a child is appended to it, so that the end of a list has a child, too.
+        Position::Rank(rank) => children.find(|child| rank <= child.ranks.end),
     }
 }
 
-fn overlapping<'p>(page: &'p [u8], ranks: &Range<u64>) -> Vec<Entry<'p>> {
-    page::entries(page)
-        .take_while(|entry| entry.ranks.start < ranks.end)
-        .filter(|entry| ranks.start < entry.ranks.end)
-        .collect()
+/// Returns the number of a page's child, if it has exactly one.
+fn only_child(page: &[u8]) -> Option<u64> {
+    let first = child_for(page, Position::Rank(0))?;
+    let is_also_last = first.bytes.end == page.len();
+    is_also_last.then_some(first.child)
 }
 
-/// Returns those of the ranks that a child has, counted within that child.
-fn within(child: &Entry<'_>, ranks: &Range<u64>) -> Range<u64> {
-    ranks.start.saturating_sub(child.ranks.start)
-        ..ranks.end.min(child.ranks.end) - child.ranks.start
+/// Returns a leaf with one more element, or with another value for an existing key.
+fn add_to_leaf(leaf: &[u8], position: Position<'_>, value: &[u8]) -> Vec<u8> {
+    let replaced = place_in_leaf(leaf, position);
+    let is_new = replaced.is_empty();
+    let count = page::count(leaf) + u64::from(is_new);
+
+    let key = match position {
+        Position::Key(key) => key,
+        Position::Rank(_) => b"",
+    };
+    let mut entry = Vec::new();
+    page::push_entry(&mut entry, key, value);
+    page::splice(leaf, replaced, &entry, count)
+}
+
+/// Returns the bytes of a leaf that an element replaces. For a new element, the range is empty.
+fn place_in_leaf(leaf: &[u8], position: Position<'_>) -> Range<usize> {
+    let successor = match position {
+        Position::Key(key) => match page::entries(leaf).find(|entry| entry.key >= key) {
+            Some(entry) if entry.key == key => return entry.bytes,
+            successor => successor,
+        },
+        // Appending to a list need not decode the leaf.
+        Position::Rank(rank) if rank == page::count(leaf) => None,
+        Position::Rank(rank) => page::entries(leaf).nth(rank as usize),
+    };
+
+    let offset = successor.map_or(leaf.len(), |entry| entry.bytes.start);
+    offset..offset
 }

@@ -8,18 +8,29 @@ use rand::prelude::*;
 use super::*;
 use crate::{Reply, table};
 
+/// A shard in memory, without replication.
 #[derive(Default)]
 struct Shard {
     state: MemoryView,
     head: ShardHead,
+    /// The size of the last transaction's effects.
     written_bytes: usize,
 }
 
 impl Shard {
+    fn with_list(length: usize) -> Shard {
+        let elements = " 0123456789abcdefghij".repeat(length);
+        let mut shard = Shard::default();
+        shard.call(&format!("rpush {{u}}list{elements}"));
+        shard
+    }
+
+    /// Runs one transaction, and applies its effects.
     fn run<T>(&mut self, work: impl FnOnce(&mut Context<'_, '_>) -> Result<T>) -> T {
-        let mut tx = Transaction::new(&self.state, self.head, &Limits::DEFAULT);
-        let outcome = work(&mut Context::new(&mut tx, &AnyKey, usize::MAX)).unwrap();
-        let (effects, head) = tx.finish();
+        let mut transaction = Transaction::new(&self.state, self.head, &Limits::DEFAULT);
+        let outcome = work(&mut Context::new(&mut transaction, &AnyKey, usize::MAX)).unwrap();
+
+        let (effects, head) = transaction.finish();
         self.state.apply(&effects);
         self.head = head;
         self.written_bytes = effects.iter().map(|effect| effect.encoded_len()).sum();
@@ -27,79 +38,108 @@ impl Shard {
     }
 
     fn call(&mut self, command: &str) -> Reply {
-        let words = Vec::from_iter(command.split(' ').map(|word| Bytes::from(word.to_owned())));
-        self.run(|cx| cx.call(table::find(&words)?, &words))
+        let words: Vec<Bytes> = command
+            .split(' ')
+            .map(|word| word.to_owned().into())
+            .collect();
+        self.run(|context| context.call(table::find(&words)?, &words))
     }
 
-    fn with_list(length: usize) -> Shard {
-        let mut shard = Shard::default();
-        shard.call(&format!(
-            "rpush {{u}}list{}",
-            " 0123456789abcdefghij".repeat(length)
-        ));
-        shard
-    }
-
+    /// Sweeps until nothing more is due, and returns how many objects are left.
     fn sweep(&mut self) -> usize {
-        while self.run(|cx| Ok(collections::sweep(cx.tx)?)).more {}
-        self.state.count(Table::Objects)
+        loop {
+            let outcome = self.run(|context| Ok(collections::sweep(context.transaction)?));
+            if !outcome.more {
+                return self.state.count(Table::Objects);
+            }
+        }
     }
 }
 
-fn pages_below(tree: &Tree, cx: &Context<'_, '_>, page: &[u8]) -> usize {
-    let children = page::entries(page).filter(|_| !is_leaf(page));
-    children
-        .map(|entry| 1 + pages_below(tree, cx, &tree.read(cx, entry.child).unwrap()))
-        .sum()
+/// What a tree should contain.
+type Model = BTreeMap<Bytes, Bytes>;
+
+/// Returns one of 4,000 keys. Some are larger than a page.
+fn random_key(random: &mut StdRng) -> Bytes {
+    const WIDTHS: [usize; 7] = [4, 4, 30, 30, 30, 30, 1500];
+
+    let number = random.random_range(0..4000);
+    let width = WIDTHS[number % WIDTHS.len()];
+    format!("{number:0width$}").into()
+}
+
+/// Checks the levels, counts and sizes of the pages below a page, and returns how many there are.
+fn check_pages_below(tree: &Tree, context: &Context<'_, '_>, page: &[u8]) -> usize {
+    let counted = page::entries(page).last().map(|entry| entry.ranks.end);
+    assert_eq!(counted, Some(page::count(page)));
+    if page::is_leaf(page) {
+        return 0;
+    }
+
+    let mut page_count = 0;
+    for entry in page::entries(page) {
+        let child = tree.read_page(context, entry.child).unwrap();
+        assert_eq!(page::level(&child) + 1, page::level(page));
+        assert_eq!(page::count(&child), entry.ranks.end - entry.ranks.start);
+        assert!(child.len() <= PAGE_BYTES || page::split(&child).is_none());
+        page_count += 1 + check_pages_below(tree, context, &child);
+    }
+    page_count
+}
+
+/// Compares a tree with its model, and returns how many pages it has, with its owner's page.
+fn check_tree(tree: &Tree, context: &Context<'_, '_>, model: &Model) -> usize {
+    let backwards = tree.elements(context, 0..tree.len(), End::Back).unwrap();
+    let elements = backwards
+        .iter()
+        .map(|element| (&element.key, &element.value));
+    assert!(elements.rev().eq(model));
+
+    1 + check_pages_below(tree, context, &tree.collection.root)
 }
 
 #[test]
 fn a_tree_equals_a_sorted_map_and_leaks_no_page() {
     let mut shard = Shard::default();
-    let mut model = BTreeMap::new();
+    let mut model = Model::new();
     let mut random = StdRng::seed_from_u64(1);
+
     for step in 0..30_000 {
-        let number = random.random_range(0..4000);
-        let key = Bytes::from(format!(
-            "{number:0width$}",
-            width = [4, 4, 30, 30, 30, 30, 1500][number % 7]
-        ));
+        let key = random_key(&mut random);
         let is_shrinking = step / 5000 % 2 == 1;
-        let pages = shard.run(|cx| {
-            let mut tree = Tree::open(cx, b"k", ValueType::Hash)?;
-            let (rank, found) = tree.seek(cx, &key)?;
-            assert_eq!(found.as_ref(), model.get(&key));
-            if random.random_bool(if is_shrinking { 0.5 } else { 0.05 }) {
-                let ranks = rank..tree.len().min(rank + if step % 200 == 0 { 300 } else { 1 });
-                let keys = Vec::from_iter(
-                    model
-                        .range(key..)
-                        .take(ranks.clone().count())
-                        .map(|(key, _)| Bytes::clone(key)),
-                );
-                keys.iter().for_each(|key| drop(model.remove(key)));
-                tree.remove_ranks(cx, ranks)?;
+        let is_removal = random.random_bool(if is_shrinking { 0.5 } else { 0.05 });
+
+        let page_count = shard.run(|context| {
+            let mut tree = Tree::open(context, b"k", ValueType::Hash)?;
+            let found = tree.seek(context, &key)?;
+            assert_eq!(found.value.as_ref(), model.get(&key));
+
+            if is_removal {
+                let count_max = if step % 200 == 0 { 300 } else { 1 };
+                let count = (tree.len() - found.rank).min(count_max);
+                tree.remove_ranks(context, found.rank..found.rank + count)?;
+
+                let following = model.range(key..).map(|(key, _)| key.clone());
+                let removed_keys: Vec<Bytes> = following.take(count as usize).collect();
+                for key in &removed_keys {
+                    model.remove(key);
+                }
             } else {
-                let value = Bytes::from(vec![
-                    step as u8;
-                    if step % 97 == 0 { 5000 } else { step % 40 }
-                ]);
-                tree.put(cx, &key, &value)?;
+                let value_bytes = if step % 97 == 0 { 5000 } else { step % 40 };
+                let value = Bytes::from(vec![step as u8; value_bytes]);
+                tree.put(context, &key, &value)?;
                 model.insert(key, value);
             }
-            let is_checked = step % 250 == 0 && tree.stored.page_set != 0 && !tree.is_empty();
-            if is_checked {
-                assert!(
-                    tree.elements(cx, 0..tree.len(), true)?
-                        .into_iter()
-                        .rev()
-                        .eq(model.clone())
-                );
-            }
-            let pages = is_checked.then(|| 1 + pages_below(&tree, cx, &tree.stored.root));
-            tree.save(cx).map(|()| pages)
+
+            let is_checked = step % 250 == 0 && tree.has_page_set() && !tree.is_empty();
+            let page_count = is_checked.then(|| check_tree(&tree, context, &model));
+            tree.save(context)?;
+            Ok(page_count)
         });
-        pages.inspect(|pages| assert_eq!(shard.sweep(), *pages));
+
+        if let Some(page_count) = page_count {
+            assert_eq!(shard.sweep(), page_count);
+        }
     }
 }
 

@@ -8,10 +8,11 @@ use cirrus_kv::Value;
 use cirrus_proto::v1::ValueType;
 
 use super::expiry::moment;
-use super::members::{Members, decode_score, encode_score};
-use super::{BACK, FRONT, list};
+use super::list;
+use super::members::{Member, Members, decode_score, encode_score};
 use crate::arguments::{Words, double, integer};
 use crate::error::ensure;
+use crate::ranks::End;
 use crate::tree::Tree;
 use crate::{Context, Error, Reply, Result, fail};
 
@@ -22,37 +23,49 @@ fn checksum(bytes: &[u8]) -> [u8; 8] {
     crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Redis, bytes).to_le_bytes()
 }
 
-pub(crate) fn dump(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let Some(value) = cx.get(&args[1])? else {
+pub(crate) fn dump(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let Some(value) = context.get(&arguments[1])? else {
         return Ok(Reply::Null);
     };
     let value_type = value.value_type();
-    let bare = |member| (member, Bytes::new());
+    let bare = |name| Member {
+        name,
+        value: Bytes::new(),
+    };
     let (tag, elements) = match value_type {
         ValueType::STRING => (rdb::STRING, vec![bare(value.value)]),
         ValueType::List => (
             rdb::LIST,
             list::values(
-                cx,
-                &Tree::open(cx, &args[1], value_type)?,
+                context,
+                &Tree::open(context, &arguments[1], value_type)?,
                 0..u64::MAX,
-                FRONT,
+                End::Front,
             )?
             .into_iter()
             .map(bare)
             .collect(),
         ),
-        ValueType::Set => (rdb::SET, Members::open(cx, &args[1], value_type)?.all(cx)?),
-        ValueType::Hash => (rdb::HASH, Members::open(cx, &args[1], value_type)?.all(cx)?),
-        ValueType::Zset => (rdb::ZSET, Members::open(cx, &args[1], value_type)?.all(cx)?),
+        ValueType::Set => (
+            rdb::SET,
+            Members::open(context, &arguments[1], value_type)?.all(context)?,
+        ),
+        ValueType::Hash => (
+            rdb::HASH,
+            Members::open(context, &arguments[1], value_type)?.all(context)?,
+        ),
+        ValueType::Zset => (
+            rdb::ZSET,
+            Members::open(context, &arguments[1], value_type)?.all(context)?,
+        ),
         ValueType::Stream => return fail("DUMP does not support streams"),
     };
     let mut out = vec![tag];
     if tag != rdb::STRING {
         rdb::write_length(&mut out, elements.len());
     }
-    for (member, value) in elements {
-        rdb::write_string(&mut out, &member);
+    for Member { name, value } in elements {
+        rdb::write_string(&mut out, &name);
         match tag {
             rdb::HASH => rdb::write_string(&mut out, &value),
             rdb::ZSET => out.extend(decode_score(&value).to_le_bytes()),
@@ -64,9 +77,9 @@ pub(crate) fn dump(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     Ok(Reply::Bulk(out.into()))
 }
 
-pub(crate) fn restore(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let key = &args[1];
-    let mut words = Words(&args[4..]);
+pub(crate) fn restore(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let key = &arguments[1];
+    let mut words = Words(&arguments[4..]);
     let mut replaces = false;
     let mut form = "px";
     while let Some(keyword) = words.keyword() {
@@ -78,22 +91,26 @@ pub(crate) fn restore(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply>
             _ => return Err(Error::SYNTAX),
         }
     }
-    if !replaces && cx.get(key)?.is_some() {
+    if !replaces && context.get(key)?.is_some() {
         return Err(Error::Reply(
             "BUSYKEY Target key name already exists.".into(),
         ));
     }
-    ensure(integer(&args[2])? >= 0, "Invalid TTL value, must be >= 0")?;
-    let expires_at_ms = if args[2] == "0" {
+    ensure(
+        integer(&arguments[2])? >= 0,
+        "Invalid TTL value, must be >= 0",
+    )?;
+    let expires_at_ms = if arguments[2] == "0" {
         0
     } else {
-        moment(cx, &args[0], form, &args[2], 0)?
+        moment(context, &arguments[0], form, &arguments[2], 0)?
     };
-    let is_intact = args[3]
+    let is_intact = arguments[3]
         .split_last_chunk()
         .is_some_and(|(rest, sum)| rest.len() > 2 && checksum(rest) == *sum);
     ensure(is_intact, "DUMP payload version or checksum are wrong")?;
-    let (value_type, mut words) = rdb::read(cx, args[3].slice(..args[3].len() - 10))?;
+    let (value_type, mut words) =
+        rdb::read(context, arguments[3].slice(..arguments[3].len() - 10))?;
     for score in words
         .iter_mut()
         .skip(1)
@@ -102,27 +119,32 @@ pub(crate) fn restore(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply>
     {
         *score = Bytes::copy_from_slice(&encode_score(double(score)?));
     }
-    cx.delete(key)?;
+    context.delete(key)?;
     match value_type {
-        ValueType::STRING => cx.put(
+        ValueType::STRING => context.put(
             key,
             Value {
                 value: words.remove(0),
                 ..Value::default()
             },
         )?,
-        ValueType::List => _ = list::push(cx, key, &words, BACK)?,
+        ValueType::List => _ = list::push_all(context, key, &words, End::Back)?,
         _ => {
-            let mut members = Members::open(cx, key, value_type)?;
+            let mut members = Members::open(context, key, value_type)?;
             for element in words.chunks(if value_type == ValueType::Set { 1 } else { 2 }) {
-                members.set(cx, &element[0], element.get(1).map_or(&[], |value| value))?;
+                members.put(
+                    context,
+                    &element[0],
+                    element.get(1).map_or(&[], |value| value),
+                )?;
             }
-            members.0.save(cx)?;
+            members.save(context)?;
         }
     }
-    cx.get(key)?
+    context
+        .get(key)?
         .map_or(Ok(()), |value| {
-            cx.put(
+            context.put(
                 key,
                 Value {
                     expires_at_ms,

@@ -36,7 +36,7 @@ pub(super) fn write_string(out: &mut Vec<u8>, bytes: &[u8]) {
 
 /// Returns the elements, at least one. In a hash and a sorted set, each member is followed by its
 /// value or its score.
-pub(super) fn read(cx: &Context<'_, '_>, mut input: Bytes) -> Result<(ValueType, Vec<Bytes>)> {
+pub(super) fn read(context: &Context<'_, '_>, mut input: Bytes) -> Result<(ValueType, Vec<Bytes>)> {
     let tag = input.get_u8();
     let mut words = Vec::new();
     let (value_type, width) = match tag {
@@ -51,8 +51,8 @@ pub(super) fn read(cx: &Context<'_, '_>, mut input: Bytes) -> Result<(ValueType,
             ));
         }
     };
-    let is_whole = elements(cx, tag, &mut input, &mut words).is_some() && input.is_empty();
-    cx.spend(0)?;
+    let is_whole = elements(context, tag, &mut input, &mut words).is_some() && input.is_empty();
+    context.spend(0)?;
     ensure(
         is_whole && !words.is_empty() && words.len().is_multiple_of(width),
         "Bad data format",
@@ -61,7 +61,7 @@ pub(super) fn read(cx: &Context<'_, '_>, mut input: Bytes) -> Result<(ValueType,
 }
 
 fn elements(
-    cx: &Context<'_, '_>,
+    context: &Context<'_, '_>,
     tag: u8,
     input: &mut Bytes,
     words: &mut Vec<Bytes>,
@@ -76,9 +76,9 @@ fn elements(
         } else {
             tag >= INTEGER_SET
         };
-        let mut first = string(cx, input)?;
+        let mut first = string(context, input)?;
         match tag {
-            HASH => words.extend([first, string(cx, input)?]),
+            HASH => words.extend([first, string(context, input)?]),
             ZSET => words.extend([first, format_double(input.try_get_f64_le().ok()?).into()]),
             _ if !is_packed => words.push(first),
             _ => {
@@ -87,7 +87,7 @@ fn elements(
                     (tag, &first[..]),
                     (INTEGER_SET, []) | (PACKED_HASH.., [0xff])
                 ) {
-                    cx.spend(ELEMENT_WORK).ok()?;
+                    context.spend(ELEMENT_WORK).ok()?;
                     words.push(if tag == INTEGER_SET {
                         digits(&mut first, header[0].clamp(2, 8).into())?
                     } else {
@@ -121,15 +121,15 @@ fn length(input: &mut Bytes) -> Option<usize> {
     }
 }
 
-fn string(cx: &Context<'_, '_>, input: &mut Bytes) -> Option<Bytes> {
-    cx.spend(ELEMENT_WORK).ok()?;
+fn string(context: &Context<'_, '_>, input: &mut Bytes) -> Option<Bytes> {
+    context.spend(ELEMENT_WORK).ok()?;
     match *input.first()? {
         0xc0..=0xc2 => byte(input).and_then(|tag| digits(input, 1 << (tag & 3))),
         0xc3 => {
             let _ = byte(input);
             let compressed = length(input)?;
             let size = length(input)?;
-            cx.spend(4 * size).ok()?;
+            context.spend(4 * size).ok()?;
             decompress(split(input, compressed)?, size)
         }
         _ => length(input).and_then(|length| split(input, length)),

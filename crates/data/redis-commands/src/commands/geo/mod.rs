@@ -4,9 +4,8 @@
 pub(crate) mod search;
 
 use bytes::Bytes;
-use cirrus_proto::v1::ValueType;
 
-use super::members::{Members, decode_score};
+use super::members::SortedSet;
 use super::zset;
 use crate::arguments::{double, is};
 use crate::error::ensure;
@@ -103,12 +102,12 @@ fn unit_m(name: &[u8]) -> Result<f64> {
     )
 }
 
-pub(crate) fn geoadd(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let flag_count = args[2..]
+pub(crate) fn geoadd(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let flag_count = arguments[2..]
         .iter()
         .take_while(|word| ["nx", "xx", "ch"].iter().any(|flag| is(word, flag)))
         .count();
-    let (head, places) = args.split_at(2 + flag_count);
+    let (head, places) = arguments.split_at(2 + flag_count);
     let is_contrary = ["nx", "xx"]
         .iter()
         .all(|flag| head[2..].iter().any(|word| is(word, flag)));
@@ -123,14 +122,16 @@ pub(crate) fn geoadd(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
             place[2].clone(),
         ]);
     }
-    zset::zadd(cx, &words, false)
+    zset::zadd(context, &words)
 }
 
-pub(crate) fn geodist(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    ensure(args.len() <= 5, "syntax error")?;
-    let unit = args.get(4).map_or(Ok(1.0), |name| unit_m(name))?;
-    let places = Members::open(cx, &args[1], ValueType::Zset)?;
-    let both = places.score(cx, &args[2])?.zip(places.score(cx, &args[3])?);
+pub(crate) fn geodist(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    ensure(arguments.len() <= 5, "syntax error")?;
+    let unit = arguments.get(4).map_or(Ok(1.0), |name| unit_m(name))?;
+    let places = SortedSet::open(context, &arguments[1])?;
+    let both = places
+        .score(context, &arguments[2])?
+        .zip(places.score(context, &arguments[3])?);
     Ok(both
         .map(|(one, other)| {
             format!(
@@ -141,20 +142,17 @@ pub(crate) fn geodist(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply>
         .into())
 }
 
-pub(crate) fn geopos(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let position = |score: Option<Bytes>| {
-        score.map_or(Reply::NullArray, |score| {
-            Point::of_score(decode_score(&score)).reply()
-        })
-    };
-    Members::open(cx, &args[1], ValueType::Zset)?.each(cx, &args[2..], position)
+pub(crate) fn geopos(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let position =
+        |score: Option<f64>| score.map_or(Reply::NullArray, |score| Point::of_score(score).reply());
+    SortedSet::open(context, &arguments[1])?.reply_for_each(context, &arguments[2..], position)
 }
 
 /// A standard geohash reaches to the poles. Its eleventh digit would need more bits than a score
 /// has.
-pub(crate) fn geohash(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    Members::open(cx, &args[1], ValueType::Zset)?.each(cx, &args[2..], |score| {
-        let Some(hash) = score.map(|score| Point::of_score(decode_score(&score)).hash(90.0)) else {
+pub(crate) fn geohash(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    SortedSet::open(context, &arguments[1])?.reply_for_each(context, &arguments[2..], |score| {
+        let Some(hash) = score.map(|score| Point::of_score(score).hash(90.0)) else {
             return Reply::Null;
         };
         let digits = (0..10)

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use cirrus_proto::v1::ValueType;
 
 use super::{BITS, EARTH_RADIUS_M, LATITUDE_MAX, Point, cell, interleave, unit_m};
 use crate::arguments::{Words, double_or, integer, lower, shown};
-use crate::commands::members::{Members, encode_score};
+use crate::commands::members::{ScoredMember, SortedSet, encode_score};
 use crate::error::ensure;
+use crate::ranks::End;
 use crate::{Context, Error, Reply, Result, fail};
 
 /// A circle or a box. Lengths count from its centre.
@@ -103,9 +103,9 @@ struct Options<'a> {
 }
 
 fn parse<'a>(
-    cx: &Context<'_, '_>,
+    context: &Context<'_, '_>,
     name: &str,
-    places: &Members,
+    places: &SortedSet,
     mut words: Words<'a>,
     destination: Option<&'a Bytes>,
 ) -> Result<Options<'a>> {
@@ -114,8 +114,8 @@ fn parse<'a>(
             return Ok(Some((Point::parse(words.values(2)?)?, false)));
         }
         let score = places
-            .score(cx, words.value()?)?
-            .or((places.len() == 0).then_some(0.0));
+            .score(context, words.value()?)?
+            .or(places.is_empty().then_some(0.0));
         score.map_or_else(
             || fail("could not decode requested zset member"),
             |score| Ok(Some((Point::of_score(score), true))),
@@ -174,18 +174,18 @@ fn parse<'a>(
     Ok(options)
 }
 
-pub(crate) fn search(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let name = lower(&args[0]);
-    let mut words = Words(&args[1..]);
+pub(crate) fn search(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let name = lower(&arguments[0]);
+    let mut words = Words(&arguments[1..]);
     let destination = (name == "geosearchstore")
         .then(|| words.value())
         .transpose()?;
-    let places = Members::open(cx, words.value()?, ValueType::Zset)?;
-    let options = parse(cx, &name, &places, words, destination)?;
+    let places = SortedSet::open(context, words.value()?)?;
+    let options = parse(context, &name, &places, words, destination)?;
     let missing = |what: &str| {
         Error::new(format!(
             "exactly one of {what} can be specified for {}",
-            shown(&args[0])
+            shown(&arguments[0])
         ))
     };
     let (centre, _) = options
@@ -199,12 +199,14 @@ pub(crate) fn search(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
     let mut found = Vec::new();
     let count = options.count.unwrap_or(usize::MAX);
     for (start, end) in area.squares(centre) {
-        let rank = |score: i64| places.rank(cx, &encode_score(score as f64), b"");
-        for (member, score) in places.ranked(cx, rank(start)?..rank(end)?, false)? {
-            cx.spend(crate::context::KEY_WORK)?;
+        let rank = |score: i64| places.count_below(context, encode_score(score as f64));
+        for ScoredMember { name, score } in
+            places.range(context, rank(start)?..rank(end)?, End::Front)?
+        {
+            context.spend(crate::context::KEY_WORK)?;
             let point = Point::of_score(score);
             if area.contains(centre, point) && !(options.takes_any && found.len() == count) {
-                found.push((member, score, centre.distance_m(point) / area.unit_m));
+                found.push((name, score, centre.distance_m(point) / area.unit_m));
             }
         }
     }
@@ -222,17 +224,16 @@ pub(crate) fn search(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
     }
     let found = found.into_iter().take(count);
     if let Some(key) = options.destination {
-        let scored = found.map(|(member, score, distance)| {
-            (
-                member,
-                if options.stores_distances {
-                    distance
-                } else {
-                    score
-                },
-            )
-        });
-        return Members::store(cx, key, ValueType::Zset, &Vec::from_iter(scored));
+        let scored = Vec::from_iter(found.map(|(name, score, distance)| ScoredMember {
+            name,
+            score: if options.stores_distances {
+                distance
+            } else {
+                score
+            },
+        }));
+        SortedSet::store(context, key, &scored)?;
+        return Ok(scored.len().into());
     }
     Ok(Reply::array(found.map(|(member, score, distance)| {
         if !options.with.contains(&true) {

@@ -4,10 +4,9 @@ use bytes::Bytes;
 
 use super::id::{self, Id};
 use super::{ENTRIES, Stream, key};
-use crate::arguments::{Words, at_least, integer, take};
-use crate::commands::list::or_unlimited;
-use crate::commands::string::check_size;
+use crate::arguments::{Words, integer, integer_at_least, or_unlimited};
 use crate::error::ensure;
+use crate::ranks::{self, End};
 use crate::request;
 use crate::{Context, Error, Reply, Result};
 
@@ -30,34 +29,35 @@ impl Trim {
     fn parse(words: &mut Words<'_>, is_add: bool) -> Result<Trim> {
         let mut trim = Trim::default();
         loop {
-            let has_value = words.0.len() > 1;
+            let has_value = words.remaining().len() > 1;
             if let Some(strategy) = ["maxlen", "minid"]
                 .into_iter()
-                .find(|name| has_value && words.skip(name))
+                .find(|name| has_value && words.accept(name))
             {
                 ensure(
                     !trim.is_wanted(),
                     "syntax error, MAXLEN and MINID options at the same time are not compatible",
                 )?;
-                trim.is_approximate = words.0.len() > 1 && !words.skip("=") && words.skip("~");
+                trim.is_approximate =
+                    words.remaining().len() > 1 && !words.accept("=") && words.accept("~");
                 match (strategy, words.value()?) {
                     ("minid", word) => trim.id_min = Some(id::parse(word)?),
                     (_, word) => {
-                        trim.length_max = Some(integer(word).and(at_least(
+                        trim.length_max = Some(integer(word).and(integer_at_least(
                             word,
                             0,
                             "The MAXLEN argument must be >= 0.",
                         ))? as u64)
                     }
                 }
-            } else if has_value && words.skip("limit") {
+            } else if has_value && words.accept("limit") {
                 let word = words.value()?;
-                trim.limit = Some(or_unlimited(integer(word).and(at_least(
+                trim.limit = Some(or_unlimited(integer(word).and(integer_at_least(
                     word,
                     0,
                     "The LIMIT argument must be >= 0.",
                 ))?));
-            } else if is_add && words.skip("nomkstream") {
+            } else if is_add && words.accept("nomkstream") {
                 trim.must_exist = true;
             } else {
                 return Ok(trim);
@@ -86,9 +86,9 @@ impl Trim {
     }
 
     /// Returns how many entries it has removed.
-    fn apply(&self, cx: &mut Context<'_, '_>, stream: &mut Stream) -> Result<u64> {
+    fn apply(&self, context: &mut Context<'_, '_>, stream: &mut Stream) -> Result<u64> {
         let mut count = match self.id_min {
-            Some(id) => stream.span(cx, ENTRIES, &[], id, id)?.start,
+            Some(id) => stream.span(context, ENTRIES, &[], id, id)?.start,
             None => stream
                 .length
                 .saturating_sub(self.length_max.unwrap_or(u64::MAX)),
@@ -101,28 +101,28 @@ impl Trim {
                 count % BLOCK
             };
         }
-        stream.tree.remove_ranks(cx, 0..count).map(|()| count)
+        stream.tree.remove_ranks(context, 0..count).map(|()| count)
     }
 }
 
-pub(crate) fn xadd(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let mut words = Words(&args[2..]);
+pub(crate) fn xadd(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let mut words = Words(&arguments[2..]);
     let trim = Trim::parse(&mut words, true)?;
     // The new id is the lowest free one between these two.
     let (least, most) = match words.value().map_or(&b"*"[..], |word| word) {
-        b"*" => (id::new(cx.tx.now_ms(), 0), Id::MAX),
+        b"*" => (id::new(context.now_ms(), 0), Id::MAX),
         [ms @ .., b'-', b'*'] if !ms.contains(&b'-') => (id::parse(ms)?, id::bound(ms, true)?),
         word => id::parse(word).map(|id| (id, id))?,
     };
     trim.check(true)?;
-    if words.0.is_empty() || !words.0.len().is_multiple_of(2) {
+    if words.is_empty() || !words.remaining().len().is_multiple_of(2) {
         return Err(Error::arity("xadd"));
     }
     ensure(
         most > 0,
         "The ID specified in XADD must be greater than 0-0",
     )?;
-    let mut stream = Stream::open(cx, &args[1])?;
+    let mut stream = Stream::open(context, &arguments[1])?;
     if trim.must_exist && !stream.exists() {
         return Ok(Reply::Null);
     }
@@ -135,70 +135,78 @@ pub(crate) fn xadd(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
         id <= most,
         "The ID specified in XADD is equal or smaller than the target stream top item",
     )?;
-    let fields = request::to_bytes(words.0);
-    check_size(cx, "entry", fields.len())?;
+    let fields = request::to_bytes(words.remaining());
+    context.check_size("entry", fields.len())?;
     stream
         .tree
-        .put(cx, &key(ENTRIES, &[], &id.to_be_bytes()), &fields)?;
+        .put(context, &key(ENTRIES, &[], &id.to_be_bytes()), &fields)?;
     stream.last_id = id;
     stream.length += 1;
     stream.entries_added = stream.entries_added.saturating_add(1);
-    stream.put_head(cx)?;
-    trim.apply(cx, &mut stream)?;
-    stream.save(cx, id::text(id))
+    stream.put_head(context)?;
+    trim.apply(context, &mut stream)?;
+    stream.save(context, id::text(id))
 }
 
-pub(crate) fn xtrim(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let mut words = Words(&args[2..]);
+pub(crate) fn xtrim(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let mut words = Words(&arguments[2..]);
     let trim = Trim::parse(&mut words, false)?;
-    words.end().and(trim.check(false))?;
-    let mut stream = Stream::open(cx, &args[1])?;
-    let removed = trim.apply(cx, &mut stream)?;
-    stream.save(cx, removed)
+    words.expect_end().and(trim.check(false))?;
+    let mut stream = Stream::open(context, &arguments[1])?;
+    let removed = trim.apply(context, &mut stream)?;
+    stream.save(context, removed)
 }
 
-pub(crate) fn xlen(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    Ok(Stream::open(cx, &args[1])?.length.into())
+pub(crate) fn xlen(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    Ok(Stream::open(context, &arguments[1])?.length.into())
 }
 
-pub(crate) fn xrange(cx: &mut Context<'_, '_>, args: &[Bytes], backwards: bool) -> Result<Reply> {
-    let (first, last) = if backwards {
-        (&args[3], &args[2])
+pub(crate) fn xrange(
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
+    from: End,
+) -> Result<Reply> {
+    let (first, last) = if from == End::Back {
+        (&arguments[3], &arguments[2])
     } else {
-        (&args[2], &args[3])
+        (&arguments[2], &arguments[3])
     };
     let first = id::bound(first, false)?;
     let last = id::bound(last, true)?;
-    let mut words = Words(&args[4..]);
+    let mut words = Words(&arguments[4..]);
     let mut count = u64::MAX;
-    while words.skip("count") {
+    while words.accept("count") {
         count = integer(words.value()?)?.max(0) as u64;
     }
-    words.end()?;
-    let stream = Stream::open(cx, &args[1])?;
+    words.expect_end()?;
+    let stream = Stream::open(context, &arguments[1])?;
     if count == 0 && stream.exists() {
         return Ok(Reply::NullArray);
     }
     stream
         .entries(
-            cx,
-            take(
-                stream.span(cx, ENTRIES, &[], first, last)?,
+            context,
+            ranks::take(
+                stream.span(context, ENTRIES, &[], first, last)?,
                 count,
-                backwards,
+                from,
             ),
-            backwards,
+            from,
         )
         .map(Reply::Array)
 }
 
-pub(crate) fn xdel(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let mut stream = Stream::open(cx, &args[1])?;
+pub(crate) fn xdel(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let mut stream = Stream::open(context, &arguments[1])?;
     let mut removed = 0u64;
-    for id in id::parse_all(if stream.exists() { &args[2..] } else { &[] })? {
+    for id in id::parse_all(if stream.exists() {
+        &arguments[2..]
+    } else {
+        &[]
+    })? {
         if stream
             .tree
-            .remove(cx, &key(ENTRIES, &[], &id.to_be_bytes()))?
+            .remove(context, &key(ENTRIES, &[], &id.to_be_bytes()))?
             .is_some()
         {
             stream.max_deleted_id = stream.max_deleted_id.max(id);
@@ -206,21 +214,24 @@ pub(crate) fn xdel(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
         }
     }
     if removed > 0 {
-        stream.put_head(cx)?;
+        stream.put_head(context)?;
     }
-    stream.save(cx, removed)
+    stream.save(context, removed)
 }
 
-pub(crate) fn xsetid(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let last_id = id::parse(&args[2])?;
-    let mut words = Words(&args[3..]);
+pub(crate) fn xsetid(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let last_id = id::parse(&arguments[2])?;
+    let mut words = Words(&arguments[3..]);
     let mut added = None;
     let mut deleted = 0;
     while let Some(keyword) = words.keyword() {
         match (&*keyword, words.value()?) {
             ("entriesadded", word) => {
-                added =
-                    Some(integer(word).and(at_least(word, 0, "entries_added must be positive"))?)
+                added = Some(integer(word).and(integer_at_least(
+                    word,
+                    0,
+                    "entries_added must be positive",
+                ))?)
             }
             ("maxdeletedid", word) => deleted = id::parse(word)?,
             _ => return Err(Error::SYNTAX),
@@ -230,10 +241,10 @@ pub(crate) fn xsetid(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
             "The ID specified in XSETID is smaller than the provided max_deleted_entry_id",
         )?;
     }
-    let mut stream = Stream::open(cx, &args[1])?;
+    let mut stream = Stream::open(context, &arguments[1])?;
     ensure(stream.exists(), "no such key")?;
     ensure(
-        stream.edge_id(cx, true)? <= last_id,
+        stream.edge_id(context, End::Back)? <= last_id,
         "The ID specified in XSETID is smaller than the target stream top item",
     )?;
     stream.last_id = last_id;
@@ -247,6 +258,6 @@ pub(crate) fn xsetid(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
     } else {
         stream.max_deleted_id
     };
-    stream.put_head(cx)?;
-    stream.save(cx, Reply::OK)
+    stream.put_head(context)?;
+    stream.save(context, Reply::OK)
 }

@@ -7,123 +7,130 @@ use crate::arguments::{Words, integer, is, shown};
 use crate::error::ensure;
 use crate::{Context, Error, Reply, Result};
 
-pub(super) fn wrong_options(args: &[Bytes]) -> Error {
-    let command = shown(&args[0]).to_uppercase();
-    let subcommand = shown(&args[1]);
+pub(super) fn wrong_options(arguments: &[Bytes]) -> Error {
+    let command = shown(&arguments[0]).to_uppercase();
+    let subcommand = shown(&arguments[1]);
     Error::new(format!(
         "unknown subcommand or wrong number of arguments for '{subcommand}'. Try {command} HELP."
     ))
 }
 
-fn open(cx: &Context<'_, '_>, args: &[Bytes], may_create: bool) -> Result<Stream> {
-    let stream = Stream::open(cx, &args[2])?;
+fn open(context: &Context<'_, '_>, arguments: &[Bytes], may_create: bool) -> Result<Stream> {
+    let stream = Stream::open(context, &arguments[2])?;
     let problem = "The XGROUP subcommand requires the key to exist. Note that for CREATE you may \
                    want to use the MKSTREAM option to create an empty stream automatically.";
     ensure(may_create || stream.exists(), problem).map(|()| stream)
 }
 
-pub(super) fn with_group(cx: &Context<'_, '_>, args: &[Bytes], stream: Stream) -> Result<Stream> {
+pub(super) fn with_group(
+    context: &Context<'_, '_>,
+    arguments: &[Bytes],
+    stream: Stream,
+) -> Result<Stream> {
     let missing = || {
         format!(
             "NOGROUP No such consumer group '{}' for key name '{}'",
-            shown(&args[3]),
-            shown(&args[2])
+            shown(&arguments[3]),
+            shown(&arguments[2])
         )
     };
     stream
-        .group(cx, &args[3])?
+        .group(context, &arguments[3])?
         .map(|_| stream)
         .ok_or_else(|| Error::Reply(missing().into()))
 }
 
 /// Returns ENTRIESREAD and MKSTREAM.
-fn options(args: &[Bytes]) -> Result<(Option<i64>, bool)> {
-    let mut words = Words(&args[5..]);
+fn options(arguments: &[Bytes]) -> Result<(Option<i64>, bool)> {
+    let mut words = Words(&arguments[5..]);
     let mut read = -1;
     let mut may_create = false;
     while let Some(keyword) = words.keyword() {
         match &*keyword {
-            "mkstream" if is(&args[1], "create") => may_create = true,
-            "entriesread" if !words.0.is_empty() => read = integer(words.value()?)?,
-            _ => return Err(wrong_options(args)),
+            "mkstream" if is(&arguments[1], "create") => may_create = true,
+            "entriesread" if !words.is_empty() => read = integer(words.value()?)?,
+            _ => return Err(wrong_options(arguments)),
         }
         ensure(read >= -1, "value for ENTRIESREAD must be positive or -1")?;
     }
     Ok(((read >= 0).then_some(read), may_create))
 }
 
-pub(crate) fn create(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (entries_read, may_create) = options(args)?;
-    let mut stream = open(cx, args, may_create)?;
-    let last_id = if args[4] == "$" {
+pub(crate) fn create(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let (entries_read, may_create) = options(arguments)?;
+    let mut stream = open(context, arguments, may_create)?;
+    let last_id = if arguments[4] == "$" {
         stream.last_id
     } else {
-        id::parse(&args[4])?
+        id::parse(&arguments[4])?
     };
-    if stream.group(cx, &args[3])?.is_some() {
+    if stream.group(context, &arguments[3])?.is_some() {
         return Err(Error::Reply(
             "BUSYGROUP Consumer Group name already exists".into(),
         ));
     }
-    stream.put_head(cx)?;
+    stream.put_head(context)?;
     stream.put_group(
-        cx,
-        &args[3],
+        context,
+        &arguments[3],
         Group {
             last_id,
             entries_read,
         },
     )?;
-    stream.save(cx, Reply::OK)
+    stream.save(context, Reply::OK)
 }
 
-pub(crate) fn set_id(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (entries_read, _) = options(args)?;
-    let mut stream = with_group(cx, args, open(cx, args, false)?)?;
-    let last_id = match &args[4][..] {
+pub(crate) fn set_id(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let (entries_read, _) = options(arguments)?;
+    let mut stream = with_group(context, arguments, open(context, arguments, false)?)?;
+    let last_id = match &arguments[4][..] {
         b"$" => stream.last_id,
         edge @ (b"-" | b"+") => id::bound(edge, false)?,
         word => id::parse(word)?,
     };
     stream.put_group(
-        cx,
-        &args[3],
+        context,
+        &arguments[3],
         Group {
             last_id,
             entries_read,
         },
     )?;
-    stream.save(cx, Reply::OK)
+    stream.save(context, Reply::OK)
 }
 
-pub(crate) fn destroy(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let mut stream = open(cx, args, false)?;
+pub(crate) fn destroy(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let mut stream = open(context, arguments, false)?;
     for region in [CONSUMERS, PENDING, OWN_PENDING] {
         stream
             .tree
-            .remove_ranks(cx, stream.region(cx, region, &[&args[3]])?)?;
+            .remove_ranks(context, stream.region(context, region, &[&arguments[3]])?)?;
     }
     let existed = stream
         .tree
-        .remove(cx, &key(GROUPS, &[], &args[3]))?
+        .remove(context, &key(GROUPS, &[], &arguments[3]))?
         .is_some();
-    stream.save(cx, existed)
+    stream.save(context, existed)
 }
 
-pub(crate) fn create_consumer(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let mut stream = with_group(cx, args, open(cx, args, false)?)?;
-    let is_new = stream.note_consumer(cx, &args[3], &args[4], u64::MAX)?;
-    stream.save(cx, is_new)
+pub(crate) fn create_consumer(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let mut stream = with_group(context, arguments, open(context, arguments, false)?)?;
+    let is_new = stream.note_consumer(context, &arguments[3], &arguments[4], u64::MAX)?;
+    stream.save(context, is_new)
 }
 
-pub(crate) fn delete_consumer(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let mut stream = with_group(cx, args, open(cx, args, false)?)?;
-    let pending = stream.ids(cx, stream.region(cx, OWN_PENDING, &[&args[3], &args[4]])?)?;
+pub(crate) fn delete_consumer(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let mut stream = with_group(context, arguments, open(context, arguments, false)?)?;
+    let pending = stream.ids(
+        context,
+        stream.region(context, OWN_PENDING, &[&arguments[3], &arguments[4]])?,
+    )?;
     pending
         .iter()
-        .try_for_each(|id| stream.acknowledge(cx, &args[3], *id).map(drop))?;
+        .try_for_each(|id| stream.acknowledge(context, &arguments[3], *id).map(drop))?;
     stream
         .tree
-        .remove(cx, &key(CONSUMERS, &[&args[3]], &args[4]))?;
-    stream.save(cx, pending.len())
+        .remove(context, &key(CONSUMERS, &[&arguments[3]], &arguments[4]))?;
+    stream.save(context, pending.len())
 }

@@ -4,35 +4,37 @@ use bytes::Bytes;
 
 use super::groups::{with_group, wrong_options};
 use super::{CONSUMERS, GROUPS, Group, OWN_PENDING, PENDING, Stream, id};
-use crate::arguments::{integer, is, take};
-use crate::commands::list::or_unlimited;
+use crate::arguments::{integer, is, or_unlimited};
 use crate::error::ensure;
+use crate::ranks::{self, End};
+use crate::tree::Element;
 use crate::{Context, Reply, Result};
 
 type Fields = Vec<(&'static str, Reply)>;
 
-fn open(cx: &Context<'_, '_>, args: &[Bytes]) -> Result<Stream> {
-    let stream = Stream::open(cx, &args[2])?;
+fn open(context: &Context<'_, '_>, arguments: &[Bytes]) -> Result<Stream> {
+    let stream = Stream::open(context, &arguments[2])?;
     ensure(stream.exists(), "no such key").map(|()| stream)
 }
 
 /// Describes each group. `describe` gets its name, and the fields about its progress.
 fn each_group(
-    cx: &Context<'_, '_>,
+    context: &Context<'_, '_>,
     stream: &Stream,
     describe: &dyn Fn(&Bytes, Fields) -> Result<[Fields; 2]>,
 ) -> Result<Reply> {
-    let first_id = stream.edge_id(cx, false)?;
+    let first_id = stream.edge_id(context, End::Front)?;
     let mut groups = Vec::new();
-    for (key, stored) in stream
-        .tree
-        .elements(cx, stream.region(cx, GROUPS, &[])?, false)?
+    for Element { key, value } in
+        stream
+            .tree
+            .elements(context, stream.region(context, GROUPS, &[])?, End::Front)?
     {
         let name = key.slice(1..);
         let Group {
             last_id,
             entries_read,
-        } = Group::decode(stored);
+        } = Group::decode(value);
         let lag = stream
             .entries_up_to(last_id, first_id, entries_read)
             .map(|read| stream.entries_added - read);
@@ -49,12 +51,12 @@ fn each_group(
     Ok(Reply::Array(groups))
 }
 
-pub(crate) fn groups(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let stream = open(cx, args)?;
-    each_group(cx, &stream, &|name, progress| {
+pub(crate) fn groups(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let stream = open(context, arguments)?;
+    each_group(context, &stream, &|name, progress| {
         let count = |region| {
             stream
-                .region(cx, region, &[name])
+                .region(context, region, &[name])
                 .map(|all| all.count().into())
         };
         Ok([
@@ -67,11 +69,13 @@ pub(crate) fn groups(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
     })
 }
 
-pub(crate) fn consumers(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let stream = with_group(cx, args, open(cx, args)?)?;
+pub(crate) fn consumers(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let stream = with_group(context, arguments, open(context, arguments)?)?;
     let describe = |(name, seen_ms): (Bytes, u64)| {
-        let pending = stream.region(cx, OWN_PENDING, &[&args[3], &name])?.count();
-        let idle_ms = cx.tx.now_ms().saturating_sub(seen_ms);
+        let pending = stream
+            .region(context, OWN_PENDING, &[&arguments[3], &name])?
+            .count();
+        let idle_ms = context.now_ms().saturating_sub(seen_ms);
         Ok(Reply::record(vec![
             ("name", name.into()),
             ("pending", pending.into()),
@@ -79,7 +83,7 @@ pub(crate) fn consumers(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Repl
         ]))
     };
     stream
-        .consumers(cx, &args[3])?
+        .consumers(context, &arguments[3])?
         .into_iter()
         .map(describe)
         .collect::<Result<_>>()
@@ -88,15 +92,15 @@ pub(crate) fn consumers(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Repl
 
 /// Lists up to `count` pending entries of a group, and of each of its consumers.
 fn group_in_full(
-    cx: &Context<'_, '_>,
+    context: &Context<'_, '_>,
     stream: &Stream,
     group: &[u8],
     count: u64,
 ) -> Result<Fields> {
     let pending = |region, names: &[&[u8]]| -> Result<Fields> {
-        let all = stream.region(cx, region, names)?;
+        let all = stream.region(context, region, names)?;
         let listed = stream
-            .deliveries(cx, group, take(all.clone(), count, false))?
+            .deliveries(context, group, ranks::take(all.clone(), count, End::Front))?
             .into_iter()
             .map(|one| {
                 let named = [id::text(one.id)]
@@ -114,7 +118,7 @@ fn group_in_full(
         ])
     };
     let mut consumers = Vec::new();
-    for (name, seen_ms) in stream.consumers(cx, group)? {
+    for (name, seen_ms) in stream.consumers(context, group)? {
         let own = pending(OWN_PENDING, &[group, &name])?;
         consumers.push(Reply::record(
             [
@@ -131,15 +135,15 @@ fn group_in_full(
     .concat())
 }
 
-pub(crate) fn stream(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let stream = open(cx, args)?;
-    let full_count = match &args[3..] {
+pub(crate) fn stream(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let stream = open(context, arguments)?;
+    let full_count = match &arguments[3..] {
         [] => None,
         [full] if is(full, "full") => Some(10),
         [full, option, count] if is(full, "full") && is(option, "count") => {
             Some(integer(count).map(|count| if count < 0 { 10 } else { or_unlimited(count) })?)
         }
-        _ => return Err(wrong_options(args)),
+        _ => return Err(wrong_options(arguments)),
     };
     let mut fields = vec![
         ("length", stream.length.into()),
@@ -154,23 +158,31 @@ pub(crate) fn stream(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
         ("entries-added", stream.entries_added.into()),
         (
             "recorded-first-entry-id",
-            id::text(stream.edge_id(cx, false)?).into(),
+            id::text(stream.edge_id(context, End::Front)?).into(),
         ),
     ];
-    let entries =
-        |count, at_back| stream.entries(cx, take(0..stream.length, count, at_back), false);
+    let entries = |count, end| {
+        stream.entries(
+            context,
+            ranks::take(0..stream.length, count, end),
+            End::Front,
+        )
+    };
     match full_count {
         None => fields.extend([
-            ("groups", stream.region(cx, GROUPS, &[])?.count().into()),
-            ("first-entry", entries(1, false)?.pop().into()),
-            ("last-entry", entries(1, true)?.pop().into()),
-        ]),
-        Some(count) => fields.extend([
-            ("entries", Reply::Array(entries(count, false)?)),
             (
                 "groups",
-                each_group(cx, &stream, &|name, progress| {
-                    Ok([progress, group_in_full(cx, &stream, name, count)?])
+                stream.region(context, GROUPS, &[])?.count().into(),
+            ),
+            ("first-entry", entries(1, End::Front)?.pop().into()),
+            ("last-entry", entries(1, End::Back)?.pop().into()),
+        ]),
+        Some(count) => fields.extend([
+            ("entries", Reply::Array(entries(count, End::Front)?)),
+            (
+                "groups",
+                each_group(context, &stream, &|name, progress| {
+                    Ok([progress, group_in_full(context, &stream, name, count)?])
                 })?,
             ),
         ]),

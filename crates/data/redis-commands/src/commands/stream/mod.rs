@@ -26,8 +26,9 @@ use cirrus_kv::tables::database_keys::past;
 use cirrus_proto::v1::ValueType;
 
 use self::id::Id;
-use crate::arguments::{shown, take};
-use crate::tree::Tree;
+use crate::arguments::shown;
+use crate::ranks::{self, End};
+use crate::tree::{Element, Lookup, Tree};
 use crate::{Context, Error, Reply, Result};
 
 const ENTRIES: u8 = 0;
@@ -91,9 +92,12 @@ fn entry_reply(id: Id, fields: Option<Bytes>) -> Reply {
 }
 
 impl Stream {
-    fn open(cx: &Context<'_, '_>, key: &[u8]) -> Result<Stream> {
-        let tree = Tree::open(cx, key, ValueType::Stream)?;
-        let (length, head) = tree.seek(cx, &[HEAD])?;
+    fn open(context: &Context<'_, '_>, key: &[u8]) -> Result<Stream> {
+        let tree = Tree::open(context, key, ValueType::Stream)?;
+        let Lookup {
+            rank: length,
+            value: head,
+        } = tree.seek(context, &[HEAD])?;
         let (last_id, max_deleted_id, entries_added) = head.map_or((0, 0, 0), |mut head| {
             (head.get_u128(), head.get_u128(), head.get_i64())
         });
@@ -106,18 +110,18 @@ impl Stream {
         })
     }
 
-    /// Opens a stream that must have a group. `context` ends the error.
+    /// Opens a stream that must have a group. `suffix` ends the error.
     fn with_group(
-        cx: &Context<'_, '_>,
+        context: &Context<'_, '_>,
         key: &[u8],
         name: &[u8],
-        context: &str,
+        suffix: &str,
     ) -> Result<(Stream, Group)> {
-        let stream = Stream::open(cx, key)?;
+        let stream = Stream::open(context, key)?;
         let missing = || {
             Error::Reply(
                 format!(
-                    "NOGROUP No such key '{}' or consumer group '{}'{context}",
+                    "NOGROUP No such key '{}' or consumer group '{}'{suffix}",
                     shown(key),
                     shown(name)
                 )
@@ -125,7 +129,7 @@ impl Stream {
             )
         };
         stream
-            .group(cx, name)?
+            .group(context, name)?
             .map(|group| (stream, group))
             .ok_or_else(missing)
     }
@@ -134,9 +138,9 @@ impl Stream {
         !self.tree.is_empty()
     }
 
-    fn put_head(&mut self, cx: &mut Context<'_, '_>) -> Result<()> {
+    fn put_head(&mut self, context: &mut Context<'_, '_>) -> Result<()> {
         self.tree.put(
-            cx,
+            context,
             &[HEAD],
             &[
                 &self.last_id.to_be_bytes()[..],
@@ -148,79 +152,87 @@ impl Stream {
     }
 
     /// Ends a command.
-    fn save(self, cx: &mut Context<'_, '_>, reply: impl Into<Reply>) -> Result<Reply> {
-        self.tree.save(cx).map(|()| reply.into())
+    fn save(self, context: &mut Context<'_, '_>, reply: impl Into<Reply>) -> Result<Reply> {
+        self.tree.save(context).map(|()| reply.into())
     }
 
     /// Returns the ranks of a region's elements for these names.
-    fn region(&self, cx: &Context<'_, '_>, region: u8, names: &[&[u8]]) -> Result<Range<u64>> {
+    fn region(&self, context: &Context<'_, '_>, region: u8, names: &[&[u8]]) -> Result<Range<u64>> {
         let prefix = key(region, names, b"");
-        self.tree.between(cx, &prefix, &past(&prefix))
+        self.tree.ranks_between(context, &prefix, &past(&prefix))
     }
 
     /// The same from one id to another, inclusive.
     fn span(
         &self,
-        cx: &Context<'_, '_>,
+        context: &Context<'_, '_>,
         region: u8,
         names: &[&[u8]],
         first: Id,
         last: Id,
     ) -> Result<Range<u64>> {
-        self.tree.between(
-            cx,
+        self.tree.ranks_between(
+            context,
             &key(region, names, &first.to_be_bytes()),
             &past(&key(region, names, &last.to_be_bytes())),
         )
     }
 
-    fn ids(&self, cx: &Context<'_, '_>, ranks: Range<u64>) -> Result<Vec<Id>> {
+    fn ids(&self, context: &Context<'_, '_>, ranks: Range<u64>) -> Result<Vec<Id>> {
         Ok(self
             .tree
-            .elements(cx, ranks, false)?
+            .elements(context, ranks, End::Front)?
             .iter()
-            .map(|(key, _)| id::of_key(key))
+            .map(|element| id::of_key(&element.key))
             .collect())
     }
 
     /// Returns the id of the first or the last entry; 0 if there is none.
-    fn edge_id(&self, cx: &Context<'_, '_>, at_back: bool) -> Result<Id> {
+    fn edge_id(&self, context: &Context<'_, '_>, end: End) -> Result<Id> {
         Ok(self
-            .ids(cx, take(0..self.length, 1, at_back))?
+            .ids(context, ranks::take(0..self.length, 1, end))?
             .pop()
             .unwrap_or(0))
     }
 
     fn entries(
         &self,
-        cx: &Context<'_, '_>,
+        context: &Context<'_, '_>,
         ranks: Range<u64>,
-        backwards: bool,
+        from: End,
     ) -> Result<Vec<Reply>> {
-        let found = self.tree.elements(cx, ranks, backwards)?;
-        cx.spend(found.iter().map(|(_, fields)| 8 * fields.len()).sum())?;
+        let found = self.tree.elements(context, ranks, from)?;
+        context.spend(found.iter().map(|entry| 8 * entry.value.len()).sum())?;
         Ok(found
             .into_iter()
-            .map(|(key, fields)| entry_reply(id::of_key(&key), Some(fields)))
+            .map(|entry| entry_reply(id::of_key(&entry.key), Some(entry.value)))
             .collect())
     }
 
-    fn fields(&self, cx: &Context<'_, '_>, id: Id) -> Result<Option<Bytes>> {
-        let fields = self.tree.get(cx, &key(ENTRIES, &[], &id.to_be_bytes()))?;
-        cx.spend(8 * fields.as_ref().map_or(0, Bytes::len))
+    fn fields(&self, context: &Context<'_, '_>, id: Id) -> Result<Option<Bytes>> {
+        let fields = self
+            .tree
+            .get(context, &key(ENTRIES, &[], &id.to_be_bytes()))?;
+        context
+            .spend(8 * fields.as_ref().map_or(0, Bytes::len))
             .map(|()| fields)
     }
 
-    fn group(&self, cx: &Context<'_, '_>, name: &[u8]) -> Result<Option<Group>> {
+    fn group(&self, context: &Context<'_, '_>, name: &[u8]) -> Result<Option<Group>> {
         Ok(self
             .tree
-            .get(cx, &key(GROUPS, &[], name))?
+            .get(context, &key(GROUPS, &[], name))?
             .map(Group::decode))
     }
 
-    fn put_group(&mut self, cx: &mut Context<'_, '_>, name: &[u8], group: Group) -> Result<()> {
+    fn put_group(
+        &mut self,
+        context: &mut Context<'_, '_>,
+        name: &[u8],
+        group: Group,
+    ) -> Result<()> {
         self.tree.put(
-            cx,
+            context,
             &key(GROUPS, &[], name),
             &[
                 &group.last_id.to_be_bytes()[..],
@@ -231,13 +243,15 @@ impl Stream {
     }
 
     /// Returns a group's consumers, each with the time at which it was last seen.
-    fn consumers(&self, cx: &Context<'_, '_>, group: &[u8]) -> Result<Vec<(Bytes, u64)>> {
-        let found = self
-            .tree
-            .elements(cx, self.region(cx, CONSUMERS, &[group])?, false)?;
+    fn consumers(&self, context: &Context<'_, '_>, group: &[u8]) -> Result<Vec<(Bytes, u64)>> {
+        let found = self.tree.elements(
+            context,
+            self.region(context, CONSUMERS, &[group])?,
+            End::Front,
+        )?;
         Ok(found
             .into_iter()
-            .map(|(key, mut seen)| (key.slice(5 + group.len()..), seen.get_u64()))
+            .map(|Element { key, mut value }| (key.slice(5 + group.len()..), value.get_u64()))
             .collect())
     }
 
@@ -245,24 +259,29 @@ impl Stream {
     /// `precision_ms`. Returns whether it is new.
     fn note_consumer(
         &mut self,
-        cx: &mut Context<'_, '_>,
+        context: &mut Context<'_, '_>,
         group: &[u8],
         consumer: &[u8],
         precision_ms: u64,
     ) -> Result<bool> {
         let key = key(CONSUMERS, &[group], consumer);
-        let now_ms = cx.tx.now_ms();
-        let seen_ms = self.tree.get(cx, &key)?.map(|mut seen| seen.get_u64());
+        let now_ms = context.now_ms();
+        let seen_ms = self.tree.get(context, &key)?.map(|mut seen| seen.get_u64());
         if seen_ms.is_none_or(|seen_ms| now_ms.saturating_sub(seen_ms) > precision_ms) {
-            self.tree.put(cx, &key, &now_ms.to_be_bytes())?;
+            self.tree.put(context, &key, &now_ms.to_be_bytes())?;
         }
         Ok(seen_ms.is_none())
     }
 
-    fn delivery(&self, cx: &Context<'_, '_>, group: &[u8], id: Id) -> Result<Option<Delivery>> {
+    fn delivery(
+        &self,
+        context: &Context<'_, '_>,
+        group: &[u8],
+        id: Id,
+    ) -> Result<Option<Delivery>> {
         let stored = self
             .tree
-            .get(cx, &key(PENDING, &[group], &id.to_be_bytes()))?;
+            .get(context, &key(PENDING, &[group], &id.to_be_bytes()))?;
         Ok(stored.map(|mut stored| Delivery {
             id,
             at_ms: stored.get_u64(),
@@ -274,19 +293,19 @@ impl Stream {
     /// Returns the deliveries with these ranks, in either region of pending entries.
     fn deliveries(
         &self,
-        cx: &Context<'_, '_>,
+        context: &Context<'_, '_>,
         group: &[u8],
         ranks: Range<u64>,
     ) -> Result<Vec<Delivery>> {
-        self.ids(cx, ranks)?
+        self.ids(context, ranks)?
             .into_iter()
-            .filter_map(|id| self.delivery(cx, group, id).transpose())
+            .filter_map(|id| self.delivery(context, group, id).transpose())
             .collect()
     }
 
     fn put_delivery(
         &mut self,
-        cx: &mut Context<'_, '_>,
+        context: &mut Context<'_, '_>,
         group: &[u8],
         delivery: &Delivery,
     ) -> Result<()> {
@@ -296,29 +315,29 @@ impl Stream {
             count,
             consumer,
         } = delivery;
-        self.acknowledge(cx, group, *id)?;
+        self.acknowledge(context, group, *id)?;
         self.tree.put(
-            cx,
+            context,
             &key(PENDING, &[group], &id.to_be_bytes()),
             &[&at_ms.to_be_bytes()[..], &count.to_be_bytes(), consumer].concat(),
         )?;
         self.tree.put(
-            cx,
+            context,
             &key(OWN_PENDING, &[group, consumer], &id.to_be_bytes()),
             b"",
         )
     }
 
-    fn acknowledge(&mut self, cx: &mut Context<'_, '_>, group: &[u8], id: Id) -> Result<bool> {
+    fn acknowledge(&mut self, context: &mut Context<'_, '_>, group: &[u8], id: Id) -> Result<bool> {
         let Some(stored) = self
             .tree
-            .remove(cx, &key(PENDING, &[group], &id.to_be_bytes()))?
+            .remove(context, &key(PENDING, &[group], &id.to_be_bytes()))?
         else {
             return Ok(false);
         };
         self.tree
             .remove(
-                cx,
+                context,
                 &key(OWN_PENDING, &[group, &stored[16..]], &id.to_be_bytes()),
             )
             .map(|_| true)

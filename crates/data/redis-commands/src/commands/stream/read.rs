@@ -7,9 +7,9 @@ use cirrus_proto::v1::ValueType;
 
 use super::id::{self, Id};
 use super::{Delivery, ENTRIES, OWN_PENDING, Stream, entry_reply};
-use crate::arguments::{Words, at_least, integer, is, lower, take};
-use crate::commands::list::or_unlimited;
+use crate::arguments::{Words, integer, integer_or, is, lower, or_unlimited};
 use crate::error::ensure;
+use crate::ranks::{self, End};
 use crate::request;
 use crate::{Context, Error, Reply, Result, fail};
 
@@ -27,9 +27,9 @@ struct Options<'a> {
     keys_and_ids: &'a [Bytes],
 }
 
-fn parse(args: &[Bytes]) -> Result<Options<'_>> {
-    let mut words = Words(&args[1..]);
-    let has_group = is(&args[0], "xreadgroup");
+fn parse(arguments: &[Bytes]) -> Result<Options<'_>> {
+    let mut words = Words(&arguments[1..]);
+    let has_group = is(&arguments[0], "xreadgroup");
     let mut options = Options {
         count: u64::MAX,
         timeout_ms: None,
@@ -42,11 +42,8 @@ fn parse(args: &[Bytes]) -> Result<Options<'_>> {
         match &*keyword {
             "count" => options.count = or_unlimited(integer(words.value()?)?.max(0)),
             "block" => {
-                let timeout = at_least(
-                    words.value()?,
-                    i64::MIN,
-                    "timeout is not an integer or out of range",
-                )?;
+                let timeout =
+                    integer_or(words.value()?, "timeout is not an integer or out of range")?;
                 options.timeout_ms = Some(
                     timeout
                         .try_into()
@@ -55,7 +52,7 @@ fn parse(args: &[Bytes]) -> Result<Options<'_>> {
             }
             "group" => options.reader = Some(words.values(2)?),
             "noack" => options.needs_acknowledgement = false,
-            "streams" => options.keys_and_ids = words.0,
+            "streams" => options.keys_and_ids = words.remaining(),
             _ => return Err(Error::SYNTAX),
         }
         if !has_group && matches!(&*keyword, "group" | "noack") {
@@ -79,14 +76,14 @@ fn parse(args: &[Bytes]) -> Result<Options<'_>> {
 
 /// Returns the id after which to read; `None` for a group's new entries.
 fn start(
-    cx: &Context<'_, '_>,
+    context: &Context<'_, '_>,
     key: &[u8],
     word: &[u8],
     reader: Option<&[Bytes]>,
 ) -> Result<Option<Id>> {
     let stream = reader.map_or_else(
-        || Stream::open(cx, key),
-        |reader| Ok(Stream::with_group(cx, key, &reader[0], MISSING_GROUP)?.0),
+        || Stream::open(context, key),
+        |reader| Ok(Stream::with_group(context, key, &reader[0], MISSING_GROUP)?.0),
     )?;
     match (word, reader) {
         (b"$", None) => Ok(Some(stream.last_id)),
@@ -106,48 +103,48 @@ fn start(
 
 /// Returns `None` if there is nothing new.
 fn read(
-    cx: &mut Context<'_, '_>,
+    context: &mut Context<'_, '_>,
     key: &[u8],
     after: Option<Id>,
     options: &Options<'_>,
 ) -> Result<Option<Vec<Reply>>> {
-    let following = |cx: &Context<'_, '_>,
+    let following = |context: &Context<'_, '_>,
                      stream: &Stream,
                      region,
                      names: &[&[u8]],
                      id: Id|
      -> Result<Range<u64>> {
         id.checked_add(1).map_or(Ok(0..0), |first| {
-            Ok(take(
-                stream.span(cx, region, names, first, Id::MAX)?,
+            Ok(ranks::take(
+                stream.span(context, region, names, first, Id::MAX)?,
                 options.count,
-                false,
+                End::Front,
             ))
         })
     };
     let Some([name, consumer]) = options.reader else {
-        let stream = Stream::open(cx, key)?;
+        let stream = Stream::open(context, key)?;
         let entries = stream.entries(
-            cx,
-            following(cx, &stream, ENTRIES, &[], after.unwrap_or(0))?,
-            false,
+            context,
+            following(context, &stream, ENTRIES, &[], after.unwrap_or(0))?,
+            End::Front,
         )?;
         return Ok(Some(entries).filter(|entries| !entries.is_empty()));
     };
-    let (mut stream, mut group) = Stream::with_group(cx, key, name, MISSING_GROUP)?;
-    let at_ms = cx.tx.now_ms();
+    let (mut stream, mut group) = Stream::with_group(context, key, name, MISSING_GROUP)?;
+    let at_ms = context.now_ms();
     let mut entries = Vec::new();
     if let Some(after) = after {
         for delivery in stream.deliveries(
-            cx,
+            context,
             name,
-            following(cx, &stream, OWN_PENDING, &[name, consumer], after)?,
+            following(context, &stream, OWN_PENDING, &[name, consumer], after)?,
         )? {
-            let fields = stream.fields(cx, delivery.id)?;
+            let fields = stream.fields(context, delivery.id)?;
             entries.push(entry_reply(delivery.id, fields.clone()));
             fields.map_or(Ok(()), |_| {
                 stream.put_delivery(
-                    cx,
+                    context,
                     name,
                     &Delivery {
                         at_ms,
@@ -157,12 +154,12 @@ fn read(
                 )
             })?;
         }
-    } else if let Some(new) =
-        Some(following(cx, &stream, ENTRIES, &[], group.last_id)?).filter(|new| !new.is_empty())
+    } else if let Some(new) = Some(following(context, &stream, ENTRIES, &[], group.last_id)?)
+        .filter(|new| !new.is_empty())
     {
-        let first_id = stream.edge_id(cx, false)?;
-        entries = stream.entries(cx, new.clone(), false)?;
-        for id in stream.ids(cx, new)? {
+        let first_id = stream.edge_id(context, End::Front)?;
+        entries = stream.entries(context, new.clone(), End::Front)?;
+        for id in stream.ids(context, new)? {
             group.entries_read = stream.entries_up_to(
                 id,
                 first_id,
@@ -171,7 +168,7 @@ fn read(
             group.last_id = id;
             if options.needs_acknowledgement {
                 stream.put_delivery(
-                    cx,
+                    context,
                     name,
                     &Delivery {
                         id,
@@ -182,50 +179,59 @@ fn read(
                 )?;
             }
         }
-        stream.put_group(cx, name, group)?;
+        stream.put_group(context, name, group)?;
     }
     let is_served = after.is_some() || !entries.is_empty();
     if is_served || options.timeout_ms.is_some() {
         stream.note_consumer(
-            cx,
+            context,
             name,
             consumer,
             if is_served { 0 } else { SEEN_PRECISION_MS },
         )?;
     }
-    stream.tree.save(cx).map(|()| is_served.then_some(entries))
+    stream
+        .tree
+        .save(context)
+        .map(|()| is_served.then_some(entries))
 }
 
-pub(crate) fn xread(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let options = parse(args)?;
+pub(crate) fn xread(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let options = parse(arguments)?;
     let (keys, words) = options
         .keys_and_ids
         .split_at(options.keys_and_ids.len() / 2);
     let starts = keys
         .iter()
         .zip(words)
-        .map(|(key, word)| start(cx, key, word, options.reader))
+        .map(|(key, word)| start(context, key, word, options.reader))
         .collect::<Result<Vec<_>>>()?;
     let mut found = Vec::new();
     for (key, after) in keys.iter().zip(&starts) {
         found.extend(
-            read(cx, key, *after, &options)?.map(|entries| [key.into(), Reply::Array(entries)]),
+            read(context, key, *after, &options)?
+                .map(|entries| [key.into(), Reply::Array(entries)]),
         );
     }
     if !found.is_empty() {
-        return Ok(if cx.resp3 {
+        return Ok(if context.resp3 {
             Reply::Map(found.into_flattened())
         } else {
             Reply::array(found.into_iter().map(Reply::array))
         });
     }
     if let Some(timeout_ms) = options.timeout_ms {
-        cx.block(keys, ValueType::Stream, timeout_ms);
+        context.block(keys, ValueType::Stream, timeout_ms);
         let ids = starts
             .iter()
             .map(|after| after.map_or(">".into(), id::text));
-        let command = Vec::from_iter(args[..args.len() - keys.len()].iter().cloned().chain(ids));
-        cx.wait.get_or_insert_default().command = request::to_bytes(&command);
+        let command = Vec::from_iter(
+            arguments[..arguments.len() - keys.len()]
+                .iter()
+                .cloned()
+                .chain(ids),
+        );
+        context.wait.get_or_insert_default().command = request::to_bytes(&command);
     }
     Ok(Reply::NullArray)
 }
