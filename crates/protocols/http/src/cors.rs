@@ -1,5 +1,5 @@
-//! Tells browsers which pages may read this node's answers. [`super::hosts`] refuses the requests
-//! of all others.
+//! Tells browsers which pages may read this node's answers. `hosts.rs` refuses the requests of all
+//! others.
 
 use std::time::Duration;
 

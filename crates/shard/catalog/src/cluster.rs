@@ -46,7 +46,7 @@ pub(super) fn check_has_timers(reads: &dyn Reads) -> Result<(), Failure> {
     check_level_has_timers(cluster.map_or(0, |cluster| cluster.feature_level))
 }
 
-/// Like [`check_has_timers`], for a level that is known already.
+/// Fails with CHANGE_REFUSED if `level` is below the feature level of timers and messages.
 pub fn check_level_has_timers(level: u32) -> Result<(), Failure> {
     let needed = feature_level::TRANSACTIONS;
     if level < needed {

@@ -165,7 +165,7 @@ impl CatalogHandle {
     /// that the catalog has not reached.
     ///
     /// # Errors
-    /// NOT_READY after [`ENTRY_WAIT`], or at the deadline.
+    /// NOT_READY after `ENTRY_WAIT`, or at the deadline.
     pub async fn entry_applied(&self, command: &Command, deadline: Instant) -> Result<(), Failure> {
         let Some(index) = describe(command).properties().catalog_index else {
             return Ok(());
