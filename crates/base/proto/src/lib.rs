@@ -10,7 +10,7 @@
 //! - The name of a released [`Reason`] never changes, since clients compare it.
 //! - The slot of a key never changes, since it determines where data is stored.
 //!
-//! Next stop on a request's path: `cirrus-client` sends it, `cirrus-server` receives it.
+//! Next stop on a request's path: `cirrus-client` sends it, `cirrus-grpc` receives it.
 
 mod caller;
 pub mod change_json;

@@ -34,7 +34,7 @@
 //! The examples in the doc comments are run against a node by the test
 //! `the_rust_client_serves_programs`.
 //!
-//! Next stop on a request's path: `cirrus-server` receives it.
+//! Next stop on a request's path: `cirrus-grpc` receives it.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod admin;

@@ -43,7 +43,7 @@
 //! SQL's current time comes from the caller (`Transaction::now_ms`). `random()` is allowed, since
 //! only the leader evaluates requests.
 //!
-//! Read in this order: [`DatabaseId`], `storage/keys.rs`, [`Databases::execute`],
+//! Read in this order: [`DatabaseId`], `storage/`, [`Databases::execute`],
 //! `sqlite/session.rs`, [`Schema`]. For users: docs/sql.md.
 //!
 //! Next stop on a request's path: the executor proposes the transaction's effects to Raft
