@@ -39,6 +39,7 @@
 //! the reads that do not go through the executor, [`get`] and [`shard_scan`].
 //!
 //! Next, read the shard executor in `cirrus-replication`, which proposes the effects.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod archiving;
 pub mod collections;
