@@ -1,23 +1,37 @@
 //! Strings, which are the values of gRPC and memcached.
+//!
+//! A command that replaces a string, such as SET, stores a new [`Value`]. One that edits it, such
+//! as APPEND or INCR, keeps its expiry and its flags.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 use cirrus_kv::Value;
 
-use super::expiry::moment;
+use super::expiry;
 use crate::arguments::{Words, double, integer, pairs};
 use crate::error::ensure;
 use crate::number::{Decimal, checked_sum, decimal_sum};
-use crate::ranks;
-use crate::{Context, Error, Reply, Result, fail};
+use crate::{Context, Error, Reply, Result, fail, ranks};
 
-fn new(bytes: &Bytes, expires_at_ms: u64) -> Value {
-    Value {
+/// Redis's own limit on a string's length. The shard's limit on values applies as well.
+const STRING_BYTES_MAX: usize = 512 << 20;
+/// The [`Value::expires_at_ms`] of a key without an expiry.
+const NEVER: u64 = 0;
+
+/// Stores a string in place of whatever the key holds.
+fn replace(
+    context: &mut Context<'_, '_>,
+    key: &[u8],
+    bytes: &Bytes,
+    expires_at_ms: u64,
+) -> Result<()> {
+    let value = Value {
         value: bytes.clone(),
         expires_at_ms,
         ..Value::default()
-    }
+    };
+    context.put(key, value)
 }
 
 /// Stores other bytes with the same expiry and flags.
@@ -27,233 +41,387 @@ pub(super) fn update(
     old: Option<Value>,
     bytes: impl Into<Bytes>,
 ) -> Result<()> {
-    context.put(
-        key,
-        Value {
-            value: bytes.into(),
-            ..old.unwrap_or_default()
-        },
-    )
+    let value = Value {
+        value: bytes.into(),
+        ..old.unwrap_or_default()
+    };
+    context.put(key, value)
+}
+
+/// Returns a string's bytes. A missing key has none.
+fn bytes_of(string: Option<&Value>) -> &[u8] {
+    match string {
+        Some(string) => &string.value,
+        None => &[],
+    }
 }
 
 /// Returns a copy that is filled up with zeros to at least this length.
-pub(super) fn padded(
+pub(super) fn padded_copy(
     context: &Context<'_, '_>,
-    old: Option<&Value>,
+    string: Option<&Value>,
     length: usize,
 ) -> Result<Vec<u8>> {
+    // The client chooses the length, so it is checked before anything is allocated.
     ensure(
-        length <= 512 << 20,
+        length <= STRING_BYTES_MAX,
         "string exceeds maximum allowed size (proto-max-bulk-len)",
     )?;
     context.check_size("value", length)?;
-    let mut bytes = old.map(|old| old.value.to_vec()).unwrap_or_default();
-    bytes.resize(length.max(bytes.len()), 0);
+
+    let mut bytes = bytes_of(string).to_vec();
+    if bytes.len() < length {
+        bytes.resize(length, 0);
+    }
     Ok(bytes)
 }
 
-/// The options of SET and GETEX.
-#[derive(Default)]
-struct Options<'a> {
-    must_exist: Option<bool>,
-    returns_old: bool,
-    /// The option about the expiry, and its time if it has one.
-    expiry: Option<(String, Option<&'a Bytes>)>,
+/// Two inclusive indexes into a string, which count from its end if they are negative.
+#[derive(Clone, Copy)]
+pub(super) struct Indexes {
+    pub(super) first: i64,
+    pub(super) last: i64,
 }
 
-impl<'a> Options<'a> {
-    fn parse(mut words: Words<'a>, is_set: bool) -> Result<Self> {
-        let mut options = Options::default();
+impl Indexes {
+    /// The whole string.
+    pub(super) const ALL: Indexes = Indexes { first: 0, last: -1 };
+
+    pub(super) fn parse(first: &[u8], last: &[u8]) -> Result<Indexes> {
+        Ok(Indexes {
+            first: integer(first)?,
+            last: integer(last)?,
+        })
+    }
+
+    /// Whether both count from the end, and are in the wrong order. [`Self::within`] does not
+    /// notice that if both lie before the start.
+    pub(super) fn are_negative_and_reversed(self) -> bool {
+        self.first < 0 && self.last < self.first
+    }
+
+    /// Returns what they select from a string of this length. Unlike in a list, a last index before
+    /// the start means the first byte.
+    pub(super) fn within(self, length: usize) -> Range<usize> {
+        let last = self.last.max(-(length as i64));
+        let range = ranks::from_indexes(self.first, last, length as u64);
+        range.start as usize..range.end as usize
+    }
+}
+
+/// What SET or GETEX does with the key's expiry.
+enum Expiry<'a> {
+    /// KEEPTTL, and the default of GETEX.
+    Keep,
+    /// PERSIST, and the default of SET.
+    Remove,
+    /// EX, PX, EXAT or PXAT, which `form` names. The time is parsed only when it is used.
+    Set { form: String, time: &'a Bytes },
+}
+
+impl<'a> Expiry<'a> {
+    /// Notes this option. It may repeat an earlier one, which it replaces, but not follow another.
+    fn choose(self, chosen: &mut Option<Expiry<'a>>) -> Result<()> {
+        if let Some(earlier) = chosen
+            && earlier.keyword() != self.keyword()
+        {
+            return Err(Error::SYNTAX);
+        }
+        *chosen = Some(self);
+        Ok(())
+    }
+
+    fn keyword(&self) -> &str {
+        match self {
+            Expiry::Keep => "keepttl",
+            Expiry::Remove => "persist",
+            Expiry::Set { form, .. } => form,
+        }
+    }
+
+    /// Reads the option EX, PX, EXAT or PXAT, and fails for any other keyword.
+    fn parse_timed(keyword: String, words: &mut Words<'a>) -> Result<Expiry<'a>> {
+        match keyword.as_str() {
+            "ex" | "px" | "exat" | "pxat" => Ok(Expiry::Set {
+                form: keyword,
+                time: words.value()?,
+            }),
+            _ => Err(Error::SYNTAX),
+        }
+    }
+}
+
+/// Reads the time of an expiry, which must be positive, and returns it in Unix milliseconds.
+fn parse_expiry_ms(
+    context: &Context<'_, '_>,
+    command: &[u8],
+    form: &str,
+    time: &[u8],
+) -> Result<u64> {
+    expiry::moment(context, command, form, time, 1)
+}
+
+/// What SET requires of the key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Condition {
+    /// NX
+    Missing,
+    /// XX
+    Exists,
+}
+
+impl Condition {
+    fn holds(self, context: &Context<'_, '_>, key: &[u8]) -> Result<bool> {
+        let exists = context.get(key)?.is_some();
+        Ok(match self {
+            Condition::Missing => !exists,
+            Condition::Exists => exists,
+        })
+    }
+}
+
+/// What follows the value in SET.
+struct SetOptions<'a> {
+    condition: Option<Condition>,
+    returns_old: bool,
+    expiry: Expiry<'a>,
+}
+
+impl<'a> SetOptions<'a> {
+    fn parse(words: &'a [Bytes]) -> Result<SetOptions<'a>> {
+        let mut condition = None;
+        let mut returns_old = false;
+        let mut expiry = None;
+
+        let mut words = Words(words);
         while let Some(keyword) = words.keyword() {
-            match (&*keyword, is_set) {
-                ("nx" | "xx", true) if options.must_exist != Some(keyword == "nx") => {
-                    options.must_exist = Some(keyword == "xx")
-                }
-                ("get", true) => options.returns_old = true,
-                _ if options
-                    .expiry
-                    .as_ref()
-                    .is_some_and(|(earlier, _)| *earlier != keyword) =>
-                {
-                    return Err(Error::SYNTAX);
-                }
-                ("keepttl", true) | ("persist", false) => options.expiry = Some((keyword, None)),
-                ("ex" | "px" | "exat" | "pxat", _) => {
-                    options.expiry = Some((keyword, Some(words.value()?)))
-                }
-                _ => return Err(Error::SYNTAX),
+            match keyword.as_str() {
+                "nx" if condition == Some(Condition::Exists) => return Err(Error::SYNTAX),
+                "xx" if condition == Some(Condition::Missing) => return Err(Error::SYNTAX),
+                "nx" => condition = Some(Condition::Missing),
+                "xx" => condition = Some(Condition::Exists),
+                "get" => returns_old = true,
+                "keepttl" => Expiry::Keep.choose(&mut expiry)?,
+                _ => Expiry::parse_timed(keyword, &mut words)?.choose(&mut expiry)?,
             }
         }
-        Ok(options)
+
+        Ok(SetOptions {
+            condition,
+            returns_old,
+            expiry: expiry.unwrap_or(Expiry::Remove),
+        })
     }
 }
 
+/// `SET key value [NX | XX] [GET] [EX time | PX time | EXAT time | PXAT time | KEEPTTL]`
 pub(crate) fn set(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let Options {
-        must_exist,
-        returns_old,
-        expiry,
-    } = Options::parse(Words(&arguments[3..]), true)?;
-    let expires_at_ms = match expiry {
-        Some((form, Some(time))) => moment(context, &arguments[0], &form, time, 1)?,
-        Some((_, None)) => context
-            .get(&arguments[1])?
-            .map_or(0, |old| old.expires_at_ms),
-        None => 0,
+    let key = &arguments[1];
+    let options = SetOptions::parse(&arguments[3..])?;
+
+    let expires_at_ms = match options.expiry {
+        Expiry::Keep => context.get(key)?.map_or(NEVER, |old| old.expires_at_ms),
+        Expiry::Remove => NEVER,
+        Expiry::Set { form, time } => parse_expiry_ms(context, &arguments[0], &form, time)?,
     };
-    let old = returns_old.then(|| get(context, arguments)).transpose()?;
-    if must_exist.is_some() && must_exist != Some(context.get(&arguments[1])?.is_some()) {
-        return Ok(old.into());
+
+    // With GET, the reply is the old string, whether or not the condition holds.
+    let old_reply = if options.returns_old {
+        Some(string_reply(context, key)?)
+    } else {
+        None
+    };
+
+    if let Some(condition) = options.condition
+        && !condition.holds(context, key)?
+    {
+        return Ok(old_reply.unwrap_or(Reply::Null));
     }
-    context
-        .put(&arguments[1], new(&arguments[2], expires_at_ms))
-        .map(|()| old.unwrap_or(Reply::OK))
+
+    replace(context, key, &arguments[2], expires_at_ms)?;
+    Ok(old_reply.unwrap_or(Reply::OK))
 }
 
+/// `SETEX key seconds value` and `PSETEX key milliseconds value`
 pub(crate) fn setex(
     context: &mut Context<'_, '_>,
     arguments: &[Bytes],
     form: &str,
 ) -> Result<Reply> {
-    context
-        .put(
-            &arguments[1],
-            new(
-                &arguments[3],
-                moment(context, &arguments[0], form, &arguments[2], 1)?,
-            ),
-        )
-        .map(|()| Reply::OK)
+    let expires_at_ms = parse_expiry_ms(context, &arguments[0], form, &arguments[2])?;
+    replace(context, &arguments[1], &arguments[3], expires_at_ms)?;
+    Ok(Reply::OK)
 }
 
+/// Returns a key's string, or null if the key is missing.
+fn string_reply(context: &Context<'_, '_>, key: &[u8]) -> Result<Reply> {
+    match context.get_string(key)? {
+        Some(string) => Ok(string.value.into()),
+        None => Ok(Reply::Null),
+    }
+}
+
+/// `GET key`
 pub(crate) fn get(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    Ok(context
-        .get_string(&arguments[1])?
-        .map(|found| found.value)
-        .into())
+    string_reply(context, &arguments[1])
 }
 
+/// `GETDEL key`
 pub(crate) fn getdel(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let old = get(context, arguments)?;
-    context.delete(&arguments[1]).map(|_| old)
+    let key = &arguments[1];
+    let old_reply = string_reply(context, key)?;
+    context.delete(key)?;
+    Ok(old_reply)
 }
 
+/// `GETSET key value`
 pub(crate) fn getset(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let old = get(context, arguments)?;
-    context
-        .put(&arguments[1], new(&arguments[2], 0))
-        .map(|()| old)
+    let key = &arguments[1];
+    let old_reply = string_reply(context, key)?;
+    replace(context, key, &arguments[2], NEVER)?;
+    Ok(old_reply)
 }
 
+/// `GETEX key [EX time | PX time | EXAT time | PXAT time | PERSIST]`
 pub(crate) fn getex(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let options = Options::parse(Words(&arguments[2..]), false)?;
-    let Some(old) = context.get_string(&arguments[1])? else {
+    let key = &arguments[1];
+    let new_expiry = parse_getex_options(&arguments[2..])?;
+    let Some(old) = context.get_string(key)? else {
         return Ok(Reply::Null);
     };
-    match options.expiry {
-        Some((form, Some(time))) => context.put(
-            &arguments[1],
-            Value {
-                expires_at_ms: moment(context, &arguments[0], &form, time, 1)?,
+
+    match new_expiry {
+        Expiry::Keep => {}
+        Expiry::Remove => {
+            expiry::persist(context, arguments)?;
+        }
+        Expiry::Set { form, time } => {
+            let value = Value {
+                expires_at_ms: parse_expiry_ms(context, &arguments[0], &form, time)?,
                 ..old.clone()
-            },
-        )?,
-        Some((_, None)) => _ = super::expiry::persist(context, arguments)?,
-        None => {}
+            };
+            context.put(key, value)?;
+        }
     }
     Ok(old.value.into())
 }
 
+fn parse_getex_options(words: &[Bytes]) -> Result<Expiry<'_>> {
+    let mut expiry = None;
+
+    let mut words = Words(words);
+    while let Some(keyword) = words.keyword() {
+        let option = match keyword.as_str() {
+            "persist" => Expiry::Remove,
+            _ => Expiry::parse_timed(keyword, &mut words)?,
+        };
+        option.choose(&mut expiry)?;
+    }
+    Ok(expiry.unwrap_or(Expiry::Keep))
+}
+
+/// `MGET key [key ...]`
 pub(crate) fn mget(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let one = |key: &Bytes| {
-        Ok(context
-            .get(key)?
-            .filter(|found| found.collection.is_none())
-            .map(|found| found.value)
-            .into())
-    };
-    arguments[1..]
-        .iter()
-        .map(one)
-        .collect::<Result<_>>()
-        .map(Reply::Array)
+    let mut replies = Vec::new();
+    for key in &arguments[1..] {
+        // Unlike in GET, a collection is no error, but counts as missing.
+        let reply = match context.get(key)? {
+            Some(value) if value.collection.is_none() => value.value.into(),
+            _ => Reply::Null,
+        };
+        replies.push(reply);
+    }
+    Ok(Reply::Array(replies))
 }
 
+/// `MSET key value [key value ...]`
 pub(crate) fn mset(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    pairs(arguments, 1)?
-        .iter()
-        .try_for_each(|[key, value]| context.put(key, new(value, 0)))
-        .map(|()| Reply::OK)
+    for [key, value] in pairs(arguments, 1)? {
+        replace(context, key, value, NEVER)?;
+    }
+    Ok(Reply::OK)
 }
 
+/// `MSETNX key value [key value ...]` and `SETNX key value`
 pub(crate) fn msetnx(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     for [key, _] in pairs(arguments, 1)? {
         if context.get(key)?.is_some() {
             return Ok(false.into());
         }
     }
-    mset(context, arguments).map(|_| true.into())
+
+    mset(context, arguments)?;
+    Ok(true.into())
 }
 
+/// `STRLEN key`
 pub(crate) fn strlen(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    Ok(context.get_bytes(&arguments[1])?.len().into())
-}
-
-pub(crate) fn append(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let old = context.get_string(&arguments[1])?;
-    let bytes = [
-        old.as_ref().map_or(&[][..], |old| &old.value),
-        &arguments[2],
-    ]
-    .concat();
-    let length = bytes.len();
-    update(context, &arguments[1], old, bytes).map(|()| length.into())
-}
-
-/// Unlike in a list, a last index before the start means the first byte.
-pub(super) fn clamped(first: i64, last: i64, length: usize) -> Range<usize> {
-    let Range { start, end } =
-        ranks::from_indexes(first, last.max(-(length as i64)), length as u64);
-    start as usize..end as usize
-}
-
-pub(crate) fn getrange(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let first = integer(&arguments[2])?;
-    let last = integer(&arguments[3])?;
     let bytes = context.get_bytes(&arguments[1])?;
-    Ok(bytes
-        .slice(if last < first && first < 0 {
-            0..0
-        } else {
-            clamped(first, last, bytes.len())
-        })
-        .into())
+    Ok(bytes.len().into())
 }
 
+/// `APPEND key value`
+pub(crate) fn append(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let key = &arguments[1];
+    let suffix = &arguments[2];
+
+    let old = context.get_string(key)?;
+    let bytes = [bytes_of(old.as_ref()), suffix].concat();
+    let length = bytes.len();
+
+    update(context, key, old, bytes)?;
+    Ok(length.into())
+}
+
+/// `GETRANGE key start end` and `SUBSTR key start end`
+pub(crate) fn getrange(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let indexes = Indexes::parse(&arguments[2], &arguments[3])?;
+    let bytes = context.get_bytes(&arguments[1])?;
+    if indexes.are_negative_and_reversed() {
+        return Ok(Bytes::new().into());
+    }
+
+    let range = indexes.within(bytes.len());
+    Ok(bytes.slice(range).into())
+}
+
+/// `SETRANGE key offset value`
 pub(crate) fn setrange(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let start =
-        usize::try_from(integer(&arguments[2])?).or_else(|_| fail("offset is out of range"))?;
-    if arguments[3].is_empty() {
+    let key = &arguments[1];
+    let Ok(start) = usize::try_from(integer(&arguments[2])?) else {
+        return fail("offset is out of range");
+    };
+    let replacement = &arguments[3];
+
+    // An empty value neither creates the key nor pads the string.
+    if replacement.is_empty() {
         return strlen(context, arguments);
     }
-    let old = context.get_string(&arguments[1])?;
-    let end = start + arguments[3].len();
-    let mut bytes = padded(context, old.as_ref(), end)?;
-    bytes[start..end].copy_from_slice(&arguments[3]);
+
+    let old = context.get_string(key)?;
+    let end = start + replacement.len();
+    let mut bytes = padded_copy(context, old.as_ref(), end)?;
+    bytes[start..end].copy_from_slice(replacement);
     let length = bytes.len();
-    update(context, &arguments[1], old, bytes).map(|()| length.into())
+
+    update(context, key, old, bytes)?;
+    Ok(length.into())
 }
 
+/// Adds to the integer that a key holds, and replies with the sum. A missing key counts as 0.
 fn add(context: &mut Context<'_, '_>, key: &[u8], delta: i64) -> Result<Reply> {
     let old = context.get_string(key)?;
-    let sum = checked_sum(
-        old.as_ref().map_or(Ok(0), |old| integer(&old.value))?,
-        delta,
-    )?;
-    update(context, key, old, sum.to_string()).map(|()| sum.into())
+    let number = match &old {
+        Some(old) => integer(&old.value)?,
+        None => 0,
+    };
+    let sum = checked_sum(number, delta)?;
+
+    update(context, key, old, sum.to_string())?;
+    Ok(sum.into())
 }
 
-/// INCR and DECR.
+/// `INCR key` and `DECR key`
 pub(crate) fn add_constant(
     context: &mut Context<'_, '_>,
     arguments: &[Bytes],
@@ -262,31 +430,40 @@ pub(crate) fn add_constant(
     add(context, &arguments[1], delta)
 }
 
+/// `INCRBY key increment`
 pub(crate) fn incrby(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    add(context, &arguments[1], integer(&arguments[2])?)
+    let delta = integer(&arguments[2])?;
+    add(context, &arguments[1], delta)
 }
 
+/// `DECRBY key decrement`
 pub(crate) fn decrby(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    add(
-        context,
-        &arguments[1],
-        integer(&arguments[2])?
-            .checked_neg()
-            .ok_or_else(|| Error::new("decrement would overflow"))?,
-    )
+    let decrement = integer(&arguments[2])?;
+    let Some(delta) = decrement.checked_neg() else {
+        return fail("decrement would overflow");
+    };
+    add(context, &arguments[1], delta)
 }
 
+/// `INCRBYFLOAT key increment`
 pub(crate) fn incrbyfloat(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let old = context.get_string(&arguments[1])?;
-    let text = old.as_ref().map_or(&b"0"[..], |old| &old.value);
+    let key = &arguments[1];
+    let old = context.get_string(key)?;
+    let old_text: &[u8] = match &old {
+        Some(old) => &old.value,
+        None => b"0",
+    };
+
     let number = Decimal {
-        text,
-        value: double(text)?,
+        text: old_text,
+        value: double(old_text)?,
     };
     let delta = Decimal {
         text: &arguments[2],
         value: double(&arguments[2])?,
     };
     let sum = decimal_sum(number, delta)?;
-    update(context, &arguments[1], old, sum.clone()).map(|()| sum.into())
+
+    update(context, key, old, sum.clone())?;
+    Ok(sum.into())
 }
