@@ -1,114 +1,139 @@
-//! Hashes.
+//! Hashes: [`Members`] that are called fields, and have values.
+//!
+//! The commands that sets and sorted sets share with them are in [`members`](super::members).
 
 use bytes::Bytes;
 use cirrus_proto::v1::ValueType;
 
 use super::members::Members;
-
 use crate::arguments::{double, double_or, integer, integer_or, pairs};
 use crate::error::ensure;
 use crate::number::{Decimal, checked_sum, decimal_sum};
 use crate::{Context, Reply, Result};
 
-fn open(context: &Context<'_, '_>, arguments: &[Bytes]) -> Result<Members> {
-    Members::open(context, &arguments[1], ValueType::Hash)
+/// Opens a key. If it is missing, the hash is empty.
+fn open(context: &Context<'_, '_>, key: &[u8]) -> Result<Members> {
+    Members::open(context, key, ValueType::Hash)
 }
 
+/// Returns the value of one field.
+fn read_field(context: &Context<'_, '_>, key: &[u8], field: &[u8]) -> Result<Option<Bytes>> {
+    let hash = open(context, key)?;
+    hash.get(context, field)
+}
+
+/// `HGET key field`
 pub(crate) fn hget(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    Ok(open(context, arguments)?
-        .get(context, &arguments[2])?
-        .into())
+    let value = read_field(context, &arguments[1], &arguments[2])?;
+    Ok(value.into())
 }
 
+/// `HSTRLEN key field`
 pub(crate) fn hstrlen(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    Ok(open(context, arguments)?
-        .get(context, &arguments[2])?
-        .map_or(0, |value| value.len())
-        .into())
+    let value = read_field(context, &arguments[1], &arguments[2])?;
+    let length = value.map_or(0, |value| value.len());
+    Ok(length.into())
 }
 
+/// `HMGET key field [field ...]`
 pub(crate) fn hmget(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    open(context, arguments)?.reply_for_each(context, &arguments[2..], Reply::from)
+    let hash = open(context, &arguments[1])?;
+    hash.reply_for_each(context, &arguments[2..], Reply::from)
 }
 
+/// `HGETALL key`
 pub(crate) fn hgetall(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    Ok(Reply::Map(
-        open(context, arguments)?
-            .all(context)?
-            .into_iter()
-            .flat_map(|field| [field.name.into(), field.value.into()])
-            .collect(),
-    ))
-}
+    let hash = open(context, &arguments[1])?;
+    let fields = hash.all(context)?;
 
-pub(crate) fn hkeys(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    Ok(Reply::array(
-        open(context, arguments)?
-            .all(context)?
-            .into_iter()
-            .map(|field| field.name),
-    ))
-}
-
-pub(crate) fn hvals(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    Ok(Reply::array(
-        open(context, arguments)?
-            .all(context)?
-            .into_iter()
-            .map(|field| field.value),
-    ))
-}
-
-pub(crate) fn hset(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let pairs = pairs(arguments, 2)?;
-    let mut hash = open(context, arguments)?;
-    let added = pairs
-        .iter()
-        .map(|[field, value]| Ok(u64::from(hash.put(context, field, value)?.is_none())))
-        .sum::<Result<u64>>()?;
-    hash.save(context)?;
-    Ok(added.into())
-}
-
-pub(crate) fn hmset(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    hset(context, arguments).map(|_| Reply::OK)
-}
-
-pub(crate) fn hsetnx(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    if hget(context, arguments)? == Reply::Null {
-        hset(context, arguments)
-    } else {
-        Ok(false.into())
+    let mut replies = Vec::with_capacity(2 * fields.len());
+    for field in fields {
+        replies.push(field.name.into());
+        replies.push(field.value.into());
     }
+    Ok(Reply::Map(replies))
 }
 
+/// `HKEYS key`
+pub(crate) fn hkeys(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let hash = open(context, &arguments[1])?;
+    let fields = hash.all(context)?;
+    Ok(Reply::array(fields.into_iter().map(|field| field.name)))
+}
+
+/// `HVALS key`
+pub(crate) fn hvals(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let hash = open(context, &arguments[1])?;
+    let fields = hash.all(context)?;
+    Ok(Reply::array(fields.into_iter().map(|field| field.value)))
+}
+
+/// `HSET key field value [field value ...]`
+pub(crate) fn hset(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let entries = pairs(arguments, 2)?;
+    let mut hash = open(context, &arguments[1])?;
+
+    let mut added_count: u64 = 0;
+    for [field, value] in entries {
+        let old_value = hash.put(context, field, value)?;
+        added_count += u64::from(old_value.is_none());
+    }
+
+    hash.save(context)?;
+    Ok(added_count.into())
+}
+
+/// `HMSET key field value [field value ...]`
+pub(crate) fn hmset(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    hset(context, arguments)?;
+    Ok(Reply::OK)
+}
+
+/// `HSETNX key field value`
+pub(crate) fn hsetnx(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let exists = read_field(context, &arguments[1], &arguments[2])?.is_some();
+    if exists {
+        return Ok(false.into());
+    }
+    hset(context, arguments)
+}
+
+/// `HINCRBY key field increment`
 pub(crate) fn hincrby(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let field = &arguments[2];
     let delta = integer(&arguments[3])?;
-    let mut hash = open(context, arguments)?;
-    let old = hash.get(context, &arguments[2])?.map_or(Ok(0), |old| {
-        integer_or(&old, "hash value is not an integer")
-    })?;
-    let sum = checked_sum(old, delta)?;
-    hash.put(context, &arguments[2], sum.to_string().as_bytes())?;
+    let mut hash = open(context, &arguments[1])?;
+
+    let number = match hash.get(context, field)? {
+        Some(text) => integer_or(&text, "hash value is not an integer")?,
+        None => 0,
+    };
+    let sum = checked_sum(number, delta)?;
+
+    hash.put(context, field, sum.to_string().as_bytes())?;
     hash.save(context)?;
     Ok(sum.into())
 }
 
+/// `HINCRBYFLOAT key field increment`
 pub(crate) fn hincrbyfloat(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let delta = double(&arguments[3])?;
-    ensure(delta.is_finite(), "value is NaN or Infinity")?;
-    let mut hash = open(context, arguments)?;
-    let old = hash.get(context, &arguments[2])?.unwrap_or("0".into());
-    let number = Decimal {
-        text: &old,
-        value: double_or(&old, "hash value is not a float")?,
-    };
+    let field = &arguments[2];
     let delta = Decimal {
         text: &arguments[3],
-        value: delta,
+        value: double(&arguments[3])?,
+    };
+    ensure(delta.value.is_finite(), "value is NaN or Infinity")?;
+    let mut hash = open(context, &arguments[1])?;
+
+    let old_value = hash.get(context, field)?;
+    let old_text = old_value.as_deref().unwrap_or(b"0");
+    let number = Decimal {
+        text: old_text,
+        value: double_or(old_text, "hash value is not a float")?,
     };
     let sum = decimal_sum(number, delta)?;
-    hash.put(context, &arguments[2], sum.as_bytes())?;
+
+    hash.put(context, field, sum.as_bytes())?;
     hash.save(context)?;
     Ok(sum.into())
 }

@@ -1,67 +1,95 @@
-//! Sets.
+//! Sets: [`Members`] without values.
+//!
+//! The commands that hashes and sorted sets share with them are in [`members`](super::members), and
+//! those that combine sets are in [`algebra`](super::algebra).
 
 use bytes::Bytes;
 use cirrus_proto::v1::ValueType;
 
 use super::members::Members;
 use crate::arguments::pop_count;
-use crate::error::ensure;
-use crate::{Context, Reply, Result};
+use crate::{Context, Error, Reply, Result};
 
+/// Opens a key. If it is missing, the set is empty.
+fn open(context: &Context<'_, '_>, key: &[u8]) -> Result<Members> {
+    Members::open(context, key, ValueType::Set)
+}
+
+/// Returns the reply for a set with these members.
 pub(super) fn reply(names: impl Iterator<Item = Bytes>) -> Reply {
     Reply::Set(names.map(Reply::from).collect())
 }
 
+/// `SADD key member [member ...]`
 pub(crate) fn sadd(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let mut set = Members::open(context, &arguments[1], ValueType::Set)?;
-    let added = arguments[2..]
-        .iter()
-        .map(|member| set.add(context, member).map(u64::from))
-        .sum::<Result<u64>>()?;
+    let mut set = open(context, &arguments[1])?;
+
+    let mut added_count: u64 = 0;
+    for name in &arguments[2..] {
+        let is_new = set.add(context, name)?;
+        added_count += u64::from(is_new);
+    }
+
     set.save(context)?;
-    Ok(added.into())
+    Ok(added_count.into())
 }
 
+/// `SMEMBERS key`
 pub(crate) fn smembers(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let members = Members::open(context, &arguments[1], ValueType::Set)?.all(context)?;
+    let set = open(context, &arguments[1])?;
+    let members = set.all(context)?;
     Ok(reply(members.into_iter().map(|member| member.name)))
 }
 
+/// `SMISMEMBER key member [member ...]`
 pub(crate) fn smismember(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    Members::open(context, &arguments[1], ValueType::Set)?.reply_for_each(
-        context,
-        &arguments[2..],
-        |found| found.is_some().into(),
-    )
+    let set = open(context, &arguments[1])?;
+    set.reply_for_each(context, &arguments[2..], |value| value.is_some().into())
 }
 
+/// `SMOVE source destination member`
 pub(crate) fn smove(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let mut source = Members::open(context, &arguments[1], ValueType::Set)?;
-    if source.is_empty() || arguments[1] == arguments[2] {
-        return Ok(source.contains(context, &arguments[3])?.into());
+    let source_key = &arguments[1];
+    let destination_key = &arguments[2];
+    let name = &arguments[3];
+
+    // If the source is missing, a destination of the wrong type is no error.
+    let mut source = open(context, source_key)?;
+    if source.is_empty() || source_key == destination_key {
+        let is_member = source.contains(context, name)?;
+        return Ok(is_member.into());
     }
-    let mut destination = Members::open(context, &arguments[2], ValueType::Set)?;
-    let has_moved = source.remove(context, &arguments[3])?;
-    if has_moved {
-        destination.add(context, &arguments[3])?;
+
+    // The destination is opened before any change, since it may have the wrong type.
+    let mut destination = open(context, destination_key)?;
+    let was_member = source.remove(context, name)?;
+    if was_member {
+        destination.add(context, name)?;
     }
+
     source.save(context)?;
     destination.save(context)?;
-    Ok(has_moved.into())
+    Ok(was_member.into())
 }
 
+/// `SPOP key [count]`
 pub(crate) fn spop(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    ensure(arguments.len() <= 3, "syntax error")?;
-    let count = arguments.get(2).map(pop_count).transpose()?;
-    let mut set = Members::open(context, &arguments[1], ValueType::Set)?;
+    let count = match &arguments[2..] {
+        [] => None,
+        [count] => Some(pop_count(count)?),
+        _ => return Err(Error::SYNTAX),
+    };
+    let mut set = open(context, &arguments[1])?;
+
     let mut chosen = set.sample(context, count.unwrap_or(1) as i64)?;
-    chosen
-        .iter()
-        .try_for_each(|member| set.remove(context, &member.name).map(drop))?;
+    for member in &chosen {
+        set.remove(context, &member.name)?;
+    }
     set.save(context)?;
-    Ok(if count.is_some() {
-        reply(chosen.into_iter().map(|member| member.name))
-    } else {
-        chosen.pop().map(|member| member.name).into()
-    })
+
+    // Without a count, the reply is one member and not a set.
+    match count {
+        Some(_) => Ok(reply(chosen.into_iter().map(|member| member.name))),
+        None => Ok(chosen.pop().map(|member| member.name).into()),
+    }
 }
