@@ -4,9 +4,10 @@ use bytes::Bytes;
 use cirrus_kv::Value;
 use cirrus_proto::{Failure, Reason};
 
-use crate::request;
-use crate::{Context, Error, Reply, Result, names};
+use crate::arguments::integer;
+use crate::{Context, Error, Reply, Result, names, request};
 
+/// `PING [message]` and `ECHO message`
 pub(crate) fn ping(_: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     match arguments {
         [_] => Ok(Reply::status("PONG")),
@@ -15,56 +16,61 @@ pub(crate) fn ping(_: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply
     }
 }
 
+/// `SELECT index`
 pub(crate) fn select(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     context.prefix = names::select(&context.prefix, &arguments[1])?;
     Ok(Reply::OK)
 }
 
+/// `TIME`
 pub(crate) fn time(context: &mut Context<'_, '_>, _: &[Bytes]) -> Result<Reply> {
-    let now_ms = context
-        .transaction
-        .replay()
-        .and_then(|replay| replay.now_ms)
-        .unwrap_or(context.now_ms());
-    Ok(Reply::time(now_ms))
+    // In a transaction across shards, a procedure must see the same time in each of its runs.
+    let replay = context.transaction.replay();
+    let replayed_ms = replay.and_then(|replay| replay.now_ms);
+    Ok(Reply::time(replayed_ms.unwrap_or(context.now_ms())))
 }
 
-/// The leader knows no subscribers. The node with the publisher's connection counts its own.
+/// `PUBLISH channel message` and `SPUBLISH channel message`
 pub(crate) fn publish(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    if arguments[1].len() > names::CHANNEL_BYTES_MAX {
-        return Err(Failure::too_large(
-            Reason::KeyTooLarge,
-            "channel",
-            arguments[1].len(),
-            names::CHANNEL_BYTES_MAX,
-        )
-        .into());
-    }
-    let key = names::stored(
-        &context.reserved_key(names::MESSAGES),
-        context.transaction.head().revision.to_string().as_bytes(),
-    );
-    context.write_stored(
-        key,
-        Some(Value {
-            value: request::to_bytes(arguments),
-            expires_at_ms: context.now_ms(),
-            ..Value::default()
-        }),
-    )?;
+    check_channel(&arguments[1])?;
+
+    let prefix = context.reserved_key(names::MESSAGES);
+    let revision = context.transaction.head().revision;
+    let stored_key = names::stored(&prefix, revision.to_string().as_bytes());
+
+    // The message has expired from the start, so only watchers see it.
+    let message = Value {
+        value: request::to_bytes(arguments),
+        expires_at_ms: context.now_ms(),
+        ..Value::default()
+    };
+    context.write_stored(stored_key, Some(message))?;
+
+    // The leader knows no subscribers. The node with the publisher's connection counts its own.
     Ok(Reply::Integer(0))
 }
 
-/// Every write has reached a quorum before its reply. Replicas in Redis's sense, which could lag,
-/// do not exist.
-pub(crate) fn wait(_: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    arguments[1..]
-        .iter()
-        .try_for_each(|number| crate::arguments::integer(number).map(drop))
-        .map(|()| Reply::Integer(0))
+fn check_channel(channel: &[u8]) -> Result<()> {
+    let limit = names::CHANNEL_BYTES_MAX;
+    if channel.len() > limit {
+        let failure = Failure::too_large(Reason::KeyTooLarge, "channel", channel.len(), limit);
+        return Err(failure.into());
+    }
+    Ok(())
 }
 
-/// A script gets only the version.
+/// `WAIT numreplicas timeout`
+pub(crate) fn wait(_: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    for number in &arguments[1..] {
+        integer(number)?;
+    }
+
+    // Every write has reached a quorum before its reply. Replicas in Redis's sense, which could
+    // lag, do not exist.
+    Ok(Reply::Integer(0))
+}
+
+/// `INFO [section ...]`. A script gets only the version.
 pub(crate) fn info(_: &mut Context<'_, '_>, _: &[Bytes]) -> Result<Reply> {
     Ok(format!("# Server\r\nredis_version:{}\r\n", names::VERSION).into())
 }
