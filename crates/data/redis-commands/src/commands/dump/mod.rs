@@ -1,5 +1,12 @@
-//! DUMP and RESTORE, in a format that Redis can read and write: a value as in an RDB file, that
-//! format's version, and a checksum.
+//! DUMP and RESTORE, in a format that Redis can read and write.
+//!
+//! A *payload* has three parts. That of the string "hi" is:
+//!
+//! | part | bytes |
+//! | --- | --- |
+//! | the value, as in an RDB file | `00` (a string) · `02` (its length) · "hi" |
+//! | that format's version | `0a 00` |
+//! | a checksum | the CRC-64 of the other two parts, in 8 bytes |
 
 mod rdb;
 
@@ -7,9 +14,9 @@ use bytes::Bytes;
 use cirrus_kv::Value;
 use cirrus_proto::v1::ValueType;
 
-use super::expiry::moment;
+use super::expiry::{NEVER, moment};
 use super::list;
-use super::members::{Member, Members, decode_score, encode_score};
+use super::members::{Member, Members, encode_score};
 use crate::arguments::{Words, double, integer};
 use crate::error::ensure;
 use crate::ranks::End;
@@ -18,139 +25,169 @@ use crate::{Context, Error, Reply, Result, fail};
 
 /// That of Redis 7.0. Later versions only add types, which are refused by their numbers.
 const VERSION: u16 = 10;
+const VERSION_BYTES: usize = size_of::<u16>();
+const CHECKSUM_BYTES: usize = 8;
 
-fn checksum(bytes: &[u8]) -> [u8; 8] {
+fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Redis, bytes).to_le_bytes()
 }
 
-pub(crate) fn dump(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let Some(value) = context.get(&arguments[1])? else {
-        return Ok(Reply::Null);
-    };
-    let value_type = value.value_type();
-    let bare = |name| Member {
-        name,
-        value: Bytes::new(),
-    };
-    let (tag, elements) = match value_type {
-        ValueType::STRING => (rdb::STRING, vec![bare(value.value)]),
-        ValueType::List => (
-            rdb::LIST,
-            list::values(
-                context,
-                &Tree::open(context, &arguments[1], value_type)?,
-                0..u64::MAX,
-                End::Front,
-            )?
-            .into_iter()
-            .map(bare)
-            .collect(),
-        ),
-        ValueType::Set => (
-            rdb::SET,
-            Members::open(context, &arguments[1], value_type)?.all(context)?,
-        ),
-        ValueType::Hash => (
-            rdb::HASH,
-            Members::open(context, &arguments[1], value_type)?.all(context)?,
-        ),
-        ValueType::Zset => (
-            rdb::ZSET,
-            Members::open(context, &arguments[1], value_type)?.all(context)?,
-        ),
-        ValueType::Stream => return fail("DUMP does not support streams"),
-    };
-    let mut out = vec![tag];
-    if tag != rdb::STRING {
-        rdb::write_length(&mut out, elements.len());
-    }
-    for Member { name, value } in elements {
-        rdb::write_string(&mut out, &name);
-        match tag {
-            rdb::HASH => rdb::write_string(&mut out, &value),
-            rdb::ZSET => out.extend(decode_score(&value).to_le_bytes()),
-            _ => {}
-        }
-    }
-    out.extend(VERSION.to_le_bytes());
-    out.extend(checksum(&out));
-    Ok(Reply::Bulk(out.into()))
+/// Makes a payload of an encoded value.
+fn append_footer(mut payload: Vec<u8>) -> Bytes {
+    payload.extend(VERSION.to_le_bytes());
+    let checksum = checksum(&payload);
+    payload.extend(checksum);
+    payload.into()
 }
 
+/// Verifies a payload's checksum, and returns its encoded value, which is not empty.
+fn strip_footer(payload: &Bytes) -> Result<Bytes> {
+    if let Some((covered, expected)) = payload.split_last_chunk()
+        && covered.len() > VERSION_BYTES
+        && checksum(covered) == *expected
+    {
+        return Ok(payload.slice(..covered.len() - VERSION_BYTES));
+    }
+    fail("DUMP payload version or checksum are wrong")
+}
+
+/// `DUMP key`
+pub(crate) fn dump(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let key = &arguments[1];
+    let Some(value) = context.get(key)? else {
+        return Ok(Reply::Null);
+    };
+
+    let encoded = match value.value_type() {
+        ValueType::STRING => rdb::encode_string(&value.value),
+        ValueType::List => rdb::encode_list(&all_elements(context, key)?),
+        ValueType::Set => rdb::encode_set(&all_members(context, key, ValueType::Set)?),
+        ValueType::Hash => rdb::encode_hash(&all_members(context, key, ValueType::Hash)?),
+        ValueType::Zset => rdb::encode_sorted_set(&all_members(context, key, ValueType::Zset)?),
+        ValueType::Stream => return fail("DUMP does not support streams"),
+    };
+    Ok(Reply::Bulk(append_footer(encoded)))
+}
+
+fn all_elements(context: &Context<'_, '_>, key: &[u8]) -> Result<Vec<Bytes>> {
+    let tree = Tree::open(context, key, ValueType::List)?;
+    list::values(context, &tree, 0..u64::MAX, End::Front)
+}
+
+fn all_members(
+    context: &Context<'_, '_>,
+    key: &[u8],
+    value_type: ValueType,
+) -> Result<Vec<Member>> {
+    Members::open(context, key, value_type)?.all(context)
+}
+
+/// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
 pub(crate) fn restore(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let key = &arguments[1];
-    let mut words = Words(&arguments[4..]);
-    let mut replaces = false;
-    let mut form = "px";
-    while let Some(keyword) = words.keyword() {
-        match &*keyword {
-            "replace" => replaces = true,
-            "absttl" => form = "pxat",
-            // They only matter for eviction.
-            "idletime" | "freq" => _ = integer(words.value()?)?,
-            _ => return Err(Error::SYNTAX),
-        }
+    let options = RestoreOptions::parse(&arguments[4..])?;
+    if !options.replaces && context.get(key)?.is_some() {
+        let message = "BUSYKEY Target key name already exists.";
+        return Err(Error::Reply(message.into()));
     }
-    if !replaces && context.get(key)?.is_some() {
-        return Err(Error::Reply(
-            "BUSYKEY Target key name already exists.".into(),
-        ));
+    let expires_at_ms = parse_ttl(context, &arguments[0], options.ttl_form, &arguments[2])?;
+
+    // The whole payload is decoded first, so that a bad one changes nothing.
+    let mut object = rdb::decode(context, strip_footer(&arguments[3])?)?;
+    if object.value_type == ValueType::Zset {
+        encode_scores(&mut object.words)?;
     }
-    ensure(
-        integer(&arguments[2])? >= 0,
-        "Invalid TTL value, must be >= 0",
-    )?;
-    let expires_at_ms = if arguments[2] == "0" {
-        0
-    } else {
-        moment(context, &arguments[0], form, &arguments[2], 0)?
-    };
-    let is_intact = arguments[3]
-        .split_last_chunk()
-        .is_some_and(|(rest, sum)| rest.len() > 2 && checksum(rest) == *sum);
-    ensure(is_intact, "DUMP payload version or checksum are wrong")?;
-    let (value_type, mut words) =
-        rdb::read(context, arguments[3].slice(..arguments[3].len() - 10))?;
-    for score in words
-        .iter_mut()
-        .skip(1)
-        .step_by(2)
-        .filter(|_| value_type == ValueType::Zset)
-    {
-        *score = Bytes::copy_from_slice(&encode_score(double(score)?));
-    }
+
     context.delete(key)?;
-    match value_type {
-        ValueType::STRING => context.put(
-            key,
-            Value {
-                value: words.remove(0),
-                ..Value::default()
-            },
-        )?,
-        ValueType::List => _ = list::push_all(context, key, &words, End::Back)?,
-        _ => {
-            let mut members = Members::open(context, key, value_type)?;
-            for element in words.chunks(if value_type == ValueType::Set { 1 } else { 2 }) {
-                members.put(
-                    context,
-                    &element[0],
-                    element.get(1).map_or(&[], |value| value),
-                )?;
+    store(context, key, object)?;
+
+    if let Some(mut value) = context.get(key)? {
+        value.expires_at_ms = expires_at_ms;
+        context.put(key, value)?;
+    }
+    Ok(Reply::OK)
+}
+
+/// What follows the payload in RESTORE.
+struct RestoreOptions {
+    replaces: bool,
+    /// See [`expiry`](super::expiry).
+    ttl_form: &'static str,
+}
+
+impl RestoreOptions {
+    fn parse(words: &[Bytes]) -> Result<RestoreOptions> {
+        let mut options = RestoreOptions {
+            replaces: false,
+            ttl_form: "px",
+        };
+
+        let mut words = Words(words);
+        while let Some(keyword) = words.keyword() {
+            match keyword.as_str() {
+                "replace" => options.replaces = true,
+                "absttl" => options.ttl_form = "pxat",
+                // They only matter for eviction.
+                "idletime" | "freq" => {
+                    integer(words.value()?)?;
+                }
+                _ => return Err(Error::SYNTAX),
             }
-            members.save(context)?;
+        }
+        Ok(options)
+    }
+}
+
+/// Reads RESTORE's TTL, and returns when the key expires. 0 means never, in either form.
+fn parse_ttl(context: &Context<'_, '_>, command: &[u8], form: &str, text: &[u8]) -> Result<u64> {
+    let ttl = integer(text)?;
+    ensure(ttl >= 0, "Invalid TTL value, must be >= 0")?;
+
+    if ttl == 0 {
+        return Ok(NEVER);
+    }
+    moment(context, command, form, text, 0)
+}
+
+/// Among a sorted set's words, replaces each score's digits with the bytes that are stored.
+fn encode_scores(words: &mut [Bytes]) -> Result<()> {
+    let (pairs, _) = words.as_chunks_mut();
+    for [_name, score] in pairs {
+        let encoded_score = encode_score(double(score)?);
+        *score = Bytes::copy_from_slice(&encoded_score);
+    }
+    Ok(())
+}
+
+/// Stores an object, without an expiry, under a key that is missing. Scores must be encoded.
+fn store(context: &mut Context<'_, '_>, key: &[u8], mut object: rdb::Object) -> Result<()> {
+    match object.value_type {
+        ValueType::STRING => {
+            let string = Value {
+                value: object.words.remove(0),
+                ..Value::default()
+            };
+            context.put(key, string)
+        }
+        ValueType::List => {
+            list::push_all(context, key, &object.words, End::Back)?;
+            Ok(())
+        }
+        ValueType::Set => {
+            let mut set = Members::open(context, key, ValueType::Set)?;
+            for name in &object.words {
+                set.add(context, name)?;
+            }
+            set.save(context)
+        }
+        hash_or_sorted_set => {
+            let mut members = Members::open(context, key, hash_or_sorted_set)?;
+            let (pairs, unpaired) = object.words.as_chunks();
+            debug_assert!(unpaired.is_empty(), "each member must have a value");
+            for [name, value] in pairs {
+                members.put(context, name, value)?;
+            }
+            members.save(context)
         }
     }
-    context
-        .get(key)?
-        .map_or(Ok(()), |value| {
-            context.put(
-                key,
-                Value {
-                    expires_at_ms,
-                    ..value
-                },
-            )
-        })
-        .map(|()| Reply::OK)
 }
