@@ -2,262 +2,286 @@
 
 use bytes::Bytes;
 
-use super::id::{self, Id};
-use super::{ENTRIES, Stream, key};
-use crate::arguments::{Words, integer, integer_at_least, or_unlimited};
+use super::id::Id;
+use super::layout::Region;
+use super::trim::Trim;
+use super::{Stream, non_negative_integer};
+use crate::arguments::{Words, integer};
 use crate::error::ensure;
 use crate::ranks::{self, End};
-use crate::request;
-use crate::{Context, Error, Reply, Result};
+use crate::{Context, Error, Reply, Result, fail, request};
 
-/// With `~`, entries are trimmed in blocks of this many, as in Redis. By default, one command trims
-/// this many blocks at most.
-const BLOCK: u64 = 100;
+/// `XADD key [NOMKSTREAM] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value
+/// [field value ...]`
+pub(crate) fn xadd(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let command = XAdd::parse(arguments, context.now_ms())?;
+    let mut stream = Stream::open(context, &arguments[1])?;
+    if command.must_exist && !stream.exists() {
+        return Ok(Reply::Null);
+    }
 
-/// The options of XADD and XTRIM.
-#[derive(Default)]
-struct Trim {
-    length_max: Option<u64>,
-    id_min: Option<Id>,
-    is_approximate: bool,
-    limit: Option<u64>,
-    must_exist: bool,
+    let id = command.allowed_ids.first_after(stream.head.last_id)?;
+    let fields = request::to_bytes(command.fields_and_values);
+    context.check_size("entry", fields.len())?;
+
+    stream.append(context, id, &fields)?;
+    command.trim.apply(context, &mut stream)?;
+
+    stream.save(context)?;
+    Ok(id.text().into())
 }
 
-impl Trim {
-    /// Reads up to the first word that is no option.
-    fn parse(words: &mut Words<'_>, is_add: bool) -> Result<Trim> {
+/// What follows the key in XADD.
+struct XAdd<'a> {
+    must_exist: bool,
+    trim: Trim,
+    allowed_ids: AllowedIds,
+    fields_and_values: &'a [Bytes],
+}
+
+impl<'a> XAdd<'a> {
+    fn parse(arguments: &'a [Bytes], now_ms: u64) -> Result<XAdd<'a>> {
+        let mut words = Words(&arguments[2..]);
+        let mut must_exist = false;
         let mut trim = Trim::default();
         loop {
-            let has_value = words.remaining().len() > 1;
-            if let Some(strategy) = ["maxlen", "minid"]
-                .into_iter()
-                .find(|name| has_value && words.accept(name))
-            {
-                ensure(
-                    !trim.is_wanted(),
-                    "syntax error, MAXLEN and MINID options at the same time are not compatible",
-                )?;
-                trim.is_approximate =
-                    words.remaining().len() > 1 && !words.accept("=") && words.accept("~");
-                match (strategy, words.value()?) {
-                    ("minid", word) => trim.id_min = Some(id::parse(word)?),
-                    (_, word) => {
-                        trim.length_max = Some(integer(word).and(integer_at_least(
-                            word,
-                            0,
-                            "The MAXLEN argument must be >= 0.",
-                        ))? as u64)
-                    }
-                }
-            } else if has_value && words.accept("limit") {
-                let word = words.value()?;
-                trim.limit = Some(or_unlimited(integer(word).and(integer_at_least(
-                    word,
-                    0,
-                    "The LIMIT argument must be >= 0.",
-                ))?));
-            } else if is_add && words.accept("nomkstream") {
-                trim.must_exist = true;
-            } else {
-                return Ok(trim);
+            if words.accept("nomkstream") {
+                must_exist = true;
+            } else if !trim.accept_option(&mut words)? {
+                break;
+            }
+        }
+
+        // If the id is missing, so are the fields. That is reported after conflicting options.
+        let allowed_ids = match words.value() {
+            Ok(word) => AllowedIds::parse(word, now_ms)?,
+            Err(_) => AllowedIds::from_time(now_ms),
+        };
+        trim.check_for_xadd()?;
+
+        let fields_and_values = words.remaining();
+        if fields_and_values.is_empty() || !fields_and_values.len().is_multiple_of(2) {
+            return Err(Error::arity("xadd"));
+        }
+        ensure(
+            allowed_ids.highest > Id::ZERO,
+            "The ID specified in XADD must be greater than 0-0",
+        )?;
+
+        Ok(XAdd {
+            must_exist,
+            trim,
+            allowed_ids,
+            fields_and_values,
+        })
+    }
+}
+
+/// The ids that XADD may give to its entry. Both bounds are inclusive.
+struct AllowedIds {
+    lowest: Id,
+    highest: Id,
+}
+
+impl AllowedIds {
+    /// Reads `*`, `ms-*` or one id.
+    fn parse(word: &[u8], now_ms: u64) -> Result<AllowedIds> {
+        match word {
+            b"*" => Ok(AllowedIds::from_time(now_ms)),
+            [ms @ .., b'-', b'*'] if !ms.contains(&b'-') => {
+                let lowest = Id::parse(ms)?;
+                let highest = Id::last_at(lowest.ms);
+                Ok(AllowedIds { lowest, highest })
+            }
+            _ => {
+                let id = Id::parse(word)?;
+                Ok(AllowedIds {
+                    lowest: id,
+                    highest: id,
+                })
             }
         }
     }
 
-    fn is_wanted(&self) -> bool {
-        self.length_max.is_some() || self.id_min.is_some()
-    }
-
-    fn check(&self, is_add: bool) -> Result<()> {
-        let is_unlimited = self.limit.is_none_or(|limit| limit == u64::MAX);
-        ensure(
-            self.is_wanted() || is_unlimited,
-            "syntax error, LIMIT cannot be used without specifying a trimming strategy",
-        )?;
-        ensure(
-            self.is_wanted() || is_add,
-            "syntax error, XTRIM must be called with a trimming strategy",
-        )?;
-        ensure(
-            self.is_approximate || self.limit.is_none(),
-            "syntax error, LIMIT cannot be used without the special ~ option",
-        )
-    }
-
-    /// Returns how many entries it has removed.
-    fn apply(&self, context: &mut Context<'_, '_>, stream: &mut Stream) -> Result<u64> {
-        let mut count = match self.id_min {
-            Some(id) => stream.span(context, ENTRIES, &[], id, id)?.start,
-            None => stream
-                .length
-                .saturating_sub(self.length_max.unwrap_or(u64::MAX)),
-        };
-        if self.is_approximate {
-            count = count.min(self.limit.unwrap_or(BLOCK * BLOCK));
-            count -= if count == stream.length {
-                0
-            } else {
-                count % BLOCK
-            };
+    /// Allows later times too, since the stream's last id may lie in the future.
+    fn from_time(now_ms: u64) -> AllowedIds {
+        AllowedIds {
+            lowest: Id::first_at(now_ms),
+            highest: Id::MAX,
         }
-        stream.tree.remove_ranks(context, 0..count).map(|()| count)
+    }
+
+    /// Returns the lowest one that is above a stream's last id.
+    fn first_after(&self, last_id: Id) -> Result<Id> {
+        let Some(first_free_id) = last_id.successor() else {
+            return fail("The stream has exhausted the last possible ID, unable to add more items");
+        };
+
+        let id = self.lowest.max(first_free_id);
+        ensure(
+            id <= self.highest,
+            "The ID specified in XADD is equal or smaller than the target stream top item",
+        )?;
+        Ok(id)
     }
 }
 
-pub(crate) fn xadd(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let mut words = Words(&arguments[2..]);
-    let trim = Trim::parse(&mut words, true)?;
-    // The new id is the lowest free one between these two.
-    let (least, most) = match words.value().map_or(&b"*"[..], |word| word) {
-        b"*" => (id::new(context.now_ms(), 0), Id::MAX),
-        [ms @ .., b'-', b'*'] if !ms.contains(&b'-') => (id::parse(ms)?, id::bound(ms, true)?),
-        word => id::parse(word).map(|id| (id, id))?,
-    };
-    trim.check(true)?;
-    if words.is_empty() || !words.remaining().len().is_multiple_of(2) {
-        return Err(Error::arity("xadd"));
-    }
-    ensure(
-        most > 0,
-        "The ID specified in XADD must be greater than 0-0",
-    )?;
-    let mut stream = Stream::open(context, &arguments[1])?;
-    if trim.must_exist && !stream.exists() {
-        return Ok(Reply::Null);
-    }
-    ensure(
-        stream.last_id < Id::MAX,
-        "The stream has exhausted the last possible ID, unable to add more items",
-    )?;
-    let id = least.max(stream.last_id + 1);
-    ensure(
-        id <= most,
-        "The ID specified in XADD is equal or smaller than the target stream top item",
-    )?;
-    let fields = request::to_bytes(words.remaining());
-    context.check_size("entry", fields.len())?;
-    stream
-        .tree
-        .put(context, &key(ENTRIES, &[], &id.to_be_bytes()), &fields)?;
-    stream.last_id = id;
-    stream.length += 1;
-    stream.entries_added = stream.entries_added.saturating_add(1);
-    stream.put_head(context)?;
-    trim.apply(context, &mut stream)?;
-    stream.save(context, id::text(id))
-}
-
+/// `XTRIM key <MAXLEN | MINID> [= | ~] threshold [LIMIT count]`
 pub(crate) fn xtrim(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let mut words = Words(&arguments[2..]);
-    let trim = Trim::parse(&mut words, false)?;
-    words.expect_end().and(trim.check(false))?;
+    let mut trim = Trim::default();
+    while !words.is_empty() {
+        if !trim.accept_option(&mut words)? {
+            return Err(Error::SYNTAX);
+        }
+    }
+    trim.check_for_xtrim()?;
+
     let mut stream = Stream::open(context, &arguments[1])?;
-    let removed = trim.apply(context, &mut stream)?;
-    stream.save(context, removed)
+    let removed_count = trim.apply(context, &mut stream)?;
+
+    stream.save(context)?;
+    Ok(removed_count.into())
 }
 
+/// `XLEN key`
 pub(crate) fn xlen(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    Ok(Stream::open(context, &arguments[1])?.length.into())
+    let stream = Stream::open(context, &arguments[1])?;
+    Ok(stream.length.into())
 }
 
+/// `XRANGE key start end [COUNT count]` and `XREVRANGE key end start [COUNT count]`
 pub(crate) fn xrange(
     context: &mut Context<'_, '_>,
     arguments: &[Bytes],
     from: End,
 ) -> Result<Reply> {
-    let (first, last) = if from == End::Back {
-        (&arguments[3], &arguments[2])
-    } else {
-        (&arguments[2], &arguments[3])
-    };
-    let first = id::bound(first, false)?;
-    let last = id::bound(last, true)?;
-    let mut words = Words(&arguments[4..]);
-    let mut count = u64::MAX;
-    while words.accept("count") {
-        count = integer(words.value()?)?.max(0) as u64;
-    }
-    words.expect_end()?;
+    let XRange { first, last, count } = XRange::parse(arguments, from)?;
     let stream = Stream::open(context, &arguments[1])?;
+
+    // A count of 0 gets a null, but a missing key gets an empty array whatever the count.
     if count == 0 && stream.exists() {
         return Ok(Reply::NullArray);
     }
-    stream
-        .entries(
-            context,
-            ranks::take(
-                stream.span(context, ENTRIES, &[], first, last)?,
-                count,
-                from,
-            ),
-            from,
-        )
-        .map(Reply::Array)
+
+    let in_range = stream.ranks_between(context, Region::ENTRIES, first, last)?;
+    let entries = stream.entry_replies(context, ranks::take(in_range, count, from), from)?;
+    Ok(Reply::Array(entries))
 }
 
+/// What follows the key in XRANGE and XREVRANGE.
+struct XRange {
+    first: Id,
+    last: Id,
+    count: u64,
+}
+
+impl XRange {
+    fn parse(arguments: &[Bytes], from: End) -> Result<XRange> {
+        let (start, end) = match from {
+            End::Front => (&arguments[2], &arguments[3]),
+            End::Back => (&arguments[3], &arguments[2]),
+        };
+        let first = Id::parse_start(start)?;
+        let last = Id::parse_end(end)?;
+
+        let mut words = Words(&arguments[4..]);
+        let mut count = u64::MAX;
+        while words.accept("count") {
+            count = integer(words.value()?)?.max(0) as u64;
+        }
+        words.expect_end()?;
+
+        Ok(XRange { first, last, count })
+    }
+}
+
+/// `XDEL key id [id ...]`
 pub(crate) fn xdel(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let mut stream = Stream::open(context, &arguments[1])?;
-    let mut removed = 0u64;
-    for id in id::parse_all(if stream.exists() {
-        &arguments[2..]
-    } else {
-        &[]
-    })? {
-        if stream
-            .tree
-            .remove(context, &key(ENTRIES, &[], &id.to_be_bytes()))?
-            .is_some()
-        {
-            stream.max_deleted_id = stream.max_deleted_id.max(id);
-            removed += 1;
-        }
+    if !stream.exists() {
+        return Ok(Reply::Integer(0));
     }
-    if removed > 0 {
+
+    // All ids are parsed first, so that a bad one changes nothing.
+    let ids = Id::parse_all(&arguments[2..])?;
+
+    let mut removed_count: u64 = 0;
+    for id in ids {
+        let existed = stream.delete(context, id)?;
+        removed_count += u64::from(existed);
+    }
+    if removed_count > 0 {
         stream.put_head(context)?;
     }
-    stream.save(context, removed)
+
+    stream.save(context)?;
+    Ok(removed_count.into())
 }
 
+/// `XSETID key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]`
 pub(crate) fn xsetid(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let last_id = id::parse(&arguments[2])?;
-    let mut words = Words(&arguments[3..]);
-    let mut added = None;
-    let mut deleted = 0;
-    while let Some(keyword) = words.keyword() {
-        match (&*keyword, words.value()?) {
-            ("entriesadded", word) => {
-                added = Some(integer(word).and(integer_at_least(
-                    word,
-                    0,
-                    "entries_added must be positive",
-                ))?)
-            }
-            ("maxdeletedid", word) => deleted = id::parse(word)?,
-            _ => return Err(Error::SYNTAX),
-        }
-        ensure(
-            deleted <= last_id,
-            "The ID specified in XSETID is smaller than the provided max_deleted_entry_id",
-        )?;
-    }
+    let command = XSetId::parse(arguments)?;
     let mut stream = Stream::open(context, &arguments[1])?;
     ensure(stream.exists(), "no such key")?;
+
+    let newest_id = stream.edge_id(context, End::Back)?;
     ensure(
-        stream.edge_id(context, End::Back)? <= last_id,
+        newest_id <= command.last_id,
         "The ID specified in XSETID is smaller than the target stream top item",
     )?;
-    stream.last_id = last_id;
-    stream.entries_added = added.unwrap_or(stream.entries_added);
+    let entries_added = command.entries_added.unwrap_or(stream.head.entries_added);
     ensure(
-        stream.length as i64 <= stream.entries_added,
+        stream.length as i64 <= entries_added,
         "The entries_added specified in XSETID is smaller than the target stream length",
     )?;
-    stream.max_deleted_id = if deleted > 0 {
-        deleted
-    } else {
-        stream.max_deleted_id
-    };
+
+    stream.head.last_id = command.last_id;
+    stream.head.entries_added = entries_added;
+    if command.max_deleted_id != Id::ZERO {
+        stream.head.max_deleted_id = command.max_deleted_id;
+    }
     stream.put_head(context)?;
-    stream.save(context, Reply::OK)
+
+    stream.save(context)?;
+    Ok(Reply::OK)
+}
+
+/// What follows the key in XSETID.
+struct XSetId {
+    last_id: Id,
+    entries_added: Option<i64>,
+    /// 0-0 leaves the stream's as it is.
+    max_deleted_id: Id,
+}
+
+impl XSetId {
+    fn parse(arguments: &[Bytes]) -> Result<XSetId> {
+        let mut command = XSetId {
+            last_id: Id::parse(&arguments[2])?,
+            entries_added: None,
+            max_deleted_id: Id::ZERO,
+        };
+
+        let mut words = Words(&arguments[3..]);
+        while let Some(keyword) = words.keyword() {
+            let value = words.value()?;
+            match keyword.as_str() {
+                "entriesadded" => {
+                    let count = non_negative_integer(value, "entries_added must be positive")?;
+                    command.entries_added = Some(count);
+                }
+                "maxdeletedid" => {
+                    command.max_deleted_id = Id::parse(value)?;
+                    ensure(
+                        command.max_deleted_id <= command.last_id,
+                        "The ID specified in XSETID is smaller than the provided \
+                         max_deleted_entry_id",
+                    )?;
+                }
+                _ => return Err(Error::SYNTAX),
+            }
+        }
+        Ok(command)
+    }
 }

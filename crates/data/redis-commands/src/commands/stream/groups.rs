@@ -1,136 +1,173 @@
-//! XGROUP.
+//! XGROUP, which creates and removes groups and their consumers.
 
 use bytes::Bytes;
 
-use super::{CONSUMERS, GROUPS, Group, OWN_PENDING, PENDING, Stream, id, key};
+use super::Stream;
+use super::id::Id;
+use super::layout::{ENTRIES_READ_UNKNOWN, Group};
 use crate::arguments::{Words, integer, is, shown};
 use crate::error::ensure;
 use crate::{Context, Error, Reply, Result};
 
+const MISSING_KEY: &str = "The XGROUP subcommand requires the key to exist. Note that for CREATE \
+                           you may want to use the MKSTREAM option to create an empty stream \
+                           automatically.";
+
+/// `XGROUP CREATE key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]`
+pub(crate) fn create(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let key = &arguments[2];
+    let group_name = &arguments[3];
+    let options = GroupOptions::parse(arguments)?;
+
+    let mut stream = Stream::open(context, key)?;
+    ensure(options.may_create_stream || stream.exists(), MISSING_KEY)?;
+
+    let last_delivered_id = match &arguments[4][..] {
+        b"$" => stream.head.last_id,
+        word => Id::parse(word)?,
+    };
+    if stream.group(context, group_name)?.is_some() {
+        let text = "BUSYGROUP Consumer Group name already exists";
+        return Err(Error::Reply(text.into()));
+    }
+
+    // With MKSTREAM, there may be no head yet.
+    stream.put_head(context)?;
+    let group = Group {
+        last_delivered_id,
+        entries_read: options.entries_read,
+    };
+    stream.put_group(context, group_name, group)?;
+
+    stream.save(context)?;
+    Ok(Reply::OK)
+}
+
+/// `XGROUP SETID key group <id | $> [ENTRIESREAD entries-read]`
+pub(crate) fn set_id(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let key = &arguments[2];
+    let group_name = &arguments[3];
+    let options = GroupOptions::parse(arguments)?;
+
+    let mut stream = open_existing(context, key)?;
+    check_group_exists(context, &stream, key, group_name)?;
+
+    let last_delivered_id = match &arguments[4][..] {
+        b"$" => stream.head.last_id,
+        b"-" => Id::ZERO,
+        b"+" => Id::MAX,
+        word => Id::parse(word)?,
+    };
+    let group = Group {
+        last_delivered_id,
+        entries_read: options.entries_read,
+    };
+    stream.put_group(context, group_name, group)?;
+
+    stream.save(context)?;
+    Ok(Reply::OK)
+}
+
+/// What follows the id in XGROUP CREATE and XGROUP SETID.
+#[derive(Default)]
+struct GroupOptions {
+    may_create_stream: bool,
+    entries_read: Option<i64>,
+}
+
+impl GroupOptions {
+    fn parse(arguments: &[Bytes]) -> Result<GroupOptions> {
+        let subcommand = &arguments[1];
+        let mut words = Words(&arguments[5..]);
+
+        let mut options = GroupOptions::default();
+        while let Some(keyword) = words.keyword() {
+            match keyword.as_str() {
+                "mkstream" if is(subcommand, "create") => options.may_create_stream = true,
+                "entriesread" if !words.is_empty() => {
+                    options.entries_read = parse_entries_read(words.value()?)?;
+                }
+                _ => return Err(wrong_options(arguments)),
+            }
+        }
+        Ok(options)
+    }
+}
+
+fn parse_entries_read(word: &[u8]) -> Result<Option<i64>> {
+    let count = integer(word)?;
+    if count == ENTRIES_READ_UNKNOWN {
+        return Ok(None);
+    }
+    ensure(count >= 0, "value for ENTRIESREAD must be positive or -1")?;
+    Ok(Some(count))
+}
+
+/// `XGROUP DESTROY key group`
+pub(crate) fn destroy(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let mut stream = open_existing(context, &arguments[2])?;
+    let existed = stream.remove_group(context, &arguments[3])?;
+
+    stream.save(context)?;
+    Ok(existed.into())
+}
+
+/// `XGROUP CREATECONSUMER key group consumer`
+pub(crate) fn create_consumer(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let key = &arguments[2];
+    let group = &arguments[3];
+    let consumer = &arguments[4];
+
+    let mut stream = open_existing(context, key)?;
+    check_group_exists(context, &stream, key, group)?;
+    let is_new = stream.add_consumer(context, group, consumer)?;
+
+    stream.save(context)?;
+    Ok(is_new.into())
+}
+
+/// `XGROUP DELCONSUMER key group consumer`
+pub(crate) fn delete_consumer(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let key = &arguments[2];
+    let group = &arguments[3];
+    let consumer = &arguments[4];
+
+    let mut stream = open_existing(context, key)?;
+    check_group_exists(context, &stream, key, group)?;
+    let pending_count = stream.remove_consumer(context, group, consumer)?;
+
+    stream.save(context)?;
+    Ok(pending_count.into())
+}
+
+fn open_existing(context: &Context<'_, '_>, key: &[u8]) -> Result<Stream> {
+    let stream = Stream::open(context, key)?;
+    ensure(stream.exists(), MISSING_KEY)?;
+    Ok(stream)
+}
+
+/// Fails with the error of XGROUP and XINFO if a stream lacks a group.
+pub(super) fn check_group_exists(
+    context: &Context<'_, '_>,
+    stream: &Stream,
+    key: &[u8],
+    group: &[u8],
+) -> Result<()> {
+    if stream.group(context, group)?.is_some() {
+        return Ok(());
+    }
+
+    let key = shown(key);
+    let group = shown(group);
+    let text = format!("NOGROUP No such consumer group '{group}' for key name '{key}'");
+    Err(Error::Reply(text.into()))
+}
+
+/// Returns the error of XGROUP and XINFO for options that do not fit the subcommand.
 pub(super) fn wrong_options(arguments: &[Bytes]) -> Error {
     let command = shown(&arguments[0]).to_uppercase();
     let subcommand = shown(&arguments[1]);
     Error::new(format!(
         "unknown subcommand or wrong number of arguments for '{subcommand}'. Try {command} HELP."
     ))
-}
-
-fn open(context: &Context<'_, '_>, arguments: &[Bytes], may_create: bool) -> Result<Stream> {
-    let stream = Stream::open(context, &arguments[2])?;
-    let problem = "The XGROUP subcommand requires the key to exist. Note that for CREATE you may \
-                   want to use the MKSTREAM option to create an empty stream automatically.";
-    ensure(may_create || stream.exists(), problem).map(|()| stream)
-}
-
-pub(super) fn with_group(
-    context: &Context<'_, '_>,
-    arguments: &[Bytes],
-    stream: Stream,
-) -> Result<Stream> {
-    let missing = || {
-        format!(
-            "NOGROUP No such consumer group '{}' for key name '{}'",
-            shown(&arguments[3]),
-            shown(&arguments[2])
-        )
-    };
-    stream
-        .group(context, &arguments[3])?
-        .map(|_| stream)
-        .ok_or_else(|| Error::Reply(missing().into()))
-}
-
-/// Returns ENTRIESREAD and MKSTREAM.
-fn options(arguments: &[Bytes]) -> Result<(Option<i64>, bool)> {
-    let mut words = Words(&arguments[5..]);
-    let mut read = -1;
-    let mut may_create = false;
-    while let Some(keyword) = words.keyword() {
-        match &*keyword {
-            "mkstream" if is(&arguments[1], "create") => may_create = true,
-            "entriesread" if !words.is_empty() => read = integer(words.value()?)?,
-            _ => return Err(wrong_options(arguments)),
-        }
-        ensure(read >= -1, "value for ENTRIESREAD must be positive or -1")?;
-    }
-    Ok(((read >= 0).then_some(read), may_create))
-}
-
-pub(crate) fn create(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let (entries_read, may_create) = options(arguments)?;
-    let mut stream = open(context, arguments, may_create)?;
-    let last_id = if arguments[4] == "$" {
-        stream.last_id
-    } else {
-        id::parse(&arguments[4])?
-    };
-    if stream.group(context, &arguments[3])?.is_some() {
-        return Err(Error::Reply(
-            "BUSYGROUP Consumer Group name already exists".into(),
-        ));
-    }
-    stream.put_head(context)?;
-    stream.put_group(
-        context,
-        &arguments[3],
-        Group {
-            last_id,
-            entries_read,
-        },
-    )?;
-    stream.save(context, Reply::OK)
-}
-
-pub(crate) fn set_id(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let (entries_read, _) = options(arguments)?;
-    let mut stream = with_group(context, arguments, open(context, arguments, false)?)?;
-    let last_id = match &arguments[4][..] {
-        b"$" => stream.last_id,
-        edge @ (b"-" | b"+") => id::bound(edge, false)?,
-        word => id::parse(word)?,
-    };
-    stream.put_group(
-        context,
-        &arguments[3],
-        Group {
-            last_id,
-            entries_read,
-        },
-    )?;
-    stream.save(context, Reply::OK)
-}
-
-pub(crate) fn destroy(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let mut stream = open(context, arguments, false)?;
-    for region in [CONSUMERS, PENDING, OWN_PENDING] {
-        stream
-            .tree
-            .remove_ranks(context, stream.region(context, region, &[&arguments[3]])?)?;
-    }
-    let existed = stream
-        .tree
-        .remove(context, &key(GROUPS, &[], &arguments[3]))?
-        .is_some();
-    stream.save(context, existed)
-}
-
-pub(crate) fn create_consumer(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let mut stream = with_group(context, arguments, open(context, arguments, false)?)?;
-    let is_new = stream.note_consumer(context, &arguments[3], &arguments[4], u64::MAX)?;
-    stream.save(context, is_new)
-}
-
-pub(crate) fn delete_consumer(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let mut stream = with_group(context, arguments, open(context, arguments, false)?)?;
-    let pending = stream.ids(
-        context,
-        stream.region(context, OWN_PENDING, &[&arguments[3], &arguments[4]])?,
-    )?;
-    pending
-        .iter()
-        .try_for_each(|id| stream.acknowledge(context, &arguments[3], *id).map(drop))?;
-    stream
-        .tree
-        .remove(context, &key(CONSUMERS, &[&arguments[3]], &arguments[4]))?;
-    stream.save(context, pending.len())
 }

@@ -1,56 +1,137 @@
 //! The ids of a stream's entries.
 
-use bytes::Buf as _;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use crate::arguments::shown;
 use crate::{Error, Result, fail};
 
-/// Milliseconds in the upper half, and a sequence number in the lower one.
-pub(super) type Id = u128;
+/// The length of an id in the tree.
+const ID_BYTES: usize = 16;
 
-pub(super) fn new(ms: u64, sequence: u64) -> Id {
-    Id::from(ms) << 64 | Id::from(sequence)
+/// An entry's id, which clients write as `ms-sequence`. Ids are ordered by time, and then by
+/// sequence number.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Id {
+    pub(super) ms: u64,
+    pub(super) sequence: u64,
 }
 
-pub(super) fn text(id: Id) -> Bytes {
-    format!("{}-{}", id >> 64, id as u64).into()
+impl Id {
+    /// No entry has this id, so replies also use it for "none".
+    pub(super) const ZERO: Id = Id::first_at(0);
+    pub(super) const MAX: Id = Id::last_at(u64::MAX);
+
+    /// Returns the lowest id of a millisecond.
+    pub(super) const fn first_at(ms: u64) -> Id {
+        Id { ms, sequence: 0 }
+    }
+
+    /// Returns the highest id of a millisecond.
+    pub(super) const fn last_at(ms: u64) -> Id {
+        Id {
+            ms,
+            sequence: u64::MAX,
+        }
+    }
+
+    /// Returns the next higher id, if there is one.
+    pub(super) fn successor(self) -> Option<Id> {
+        match self.sequence.checked_add(1) {
+            Some(sequence) => Some(Id { sequence, ..self }),
+            None => self.ms.checked_add(1).map(Id::first_at),
+        }
+    }
+
+    /// Returns the next lower id, if there is one.
+    fn predecessor(self) -> Option<Id> {
+        match self.sequence.checked_sub(1) {
+            Some(sequence) => Some(Id { sequence, ..self }),
+            None => self.ms.checked_sub(1).map(Id::last_at),
+        }
+    }
 }
 
-/// Returns the id with which a key in the tree ends.
-pub(super) fn of_key(key: &[u8]) -> Id {
-    (&key[key.len() - 16..]).get_u128()
+/// The form in the tree.
+impl Id {
+    /// Returns bytes that sort as the ids do.
+    pub(super) fn encode(self) -> [u8; ID_BYTES] {
+        let number = u128::from(self.ms) << u64::BITS | u128::from(self.sequence);
+        number.to_be_bytes()
+    }
+
+    /// Takes an id off the front of stored bytes.
+    pub(super) fn decode(stored: &mut impl Buf) -> Id {
+        let ms = stored.get_u64();
+        let sequence = stored.get_u64();
+        Id { ms, sequence }
+    }
+
+    /// Returns the id with which a key in the tree ends.
+    pub(super) fn of_key(key: &[u8]) -> Id {
+        let mut suffix = &key[key.len() - ID_BYTES..];
+        Id::decode(&mut suffix)
+    }
 }
 
-fn parse_with(word: &[u8], default_sequence: u64) -> Result<Id> {
-    let word = shown(word);
-    let (ms, sequence) = word
-        .split_once('-')
-        .map_or((&*word, Ok(default_sequence)), |(ms, sequence)| {
-            (ms, sequence.parse())
-        });
-    let id = ms.parse().and_then(|ms| Ok(new(ms, sequence?)));
-    id.or_else(|_| fail("Invalid stream ID specified as stream command argument"))
+/// The form in commands and replies.
+impl Id {
+    pub(super) fn text(self) -> Bytes {
+        format!("{}-{}", self.ms, self.sequence).into()
+    }
+
+    /// Reads `ms-sequence`, or `ms` for the lowest id of that millisecond.
+    pub(super) fn parse(word: &[u8]) -> Result<Id> {
+        Id::parse_with_default(word, 0)
+    }
+
+    pub(super) fn parse_all(words: &[Bytes]) -> Result<Vec<Id>> {
+        words.iter().map(|word| Id::parse(word)).collect()
+    }
+
+    /// Reads the start of a range, and returns the first id in it. `(` excludes the id after it.
+    pub(super) fn parse_start(word: &[u8]) -> Result<Id> {
+        match word {
+            b"-" => Ok(Id::ZERO),
+            b"+" => Ok(Id::MAX),
+            [b'(', excluded @ ..] => Id::parse(excluded)?
+                .successor()
+                .ok_or_else(|| Error::new("invalid start ID for the interval")),
+            _ => Id::parse(word),
+        }
+    }
+
+    /// Reads the end of a range, and returns the last id in it. Here, `ms` alone is the highest id
+    /// of that millisecond.
+    pub(super) fn parse_end(word: &[u8]) -> Result<Id> {
+        match word {
+            b"-" => Ok(Id::ZERO),
+            b"+" => Ok(Id::MAX),
+            [b'(', excluded @ ..] => Id::parse_with_default(excluded, u64::MAX)?
+                .predecessor()
+                .ok_or_else(|| Error::new("invalid end ID for the interval")),
+            _ => Id::parse_with_default(word, u64::MAX),
+        }
+    }
+
+    fn parse_with_default(word: &[u8], default_sequence: u64) -> Result<Id> {
+        let text = shown(word);
+        match text.split_once('-') {
+            Some((ms, sequence)) => Ok(Id {
+                ms: parse_part(ms)?,
+                sequence: parse_part(sequence)?,
+            }),
+            None => Ok(Id {
+                ms: parse_part(&text)?,
+                sequence: default_sequence,
+            }),
+        }
+    }
 }
 
-pub(super) fn parse(word: &[u8]) -> Result<Id> {
-    parse_with(word, 0)
-}
-
-pub(super) fn parse_all(words: &[Bytes]) -> Result<Vec<Id>> {
-    words.iter().map(|word| parse(word)).collect()
-}
-
-/// Reads the first or the last id of a range.
-pub(super) fn bound(word: &[u8], is_last: bool) -> Result<Id> {
-    let empty = |end: &str| Error::new(format!("invalid {end} ID for the interval"));
-    match (word, is_last) {
-        (b"-", _) => Ok(0),
-        (b"+", _) => Ok(Id::MAX),
-        ([b'(', open @ ..], false) => parse(open)?.checked_add(1).ok_or_else(|| empty("start")),
-        ([b'(', open @ ..], true) => parse_with(open, u64::MAX)?
-            .checked_sub(1)
-            .ok_or_else(|| empty("end")),
-        _ => parse_with(word, if is_last { u64::MAX } else { 0 }),
+/// Reads one of an id's two numbers.
+fn parse_part(digits: &str) -> Result<u64> {
+    match digits.parse() {
+        Ok(number) => Ok(number),
+        Err(_) => fail("Invalid stream ID specified as stream command argument"),
     }
 }

@@ -1,237 +1,336 @@
-//! XREAD and XREADGROUP.
-
-use std::ops::Range;
+//! XREAD and XREADGROUP, which read from several streams and may wait for entries.
 
 use bytes::Bytes;
 use cirrus_proto::v1::ValueType;
 
-use super::id::{self, Id};
-use super::{Delivery, ENTRIES, OWN_PENDING, Stream, entry_reply};
-use crate::arguments::{Words, integer, integer_or, is, lower, or_unlimited};
+use super::id::Id;
+use super::layout::{Group, PendingEntry, Region};
+use super::{Stream, entry_reply, no_such_key_or_group};
+use crate::arguments::{Words, integer, integer_or, is, or_unlimited};
 use crate::error::ensure;
-use crate::ranks::{self, End};
-use crate::request;
-use crate::{Context, Error, Reply, Result, fail};
+use crate::ranks::End;
+use crate::{Context, Error, Reply, Result, fail, request};
 
 /// A read that finds nothing notes its consumer only this often. Each write wakes the blocked
 /// readers, who would otherwise write again.
 const SEEN_PRECISION_MS: u64 = 5000;
-const MISSING_GROUP: &str = " in XREADGROUP with GROUP option";
 
-struct Options<'a> {
-    count: u64,
-    timeout_ms: Option<u64>,
-    /// The group and the consumer.
-    reader: Option<&'a [Bytes]>,
-    needs_acknowledgement: bool,
-    keys_and_ids: &'a [Bytes],
+/// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]` and
+/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key
+/// [key ...] id [id ...]`
+pub(crate) fn xread(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
+    let XRead { options, keys, ids } = XRead::parse(arguments)?;
+
+    // All keys and ids are checked first, so that a bad one changes nothing.
+    let mut selections = Vec::new();
+    for (key, id) in keys.iter().zip(ids) {
+        let selection = match options.reader {
+            None => Selection::for_xread(context, key, id)?,
+            Some(reader) => Selection::for_xreadgroup(context, key, id, reader)?,
+        };
+        selections.push(selection);
+    }
+
+    let mut found = Vec::new();
+    for (key, &selection) in keys.iter().zip(&selections) {
+        if let Some(entries) = read_stream(context, key, selection, &options)? {
+            found.push([key.into(), Reply::Array(entries)]);
+        }
+    }
+    if !found.is_empty() {
+        return Ok(streams_reply(context, found));
+    }
+
+    if let Some(timeout_ms) = options.timeout_ms {
+        context.block(keys, ValueType::Stream, timeout_ms);
+        let wait = context.wait.get_or_insert_default();
+        wait.command = command_to_repeat(arguments, &selections);
+    }
+    Ok(Reply::NullArray)
 }
 
-fn parse(arguments: &[Bytes]) -> Result<Options<'_>> {
-    let mut words = Words(&arguments[1..]);
-    let has_group = is(&arguments[0], "xreadgroup");
-    let mut options = Options {
+/// Returns the keys with their entries: as a map in RESP3, and as an array of pairs in RESP2.
+fn streams_reply(context: &Context<'_, '_>, keys_and_entries: Vec<[Reply; 2]>) -> Reply {
+    if context.resp3 {
+        Reply::Map(keys_and_entries.into_flattened())
+    } else {
+        Reply::array(keys_and_entries.into_iter().map(Reply::array))
+    }
+}
+
+/// Returns what a blocked client sends once it is woken. That has an id in place of each `$`, which
+/// would by then skip the very entries that the client has waited for.
+fn command_to_repeat(arguments: &[Bytes], selections: &[Selection<'_>]) -> Bytes {
+    let before_ids = &arguments[..arguments.len() - selections.len()];
+
+    let mut words = Vec::with_capacity(arguments.len());
+    words.extend_from_slice(before_ids);
+    for selection in selections {
+        words.push(selection.id_argument());
+    }
+    request::to_bytes(&words)
+}
+
+/// The arguments of XREAD or XREADGROUP.
+struct XRead<'a> {
+    options: ReadOptions<'a>,
+    keys: &'a [Bytes],
+    /// One for each key, not yet parsed.
+    ids: &'a [Bytes],
+}
+
+impl<'a> XRead<'a> {
+    fn parse(arguments: &'a [Bytes]) -> Result<XRead<'a>> {
+        let is_xreadgroup = is(&arguments[0], "xreadgroup");
+        let mut words = Words(&arguments[1..]);
+
+        let mut options = ReadOptions::DEFAULT;
+        loop {
+            let keyword = words.keyword().ok_or(Error::SYNTAX)?;
+            match keyword.as_str() {
+                "count" => options.count = or_unlimited(integer(words.value()?)?.max(0)),
+                "block" => options.timeout_ms = Some(parse_timeout_ms(words.value()?)?),
+                "group" => options.reader = Some(Reader::parse(&mut words)?),
+                "noack" => options.needs_acknowledgement = false,
+                "streams" if !words.is_empty() => break,
+                _ => return Err(Error::SYNTAX),
+            }
+
+            if !is_xreadgroup && matches!(keyword.as_str(), "group" | "noack") {
+                let option = keyword.to_uppercase();
+                return fail(format!(
+                    "The {option} option is only supported by XREADGROUP. You called XREAD instead."
+                ));
+            }
+        }
+
+        let keys_and_ids = words.remaining();
+        ensure(
+            keys_and_ids.len().is_multiple_of(2),
+            "Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.",
+        )?;
+        if is_xreadgroup && options.reader.is_none() {
+            return fail("Missing GROUP option for XREADGROUP");
+        }
+
+        let (keys, ids) = keys_and_ids.split_at(keys_and_ids.len() / 2);
+        Ok(XRead { options, keys, ids })
+    }
+}
+
+fn parse_timeout_ms(word: &[u8]) -> Result<u64> {
+    let timeout_ms = integer_or(word, "timeout is not an integer or out of range")?;
+    ensure(timeout_ms >= 0, "timeout is negative")?;
+    Ok(timeout_ms as u64)
+}
+
+/// What comes before STREAMS.
+struct ReadOptions<'a> {
+    /// The most entries from each stream.
+    count: u64,
+    /// `None` if the command does not block.
+    timeout_ms: Option<u64>,
+    /// `None` in XREAD.
+    reader: Option<Reader<'a>>,
+    needs_acknowledgement: bool,
+}
+
+impl ReadOptions<'_> {
+    const DEFAULT: Self = ReadOptions {
         count: u64::MAX,
         timeout_ms: None,
         reader: None,
         needs_acknowledgement: true,
-        keys_and_ids: &[],
     };
-    while options.keys_and_ids.is_empty() {
-        let keyword = lower(words.value()?);
-        match &*keyword {
-            "count" => options.count = or_unlimited(integer(words.value()?)?.max(0)),
-            "block" => {
-                let timeout =
-                    integer_or(words.value()?, "timeout is not an integer or out of range")?;
-                options.timeout_ms = Some(
-                    timeout
-                        .try_into()
-                        .or_else(|_| fail("timeout is negative"))?,
+}
+
+/// The names that follow GROUP.
+#[derive(Clone, Copy)]
+struct Reader<'a> {
+    group: &'a Bytes,
+    consumer: &'a Bytes,
+}
+
+impl<'a> Reader<'a> {
+    fn parse(words: &mut Words<'a>) -> Result<Reader<'a>> {
+        let group = words.value()?;
+        let consumer = words.value()?;
+        Ok(Reader { group, consumer })
+    }
+
+    /// Returns the reader's group in a stream, and fails if there is none.
+    fn find_group(self, context: &Context<'_, '_>, stream: &Stream, key: &[u8]) -> Result<Group> {
+        let group = stream.group(context, self.group)?;
+        let suffix = " in XREADGROUP with GROUP option";
+        group.ok_or_else(|| no_such_key_or_group(key, self.group, suffix))
+    }
+}
+
+/// What to read from one stream.
+#[derive(Clone, Copy)]
+enum Selection<'a> {
+    /// XREAD: the entries after an id.
+    Entries { after: Id },
+    /// XREADGROUP with an id: the consumer's own pending entries after it.
+    History { reader: Reader<'a>, after: Id },
+    /// XREADGROUP with `>`: the entries that the group has not delivered yet.
+    Undelivered { reader: Reader<'a> },
+}
+
+impl<'a> Selection<'a> {
+    /// Checks one of XREAD's keys, and then reads its id.
+    fn for_xread(context: &Context<'_, '_>, key: &[u8], id: &[u8]) -> Result<Selection<'a>> {
+        let stream = Stream::open(context, key)?;
+
+        let after = match id {
+            b"$" => stream.head.last_id,
+            b">" => {
+                return fail(
+                    "The > ID can be specified only when calling XREADGROUP using the GROUP \
+                     <group> <consumer> option.",
                 );
             }
-            "group" => options.reader = Some(words.values(2)?),
-            "noack" => options.needs_acknowledgement = false,
-            "streams" => options.keys_and_ids = words.remaining(),
-            _ => return Err(Error::SYNTAX),
-        }
-        if !has_group && matches!(&*keyword, "group" | "noack") {
-            return fail(format!(
-                "The {} option is only supported by XREADGROUP. You called XREAD instead.",
-                keyword.to_uppercase()
-            ));
-        }
+            _ => Id::parse(id)?,
+        };
+        Ok(Selection::Entries { after })
     }
-    let is_balanced = options.keys_and_ids.len().is_multiple_of(2);
-    ensure(
-        is_balanced,
-        "Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.",
-    )?;
-    ensure(
-        has_group == options.reader.is_some(),
-        "Missing GROUP option for XREADGROUP",
-    )
-    .map(|()| options)
-}
 
-/// Returns the id after which to read; `None` for a group's new entries.
-fn start(
-    context: &Context<'_, '_>,
-    key: &[u8],
-    word: &[u8],
-    reader: Option<&[Bytes]>,
-) -> Result<Option<Id>> {
-    let stream = reader.map_or_else(
-        || Stream::open(context, key),
-        |reader| Ok(Stream::with_group(context, key, &reader[0], MISSING_GROUP)?.0),
-    )?;
-    match (word, reader) {
-        (b"$", None) => Ok(Some(stream.last_id)),
-        (b">", Some(_)) => Ok(None),
-        (b"$", _) => fail(
-            "The $ ID is meaningless in the context of XREADGROUP: you want to read the history \
-             of this consumer by specifying a proper ID, or use the > ID to get new messages. The \
-             $ ID would just return an empty result set.",
-        ),
-        (b">", _) => fail(
-            "The > ID can be specified only when calling XREADGROUP using the GROUP <group> \
-             <consumer> option.",
-        ),
-        _ => id::parse(word).map(Some),
-    }
-}
-
-/// Returns `None` if there is nothing new.
-fn read(
-    context: &mut Context<'_, '_>,
-    key: &[u8],
-    after: Option<Id>,
-    options: &Options<'_>,
-) -> Result<Option<Vec<Reply>>> {
-    let following = |context: &Context<'_, '_>,
-                     stream: &Stream,
-                     region,
-                     names: &[&[u8]],
-                     id: Id|
-     -> Result<Range<u64>> {
-        id.checked_add(1).map_or(Ok(0..0), |first| {
-            Ok(ranks::take(
-                stream.span(context, region, names, first, Id::MAX)?,
-                options.count,
-                End::Front,
-            ))
-        })
-    };
-    let Some([name, consumer]) = options.reader else {
+    /// Checks one of XREADGROUP's keys and its group, and then reads its id.
+    fn for_xreadgroup(
+        context: &Context<'_, '_>,
+        key: &[u8],
+        id: &[u8],
+        reader: Reader<'a>,
+    ) -> Result<Selection<'a>> {
         let stream = Stream::open(context, key)?;
-        let entries = stream.entries(
-            context,
-            following(context, &stream, ENTRIES, &[], after.unwrap_or(0))?,
-            End::Front,
-        )?;
-        return Ok(Some(entries).filter(|entries| !entries.is_empty()));
-    };
-    let (mut stream, mut group) = Stream::with_group(context, key, name, MISSING_GROUP)?;
-    let at_ms = context.now_ms();
-    let mut entries = Vec::new();
-    if let Some(after) = after {
-        for delivery in stream.deliveries(
-            context,
-            name,
-            following(context, &stream, OWN_PENDING, &[name, consumer], after)?,
-        )? {
-            let fields = stream.fields(context, delivery.id)?;
-            entries.push(entry_reply(delivery.id, fields.clone()));
-            fields.map_or(Ok(()), |_| {
-                stream.put_delivery(
-                    context,
-                    name,
-                    &Delivery {
-                        at_ms,
-                        count: delivery.count + 1,
-                        ..delivery
-                    },
-                )
-            })?;
-        }
-    } else if let Some(new) = Some(following(context, &stream, ENTRIES, &[], group.last_id)?)
-        .filter(|new| !new.is_empty())
-    {
-        let first_id = stream.edge_id(context, End::Front)?;
-        entries = stream.entries(context, new.clone(), End::Front)?;
-        for id in stream.ids(context, new)? {
-            group.entries_read = stream.entries_up_to(
-                id,
-                first_id,
-                group.entries_read.map(|read| read.saturating_add(1)),
-            );
-            group.last_id = id;
-            if options.needs_acknowledgement {
-                stream.put_delivery(
-                    context,
-                    name,
-                    &Delivery {
-                        id,
-                        at_ms,
-                        count: 1,
-                        consumer: consumer.clone(),
-                    },
-                )?;
+        reader.find_group(context, &stream, key)?;
+
+        match id {
+            b">" => Ok(Selection::Undelivered { reader }),
+            b"$" => fail(
+                "The $ ID is meaningless in the context of XREADGROUP: you want to read the \
+                 history of this consumer by specifying a proper ID, or use the > ID to get new \
+                 messages. The $ ID would just return an empty result set.",
+            ),
+            _ => {
+                let after = Id::parse(id)?;
+                Ok(Selection::History { reader, after })
             }
         }
-        stream.put_group(context, name, group)?;
     }
-    let is_served = after.is_some() || !entries.is_empty();
-    if is_served || options.timeout_ms.is_some() {
-        stream.note_consumer(
-            context,
-            name,
-            consumer,
-            if is_served { 0 } else { SEEN_PRECISION_MS },
-        )?;
+
+    /// Returns the argument that selects the same again.
+    fn id_argument(self) -> Bytes {
+        match self {
+            Selection::Entries { after } | Selection::History { after, .. } => after.text(),
+            Selection::Undelivered { .. } => Bytes::from_static(b">"),
+        }
     }
-    stream
-        .tree
-        .save(context)
-        .map(|()| is_served.then_some(entries))
 }
 
-pub(crate) fn xread(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let options = parse(arguments)?;
-    let (keys, words) = options
-        .keys_and_ids
-        .split_at(options.keys_and_ids.len() / 2);
-    let starts = keys
-        .iter()
-        .zip(words)
-        .map(|(key, word)| start(context, key, word, options.reader))
-        .collect::<Result<Vec<_>>>()?;
-    let mut found = Vec::new();
-    for (key, after) in keys.iter().zip(&starts) {
-        found.extend(
-            read(context, key, *after, &options)?
-                .map(|entries| [key.into(), Reply::Array(entries)]),
-        );
+/// Returns a stream's entries; `None` if the reply leaves the stream out.
+fn read_stream(
+    context: &mut Context<'_, '_>,
+    key: &[u8],
+    selection: Selection<'_>,
+    options: &ReadOptions<'_>,
+) -> Result<Option<Vec<Reply>>> {
+    // The stream is opened anew, since a key may be named twice, and a group's read changes it.
+    let mut stream = Stream::open(context, key)?;
+
+    let entries = match selection {
+        Selection::Entries { after } => {
+            let ranks = stream.ranks_after(context, Region::ENTRIES, after, options.count)?;
+            stream.entry_replies(context, ranks, End::Front)?
+        }
+        Selection::History { reader, after } => {
+            reader.find_group(context, &stream, key)?;
+            let entries = deliver_again(context, &mut stream, reader, after, options.count)?;
+            stream.touch_consumer(context, reader.group, reader.consumer)?;
+            entries
+        }
+        Selection::Undelivered { reader } => {
+            let group = reader.find_group(context, &stream, key)?;
+            let entries = deliver_new(context, &mut stream, reader, group, options)?;
+
+            let Reader { group, consumer } = reader;
+            if !entries.is_empty() {
+                stream.touch_consumer(context, group, consumer)?;
+            } else if options.timeout_ms.is_some() {
+                stream.touch_consumer_coarsely(context, group, consumer, SEEN_PRECISION_MS)?;
+            }
+            entries
+        }
+    };
+    stream.save(context)?;
+
+    // A history is in the reply even if it is empty, so reading one never blocks.
+    let is_history = matches!(selection, Selection::History { .. });
+    if entries.is_empty() && !is_history {
+        return Ok(None);
     }
-    if !found.is_empty() {
-        return Ok(if context.resp3 {
-            Reply::Map(found.into_flattened())
-        } else {
-            Reply::array(found.into_iter().map(Reply::array))
-        });
+    Ok(Some(entries))
+}
+
+/// Returns a consumer's pending entries after an id, and notes their new delivery.
+fn deliver_again(
+    context: &mut Context<'_, '_>,
+    stream: &mut Stream,
+    reader: Reader<'_>,
+    after: Id,
+    count: u64,
+) -> Result<Vec<Reply>> {
+    let region = Region::pending_of(reader.group, reader.consumer);
+    let ranks = stream.ranks_after(context, region, after, count)?;
+
+    let mut entries = Vec::new();
+    for mut pending in stream.pending_entries(context, reader.group, ranks)? {
+        let fields = stream.fields(context, pending.id)?;
+        entries.push(entry_reply(pending.id, fields.as_ref()));
+
+        // An entry that is gone is listed and stays pending, but does not count as delivered.
+        if fields.is_some() {
+            pending.delivered_at_ms = context.now_ms();
+            pending.delivery_count += 1;
+            stream.put_pending(context, reader.group, &pending)?;
+        }
     }
-    if let Some(timeout_ms) = options.timeout_ms {
-        context.block(keys, ValueType::Stream, timeout_ms);
-        let ids = starts
-            .iter()
-            .map(|after| after.map_or(">".into(), id::text));
-        let command = Vec::from_iter(
-            arguments[..arguments.len() - keys.len()]
-                .iter()
-                .cloned()
-                .chain(ids),
-        );
-        context.wait.get_or_insert_default().command = request::to_bytes(&command);
+    Ok(entries)
+}
+
+/// Returns entries that a group has not delivered yet, and advances the group past them.
+fn deliver_new(
+    context: &mut Context<'_, '_>,
+    stream: &mut Stream,
+    reader: Reader<'_>,
+    mut group: Group,
+    options: &ReadOptions<'_>,
+) -> Result<Vec<Reply>> {
+    let after = group.last_delivered_id;
+    let ranks = stream.ranks_after(context, Region::ENTRIES, after, options.count)?;
+    if ranks.is_empty() {
+        return Ok(Vec::new());
     }
-    Ok(Reply::NullArray)
+
+    let first_id = stream.edge_id(context, End::Front)?;
+    let entries = stream.entry_replies(context, ranks.clone(), End::Front)?;
+
+    for id in stream.ids(context, ranks)? {
+        let counted = group.entries_read.map(|count| count.saturating_add(1));
+        group.entries_read = stream.entries_added_up_to(id, first_id, counted);
+        group.last_delivered_id = id;
+
+        if options.needs_acknowledgement {
+            let pending = PendingEntry {
+                id,
+                delivered_at_ms: context.now_ms(),
+                delivery_count: 1,
+                consumer: reader.consumer.clone(),
+            };
+            stream.put_pending(context, reader.group, &pending)?;
+        }
+    }
+
+    stream.put_group(context, reader.group, group)?;
+    Ok(entries)
 }
