@@ -1,20 +1,11 @@
 //! Commands that set, remove and report a key's expiry.
-//!
-//! A time's *form* is named by SET's option for it:
-//!
-//! | form | unit | counted from |
-//! | --- | --- | --- |
-//! | "ex" | seconds | now |
-//! | "px" | milliseconds | now |
-//! | "exat" | seconds | the Unix epoch |
-//! | "pxat" | milliseconds | the Unix epoch |
 
 use bytes::Bytes;
 use cirrus_kv::Value;
 
 use crate::arguments::{integer, is, lower, shown};
 use crate::error::ensure;
-use crate::{Context, Reply, Result, fail};
+use crate::{Context, Error, Reply, Result, fail};
 
 /// The [`Value::expires_at_ms`] of a key that does not expire.
 pub(super) const NEVER: u64 = 0;
@@ -23,66 +14,85 @@ pub(super) const NEVER: u64 = 0;
 const NO_EXPIRY_REPLY: Reply = Reply::Integer(-1);
 const NO_KEY_REPLY: Reply = Reply::Integer(-2);
 
-/// Converts between the times of one form and Unix milliseconds.
-#[derive(Clone, Copy)]
-struct TimeScale {
-    unit_ms: i64,
-    origin_ms: i64,
+/// The unit of a client's time, and what it counts from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TimeForm {
+    /// Counted from now, as after EX.
+    Seconds,
+    /// Counted from now, as after PX.
+    Milliseconds,
+    /// Counted from the Unix epoch, as after EXAT.
+    UnixSeconds,
+    /// Counted from the Unix epoch, as after PXAT.
+    UnixMilliseconds,
 }
 
-impl TimeScale {
-    fn of_form(context: &Context<'_, '_>, form: &str) -> TimeScale {
-        let unit_ms = if form.starts_with('p') { 1 } else { 1000 };
-        let origin_ms = if form.ends_with("at") {
-            0
-        } else {
-            context.now_ms() as i64
-        };
-        TimeScale { unit_ms, origin_ms }
+impl TimeForm {
+    fn unit_ms(self) -> i64 {
+        match self {
+            TimeForm::Seconds | TimeForm::UnixSeconds => 1000,
+            TimeForm::Milliseconds | TimeForm::UnixMilliseconds => 1,
+        }
     }
 
-    /// Returns `None` if the result overflows.
-    fn unix_ms(self, time: i64) -> Option<i64> {
-        time.checked_mul(self.unit_ms)?.checked_add(self.origin_ms)
-    }
-
-    /// The inverse of [`Self::unix_ms`], rounded to the nearest unit.
-    fn rounded_time(self, unix_ms: i64) -> i64 {
-        let since_origin_ms = unix_ms - self.origin_ms;
-        since_origin_ms.saturating_add(self.unit_ms / 2) / self.unit_ms
+    fn origin_ms(self, context: &Context<'_, '_>) -> i64 {
+        match self {
+            TimeForm::Seconds | TimeForm::Milliseconds => context.now_ms() as i64,
+            TimeForm::UnixSeconds | TimeForm::UnixMilliseconds => 0,
+        }
     }
 }
 
-/// Reads a time that is at least `min`, and returns it in Unix milliseconds.
-pub(super) fn moment(
+/// Converts a client's time to a [`Value::expires_at_ms`]. Fails if that overflows.
+pub(super) fn to_unix_ms(
     context: &Context<'_, '_>,
     command: &[u8],
-    form: &str,
-    text: &[u8],
-    min: i64,
+    form: TimeForm,
+    time: i64,
 ) -> Result<u64> {
-    let time = integer(text)?;
-
-    if time >= min
-        && let Some(unix_ms) = TimeScale::of_form(context, form).unix_ms(time)
+    if let Some(since_origin_ms) = time.checked_mul(form.unit_ms())
+        && let Some(unix_ms) = since_origin_ms.checked_add(form.origin_ms(context))
     {
         // A time up to the epoch has passed, and must not be mistaken for `NEVER`.
         return Ok(unix_ms.max(1) as u64);
     }
+    Err(invalid_time(command))
+}
 
+/// The inverse of [`to_unix_ms`], rounded to the nearest unit.
+fn from_unix_ms(context: &Context<'_, '_>, form: TimeForm, unix_ms: u64) -> i64 {
+    let unix_ms = i64::try_from(unix_ms).unwrap_or(i64::MAX);
+    let since_origin_ms = unix_ms - form.origin_ms(context);
+    since_origin_ms.saturating_add(form.unit_ms() / 2) / form.unit_ms()
+}
+
+/// Creates the error for a time that is out of range.
+pub(super) fn invalid_time(command: &[u8]) -> Error {
     let command = lower(command);
-    fail(format!("invalid expire time in '{command}' command"))
+    Error::new(format!("invalid expire time in '{command}' command"))
+}
+
+/// Stores a key's value with another expiry, or removes the key if that has passed.
+pub(super) fn put_with_expiry(
+    context: &mut Context<'_, '_>,
+    key: &[u8],
+    mut value: Value,
+    expires_at_ms: u64,
+) -> Result<()> {
+    value.expires_at_ms = expires_at_ms;
+    context.put(key, value)
 }
 
 /// `EXPIRE`, `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`, each with `key time [NX | XX | GT | LT]`
 pub(crate) fn expire(
     context: &mut Context<'_, '_>,
     arguments: &[Bytes],
-    form: &str,
+    form: TimeForm,
 ) -> Result<Reply> {
     let key = &arguments[1];
     let conditions = ExpireConditions::parse(&arguments[3..])?;
-    let expires_at_ms = moment(context, &arguments[0], form, &arguments[2], i64::MIN)?;
+    let time = integer(&arguments[2])?;
+    let expires_at_ms = to_unix_ms(context, &arguments[0], form, time)?;
 
     let Some(value) = context.get(key)? else {
         return Ok(false.into());
@@ -91,11 +101,7 @@ pub(crate) fn expire(
         return Ok(false.into());
     }
 
-    let expiring = Value {
-        expires_at_ms,
-        ..value
-    };
-    context.put(key, expiring)?;
+    put_with_expiry(context, key, value, expires_at_ms)?;
     Ok(true.into())
 }
 
@@ -172,16 +178,16 @@ pub(crate) fn persist(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Res
         return Ok(false.into());
     }
 
-    let persistent = Value {
-        expires_at_ms: NEVER,
-        ..value
-    };
-    context.put(key, persistent)?;
+    put_with_expiry(context, key, value, NEVER)?;
     Ok(true.into())
 }
 
 /// `TTL key`, `PTTL key`, `EXPIRETIME key` and `PEXPIRETIME key`
-pub(crate) fn ttl(context: &mut Context<'_, '_>, arguments: &[Bytes], form: &str) -> Result<Reply> {
+pub(crate) fn ttl(
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
+    form: TimeForm,
+) -> Result<Reply> {
     let Some(value) = context.get(&arguments[1])? else {
         return Ok(NO_KEY_REPLY);
     };
@@ -189,7 +195,6 @@ pub(crate) fn ttl(context: &mut Context<'_, '_>, arguments: &[Bytes], form: &str
         return Ok(NO_EXPIRY_REPLY);
     }
 
-    let expires_at_ms = i64::try_from(value.expires_at_ms).unwrap_or(i64::MAX);
-    let time = TimeScale::of_form(context, form).rounded_time(expires_at_ms);
+    let time = from_unix_ms(context, form, value.expires_at_ms);
     Ok(Reply::Integer(time))
 }

@@ -31,7 +31,7 @@ fn insert(context: &mut Context<'_, '_>, list: &mut Tree, rank: u64, element: &[
 }
 
 /// Returns the elements that have these ranks, beginning at one end.
-pub(super) fn values(
+fn values(
     context: &Context<'_, '_>,
     list: &Tree,
     ranks: Range<u64>,
@@ -39,6 +39,12 @@ pub(super) fn values(
 ) -> Result<Vec<Bytes>> {
     let elements = list.elements(context, ranks, from)?;
     Ok(elements.into_iter().map(|element| element.value).collect())
+}
+
+/// Returns all elements of a key's list, from the left.
+pub(super) fn all_elements(context: &Context<'_, '_>, key: &[u8]) -> Result<Vec<Bytes>> {
+    let list = open(context, key)?;
+    values(context, &list, 0..u64::MAX, End::Front)
 }
 
 /// Takes up to `count` elements from one end, and saves the list.

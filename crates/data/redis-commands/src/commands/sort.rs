@@ -17,7 +17,6 @@ use super::members::{EncodedScore, Members, encode_score};
 use crate::arguments::{Limit, Words, double_or};
 use crate::context::{ELEMENT_WORK, KEY_WORK};
 use crate::ranks::End;
-use crate::tree::Tree;
 use crate::{Context, Error, Reply, Result};
 
 /// The pattern that names the element itself.
@@ -166,8 +165,7 @@ fn read_elements(
         return Ok(members.into_iter().map(|member| member.name).collect());
     }
 
-    let tree = Tree::open(context, key, ValueType::List)?;
-    list::values(context, &tree, 0..u64::MAX, End::Front)
+    list::all_elements(context, key)
 }
 
 /// Sorts elements in ascending order of the values that a pattern names for them.

@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use cirrus_kv::Value;
 
-use super::expiry;
+use super::expiry::{self, NEVER, TimeForm};
 use crate::arguments::{Words, double, integer, pairs};
 use crate::error::ensure;
 use crate::number::{Decimal, checked_sum, decimal_sum};
@@ -16,11 +16,9 @@ use crate::{Context, Error, Reply, Result, fail, ranks};
 
 /// Redis's own limit on a string's length. The shard's limit on values applies as well.
 const STRING_BYTES_MAX: usize = 512 << 20;
-/// The [`Value::expires_at_ms`] of a key without an expiry.
-const NEVER: u64 = 0;
 
 /// Stores a string in place of whatever the key holds.
-fn replace(
+pub(super) fn replace(
     context: &mut Context<'_, '_>,
     key: &[u8],
     bytes: &Bytes,
@@ -115,15 +113,15 @@ enum Expiry<'a> {
     Keep,
     /// PERSIST, and the default of SET.
     Remove,
-    /// EX, PX, EXAT or PXAT, which `form` names. The time is parsed only when it is used.
-    Set { form: String, time: &'a Bytes },
+    /// EX, PX, EXAT or PXAT. The time is parsed only when it is used.
+    Set { form: TimeForm, time: &'a Bytes },
 }
 
 impl<'a> Expiry<'a> {
     /// Notes this option. It may repeat an earlier one, which it replaces, but not follow another.
     fn choose(self, chosen: &mut Option<Expiry<'a>>) -> Result<()> {
         if let Some(earlier) = chosen
-            && earlier.keyword() != self.keyword()
+            && !self.is_same_option(earlier)
         {
             return Err(Error::SYNTAX);
         }
@@ -131,23 +129,25 @@ impl<'a> Expiry<'a> {
         Ok(())
     }
 
-    fn keyword(&self) -> &str {
-        match self {
-            Expiry::Keep => "keepttl",
-            Expiry::Remove => "persist",
-            Expiry::Set { form, .. } => form,
+    fn is_same_option(&self, other: &Expiry<'_>) -> bool {
+        match (self, other) {
+            (Expiry::Keep, Expiry::Keep) | (Expiry::Remove, Expiry::Remove) => true,
+            (Expiry::Set { form: one, .. }, Expiry::Set { form: other, .. }) => one == other,
+            _ => false,
         }
     }
 
     /// Reads the option EX, PX, EXAT or PXAT, and fails for any other keyword.
-    fn parse_timed(keyword: String, words: &mut Words<'a>) -> Result<Expiry<'a>> {
-        match keyword.as_str() {
-            "ex" | "px" | "exat" | "pxat" => Ok(Expiry::Set {
-                form: keyword,
-                time: words.value()?,
-            }),
-            _ => Err(Error::SYNTAX),
-        }
+    fn parse_timed(keyword: &str, words: &mut Words<'a>) -> Result<Expiry<'a>> {
+        let form = match keyword {
+            "ex" => TimeForm::Seconds,
+            "px" => TimeForm::Milliseconds,
+            "exat" => TimeForm::UnixSeconds,
+            "pxat" => TimeForm::UnixMilliseconds,
+            _ => return Err(Error::SYNTAX),
+        };
+        let time = words.value()?;
+        Ok(Expiry::Set { form, time })
     }
 }
 
@@ -155,10 +155,14 @@ impl<'a> Expiry<'a> {
 fn parse_expiry_ms(
     context: &Context<'_, '_>,
     command: &[u8],
-    form: &str,
-    time: &[u8],
+    form: TimeForm,
+    text: &[u8],
 ) -> Result<u64> {
-    expiry::moment(context, command, form, time, 1)
+    let time = integer(text)?;
+    if time <= 0 {
+        return Err(expiry::invalid_time(command));
+    }
+    expiry::to_unix_ms(context, command, form, time)
 }
 
 /// What SET requires of the key.
@@ -202,7 +206,7 @@ impl<'a> SetOptions<'a> {
                 "xx" => condition = Some(Condition::Exists),
                 "get" => returns_old = true,
                 "keepttl" => Expiry::Keep.choose(&mut expiry)?,
-                _ => Expiry::parse_timed(keyword, &mut words)?.choose(&mut expiry)?,
+                _ => Expiry::parse_timed(&keyword, &mut words)?.choose(&mut expiry)?,
             }
         }
 
@@ -222,7 +226,7 @@ pub(crate) fn set(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<
     let expires_at_ms = match options.expiry {
         Expiry::Keep => context.get(key)?.map_or(NEVER, |old| old.expires_at_ms),
         Expiry::Remove => NEVER,
-        Expiry::Set { form, time } => parse_expiry_ms(context, &arguments[0], &form, time)?,
+        Expiry::Set { form, time } => parse_expiry_ms(context, &arguments[0], form, time)?,
     };
 
     // With GET, the reply is the old string, whether or not the condition holds.
@@ -246,7 +250,7 @@ pub(crate) fn set(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<
 pub(crate) fn setex(
     context: &mut Context<'_, '_>,
     arguments: &[Bytes],
-    form: &str,
+    form: TimeForm,
 ) -> Result<Reply> {
     let expires_at_ms = parse_expiry_ms(context, &arguments[0], form, &arguments[2])?;
     replace(context, &arguments[1], &arguments[3], expires_at_ms)?;
@@ -296,11 +300,8 @@ pub(crate) fn getex(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Resul
             expiry::persist(context, arguments)?;
         }
         Expiry::Set { form, time } => {
-            let value = Value {
-                expires_at_ms: parse_expiry_ms(context, &arguments[0], &form, time)?,
-                ..old.clone()
-            };
-            context.put(key, value)?;
+            let expires_at_ms = parse_expiry_ms(context, &arguments[0], form, time)?;
+            expiry::put_with_expiry(context, key, old.clone(), expires_at_ms)?;
         }
     }
     Ok(old.value.into())
@@ -313,7 +314,7 @@ fn parse_getex_options(words: &[Bytes]) -> Result<Expiry<'_>> {
     while let Some(keyword) = words.keyword() {
         let option = match keyword.as_str() {
             "persist" => Expiry::Remove,
-            _ => Expiry::parse_timed(keyword, &mut words)?,
+            _ => Expiry::parse_timed(&keyword, &mut words)?,
         };
         option.choose(&mut expiry)?;
     }

@@ -11,16 +11,14 @@
 mod rdb;
 
 use bytes::Bytes;
-use cirrus_kv::Value;
 use cirrus_proto::v1::ValueType;
 
-use super::expiry::{NEVER, moment};
-use super::list;
+use super::expiry::{self, NEVER, TimeForm};
 use super::members::{Member, Members, encode_score};
+use super::{list, string};
 use crate::arguments::{Words, double, integer};
 use crate::error::ensure;
 use crate::ranks::End;
-use crate::tree::Tree;
 use crate::{Context, Error, Reply, Result, fail};
 
 /// That of Redis 7.0. Later versions only add types, which are refused by their numbers.
@@ -60,18 +58,13 @@ pub(crate) fn dump(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result
 
     let encoded = match value.value_type() {
         ValueType::STRING => rdb::encode_string(&value.value),
-        ValueType::List => rdb::encode_list(&all_elements(context, key)?),
+        ValueType::List => rdb::encode_list(&list::all_elements(context, key)?),
         ValueType::Set => rdb::encode_set(&all_members(context, key, ValueType::Set)?),
         ValueType::Hash => rdb::encode_hash(&all_members(context, key, ValueType::Hash)?),
         ValueType::Zset => rdb::encode_sorted_set(&all_members(context, key, ValueType::Zset)?),
         ValueType::Stream => return fail("DUMP does not support streams"),
     };
     Ok(Reply::Bulk(append_footer(encoded)))
-}
-
-fn all_elements(context: &Context<'_, '_>, key: &[u8]) -> Result<Vec<Bytes>> {
-    let tree = Tree::open(context, key, ValueType::List)?;
-    list::values(context, &tree, 0..u64::MAX, End::Front)
 }
 
 fn all_members(
@@ -101,9 +94,8 @@ pub(crate) fn restore(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Res
     context.delete(key)?;
     store(context, key, object)?;
 
-    if let Some(mut value) = context.get(key)? {
-        value.expires_at_ms = expires_at_ms;
-        context.put(key, value)?;
+    if let Some(value) = context.get(key)? {
+        expiry::put_with_expiry(context, key, value, expires_at_ms)?;
     }
     Ok(Reply::OK)
 }
@@ -111,22 +103,21 @@ pub(crate) fn restore(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Res
 /// What follows the payload in RESTORE.
 struct RestoreOptions {
     replaces: bool,
-    /// See [`expiry`](super::expiry).
-    ttl_form: &'static str,
+    ttl_form: TimeForm,
 }
 
 impl RestoreOptions {
     fn parse(words: &[Bytes]) -> Result<RestoreOptions> {
         let mut options = RestoreOptions {
             replaces: false,
-            ttl_form: "px",
+            ttl_form: TimeForm::Milliseconds,
         };
 
         let mut words = Words(words);
         while let Some(keyword) = words.keyword() {
             match keyword.as_str() {
                 "replace" => options.replaces = true,
-                "absttl" => options.ttl_form = "pxat",
+                "absttl" => options.ttl_form = TimeForm::UnixMilliseconds,
                 // They only matter for eviction.
                 "idletime" | "freq" => {
                     integer(words.value()?)?;
@@ -139,14 +130,19 @@ impl RestoreOptions {
 }
 
 /// Reads RESTORE's TTL, and returns when the key expires. 0 means never, in either form.
-fn parse_ttl(context: &Context<'_, '_>, command: &[u8], form: &str, text: &[u8]) -> Result<u64> {
+fn parse_ttl(
+    context: &Context<'_, '_>,
+    command: &[u8],
+    form: TimeForm,
+    text: &[u8],
+) -> Result<u64> {
     let ttl = integer(text)?;
     ensure(ttl >= 0, "Invalid TTL value, must be >= 0")?;
 
     if ttl == 0 {
         return Ok(NEVER);
     }
-    moment(context, command, form, text, 0)
+    expiry::to_unix_ms(context, command, form, ttl)
 }
 
 /// Among a sorted set's words, replaces each score's digits with the bytes that are stored.
@@ -160,15 +156,9 @@ fn encode_scores(words: &mut [Bytes]) -> Result<()> {
 }
 
 /// Stores an object, without an expiry, under a key that is missing. Scores must be encoded.
-fn store(context: &mut Context<'_, '_>, key: &[u8], mut object: rdb::Object) -> Result<()> {
+fn store(context: &mut Context<'_, '_>, key: &[u8], object: rdb::Object) -> Result<()> {
     match object.value_type {
-        ValueType::STRING => {
-            let string = Value {
-                value: object.words.remove(0),
-                ..Value::default()
-            };
-            context.put(key, string)
-        }
+        ValueType::STRING => string::replace(context, key, &object.words[0], NEVER),
         ValueType::List => {
             list::push_all(context, key, &object.words, End::Back)?;
             Ok(())
