@@ -37,18 +37,14 @@ pub(crate) async fn execute(
     client: &Client,
     key: &Bytes,
     commands: Bytes,
-    only_reads: bool,
 ) -> Result<Reply, ClientError> {
     let units = vec![RedisUnit {
         commands,
         ..Default::default()
     }];
-    // A read may be repeated, so every attempt can count as the first, and nothing is stored.
     let request = RedisExecuteRequest {
         key: key.clone(),
         units,
-        is_first_attempt: only_reads,
-        needs_no_space: only_reads,
         ..Default::default()
     };
     let replies = client

@@ -4,8 +4,10 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use cirrus_client::{Client, ClientError};
 use cirrus_proto::Reason;
-use cirrus_proto::v1::{PutRequest, ReadConsistency};
+use cirrus_proto::v1::{PutRequest, ReadConsistency, RedisExecuteRequest, RedisUnit};
 use cirrus_tests::cluster::{ClusterOptions, Fault, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::{eventually, eventually_with_backoff};
@@ -165,11 +167,27 @@ async fn a_node_whose_disk_failed_is_restarted() -> TestResult {
     Ok(check_whole(&mut cluster, "written meanwhile").await?)
 }
 
+/// Runs one of Redis's commands over gRPC, and returns its reply in RESP.
+async fn run_redis(client: &Client, words: &[&str]) -> Result<Bytes, ClientError> {
+    let unit = RedisUnit {
+        commands: cirrus_redis_commands::request::to_bytes(words),
+        ..Default::default()
+    };
+    let request = RedisExecuteRequest {
+        key: words[1].to_owned().into(),
+        units: vec![unit],
+        ..Default::default()
+    };
+    let response = client.raw().send(request).await?;
+    Ok(response.results[0].replies[0].clone())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn freeing_space_needs_no_restart() -> TestResult {
     let mut cluster = start().await?;
     let client = cluster.client(true).await?;
     client.put("key", "before").await?;
+    run_redis(&client, &["RPUSH", "list", "a"]).await?;
     (1..=3).try_for_each(|node_id| cluster.set_fault(node_id, Fault::DiskIsNearlyFull, true))?;
     let refusal = eventually("writes are refused", async || {
         client.put("other", "value").await.err().context("accepted")
@@ -178,6 +196,18 @@ async fn freeing_space_needs_no_restart() -> TestResult {
     assert_eq!(refusal.reason(), Some(Reason::DiskFull));
     assert_eq!(client.get("key").await?, Some("before".into()));
     client.delete("key").await?;
+
+    // The node finds out by itself which of Redis's commands need space.
+    assert_eq!(
+        run_redis(&client, &["LRANGE", "list", "0", "-1"]).await?,
+        "*1\r\n$1\r\na\r\n"
+    );
+    let refusal = run_redis(&client, &["RPUSH", "list", "b"])
+        .await
+        .unwrap_err();
+    assert_eq!(refusal.reason(), Some(Reason::DiskFull));
+    assert_eq!(run_redis(&client, &["DEL", "list"]).await?, ":1\r\n");
+
     eventually("a split would wait", async || {
         let run = cluster
             .command_line()

@@ -222,7 +222,7 @@ async fn key(client: &Client, pair: KeyValuePair) -> Result<serde_json::Value, C
         line["type"] = "key".into();
         return Ok(line);
     }
-    let ask = async |command| Ok(collection_dump::execute(client, &pair.key, command, true).await?);
+    let ask = async |command| Ok(collection_dump::execute(client, &pair.key, command).await?);
     let commands = collection_dump::dump(&pair.key, pair.value_type().name(), ask).await;
     let commands = commands.map_err(|error| {
         CommandError::local(format!("key {}: {error}", output::cell(&pair.key)))

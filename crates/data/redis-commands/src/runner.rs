@@ -8,12 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_kv::{KeyScope, Savepoint, Transaction};
-use cirrus_proto::internal::v1::Table;
+use cirrus_proto::internal::v1::{RedisExecute, Table};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{
-    RedisExecuteRequest, RedisExecuteResponse, RedisResult, RedisScript, RedisUnit,
-};
+use cirrus_proto::v1::{RedisExecuteResponse, RedisResult, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
 
 use crate::context::ELEMENT_WORK;
@@ -147,7 +145,7 @@ impl<S: Scripts> Runner<S> {
     /// INTERNAL, NOT_READY, and see [`RunMode`]. Other failures abort only their unit.
     pub fn run(
         &mut self,
-        request: &RedisExecuteRequest,
+        request: &RedisExecute,
         transaction: &mut Transaction<'_>,
         scope: &dyn Scope,
         mode: RunMode,
@@ -158,7 +156,7 @@ impl<S: Scripts> Runner<S> {
     /// Like [`Self::run`], with the same errors. Scripts run through `supervisor`.
     pub fn run_supervised(
         &mut self,
-        request: &RedisExecuteRequest,
+        request: &RedisExecute,
         transaction: &mut Transaction<'_>,
         scope: &dyn Scope,
         mode: RunMode,
@@ -235,7 +233,7 @@ impl<S: Scripts> Runner<S> {
 
 /// A request while it runs: what its units share, and what they have used so far.
 struct RequestRun<'r> {
-    request: &'r RedisExecuteRequest,
+    request: &'r RedisExecute,
     scope: &'r dyn Scope,
     mode: RunMode,
     supervisor: &'r dyn ScriptSupervisor,
@@ -251,7 +249,7 @@ struct RequestRun<'r> {
 
 impl<'r> RequestRun<'r> {
     fn begin(
-        request: &'r RedisExecuteRequest,
+        request: &'r RedisExecute,
         transaction: &mut Transaction<'_>,
         scope: &'r dyn Scope,
         mode: RunMode,

@@ -6,8 +6,9 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use cirrus_kv::{AnyKey, MemoryView, ShardHead, Transaction};
+use cirrus_proto::internal::v1::RedisExecute;
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{RedisExecuteRequest, RedisScript, RedisUnit};
+use cirrus_proto::v1::{RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::{
     Context, Reply, Result, RunMode, Runner, ScriptOwner, Scripts, Spec, TimeLimit, request, table,
@@ -128,7 +129,7 @@ fn a_command_with_many_words_leaves_a_shared_thread_before_it_is_split() {
         commands: "*200000\r\n$6\r\nEXISTS\r\n".into(),
         ..Default::default()
     };
-    let request = RedisExecuteRequest {
+    let request = RedisExecute {
         key: "key".into(),
         units: vec![unit],
         ..Default::default()
@@ -159,7 +160,7 @@ fn a_reply_that_is_far_too_large_is_refused_before_it_is_encoded() {
         commands: request::to_bytes(&words),
         ..Default::default()
     };
-    let request = RedisExecuteRequest {
+    let request = RedisExecute {
         key: "text".into(),
         units: vec![unit],
         ..Default::default()

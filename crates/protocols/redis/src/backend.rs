@@ -6,11 +6,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use cirrus_limiter::{Limiter, Reservation, Tenant};
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::internal::v1::{Caller, RedisExecute};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
-    KeyValuePair, RedisExecuteRequest, RedisExecuteResponse, ScanRequest, StatusResponse,
-    WatchRequest, WatchResponse,
+    KeyValuePair, RedisExecuteResponse, ScanRequest, StatusResponse, WatchRequest, WatchResponse,
 };
 use futures::stream::BoxStream;
 
@@ -61,7 +60,7 @@ pub trait Backend: Send + Sync {
     /// OUTCOME_UNKNOWN, it has changed nothing.
     async fn execute(
         &self,
-        request: RedisExecuteRequest,
+        request: RedisExecute,
         may_write: bool,
     ) -> Result<RedisExecuteResponse, Failure>;
     /// Returns all pairs of a scan, which must have a limit.

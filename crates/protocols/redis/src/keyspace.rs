@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cirrus_limiter::Reservation;
-use cirrus_proto::v1::{KeyValuePair, RedisExecuteRequest, RedisUnit, ScanRequest, SlotRange};
+use cirrus_proto::internal::v1::RedisExecute;
+use cirrus_proto::v1::{KeyValuePair, RedisUnit, ScanRequest, SlotRange};
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::arguments::flush_mode;
 use cirrus_redis_commands::{Error, Reply, ScanOptions, names, pattern, request};
@@ -234,11 +235,11 @@ async fn delete(session: &Session, mut keys: &[Bytes]) -> Result<(), Error> {
     let backend = session.backend();
     while let Some(first) = keys.first() {
         let batch = keys.iter().take(backend.limits().operations);
-        let request = RedisExecuteRequest {
+        let request = RedisExecute {
             key: first.clone(),
             units: batch.map(deletion_of).collect(),
             needs_no_space: true,
-            ..RedisExecuteRequest::default()
+            ..RedisExecute::default()
         };
         let results = backend.execute(request, true).await?.results;
 

@@ -23,7 +23,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_proto::v1::{RedisExecuteRequest, RedisResult, RedisScript, RedisUnit};
+use cirrus_proto::internal::v1::RedisExecute;
+use cirrus_proto::v1::{RedisResult, RedisScript, RedisUnit};
 use cirrus_proto::{Advice, Failure, Reason};
 use cirrus_redis_commands::{Error, Kind, Reply, names};
 use hashbrown::HashMap;
@@ -216,7 +217,7 @@ impl Lanes {
     }
 }
 
-fn request_for(units: &[&PendingUnit]) -> RedisExecuteRequest {
+fn request_for(units: &[&PendingUnit]) -> RedisExecute {
     // A script that several units name is sent once.
     let mut scripts = BTreeMap::new();
     for unit in units {
@@ -227,13 +228,13 @@ fn request_for(units: &[&PendingUnit]) -> RedisExecuteRequest {
 
     let first = units[0];
     let prefix = &first.target.prefix;
-    RedisExecuteRequest {
+    RedisExecute {
         key: names::stored(prefix, &first.key),
         within_user: !prefix.is_empty(),
         units: units.iter().map(|pending| pending.unit.clone()).collect(),
         scripts: scripts.into_values().cloned().collect(),
         needs_no_space: units.iter().all(|unit| unit.kind < Kind::Write),
-        ..RedisExecuteRequest::default()
+        ..RedisExecute::default()
     }
 }
 

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use cirrus_gateway::{Gateway, Messages, Session, Sessions, Transport};
 use cirrus_limiter::{Limiter, Tenant};
 use cirrus_platform::Stream;
-use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::internal::v1::{Caller, RedisExecute};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, v1};
 
@@ -131,14 +131,14 @@ impl Backend for LoggedIn {
 
     async fn execute(
         &self,
-        request: v1::RedisExecuteRequest,
+        request: RedisExecute,
         may_write: bool,
     ) -> Result<v1::RedisExecuteResponse, Failure> {
         if !may_write {
             return self.session.read(request).await;
         }
 
-        let attempt = |id, is_first_attempt| v1::RedisExecuteRequest {
+        let attempt = |id, is_first_attempt| RedisExecute {
             request_id: Some(id),
             is_first_attempt,
             ..request.clone()

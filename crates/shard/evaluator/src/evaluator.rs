@@ -32,11 +32,9 @@ use cirrus_kv::transactions::Boundary;
 use cirrus_kv::{Cost, ShardHead, Transaction, describe, erasures, evaluate, has_sql, split};
 use cirrus_lua::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{self as pb, Command, Reply, reply};
+use cirrus_proto::internal::v1::{self as pb, Command, RedisExecute, Reply, reply};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::{
-    CallRequest, RedisExecuteRequest, RedisExecuteResponse, SqlPutSchemaRequest,
-};
+use cirrus_proto::v1::{CallRequest, RedisExecuteResponse, SqlPutSchemaRequest};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Leak, Quarantine, Suspect};
 use cirrus_redis_commands::RunMode;
@@ -368,7 +366,7 @@ impl ShardEvaluator {
     fn run_redis(
         &mut self,
         command: &Command,
-        request: &RedisExecuteRequest,
+        request: &RedisExecute,
         transaction: &mut Transaction<'_>,
         thread: ThreadKind,
     ) -> Result<RedisExecuteResponse, Failure> {

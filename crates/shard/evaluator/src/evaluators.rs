@@ -10,13 +10,13 @@ use cirrus_catalog::{CATALOG_SHARD, CatalogHandle, offers_dbfile, schemas};
 use cirrus_kv::Transaction;
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, FollowLocalLogsResponse, Query};
+use cirrus_proto::internal::v1::{Command, FollowLocalLogsResponse, Query, RedisExecute};
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{CallCount, SqlDatabase};
 use cirrus_proto::v1::{
-    CallRequest, FollowLogsRequest, RedisExecuteRequest, RedisExecuteResponse, RunningCall,
-    SqlQueryStreamRequest, SqlQueryStreamResponse, SuspendedProcedure,
+    CallRequest, FollowLogsRequest, RedisExecuteResponse, RunningCall, SqlQueryStreamRequest,
+    SqlQueryStreamResponse, SuspendedProcedure,
 };
 use cirrus_proto::{Failure, ShardMap};
 use cirrus_quarantine::Quarantine;
@@ -270,7 +270,7 @@ impl Evaluators {
     pub fn read_for_redis<'a>(
         &'a self,
         shard: &'a Shard,
-        request: (&'a Command, &'a RedisExecuteRequest),
+        request: (&'a Command, &'a RedisExecute),
         limits: Limits,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Option<RedisExecuteResponse>, Failure>> {

@@ -4,8 +4,8 @@ use std::cell::{Cell, RefCell};
 
 use cirrus_auth::{Action, Policy, Resource};
 use cirrus_kv::{AnyKey, KeyScope, Transaction};
-use cirrus_proto::internal::v1::{Caller, Command};
-use cirrus_proto::v1::{RedisExecuteRequest, RedisExecuteResponse};
+use cirrus_proto::internal::v1::{Caller, Command, RedisExecute};
+use cirrus_proto::v1::RedisExecuteResponse;
 use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Quarantine};
 use cirrus_redis_commands::{RunMode, Scope, ScriptOwner, ScriptSupervisor, names};
@@ -25,7 +25,7 @@ pub(crate) fn run(
     runner: &mut Runner,
     rights: &Rights,
     quarantine: &Quarantine,
-    (command, request): (&Command, &RedisExecuteRequest),
+    (command, request): (&Command, &RedisExecute),
     transaction: &mut Transaction<'_>,
     mode: RunMode,
 ) -> Result<RedisExecuteResponse, Failure> {

@@ -96,7 +96,7 @@ pub(super) struct Collections {
 
 impl Collections {
     async fn run(&self, key: &Bytes, commands: Bytes) -> Result<Reply, ClientError> {
-        match execute(&self.client, key, commands, false).await? {
+        match execute(&self.client, key, commands).await? {
             Reply::Error(text) => Err(Failure::invalid_field("commands", text).into()),
             reply => Ok(reply),
         }

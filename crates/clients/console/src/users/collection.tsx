@@ -21,7 +21,7 @@ async function ask(command: string, key: Uint8Array, rest: (string | number)[], 
   const words = [utf8(command), key, ...rest.map((word) => utf8(`${word}`))];
   const bulks = words.flatMap((word) => [...utf8(`$${word.length}\r\n`), ...word, 13, 10]);
   const units = [{ commands: Uint8Array.from([...utf8(`*${words.length}\r\n`), ...bulks]) }];
-  const { results } = await db.raw.send(Redis.method.execute, { key, units, isFirstAttempt: true, needsNoSpace: true }, { signal });
+  const { results } = await db.raw.send(Redis.method.execute, { key, units }, { signal });
   let input = results[0]!.replies[0]!;
   const take = (length: number) => {
     const taken = input.subarray(0, length);

@@ -1,10 +1,11 @@
 //! Describes requests with Redis's commands. `cirrus-redis-commands` runs them.
 
 use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::RedisExecute;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::{key_of_user, routing_key};
-use cirrus_proto::v1::{Cause, RedisExecuteRequest, RequestId};
+use cirrus_proto::v1::{Cause, RequestId};
 use prost::Message as _;
 
 use super::batch::check_count;
@@ -12,14 +13,14 @@ use super::description::{Cost, Description, Properties, Require, Right, Shards, 
 use super::scope::Scope;
 use crate::check_key;
 
-impl Description for RedisExecuteRequest {
+impl Description for RedisExecute {
     fn request_id(&self) -> Option<&RequestId> {
         self.request_id.as_ref()
     }
 
     /// The commands name their scripts by hashes, so the sources need not be hashed again.
     fn without_request_id(&self) -> Option<Kind> {
-        Some(Kind::Redis(RedisExecuteRequest {
+        Some(Kind::Redis(RedisExecute {
             request_id: None,
             is_first_attempt: false,
             scripts: Vec::new(),

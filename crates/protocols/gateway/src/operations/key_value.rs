@@ -33,11 +33,6 @@ operations! {
             gateway.node.cluster().check_feature_level(feature_level::TRANSACTIONS)?;
             answer_of!(reply::Kind::Item, gateway.shards.command(context, Kind::ChangeItem(Box::new(request))).await?)
         };
-    "Redis/Execute": v1::RedisExecuteRequest => routed v1::RedisExecuteResponse, Need::Data,
-        |gateway, context, request| {
-            gateway.node.cluster().check_feature_level(feature_level::TRANSACTIONS)?;
-            answer_of!(reply::Kind::Redis, gateway.shards.command(context, Kind::Redis(request)).await?)
-        };
     "KeyValue/Scan": v1::ScanRequest => finite v1::ScanResponse, Need::Data,
         |gateway, context, request| {
             let permit = gateway.capacity.scans.try_acquire(context.tenant)?;

@@ -127,6 +127,7 @@ mod history;
 pub(crate) mod key_value;
 mod live;
 mod procedures;
+mod redis;
 mod security;
 pub(crate) mod sql;
 
@@ -140,6 +141,7 @@ pub(crate) fn methods() -> impl Iterator<Item = &'static Method> {
         key_value::METHODS,
         live::METHODS,
         procedures::METHODS,
+        redis::METHODS,
         security::METHODS,
         sql::METHODS,
     ];

@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use async_trait::async_trait;
 use cirrus_kv::{AnyKey, MemoryView, Moment, ShardHead, Transaction, Value};
 use cirrus_limiter::{Limiter, Tenant};
-use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::internal::v1::{Caller, RedisExecute};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason, v1};
 use cirrus_redis::{Backend, Login, Service, Settings};
@@ -155,7 +155,7 @@ impl Backend for Node {
 
     async fn execute(
         &self,
-        request: v1::RedisExecuteRequest,
+        request: RedisExecute,
         may_write: bool,
     ) -> Result<v1::RedisExecuteResponse, Failure> {
         self.requests.fetch_add(1, Relaxed);

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use cirrus_auth::needs;
 use cirrus_kv::transactions::Isolation;
 use cirrus_kv::{Transaction, View, ViewError, Visit, describe, split};
-use cirrus_proto::internal::v1::{Command, Table};
+use cirrus_proto::internal::v1::{Command, RedisExecute, Table};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{ReadConsistency, RedisExecuteRequest, RedisExecuteResponse};
+use cirrus_proto::v1::{ReadConsistency, RedisExecuteResponse};
 use cirrus_proto::{Failure, Principal};
 use cirrus_redis_commands::RunMode;
 use cirrus_replication::{MemoryView, Shard};
@@ -21,7 +21,7 @@ use crate::redis::{Runner, run};
 pub(crate) async fn read(
     context: &CallContext,
     shard: &Shard,
-    (command, request): (&Command, &RedisExecuteRequest),
+    (command, request): (&Command, &RedisExecute),
     limits: &Limits,
     deadline: Instant,
 ) -> Result<Option<RedisExecuteResponse>, Failure> {

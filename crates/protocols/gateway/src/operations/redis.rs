@@ -1,0 +1,111 @@
+//! Redis's commands, from gRPC and from the port for Redis's clients.
+
+use cirrus_proto::internal::v1::{RedisExecute, command, reply};
+use cirrus_proto::{Failure, feature_level, v1};
+use cirrus_redis_commands::{Kind, request, table};
+use cirrus_routing::Routed;
+use prost::Message as _;
+
+use crate::authorization::Need;
+use crate::context::RequestContext;
+use crate::gateway::Gateway;
+use crate::parsing::LARGE_REQUEST_BYTES;
+
+// Both count under one name in the metrics and in the audit log.
+operations! {
+    "Redis/Execute": v1::RedisExecuteRequest => routed v1::RedisExecuteResponse, Need::Data,
+        |gateway, context, request| execute(gateway, context, from_public(request)).await;
+    "Redis/Execute": RedisExecute => routed v1::RedisExecuteResponse, Need::Data,
+        |gateway, context, request| execute(gateway, context, request).await;
+}
+
+async fn execute(
+    gateway: &Gateway,
+    context: &RequestContext,
+    request: RedisExecute,
+) -> Result<Routed<v1::RedisExecuteResponse>, Failure> {
+    let cluster = gateway.node.cluster();
+    cluster.check_feature_level(feature_level::TRANSACTIONS)?;
+
+    let command = command::Kind::Redis(request);
+    let executed = gateway.shards.command(context, command).await?;
+    answer_of!(reply::Kind::Redis, executed)
+}
+
+/// Adds what the shard must know before it runs the commands. The port for Redis's clients knows
+/// that already, since it has parsed them.
+fn from_public(request: v1::RedisExecuteRequest) -> RedisExecute {
+    // Splitting a large request here would keep others from this thread, and nobody would pay.
+    let kind = if request.encoded_len() < LARGE_REQUEST_BYTES {
+        strongest_kind(&request.units)
+    } else {
+        Kind::Write
+    };
+
+    RedisExecute {
+        key: request.key,
+        within_user: request.within_user,
+        units: request.units,
+        scripts: request.scripts,
+        request_id: request.request_id,
+        // Reads may be repeated, so every attempt can count as the first.
+        is_first_attempt: kind <= Kind::Read,
+        needs_no_space: kind < Kind::Write,
+    }
+}
+
+/// Returns the most that any of the commands does to data. A malformed or unknown command counts as
+/// a write, and gets its error from the shard.
+fn strongest_kind(units: &[v1::RedisUnit]) -> Kind {
+    let mut strongest = Kind::Local;
+    for unit in units {
+        let mut commands = unit.commands.clone();
+        while !commands.is_empty() {
+            let Ok(spec) = request::take(&mut commands).and_then(|words| table::find(&words))
+            else {
+                return Kind::Write;
+            };
+            strongest = strongest.max(spec.kind);
+        }
+    }
+    strongest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Converts a request with one unit for each command.
+    fn converted(commands: &[&str]) -> RedisExecute {
+        let unit_of = |command: &&str| v1::RedisUnit {
+            commands: request::to_bytes(&Vec::from_iter(command.split(' '))),
+            ..Default::default()
+        };
+        from_public(v1::RedisExecuteRequest {
+            units: commands.iter().map(unit_of).collect(),
+            ..Default::default()
+        })
+    }
+
+    #[test]
+    fn reads_need_no_space_and_no_stored_reply() {
+        let request = converted(&["LRANGE k 0 -1", "HSCAN k 0", "XINFO GROUPS k"]);
+        assert!(request.needs_no_space && request.is_first_attempt);
+    }
+
+    #[test]
+    fn a_deletion_needs_no_space_but_a_stored_reply() {
+        let request = converted(&["GET k", "DEL k"]);
+        assert!(request.needs_no_space && !request.is_first_attempt);
+    }
+
+    #[test]
+    fn whatever_may_write_needs_both() {
+        let large_read = format!("GET {}", "k".repeat(LARGE_REQUEST_BYTES));
+        for command in ["SET k v", "NOSUCH k", "GET", &large_read] {
+            let request = converted(&["GET k", command]);
+            assert!(!request.needs_no_space, "{command:.20}");
+            assert!(!request.is_first_attempt, "{command:.20}");
+        }
+    }
+}
