@@ -83,6 +83,9 @@ install_missing() {
     if [[ ${1:-} == test || ${1:-} == containers ]]; then
         command -v curl >/dev/null || packages+=(curl)
     fi
+    if [[ ${1:-} == test ]]; then
+        command -v shellcheck >/dev/null || packages+=(shellcheck)
+    fi
     if [[ ${1:-} == cost ]]; then
         command -v valgrind >/dev/null || packages+=(valgrind)
     fi

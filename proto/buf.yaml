@@ -1,0 +1,16 @@
+# The rules for names in these files, which keep the generated code readable in every language. `scripts/test` checks them with buf.
+version: v2
+lint:
+  use: [STANDARD]
+  except:
+    # Users call `KeyValue`, not `KeyValueService`.
+    - SERVICE_SUFFIX
+    # Nodes pass the messages of the public API on to each other.
+    - RPC_REQUEST_RESPONSE_UNIQUE
+  ignore:
+    # gRPC's error model gives these names.
+    - google
+  ignore_only:
+    # Between nodes, methods share their messages.
+    RPC_REQUEST_STANDARD_NAME: [cirrus/internal]
+    RPC_RESPONSE_STANDARD_NAME: [cirrus/internal]
