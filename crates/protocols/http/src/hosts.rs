@@ -130,7 +130,7 @@ impl HttpHosts {
     }
 }
 
-/// Returns the host from "host:port", "host" or "[address]:port", without the dot at the end of a
+/// Returns the host from `host:port`, `host` or `[address]:port`, without the dot at the end of a
 /// fully qualified name.
 pub fn host_of(authority: &str) -> &str {
     if let Some((address, _)) = authority
