@@ -64,7 +64,12 @@ async fn other_nodes_know_when_a_disk_hangs() {
     cluster.transfer_to(1).await;
     let stall = DiskStall::begin(&cluster.0[2]);
     cluster.put("key", "v").await;
-    let waits = |node_id: u64| cluster.0[0].replication.disks()[&node_id].wait;
+
+    // A peer is only listed from its first report on, and a commit does not wait for that.
+    let disks = || cluster.0[0].replication.disks();
+    until("all nodes have reported", || disks().len() == 3).await;
+
+    let waits = |node_id: u64| disks()[&node_id].wait;
     until("node 3 reports its wait", || {
         waits(3) > Duration::from_secs(1)
     })
