@@ -18,11 +18,13 @@ impl Description for RedisExecute {
         self.request_id.as_ref()
     }
 
-    /// The commands name their scripts by hashes, so the sources need not be hashed again.
+    /// The commands name their scripts by hashes, so the sources need not be hashed again. What a
+    /// node has added is left out, since another node may receive the next attempt.
     fn without_request_id(&self) -> Option<Kind> {
         Some(Kind::Redis(RedisExecute {
             request_id: None,
             is_first_attempt: false,
+            needs_no_space: false,
             scripts: Vec::new(),
             ..self.clone()
         }))

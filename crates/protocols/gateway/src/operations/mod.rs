@@ -20,6 +20,7 @@ use crate::gateway::Gateway;
 use crate::observation::MethodMetrics;
 
 /// A request that [`Gateway::serve`] can serve: those of `cirrus.v1`,
+/// [`RedisExecute`](cirrus_proto::internal::v1::RedisExecute),
 /// [`Pipeline`](crate::Pipeline), [`Import`](crate::Import) and
 /// [`SphivedbCall`](crate::SphivedbCall). No other crate can implement or run one, since it cannot
 /// name the types that this takes.

@@ -1,10 +1,10 @@
 //! Redis's commands, from gRPC and from the port for Redis's clients.
 
+use bytes::Bytes;
 use cirrus_proto::internal::v1::{RedisExecute, command, reply};
 use cirrus_proto::{Failure, feature_level, v1};
 use cirrus_redis_commands::{Kind, request, table};
 use cirrus_routing::Routed;
-use prost::Message as _;
 
 use crate::authorization::Need;
 use crate::context::RequestContext;
@@ -35,13 +35,7 @@ async fn execute(
 /// Adds what the shard must know before it runs the commands. The port for Redis's clients knows
 /// that already, since it has parsed them.
 fn from_public(request: v1::RedisExecuteRequest) -> RedisExecute {
-    // Splitting a large request here would keep others from this thread, and nobody would pay.
-    let kind = if request.encoded_len() < LARGE_REQUEST_BYTES {
-        strongest_kind(&request.units)
-    } else {
-        Kind::Write
-    };
-
+    let kind = strongest_kind(&request.units);
     RedisExecute {
         key: request.key,
         within_user: request.within_user,
@@ -54,21 +48,39 @@ fn from_public(request: v1::RedisExecuteRequest) -> RedisExecute {
     }
 }
 
-/// Returns the most that any of the commands does to data. A malformed or unknown command counts as
-/// a write, and gets its error from the shard.
+/// Returns the most that any of the commands may do to data.
 fn strongest_kind(units: &[v1::RedisUnit]) -> Kind {
+    // Splitting large commands here would keep others from this thread, and nobody would pay. The
+    // request's id does not count, since its size may differ between attempts.
+    let commands_bytes: usize = units.iter().map(|unit| unit.commands.len()).sum();
+    if commands_bytes >= LARGE_REQUEST_BYTES {
+        return Kind::Write;
+    }
+
     let mut strongest = Kind::Local;
     for unit in units {
         let mut commands = unit.commands.clone();
         while !commands.is_empty() {
-            let Ok(spec) = request::take(&mut commands).and_then(|words| table::find(&words))
-            else {
-                return Kind::Write;
-            };
-            strongest = strongest.max(spec.kind);
+            match take_kind(&mut commands) {
+                // The shard reports what is wrong with a command.
+                None | Some(Kind::Write) => return Kind::Write,
+                Some(kind) => strongest = strongest.max(kind),
+            }
         }
     }
     strongest
+}
+
+/// Takes the first command, and returns its kind; `None` if it is unknown, or no valid array.
+fn take_kind(commands: &mut Bytes) -> Option<Kind> {
+    // An inline command would cost an allocation for each of its words.
+    if !commands.starts_with(b"*") {
+        return None;
+    }
+
+    let words = request::take(commands).ok()?;
+    let spec = table::find(&words).ok()?;
+    Some(spec.kind)
 }
 
 #[cfg(test)]
@@ -107,5 +119,14 @@ mod tests {
             assert!(!request.needs_no_space, "{command:.20}");
             assert!(!request.is_first_attempt, "{command:.20}");
         }
+    }
+
+    #[test]
+    fn an_inline_command_is_not_split() {
+        let unit = v1::RedisUnit {
+            commands: "GET k\r\n".into(),
+            ..Default::default()
+        };
+        assert_eq!(strongest_kind(&[unit]), Kind::Write);
     }
 }
