@@ -16,12 +16,13 @@ use cirrus_proto::v1::{
     FollowLogsRequest, GetMetricsRequest, GetMetricsResponse, StatusRequest, StatusResponse,
     StatusScope,
 };
-use cirrus_proto::{Failure, Reason, was_never_sent};
+use cirrus_proto::{FORWARDED_METADATA, Failure, Reason, was_never_sent};
 use cirrus_replication::{
     MESSAGE_BYTES_MAX, NodeChannel, NodeChannels, Recipient, Replication, Windows, channel,
 };
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -87,10 +88,11 @@ impl PeerClient {
         to: &Recipient,
         message: GetMetricsRequest,
     ) -> Result<GetMetricsResponse, Failure> {
-        let asked = request(GetMetricsRequest {
-            local: true,
-            ..message
-        });
+        // Without this mark, the node would ask all others in turn.
+        let mut asked = request(message);
+        let metadata = asked.metadata_mut();
+        metadata.insert(FORWARDED_METADATA, MetadataValue::from_static("1"));
+
         let response = ClusterClient::new(self.channels.to(to))
             .get_metrics(asked)
             .await;

@@ -13,6 +13,7 @@ use cirrus_proto::v1::{GetMetricsRequest, GetMetricsResponse, MetricsSample};
 use cirrus_routing::ClusterView;
 use parking_lot::Mutex;
 
+use crate::context::RequestContext;
 use crate::observation::MethodMetrics;
 
 const INTERVAL_MS: u64 = 2000;
@@ -122,14 +123,16 @@ impl RecentMetrics {
         }
     }
 
+    /// Returns the sums over all nodes, or only this node's samples if another one collects them.
     pub(crate) async fn get(
         &self,
+        context: &RequestContext,
         request: GetMetricsRequest,
     ) -> Result<GetMetricsResponse, Failure> {
         if !request.library.is_empty() {
             check_name("library", &request.library)?;
         }
-        let others = if request.local {
+        let others = if context.is_forwarded {
             Vec::new()
         } else {
             self.surveyor.metrics_of_others(&request).await

@@ -35,7 +35,7 @@ operations! {
             let action = if request.library.is_empty() { Action::Cluster } else { Action::Upload };
             gateway.authorizer.check_method(&context.caller, context.method, Need::LocalRightToLook(action)).await?;
             let _permit = gateway.capacity.metrics.try_acquire(context.tenant)?;
-            gateway.recent_metrics.get(request).await
+            gateway.recent_metrics.get(context, request).await
         };
     "Cluster/Verify": v1::VerifyRequest => stream v1::VerifyResponse, Need::Right(Action::Cluster),
         |gateway, context, request| {
