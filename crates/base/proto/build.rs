@@ -32,6 +32,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "cirrus/internal/v1/transactions.proto",
         "cirrus/internal/v1/items.proto",
         "cirrus/internal/v1/redis.proto",
+        "cirrus/internal/v1/schemas.proto",
         "cirrus/internal/v1/timers.proto",
         "cirrus/internal/v1/quarantine.proto",
         "cirrus/internal/v1/test_worker.proto",

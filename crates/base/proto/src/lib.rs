@@ -6,7 +6,7 @@
 //! passes a request's failure on to the client unchanged.
 //!
 //! Invariants:
-//! - Fields are only ever added to messages, never changed or removed.
+//! - The number of a released field never gets another meaning.
 //! - The name of a released [`Reason`] never changes, since clients compare it.
 //! - The slot of a key never changes, since it determines where data is stored.
 //!
@@ -28,6 +28,7 @@ pub mod name;
 pub mod reason;
 mod request_shape;
 pub mod routing;
+mod schema;
 mod security_records;
 pub mod settings;
 mod shard_map;

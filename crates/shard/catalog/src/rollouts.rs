@@ -3,7 +3,7 @@
 //! | key | value |
 //! | --- | --- |
 //! | `sql-rollout/` + dbname | `StoredRollout`, if the current version has one |
-//! | `sql-stable/` + dbname | `SqlSchema`: the version for requests, until the rollout is done. Version 0 if there was none |
+//! | `sql-stable/` + dbname | `StoredSchema`: the version for requests, until the rollout is done. Version 0 if there was none |
 //!
 //! ```text
 //! running ─┬─ all databases ─────────────────► done
@@ -14,9 +14,9 @@
 
 use bytes::Bytes;
 use cirrus_kv::{Transaction, View};
-use cirrus_proto::internal::v1::{SqlAdvanceRollout, StoredRollout, Table, reply};
+use cirrus_proto::internal::v1::{SqlAdvanceRollout, StoredRollout, StoredSchema, Table, reply};
 use cirrus_proto::v1::{
-    SqlChangeRolloutRequest, SqlRollout, SqlRolloutOptions, SqlRolloutState as State, SqlSchema,
+    SqlChangeRolloutRequest, SqlRollout, SqlRolloutOptions, SqlRolloutState as State,
 };
 use cirrus_proto::{Failure, Reason, counted};
 use prost::Message as _;
@@ -43,7 +43,7 @@ pub(super) fn stored(reads: &dyn Reads, dbname: &str) -> Result<StoredRollout, F
 }
 
 /// Returns the version for requests, if a later one is being rolled out.
-pub(super) fn stable(reads: &dyn Reads, dbname: &str) -> Result<Option<SqlSchema>, Failure> {
+pub(super) fn stable(reads: &dyn Reads, dbname: &str) -> Result<Option<StoredSchema>, Failure> {
     reads
         .get(&key(STABLE_PREFIX, dbname))?
         .map(|stored| decode("schema", stored))
@@ -72,8 +72,8 @@ pub fn running_rollouts(view: &dyn View) -> Result<Vec<(String, StoredRollout)>,
 /// Begins the rollout of a new version, if it has options, or if that of the version before is
 /// unfinished.
 pub(super) fn begin(
-    before: Option<SqlSchema>,
-    next: &SqlSchema,
+    before: Option<StoredSchema>,
+    next: &StoredSchema,
     options: Option<SqlRolloutOptions>,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {

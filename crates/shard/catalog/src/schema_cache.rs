@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::StoredSchema;
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::SqlSchema;
 use cirrus_quarantine::{Quarantine, Suspect};
 use cirrus_sql::Schema;
 use parking_lot::Mutex;
@@ -97,7 +97,7 @@ impl SchemaCache {
     fn load_and_cache(
         &self,
         dbname: &str,
-        stored: SqlSchema,
+        stored: StoredSchema,
         limits: &SqlLimits,
     ) -> Result<Arc<Schema>, Failure> {
         let schema = Arc::new(self.load(stored, limits)?);
@@ -111,7 +111,7 @@ impl SchemaCache {
     }
 
     /// A schema that version 0.2 has stored has no plan, so loading it runs its DDL.
-    fn load(&self, stored: SqlSchema, limits: &SqlLimits) -> Result<Schema, Failure> {
+    fn load(&self, stored: StoredSchema, limits: &SqlLimits) -> Result<Schema, Failure> {
         if stored.plan.is_some() {
             return Schema::load(stored, limits);
         }

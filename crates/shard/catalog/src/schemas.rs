@@ -3,7 +3,7 @@
 //!
 //! | key | value |
 //! | --- | --- |
-//! | `sql-schema/` + dbname | `SqlSchema`: the current version |
+//! | `sql-schema/` + dbname | `StoredSchema`: the current version |
 //! | `sphivedb` | `StoredSphivedbSettings` |
 //!
 //! Every version of a schema includes all migrations, so that a database can be upgraded from any
@@ -11,7 +11,7 @@
 
 use bytes::Bytes;
 use cirrus_kv::Transaction;
-use cirrus_proto::internal::v1::{StoredSphivedbSettings, Table, reply};
+use cirrus_proto::internal::v1::{StoredSchema, StoredSphivedbSettings, Table, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{
     SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlSchema,
@@ -34,7 +34,7 @@ fn schema_key(dbname: &str) -> Bytes {
 }
 
 /// Returns the current schema of a dbname, if it has one.
-pub fn current(reads: &dyn Reads, dbname: &str) -> Result<Option<SqlSchema>, Failure> {
+pub fn current(reads: &dyn Reads, dbname: &str) -> Result<Option<StoredSchema>, Failure> {
     reads
         .get(&schema_key(dbname))?
         .map(|stored| decode("schema", stored))
@@ -42,7 +42,7 @@ pub fn current(reads: &dyn Reads, dbname: &str) -> Result<Option<SqlSchema>, Fai
 }
 
 /// Like [`current`], but fails with SCHEMA_NOT_FOUND if there is no schema.
-pub fn required(reads: &dyn Reads, dbname: &str) -> Result<SqlSchema, Failure> {
+pub fn required(reads: &dyn Reads, dbname: &str) -> Result<StoredSchema, Failure> {
     current(reads, dbname)?.ok_or_else(|| {
         Failure::new(
             Reason::SchemaNotFound,
@@ -56,21 +56,20 @@ pub fn required(reads: &dyn Reads, dbname: &str) -> Result<SqlSchema, Failure> {
 pub fn all(reads: &dyn Reads) -> Result<Vec<SqlSchema>, Failure> {
     let stored = reads.entries(SCHEMA_PREFIX)?.into_iter();
     let bare = |(_, value): (Vec<u8>, Bytes)| {
-        let schema: SqlSchema = decode("schema", value)?;
+        let schema: StoredSchema = decode("schema", value)?;
         let rollout = rollouts::stored(reads, &schema.dbname)?.rollout;
         Ok(SqlSchema {
             ddl: String::new(),
             migrations: Vec::new(),
-            plan: None,
             rollout,
-            ..schema
+            ..SqlSchema::from(schema)
         })
     };
     stored.map(bare).collect()
 }
 
 /// Whether a request says the same as the current version.
-pub fn is_unchanged(current: &SqlSchema, request: &SqlPutSchemaRequest) -> bool {
+pub fn is_unchanged(current: &StoredSchema, request: &SqlPutSchemaRequest) -> bool {
     (&current.ddl, &current.migrations)
         == (
             &request.ddl,
@@ -82,7 +81,10 @@ pub fn is_unchanged(current: &SqlSchema, request: &SqlPutSchemaRequest) -> bool 
 }
 
 /// Version 0.2 ignores the plan: it adds what the DDL has, and then runs the migrations.
-fn check_old_nodes_agree(request: &SqlPutSchemaRequest, schema: &SqlSchema) -> Result<(), Failure> {
+fn check_old_nodes_agree(
+    request: &SqlPutSchemaRequest,
+    schema: &StoredSchema,
+) -> Result<(), Failure> {
     let plan = schema.plan.clone().unwrap_or_default();
     let needs_plan = match &plan.steps[..] {
         [.., before, step] => step.last_migration > before.last_migration && !step.tables_first,
@@ -132,7 +134,7 @@ pub fn put(
         .map_or(0, |before| before.version)
         .max(floor)
         + 1;
-    let schema = SqlSchema {
+    let schema = StoredSchema {
         created_at_ms: transaction.now_ms(),
         ..cirrus_sql::next_version(before.as_ref(), request, version, limits)?
     };

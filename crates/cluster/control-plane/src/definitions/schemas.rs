@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_catalog::offers_dbfile;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{self as pb, query, query_result, reply};
+use cirrus_proto::internal::v1::{self as pb, StoredSchema, query, query_result, reply};
 use cirrus_proto::v1::{
     SqlDatabaseInfo, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest,
     SqlListSchemasRequest, SqlListSchemasResponse, SqlPutSchemaRequest, SqlPutSchemaResponse,
@@ -78,14 +78,26 @@ impl Definitions {
         request: SqlGetSchemaRequest,
         deadline: Instant,
     ) -> Result<SqlGetSchemaResponse, Failure> {
-        match self
-            .router
-            .ask_catalog(query::Kind::SqlGetSchema(request), deadline)
-            .await?
-        {
-            Some(query_result::Kind::SqlGetSchema(response)) => Ok(*response),
-            other => Err(unexpected(other)),
-        }
+        let stored = self.stored_schema(request.dbname, deadline).await?;
+        Ok(SqlGetSchemaResponse {
+            schema: Some(stored.into()),
+        })
+    }
+
+    /// Like [`Self::get_schema`], but with the plan for upgrades.
+    pub(crate) async fn stored_schema(
+        &self,
+        dbname: String,
+        deadline: Instant,
+    ) -> Result<StoredSchema, Failure> {
+        let query = query::Kind::SqlGetSchema(SqlGetSchemaRequest { dbname });
+        let answer = self.router.ask_catalog(query, deadline).await?;
+        let Some(query_result::Kind::SqlGetSchema(result)) = answer else {
+            return Err(unexpected(answer));
+        };
+
+        let missing = || Failure::internal("the catalog has answered without a schema");
+        result.schema.ok_or_else(missing)
     }
 
     /// Returns all schemas without their DDL.

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use cirrus_catalog::is_unchanged;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Query, SqlTryUpgrade, query, query_result, reply};
+use cirrus_proto::internal::v1::{Query, SqlTryUpgrade, StoredSchema, query, query_result, reply};
 use cirrus_proto::v1::{
     ReadConsistency, SqlChangeRolloutRequest, SqlChangeRolloutResponse, SqlDatabaseInfo,
-    SqlGetSchemaRequest, SqlPutSchemaRequest, SqlSchema, SqlTrySchemaRequest, SqlTrySchemaResponse,
+    SqlPutSchemaRequest, SqlTrySchemaRequest, SqlTrySchemaResponse,
 };
 use cirrus_proto::{Failure, Principal, Reason, feature_level};
 use cirrus_quarantine::Suspect;
@@ -140,19 +140,12 @@ impl Rollouts {
         &self,
         request: SqlPutSchemaRequest,
         deadline: Instant,
-    ) -> Result<SqlSchema, Failure> {
-        let current = match self
-            .definitions
-            .get_schema(
-                SqlGetSchemaRequest {
-                    dbname: request.dbname.clone(),
-                },
-                deadline,
-            )
-            .await
-        {
+    ) -> Result<StoredSchema, Failure> {
+        let dbname = request.dbname.clone();
+        let current = match self.definitions.stored_schema(dbname, deadline).await {
+            Ok(current) => Some(current),
             Err(failure) if failure.reason == Reason::SchemaNotFound => None,
-            found => found?.schema,
+            Err(failure) => return Err(failure),
         };
         let limits = *self.cluster.sql_limits();
         let floor = self.cluster.layout().number_floor();
@@ -176,7 +169,7 @@ impl Rollouts {
     /// Counts the outdated databases. Returns the largest one, and random others.
     async fn sample(
         &self,
-        schema: &SqlSchema,
+        schema: &StoredSchema,
         size: usize,
         deadline: Instant,
     ) -> Result<(u64, Vec<SqlDatabaseInfo>), Failure> {

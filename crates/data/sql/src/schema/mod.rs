@@ -20,9 +20,9 @@ mod upgrade;
 use std::sync::Arc;
 
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::StoredDatabase;
+use cirrus_proto::internal::v1::{SqlUpgradePlan, StoredDatabase, StoredSchema};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest, SqlSchema, SqlUpgradePlan};
+use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest};
 
 pub use self::planning::{in_stored_order, next_version};
 use self::upgrade::Upgrade;
@@ -36,7 +36,7 @@ pub const LARGE_FROM_BYTES: usize = 1 << 20;
 /// A version of a dbname's schema. The default is version 0, which demands nothing.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Schema {
-    stored: SqlSchema,
+    stored: StoredSchema,
     /// A later version, to which only its rollout upgrades databases.
     rolling_out: Option<Arc<Schema>>,
 }
@@ -59,7 +59,7 @@ impl Schema {
 
     /// Takes a stored version. Only one without a plan needs SQLite, and can fail with
     /// `SCHEMA_INVALID`.
-    pub fn load(stored: SqlSchema, limits: &SqlLimits) -> Result<Schema, Failure> {
+    pub fn load(stored: StoredSchema, limits: &SqlLimits) -> Result<Schema, Failure> {
         Ok(Schema {
             stored: planning::with_plan(stored, limits)?,
             rolling_out: None,

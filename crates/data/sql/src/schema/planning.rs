@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use cirrus_proto::internal::v1::{SqlUpgradePlan, SqlUpgradeStep, StoredSchema};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::{
-    SqlMigration, SqlPutSchemaRequest, SqlSchema, SqlSchemaObject, SqlUpgradePlan, SqlUpgradeStep,
-};
+use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest, SqlSchemaObject};
 use cirrus_proto::{Failure, Reason};
 use rusqlite::config::DbConfig;
 
@@ -32,11 +31,11 @@ type Objects = Vec<SqlSchemaObject>;
 /// database would differ from a new one. Its metadata `step` is, for example, "ddl", "migration 3"
 /// or "column addrbook.phone".
 pub fn next_version(
-    before: Option<&SqlSchema>,
+    before: Option<&StoredSchema>,
     request: &SqlPutSchemaRequest,
     version: u64,
     limits: &SqlLimits,
-) -> Result<SqlSchema, Failure> {
+) -> Result<StoredSchema, Failure> {
     check_fields(request, version, limits)?;
     let SqlPutSchemaRequest {
         dbname,
@@ -53,7 +52,7 @@ pub fn next_version(
         .or(before.map(|before| before.foreign_keys))
         .unwrap_or(false);
     let mut next = with_plan(
-        SqlSchema {
+        StoredSchema {
             dbname,
             version,
             ddl,
@@ -117,7 +116,7 @@ pub fn next_version(
 
 /// Returns migrations as they would be stored. A merge of branches may put a new one before those
 /// that databases have run. ORMs then run it last, and so does Cirrus.
-pub fn in_stored_order(before: &SqlSchema, given: &[SqlMigration]) -> Vec<SqlMigration> {
+pub fn in_stored_order(before: &StoredSchema, given: &[SqlMigration]) -> Vec<SqlMigration> {
     let mut ordered = given.to_vec();
     if given
         .iter()
@@ -143,7 +142,10 @@ pub fn in_stored_order(before: &SqlSchema, given: &[SqlMigration]) -> Vec<SqlMig
 }
 
 /// Gives a schema that has no plan that of a first version.
-pub(super) fn with_plan(mut schema: SqlSchema, limits: &SqlLimits) -> Result<SqlSchema, Failure> {
+pub(super) fn with_plan(
+    mut schema: StoredSchema,
+    limits: &SqlLimits,
+) -> Result<StoredSchema, Failure> {
     if schema.plan.is_none() {
         let objects = on_empty_database(limits, |session| {
             session
@@ -164,8 +166,8 @@ pub(super) fn with_plan(mut schema: SqlSchema, limits: &SqlLimits) -> Result<Sql
 }
 
 struct Planner<'p> {
-    before: &'p SqlSchema,
-    next: &'p SqlSchema,
+    before: &'p StoredSchema,
+    next: &'p StoredSchema,
     /// What a new database of the next version has.
     new: &'p Objects,
     limits: &'p SqlLimits,
@@ -179,7 +181,7 @@ impl Planner<'_> {
         tables_first: bool,
         is_strict: bool,
     ) -> Result<(SqlUpgradeStep, Objects), Failure> {
-        let declared = |schema: &SqlSchema| {
+        let declared = |schema: &StoredSchema| {
             schema
                 .plan
                 .as_ref()
@@ -307,7 +309,7 @@ fn check_fields(
 
 /// Some databases have run the earlier migrations, and others have yet to. All must end up alike.
 fn check_earlier_migrations(
-    before: &SqlSchema,
+    before: &StoredSchema,
     next: &[SqlMigration],
     amend: bool,
     limits: &SqlLimits,
@@ -341,7 +343,7 @@ fn check_earlier_migrations(
         return Ok(());
     }
     let amended = history(
-        &SqlSchema {
+        &StoredSchema {
             migrations: next.to_vec(),
             ..before.clone()
         },
@@ -358,7 +360,7 @@ fn check_earlier_migrations(
 }
 
 /// Returns what a database has at each version.
-fn history(schema: &SqlSchema, limits: &SqlLimits) -> Result<Vec<Objects>, Failure> {
+fn history(schema: &StoredSchema, limits: &SqlLimits) -> Result<Vec<Objects>, Failure> {
     on_empty_database(limits, |session| {
         let upgrade = Upgrade::new(session, schema);
         // The first DDL includes the results of its migrations.

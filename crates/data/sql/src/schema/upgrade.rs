@@ -2,7 +2,8 @@
 
 use std::cell::RefCell;
 
-use cirrus_proto::v1::{SqlMigration, SqlSchema, SqlSchemaObject, SqlUpgradeStep};
+use cirrus_proto::internal::v1::{SqlUpgradeStep, StoredSchema};
+use cirrus_proto::v1::{SqlMigration, SqlSchemaObject};
 use cirrus_proto::{Failure, Reason};
 
 use super::{failure, journal, migration};
@@ -12,7 +13,7 @@ use crate::sqlite::session::Session;
 use crate::text::ddl::{column_definitions, is_ordinary_table, normalized, quoted};
 
 /// Returns the number of the last migration; 0 if there is none.
-pub(super) fn last_migration(schema: &SqlSchema) -> u64 {
+pub(super) fn last_migration(schema: &StoredSchema) -> u64 {
     schema
         .migrations
         .last()
@@ -23,7 +24,7 @@ pub(super) fn last_migration(schema: &SqlSchema) -> u64 {
 /// half changed.
 pub(super) struct Upgrade<'u, 's> {
     session: &'u Session<'s>,
-    schema: &'u SqlSchema,
+    schema: &'u StoredSchema,
     objects: &'u [SqlSchemaObject],
     pub(super) steps: &'u [SqlUpgradeStep],
     /// The names of the steps' objects that the database did not have as they are.
@@ -33,7 +34,7 @@ pub(super) struct Upgrade<'u, 's> {
 }
 
 impl<'u, 's> Upgrade<'u, 's> {
-    pub(super) fn new(session: &'u Session<'s>, schema: &'u SqlSchema) -> Self {
+    pub(super) fn new(session: &'u Session<'s>, schema: &'u StoredSchema) -> Self {
         let (objects, steps) = schema
             .plan
             .as_ref()

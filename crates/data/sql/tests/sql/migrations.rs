@@ -1,6 +1,7 @@
 //! A schema's versions form a chain, at whose end every database is alike.
 
-use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest, SqlSchema};
+use cirrus_proto::internal::v1::StoredSchema;
+use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest};
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::{Cell, DatabaseId, Request, Schema, Statement, next_version};
 use proptest::prelude::*;
@@ -11,7 +12,7 @@ const OBJECTS: &str = "SELECT type, name, sql FROM sqlite_schema ORDER BY name";
 
 struct Chain {
     shard: Shard,
-    current: Option<SqlSchema>,
+    current: Option<StoredSchema>,
     request: SqlPutSchemaRequest,
 }
 

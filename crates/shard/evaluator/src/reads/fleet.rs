@@ -8,10 +8,10 @@ use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::{ShardHead, View, named_database};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
-    SqlShardQuery, SqlShardQueryResult, SqlTryUpgrade, SqlUserResult,
+    SqlShardQuery, SqlShardQueryResult, SqlTryUpgrade, SqlUserResult, StoredSchema,
 };
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::{SqlSchema, SqlUpgradeTrial};
+use cirrus_proto::v1::SqlUpgradeTrial;
 use cirrus_replication::OwnedSnapshot;
 use cirrus_sql::{Databases, ListFilter, PrivateCopy, Request, Schema};
 use cirrus_storage::ShardState;
@@ -104,7 +104,7 @@ pub(super) fn try_upgrade(
     limits: SqlLimits,
     now_ms: u64,
 ) -> Result<SqlUpgradeTrial, Failure> {
-    let schema = SqlSchema::decode(trial.schema.clone())
+    let schema = StoredSchema::decode(trial.schema.clone())
         .map_err(|error| Failure::invalid_field("schema", error))?;
     let id = database_id(named_database(trial.database.as_ref())?);
     let mut copy = PrivateCopy::open(Arc::new(OwnedSnapshot::of(state)), id, limits, now_ms)?;

@@ -9,12 +9,11 @@ use cirrus_kv::{
 };
 use cirrus_proto::internal::v1::query::Kind;
 use cirrus_proto::internal::v1::{
-    Query, QueryResult, ScheduleList, ScheduleProgressResult, query_result,
+    Query, QueryResult, ScheduleList, ScheduleProgressResult, SqlGetSchemaResult, query_result,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
-    GetLibraryResponse, ReadConsistency, SqlDbfileRange, SqlGetSchemaResponse,
-    SqlListSchemasResponse,
+    GetLibraryResponse, ReadConsistency, SqlDbfileRange, SqlListSchemasResponse,
 };
 use cirrus_proto::{Failure, Principal};
 use cirrus_replication::{MemoryView, Shard, SnapshotView, StateView};
@@ -278,7 +277,7 @@ fn read(
         }
         Some(Kind::SqlGetSchema(request)) if shard_id == CATALOG_SHARD => {
             let schema = schemas::required(&Committed(view), &request.dbname)?;
-            query_result::Kind::SqlGetSchema(Box::new(SqlGetSchemaResponse {
+            query_result::Kind::SqlGetSchema(Box::new(SqlGetSchemaResult {
                 schema: Some(schema),
             }))
         }

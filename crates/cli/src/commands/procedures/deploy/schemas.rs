@@ -1,5 +1,6 @@
 //! The database schemas that are deployed together with a directory's libraries.
 
+use cirrus_proto::internal::v1::StoredSchema;
 use cirrus_client::v1::{SqlPutSchemaRequest, SqlSchema};
 use cirrus_client::{Client, ClientError, Reason};
 use serde_json::{Value, json};
@@ -24,6 +25,7 @@ pub(super) async fn plan(
             Err(error) if error.reason() == Some(Reason::SchemaNotFound) => SqlSchema::default(),
             Err(error) => return Err(error),
         };
+        let current = StoredSchema::from(current);
         let is_changed = !cirrus_catalog::is_unchanged(&current, &request);
         planned.push(PlannedSchema {
             request,
