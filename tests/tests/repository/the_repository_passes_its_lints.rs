@@ -1,4 +1,4 @@
-//! Checks rules for the repository that the compiler does not enforce.
+//! Checks rules for the repository that clippy, buf, shellcheck and cargo-deny cannot express.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -160,68 +160,6 @@ fn the_chart_and_the_compose_file_name_this_version() {
             std::fs::read_to_string(root().join("scripts/release/packaging").join(file)).unwrap();
         assert!(contents.contains(&text), "{file} lacks {text:?}");
     }
-}
-
-/// Returns the licences that deny.toml allows.
-fn allowed_licences() -> Vec<String> {
-    let rules = std::fs::read_to_string(root().join("deny.toml")).unwrap();
-    let list = rules
-        .lines()
-        .find_map(|line| line.strip_prefix("allow = ["))
-        .unwrap()
-        .trim_end_matches(']');
-    list.split(", ")
-        .map(|name| name.trim_matches('"').to_owned())
-        .collect()
-}
-
-/// Whether a licence expression is allowed. At least one side of each OR must be allowed, and both
-/// sides of each AND. Parentheses only ever enclose an OR.
-fn is_allowed(expression: &str, allowed: &[String]) -> bool {
-    let one = |name: &str| {
-        let name = name.trim_matches(['(', ')', ' ']);
-        let without_exception = name.split(" WITH ").next().unwrap();
-        allowed
-            .iter()
-            .any(|allowed| allowed == name || allowed == without_exception)
-    };
-    expression
-        .split(" AND ")
-        .all(|part| part.split(" OR ").flat_map(|part| part.split('/')).any(one))
-}
-
-#[test]
-fn every_dependency_has_a_licence_that_is_allowed() {
-    let mut cargo =
-        std::process::Command::new(std::env::var("CARGO").unwrap_or("cargo".to_owned()));
-    cargo.args([
-        "metadata",
-        "--format-version=1",
-        "--offline",
-        "--locked",
-        "--filter-platform=x86_64-unknown-linux-gnu",
-    ]);
-    let output = cargo.current_dir(root()).output().unwrap();
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    let packages = metadata["packages"].as_array().unwrap();
-    assert!(packages.len() > 100, "only {} packages", packages.len());
-    let allowed = allowed_licences();
-    let refused = packages
-        .iter()
-        .filter(|package| !is_allowed(package["license"].as_str().unwrap_or("none"), &allowed));
-    let problems: Vec<String> = refused
-        .map(|package| format!("{}: {}", package["name"], package["license"]))
-        .collect();
-    assert_none(&problems);
-    assert!(
-        is_allowed("(GPL-3.0 OR MIT) AND ISC", &allowed)
-            && !is_allowed("MIT AND GPL-3.0", &allowed)
-    );
 }
 
 /// Returns the packages that a build of the workspace compiles, each with its features.
