@@ -11,13 +11,13 @@
 //! ignored. It may come from a container platform (Kubernetes sets `CIRRUS_SERVICE_HOST`), or be
 //! meant for one of the client commands.
 //!
-//! Each section of the file has its own module, which defines the fields and their defaults, and
-//! converts them for the crates that use them.
+//! Each section of the file is a struct, which declares the keys with their explanations and
+//! defaults. If another crate uses a section as it is, the struct is in that crate, as [`Limits`]
+//! is. The other sections have a module here, which converts them where that is needed.
 
 mod environment;
 mod explained;
 mod flags;
-mod limits;
 mod log;
 mod memcached;
 mod procedures;
@@ -27,7 +27,6 @@ mod resources;
 mod scheduling;
 mod security;
 mod shared;
-mod sql;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -39,6 +38,7 @@ use std::path::{Path, PathBuf};
 
 use cirrus_http::HttpHosts;
 use cirrus_platform::ResourceLimits;
+use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_tls::{Files, Tls};
 use figment::Figment;
 use figment::providers::{Format as _, Serialized, Toml};
@@ -49,7 +49,6 @@ use self::environment::Environment;
 
 pub use self::environment::ENVIRONMENT_PREFIX;
 pub use self::flags::Flags;
-pub use self::limits::LimitsSection;
 pub use self::log::{LogFormat, LogSection};
 pub use self::memcached::MemcachedSection;
 pub use self::procedures::ProceduresSection;
@@ -57,7 +56,6 @@ pub use self::redis::RedisSection;
 pub use self::replication::ReplicationSection;
 pub use self::scheduling::Scheduling;
 pub use self::security::{AuditLevel, AuditSection, EncryptionSection, JwtSection, TlsSection};
-pub use self::sql::SqlSection;
 pub use self::storage::StorageSection;
 pub use self::traces::TracesSection;
 
@@ -143,11 +141,11 @@ pub struct ServerConfig {
     /// Raft's timing, and how much of its log is kept.
     pub replication: ReplicationSection,
     /// Limits on requests and connections.
-    pub limits: LimitsSection,
+    pub limits: Limits,
     /// Settings for suspending harmful procedures, and for the log lines of procedures.
     pub procedures: ProceduresSection,
     /// Limits on databases and the requests to them.
-    pub sql: SqlSection,
+    pub sql: SqlLimits,
     /// The port for Redis's clients.
     pub redis: RedisSection,
     /// The port for memcached's clients.
@@ -187,9 +185,9 @@ impl Default for ServerConfig {
             audit: AuditSection::default(),
             encryption: EncryptionSection::default(),
             replication: ReplicationSection::default(),
-            limits: LimitsSection::default(),
+            limits: Limits::default(),
             procedures: ProceduresSection::default(),
-            sql: SqlSection::default(),
+            sql: SqlLimits::default(),
             redis: RedisSection::default(),
             memcached: MemcachedSection::default(),
             storage: StorageSection::default(),

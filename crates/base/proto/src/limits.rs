@@ -1,4 +1,7 @@
 //! Limits that all layers enforce, with their defaults.
+//!
+//! [`Limits`] and [`SqlLimits`] are also sections of a node's configuration. A field's name is the
+//! key that operators write, and `cirrus config` prints its comment.
 
 use std::sync::Arc;
 
@@ -10,16 +13,20 @@ use crate::{Failure, Reason};
 /// and another import may replace it.
 pub const IMPORT_ABANDONED_AFTER_MS: u64 = 10_000;
 
-/// The limits of one node. A request that exceeds a limit fails, and the [`Failure`] names the
-/// limit and the actual size.
+/// `[limits]`: a node's limits on single requests, and on all requests and connections together. If
+/// a request is too large, its [`Failure`] names the limit and the actual size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(
+    feature = "configuration",
+    derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema),
+    serde(deny_unknown_fields, default)
+)]
 pub struct Limits {
     /// Maximum length of a key, in bytes.
     pub key_bytes: usize,
     /// Maximum length of a value, in bytes.
     pub value_bytes: usize,
-    /// Maximum size of a batch, and of one command's write set (all keys and values that the
-    /// command writes), in bytes.
+    /// Maximum size of a batch, and of all keys and values that one command writes, in bytes.
     pub write_set_bytes: usize,
     /// Maximum number of operations in one batch or transaction.
     pub operations: usize,
@@ -32,22 +39,62 @@ pub struct Limits {
     pub transaction_runs: usize,
     /// Maximum length of a library's source, in bytes.
     pub library_bytes: usize,
-    /// Maximum CPU time of one call, in milliseconds.
+    /// Maximum CPU time of one procedure call, in milliseconds.
     pub call_cpu_ms: u64,
-    /// Maximum size of one call's Luau heap, in bytes.
+    /// Maximum size of one procedure call's Luau heap, in bytes.
     pub call_memory_bytes: usize,
-    /// Maximum length of a call's result, in bytes.
+    /// Maximum length of a procedure call's result, in bytes.
     pub call_reply_bytes: usize,
     /// Maximum number of pairs in one page of a scan.
     pub scan_page_pairs: usize,
-    /// Maximum size of the keys and values in one page of a scan, in bytes.
+    /// Maximum size of one page of a scan, in bytes.
     pub scan_page_bytes: usize,
-    /// Maximum number of commands that wait for a shard's executor.
+    /// Maximum number of commands that wait for one shard.
     pub mailbox_commands: usize,
     /// Maximum number of unacknowledged replies in a client session.
     pub session_replies: usize,
-    /// How long a session is kept after its last request, in milliseconds.
+    /// How long a session is kept after its last new request, in milliseconds.
     pub session_idle_ms: u64,
+    /// Whether a caller or a user that keeps others waiting with slow or many requests must wait
+    /// for them in turn.
+    pub fair_shares: bool,
+    /// Maximum number of open gRPC connections. Above it, a new connection replaces one that has
+    /// not sent a complete request. If there is no such connection, the new one is closed
+    /// immediately. The HTTP port holds as many live queries and watches.
+    pub connections: usize,
+    /// Maximum number of open requests on one connection (HTTP/2 streams).
+    pub streams_per_connection: u32,
+    /// Maximum total size of large requests that have not arrived completely yet, in bytes. Above
+    /// it, the node reads these requests one after another.
+    pub request_bytes: usize,
+    /// Maximum total size of answers that wait for the client of one connection, in bytes. Above
+    /// it, the connection's large reads wait.
+    pub answer_bytes_per_connection: usize,
+    /// Maximum total size of answers that wait on all connections, in bytes. Above it, each
+    /// connection gets one large answer at a time.
+    pub answer_bytes: usize,
+    /// How long a client may leave its answers unread, in milliseconds. After that, its connection
+    /// is closed.
+    pub answer_idle_ms: u64,
+    /// Maximum number of concurrent unary requests on the node. Above it, new requests fail with
+    /// TOO_MANY_REQUESTS.
+    pub requests_in_flight: usize,
+    /// Maximum number of concurrent scans on the node.
+    pub scan_streams: usize,
+    /// Maximum number of open streams of changes on the node.
+    pub watchers: usize,
+    /// Maximum number of open pipelines on the node.
+    pub pipeline_streams: usize,
+    /// Maximum number of concurrent requests on one pipeline. Above it, the node stops reading from
+    /// the stream.
+    pub pipeline_requests: usize,
+    /// Maximum total size of concurrent requests on one pipeline, in bytes. Above it, the node
+    /// stops reading from the stream.
+    pub pipeline_bytes: usize,
+    /// The deadline of a request whose client sets none, in milliseconds.
+    pub deadline_default_ms: u64,
+    /// The maximum deadline of a request, in milliseconds. Longer deadlines are shortened to it.
+    pub deadline_max_ms: u64,
 }
 
 impl Limits {
@@ -69,6 +116,21 @@ impl Limits {
         mailbox_commands: 4096,
         session_replies: 4096,
         session_idle_ms: 10 * 60 * 1000,
+        fair_shares: true,
+        connections: 8192,
+        streams_per_connection: 1024,
+        request_bytes: 64 * 1024 * 1024,
+        answer_bytes_per_connection: 32 * 1024 * 1024,
+        answer_bytes: 128 * 1024 * 1024,
+        answer_idle_ms: 60_000,
+        requests_in_flight: 16_384,
+        scan_streams: 256,
+        watchers: 16_384,
+        pipeline_streams: 512,
+        pipeline_requests: 1024,
+        pipeline_bytes: 4 * 1024 * 1024,
+        deadline_default_ms: 5_000,
+        deadline_max_ms: 60_000,
     };
 
     /// Checks the length of the Lua source in a request's field.
@@ -117,11 +179,16 @@ impl From<Limits> for CurrentLimits {
     }
 }
 
-/// The limits of databases and of requests to them. A request that exceeds a limit fails, and the
+/// `[sql]`: the limits on databases and on requests to them. If a request is too large, its
 /// [`Failure`] names the limit and, if it is known, the actual size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(
+    feature = "configuration",
+    derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema),
+    serde(deny_unknown_fields, default)
+)]
 pub struct SqlLimits {
-    /// Maximum total size of a database's pages, in bytes.
+    /// Maximum total size of a database's pages, in bytes. At most 1 GiB.
     pub database_bytes: usize,
     /// Page size of a new database, in bytes: a power of two from 512 to 65,536.
     pub page_bytes: usize,
@@ -143,26 +210,42 @@ pub struct SqlLimits {
     pub import_cpu_ms: u64,
     /// Maximum memory that SQLite may allocate for one request, in bytes.
     pub memory_bytes: usize,
-    /// Maximum total number of rows in all results of a request.
+    /// Maximum total number of rows in a request's results.
     pub reply_rows: usize,
-    /// Maximum total size of all results of a request, in bytes.
+    /// Maximum total size of a request's results, in bytes.
     pub reply_bytes: usize,
     /// Maximum number of databases in one page of a list.
     pub list_databases: usize,
-    /// Maximum number of databases that one shard keeps open.
+    /// Maximum number of databases that stay open. This limit applies to each shard, and to each
+    /// slot for running queries. There are two such slots per processor.
     pub open_databases: usize,
-    /// Maximum memory for the open databases of one shard, in bytes.
+    /// Maximum memory for the open databases of each shard, and of each slot for running queries,
+    /// in bytes.
     pub open_bytes: usize,
-    /// How long a transaction that spans requests may go without one, in milliseconds.
+    /// How long a transaction that spans requests may go without one while another writer waits for
+    /// it, in milliseconds.
     pub transaction_idle_ms: u64,
     /// How long such a transaction may last, in milliseconds.
     pub transaction_ms: u64,
-    /// Maximum number of such transactions on a node, open or waiting. One user may have a
-    /// sixteenth of them.
+    /// Maximum number of such transactions on a node, open or waiting. Accounts and users get
+    /// shares of them.
     pub transactions: usize,
-    /// Maximum memory of all these transactions, in bytes. One user may have a quarter of it, or
-    /// what the largest change needs.
+    /// Maximum memory of all these transactions, in bytes. It is raised if the largest change would
+    /// need more than a quarter.
     pub transaction_bytes: usize,
+    /// Maximum number of concurrent imports on the node. Each holds its file in memory.
+    pub imports: usize,
+    /// Maximum number of concurrent exports on the node.
+    pub exports: usize,
+    /// Maximum number of concurrent queries with streamed results. Each of them uses a thread, and
+    /// keeps a snapshot of its shard's state.
+    pub query_streams: usize,
+    /// How long a client may stop reading a query stream or an export before the stream is
+    /// cancelled, in milliseconds.
+    pub stream_idle_ms: u64,
+    /// Maximum length of the body of a request to POST /sphivedb, in bytes. A request with a longer
+    /// body gets status 413.
+    pub http_body_bytes: usize,
 }
 
 impl SqlLimits {
@@ -188,6 +271,11 @@ impl SqlLimits {
         transaction_ms: 300_000,
         transactions: 4096,
         transaction_bytes: 2048 * 1024 * 1024,
+        imports: 4,
+        exports: 16,
+        query_streams: 64,
+        stream_idle_ms: 10_000,
+        http_body_bytes: 4 * 1024 * 1024,
     };
 
     /// The highest value of `database_bytes`.

@@ -90,7 +90,6 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
     }));
     let evaluators = Arc::new(Evaluators::new(
         EvaluatorSettings {
-            fair_shares: config.security.fair_shares,
             node_id: config.node_id,
             limits: config.limits,
             sql: config.sql,

@@ -28,8 +28,6 @@ pub struct SecurityConfig {
     pub encryption: Option<(ClusterKeys, PathBuf)>,
     /// Which decisions are kept.
     pub audit: AuditLevel,
-    /// Whether callers and users that take more than their share wait for the others.
-    pub fair_shares: bool,
 }
 
 impl SecurityConfig {

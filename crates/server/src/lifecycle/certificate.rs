@@ -30,7 +30,6 @@ pub(crate) fn without_tls(config: &ServerConfig) -> SecurityConfig {
         certificate_lifetime_ms: config.tls.certificate_lifetime_ms,
         encryption: config.encryption.sources(&config.data_dir),
         audit: config.audit.level.into(),
-        fair_shares: config.limits.fair_shares,
         ..SecurityConfig::default()
     }
 }

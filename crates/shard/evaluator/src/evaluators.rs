@@ -50,8 +50,6 @@ pub struct EvaluatorSettings {
     pub suspension: SuspensionSettings,
     /// Retention and streaming limits for procedure logs.
     pub logs: LogSettings,
-    /// Whether callers and users that take more than their share wait for the others.
-    pub fair_shares: bool,
 }
 
 /// All evaluators of a node.
@@ -94,7 +92,7 @@ impl Evaluators {
         };
         let log_book = LogBook::new(settings.node_id, settings.logs, Box::new(key_ring_version));
         let shares = Arc::new(Shares::new(
-            settings.fair_shares,
+            settings.limits.fair_shares,
             settings.limits.mailbox_commands,
         ));
         let limits = settings.limits;
