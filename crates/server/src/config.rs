@@ -20,7 +20,6 @@ mod explained;
 mod flags;
 mod log;
 mod memcached;
-mod procedures;
 mod redis;
 mod replication;
 mod resources;
@@ -36,6 +35,7 @@ pub(crate) mod validation;
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 
+use cirrus_evaluator::ProcedureSettings;
 use cirrus_http::HttpHosts;
 use cirrus_platform::ResourceLimits;
 use cirrus_proto::limits::{Limits, SqlLimits};
@@ -51,7 +51,6 @@ pub use self::environment::ENVIRONMENT_PREFIX;
 pub use self::flags::Flags;
 pub use self::log::{LogFormat, LogSection};
 pub use self::memcached::MemcachedSection;
-pub use self::procedures::ProceduresSection;
 pub use self::redis::RedisSection;
 pub use self::replication::ReplicationSection;
 pub use self::scheduling::Scheduling;
@@ -143,7 +142,7 @@ pub struct ServerConfig {
     /// Limits on requests and connections.
     pub limits: Limits,
     /// Settings for suspending harmful procedures, and for the log lines of procedures.
-    pub procedures: ProceduresSection,
+    pub procedures: ProcedureSettings,
     /// Limits on databases and the requests to them.
     pub sql: SqlLimits,
     /// The port for Redis's clients.
@@ -186,7 +185,7 @@ impl Default for ServerConfig {
             encryption: EncryptionSection::default(),
             replication: ReplicationSection::default(),
             limits: Limits::default(),
-            procedures: ProceduresSection::default(),
+            procedures: ProcedureSettings::default(),
             sql: SqlLimits::default(),
             redis: RedisSection::default(),
             memcached: MemcachedSection::default(),

@@ -310,8 +310,7 @@ pub(crate) fn node_config(
         sql: config.sql,
         timing: config.replication.timing(),
         storage: config.storage.storage(),
-        suspension: config.procedures.suspension(),
-        logs: config.procedures.logs(),
+        procedures: config.procedures,
         security,
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use cirrus_archive::Stores;
 use cirrus_control_plane::{MembershipConfig, ReportedConfig, Timing};
-use cirrus_evaluator::{LogSettings, SuspensionSettings};
+use cirrus_evaluator::ProcedureSettings;
 use cirrus_platform::Machine;
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_security_admin::SecurityConfig;
@@ -52,10 +52,8 @@ pub struct NodeConfig {
     pub timing: Timing,
     /// Sizes of caches and buffers.
     pub storage: StorageConfig,
-    /// When to suspend procedures.
-    pub suspension: SuspensionSettings,
-    /// Retention and streaming limits for procedure logs.
-    pub logs: LogSettings,
+    /// When to suspend procedures, and the limits on their log lines.
+    pub procedures: ProcedureSettings,
     /// TLS, rights and encryption.
     pub security: SecurityConfig,
 }

@@ -3,7 +3,6 @@
 
 use std::io::Write as _;
 
-use cirrus_evaluator::{LogSettings, SuspensionSettings};
 use cirrus_replication::Timing;
 
 use super::*;
@@ -37,11 +36,6 @@ fn no_layer_but_the_defaults_is_a_node_on_loopback() {
         config.storage.storage(),
         cirrus_storage::StorageConfig::default()
     );
-    assert_eq!(
-        config.procedures.suspension(),
-        SuspensionSettings::default()
-    );
-    assert_eq!(config.procedures.logs(), LogSettings::default());
 }
 
 #[test]

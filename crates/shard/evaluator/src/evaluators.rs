@@ -26,12 +26,13 @@ use futures::stream::{self, Stream, StreamExt as _};
 use tokio::time::Instant;
 
 use crate::call_metrics::{self, KnownProcedures};
-use crate::calls::{self, CallContext, CallControls, CallId, LogBook, LogSettings, RuntimeId};
+use crate::calls::{self, CallContext, CallControls, CallId, LogBook, RuntimeId};
 use crate::databases;
 use crate::erasures::Erasures;
 use crate::evaluator::ShardEvaluator;
-use crate::governor::{self, Governor, SuspensionSettings};
+use crate::governor::{self, Governor};
 use crate::pool::ReadPool;
+use crate::procedure_settings::ProcedureSettings;
 use crate::quotas::{Shares, StoredBytes};
 use crate::reads::{ReadCalls, ReadOutcome, Reader, SqlReads, stream_query};
 use crate::rights::{Rights, RightsSettings};
@@ -46,10 +47,8 @@ pub struct EvaluatorSettings {
     pub limits: Limits,
     /// Limits on databases and on requests to them.
     pub sql: SqlLimits,
-    /// When to suspend procedures.
-    pub suspension: SuspensionSettings,
-    /// Retention and streaming limits for procedure logs.
-    pub logs: LogSettings,
+    /// When to suspend procedures, and the limits on their log lines.
+    pub procedures: ProcedureSettings,
 }
 
 /// All evaluators of a node.
@@ -79,7 +78,7 @@ impl Evaluators {
         databases::describe();
         let catalog = Arc::new(CatalogHandle::new(quarantine.clone()));
         let procedures = Arc::new(KnownProcedures::default());
-        let governor = Arc::new(Governor::new(settings.suspension, procedures.clone()));
+        let governor = Arc::new(Governor::new(settings.procedures, procedures.clone()));
         let rights = Arc::new(Rights::new(rights, catalog.clone()));
         let key_ring_version = {
             let rights = rights.clone();
@@ -90,7 +89,11 @@ impl Evaluators {
                     .then(|| rights.keys().held().map_or(0, |ring| ring.version()))
             }
         };
-        let log_book = LogBook::new(settings.node_id, settings.logs, Box::new(key_ring_version));
+        let log_book = LogBook::new(
+            settings.node_id,
+            settings.procedures,
+            Box::new(key_ring_version),
+        );
         let shares = Arc::new(Shares::new(
             settings.limits.fair_shares,
             settings.limits.mailbox_commands,

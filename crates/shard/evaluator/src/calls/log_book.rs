@@ -20,6 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::procedure_settings::ProcedureSettings;
 use crate::token_bucket::TokenBucket;
 
 /// Maximum number of lines that wait for one subscriber.
@@ -32,32 +33,10 @@ const BATCH_LINES: usize = 256;
 /// written.
 const DROPPED_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Retention and streaming limits for procedure logs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogSettings {
-    /// Number of lines kept for later requests.
-    pub lines_kept: usize,
-    /// Maximum number of lines per second that one subscriber receives. The lines of one second may
-    /// arrive in a single burst.
-    pub lines_per_second: u32,
-    /// Maximum number of concurrent subscribers.
-    pub followers: usize,
-}
-
-impl Default for LogSettings {
-    fn default() -> Self {
-        LogSettings {
-            lines_kept: 1000,
-            lines_per_second: 1000,
-            followers: 64,
-        }
-    }
-}
-
 /// Keeps the log lines of one node's calls.
 pub(crate) struct LogBook {
     node_id: u64,
-    settings: LogSettings,
+    settings: ProcedureSettings,
     state: Mutex<State>,
     /// Returns the version of the key ring; `None` if the cluster does not encrypt, and so cannot
     /// erase.
@@ -103,7 +82,7 @@ pub(crate) fn describe() {
 impl LogBook {
     pub(crate) fn new(
         node_id: u64,
-        settings: LogSettings,
+        settings: ProcedureSettings,
         key_ring_version: KeyRingVersion,
     ) -> Arc<Self> {
         Arc::new(LogBook {
@@ -162,8 +141,8 @@ impl LogBook {
                 is_there
             });
         }
-        if self.settings.lines_kept > 0 {
-            if state.kept.len() >= self.settings.lines_kept {
+        if self.settings.log_lines_kept > 0 {
+            if state.kept.len() >= self.settings.log_lines_kept {
                 state.kept.pop_front();
             }
             state.kept.push_back(line);
@@ -206,7 +185,7 @@ impl LogBook {
         state
             .subscribers
             .retain(|subscriber| !subscriber.queue.is_closed());
-        let limit = self.settings.followers;
+        let limit = self.settings.log_followers;
         if state.subscribers.len() >= limit {
             let problem = format!(
                 "{limit} follow the calls' log on node {}, its limit",
@@ -217,10 +196,11 @@ impl LogBook {
         }
         let (sender, queue) = mpsc::channel(QUEUE_LINES);
         let dropped = Arc::new(AtomicU64::new(0));
+        let lines_per_second = f64::from(self.settings.log_lines_per_second);
         state.subscribers.push(Subscriber {
             library: request.library.clone(),
             level: request.level(),
-            rate: TokenBucket::new(f64::from(self.settings.lines_per_second), Instant::now()),
+            rate: TokenBucket::new(lines_per_second, Instant::now()),
             queue: sender,
             dropped: dropped.clone(),
         });
@@ -339,7 +319,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn book(settings: LogSettings) -> Arc<LogBook> {
+    fn book(settings: ProcedureSettings) -> Arc<LogBook> {
         LogBook::new(7, settings, Box::new(|| None))
     }
 
@@ -374,8 +354,8 @@ mod tests {
     #[test]
     fn the_last_lines_are_kept_and_found_by_library_and_level() {
         use cirrus_lua::LogLevel::{Debug, Error, Info, Warn};
-        let book = book(LogSettings {
-            lines_kept: 5,
+        let book = book(ProcedureSettings {
+            log_lines_kept: 5,
             ..Default::default()
         });
         for (library, level, text) in [
@@ -437,7 +417,7 @@ mod tests {
     #[tokio::test]
     async fn a_subscriber_gets_what_is_written_from_then_on() {
         use cirrus_lua::LogLevel::{Debug, Info, Warn};
-        let book = book(LogSettings::default());
+        let book = book(ProcedureSettings::default());
         write(&book, "a", Info, "before");
         let (kept, subscription) = book
             .read(&request("a", LogLevel::Info, true, Some(10)))
@@ -463,8 +443,8 @@ mod tests {
     async fn what_is_beyond_the_rate_or_the_queue_is_counted() {
         use cirrus_lua::LogLevel::Info;
         for (lines_per_second, expected) in [(100, 100), (1_000_000, QUEUE_LINES)] {
-            let book = book(LogSettings {
-                lines_per_second,
+            let book = book(ProcedureSettings {
+                log_lines_per_second: lines_per_second,
                 ..Default::default()
             });
             let (_, subscription) = book
@@ -493,8 +473,8 @@ mod tests {
 
     #[test]
     fn subscribers_are_bounded_and_those_that_left_make_room() {
-        let book = book(LogSettings {
-            followers: 2,
+        let book = book(ProcedureSettings {
+            log_followers: 2,
             ..Default::default()
         });
         let follow = request("", LogLevel::Debug, true, None);
@@ -540,7 +520,7 @@ mod tests {
         static VERSION: AtomicU64 = AtomicU64::new(1);
         let book = LogBook::new(
             7,
-            LogSettings::default(),
+            ProcedureSettings::default(),
             Box::new(|| Some(VERSION.load(Ordering::Relaxed))),
         );
         let kept = || {

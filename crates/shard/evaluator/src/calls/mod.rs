@@ -12,6 +12,6 @@ mod version_counts;
 
 pub use self::controls::CallId;
 pub(crate) use self::controls::{CallControls, RuntimeId};
+pub use self::log_book::last_of;
 pub(crate) use self::log_book::{LogBook, describe, kept_messages};
-pub use self::log_book::{LogSettings, last_of};
 pub(crate) use self::runner::{CallContext, CallRunner};

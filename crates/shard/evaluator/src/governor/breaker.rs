@@ -14,37 +14,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::procedure_settings::ProcedureSettings;
+
 /// After a pause, one call is admitted as the probe. If it has not begun within this time, another
 /// call is admitted.
 const PROBE_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Retry delay while the probe is running. Most calls end within this time.
 const PROBE_DELAY: Duration = Duration::from_millis(100);
-
-/// Determines when a procedure is suspended, and for how long.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SuspensionSettings {
-    /// Suspend a procedure once this many calls were killed among its latest `2 * kills` calls. 0
-    /// means that procedures are never suspended.
-    pub kills: u32,
-    /// Only kills within this time count.
-    pub window: Duration,
-    /// The length of the first pause.
-    pub pause: Duration,
-    /// The maximum length of a pause.
-    pub pause_max: Duration,
-}
-
-impl Default for SuspensionSettings {
-    fn default() -> Self {
-        SuspensionSettings {
-            kills: 5,
-            window: Duration::from_secs(60),
-            pause: Duration::from_secs(10),
-            pause_max: Duration::from_secs(300),
-        }
-    }
-}
 
 /// How a call ended, for the breaker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +62,7 @@ pub(crate) enum Change {
 /// Records the calls to one procedure on one node.
 #[derive(Debug)]
 pub(crate) struct Breaker {
-    settings: SuspensionSettings,
+    settings: ProcedureSettings,
     state: State,
     kills: u64,
 }
@@ -106,7 +83,7 @@ enum State {
 }
 
 impl Breaker {
-    pub(crate) fn new(settings: SuspensionSettings) -> Self {
+    pub(crate) fn new(settings: ProcedureSettings) -> Self {
         Breaker {
             settings,
             state: State::Closed(VecDeque::new()),
@@ -168,15 +145,16 @@ impl Breaker {
         match (&mut self.state, pass, ended) {
             (State::Closed(_), _, Ended::Unknown) => Change::None,
             (State::Closed(latest), _, _) => {
-                let needed = self.settings.kills as usize;
+                let needed = self.settings.suspend_after_kills as usize;
                 latest.push_back((now, ended == Ended::Killed));
                 if latest.len() > 2 * needed {
                     latest.pop_front();
                 }
-                if needed == 0 || recent_kills(latest, self.settings.window, now) < needed {
+                let window = self.settings.suspend_window();
+                if needed == 0 || recent_kills(latest, window, now) < needed {
                     return Change::None;
                 }
-                self.open(self.settings.pause, now)
+                self.open(self.settings.first_pause(), now)
             }
             (State::Probing { pause }, Pass::Probe, Ended::Killed) => {
                 let pause = *pause * 2;
@@ -200,7 +178,7 @@ impl Breaker {
     }
 
     fn open(&mut self, pause: Duration, now: Instant) -> Change {
-        let pause = pause.min(self.settings.pause_max);
+        let pause = pause.min(self.settings.longest_pause());
         self.state = State::Open {
             until: now + pause,
             pause,
@@ -228,8 +206,8 @@ impl Breaker {
     /// procedure for a long time since its pause ended.
     pub(crate) fn is_idle(&self, now: Instant) -> bool {
         match &self.state {
-            State::Closed(latest) => recent_kills(latest, self.settings.window, now) == 0,
-            State::Open { until, .. } => now >= *until + self.settings.pause_max,
+            State::Closed(latest) => recent_kills(latest, self.settings.suspend_window(), now) == 0,
+            State::Open { until, .. } => now >= *until + self.settings.longest_pause(),
             State::Probing { .. } => false,
         }
     }
@@ -246,11 +224,12 @@ fn recent_kills(latest: &VecDeque<(Instant, bool)>, window: Duration, now: Insta
 mod tests {
     use super::*;
 
-    const SETTINGS: SuspensionSettings = SuspensionSettings {
-        kills: 3,
-        window: Duration::from_secs(60),
-        pause: Duration::from_secs(10),
-        pause_max: Duration::from_secs(35),
+    const SETTINGS: ProcedureSettings = ProcedureSettings {
+        suspend_after_kills: 3,
+        suspend_window_ms: 60_000,
+        suspend_ms: 10_000,
+        suspend_max_ms: 35_000,
+        ..ProcedureSettings::DEFAULT
     };
 
     /// A breaker with a simulated clock in seconds.
@@ -464,8 +443,8 @@ mod tests {
 
     #[test]
     fn none_is_suspended_where_the_setting_says_so() {
-        let mut breaker = Breaker::new(SuspensionSettings {
-            kills: 0,
+        let mut breaker = Breaker::new(ProcedureSettings {
+            suspend_after_kills: 0,
             ..SETTINGS
         });
         let now = Instant::now();

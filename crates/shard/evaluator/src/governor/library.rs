@@ -6,8 +6,9 @@ use std::time::Duration;
 use cirrus_catalog::{Called, Terms};
 use tokio::time::Instant;
 
-use super::breaker::{Change, Ended, Suspension, SuspensionSettings};
+use super::breaker::{Change, Ended, Suspension};
 use super::procedure::{Breakers, Passes};
+use crate::procedure_settings::ProcedureSettings;
 use crate::token_bucket::TokenBucket;
 
 /// Maximum number of procedures that are tracked for one library.
@@ -126,7 +127,7 @@ impl Library {
         called: &Called<'_>,
         pass: Passes,
         ended: Ended,
-        settings: SuspensionSettings,
+        settings: ProcedureSettings,
         now: Instant,
     ) -> Change {
         let place = match self.place(called) {

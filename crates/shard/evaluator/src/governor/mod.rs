@@ -37,8 +37,7 @@ use self::breaker::{Change, Ended};
 use self::library::{Library, PROCEDURES_MAX, Refusal};
 use self::procedure::Passes;
 use crate::call_metrics::KnownProcedures;
-
-pub use self::breaker::SuspensionSettings;
+use crate::procedure_settings::ProcedureSettings;
 
 /// Maximum number of tracked libraries. Once it is reached, idle libraries are dropped. If none are
 /// idle, a further library is tracked only if it has limits.
@@ -48,7 +47,7 @@ const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Decides which calls a node runs.
 pub(crate) struct Governor {
-    settings: SuspensionSettings,
+    settings: ProcedureSettings,
     known: Arc<KnownProcedures>,
     libraries: Mutex<HashMap<String, Library>>,
     /// Number of libraries in `libraries`, readable without the lock.
@@ -66,7 +65,7 @@ pub(crate) struct Permit<'a> {
 }
 
 impl Governor {
-    pub(crate) fn new(settings: SuspensionSettings, known: Arc<KnownProcedures>) -> Self {
+    pub(crate) fn new(settings: ProcedureSettings, known: Arc<KnownProcedures>) -> Self {
         Governor {
             settings,
             known,
@@ -148,7 +147,7 @@ impl Governor {
         cpu: Duration,
         now: Instant,
     ) {
-        let killed = ended == Ended::Killed && self.settings.kills > 0;
+        let killed = ended == Ended::Killed && self.settings.suspend_after_kills > 0;
         if !killed && self.engaged.load(Ordering::Relaxed) == 0 {
             return;
         }

@@ -23,7 +23,8 @@ use cirrus_proto::Principal;
 use hashbrown::DefaultHashBuilder;
 use tokio::time::Instant;
 
-use super::breaker::{Breaker, Change, Ended, Pass, Suspension, SuspensionSettings};
+use super::breaker::{Breaker, Change, Ended, Pass, Suspension};
+use crate::procedure_settings::ProcedureSettings;
 
 /// Maximum number of users, and of callers, who are tracked for one procedure. A further one
 /// replaces the oldest.
@@ -109,7 +110,7 @@ impl Suspects {
         id: u64,
         pass: Pass,
         ended: Ended,
-        settings: SuspensionSettings,
+        settings: ProcedureSettings,
         now: Instant,
     ) -> Recorded {
         self.0
@@ -124,7 +125,7 @@ impl Suspects {
             self.0.push_back(Suspect {
                 id,
                 breaker: Breaker::new(settings),
-                counts_until: now + settings.window,
+                counts_until: now + settings.suspend_window(),
             });
         }
 
@@ -141,16 +142,16 @@ impl Suspects {
 
 /// The breakers of one procedure.
 pub(super) struct Breakers {
-    settings: SuspensionSettings,
+    settings: ProcedureSettings,
     users: Suspects,
     callers: Suspects,
     everybody: Breaker,
 }
 
 impl Breakers {
-    pub(super) fn new(settings: SuspensionSettings) -> Self {
-        let everybody = Breaker::new(SuspensionSettings {
-            kills: settings.kills.max(CALLERS_MIN),
+    pub(super) fn new(settings: ProcedureSettings) -> Self {
+        let everybody = Breaker::new(ProcedureSettings {
+            suspend_after_kills: settings.suspend_after_kills.max(CALLERS_MIN),
             ..settings
         });
         Breakers {

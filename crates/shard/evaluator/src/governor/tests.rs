@@ -25,8 +25,8 @@ const UNLIMITED: Terms = Terms {
 
 fn governor() -> Governor {
     Governor::new(
-        SuspensionSettings {
-            kills: 2,
+        ProcedureSettings {
+            suspend_after_kills: 2,
             ..Default::default()
         },
         Arc::default(),
