@@ -15,5 +15,5 @@ pub(crate) fn port(gateway: &Arc<Gateway>, config: &ServerConfig, port_offset: i
         port_offset,
         transfer_timeout: Duration::from_millis(config.limits.answer_idle_ms),
     };
-    Port::new(gateway, settings, config.limits.answer_bytes)
+    Port::new(gateway, settings)
 }

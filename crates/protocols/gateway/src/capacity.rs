@@ -1,8 +1,8 @@
 //! All kinds of work of which a node runs only so many at a time.
 
+use cirrus_evaluator::ProcedureSettings;
 use cirrus_limiter::Limiter;
-
-use crate::settings::Settings;
+use cirrus_proto::limits::{Limits, SqlLimits};
 
 /// Each read of the past may hold hundreds of megabytes in memory.
 const READS_OF_THE_PAST_MAX: usize = 4;
@@ -37,15 +37,19 @@ pub(crate) struct Capacity {
 }
 
 impl Capacity {
-    pub(crate) fn new(settings: &Settings) -> Capacity {
+    pub(crate) fn new(
+        limits: &Limits,
+        sql: &SqlLimits,
+        procedures: &ProcedureSettings,
+    ) -> Capacity {
         Capacity {
-            requests: Limiter::with_metric("requests", settings.requests),
-            scans: Limiter::with_metric("scans", settings.scans),
-            watchers: Limiter::with_metric("watchers", settings.watchers),
-            pipelines: Limiter::with_metric("pipelines", settings.pipelines),
-            imports: Limiter::with_metric("imports", settings.imports),
-            exports: Limiter::with_metric("exports", settings.exports),
-            query_streams: Limiter::with_metric("query streams", settings.query_streams),
+            requests: Limiter::with_metric("requests", limits.requests_in_flight),
+            scans: Limiter::with_metric("scans", limits.scan_streams),
+            watchers: Limiter::with_metric("watchers", limits.watchers),
+            pipelines: Limiter::with_metric("pipelines", limits.pipeline_streams),
+            imports: Limiter::with_metric("imports", sql.imports),
+            exports: Limiter::with_metric("exports", sql.exports),
+            query_streams: Limiter::with_metric("query streams", sql.query_streams),
             migrations: Limiter::with_metric("migrations", MIGRATIONS_MAX),
             fleet_queries: Limiter::with_metric("queries over all users", FLEET_QUERIES_MAX),
             past: Limiter::with_metric("reads of the past", READS_OF_THE_PAST_MAX),
@@ -53,16 +57,16 @@ impl Capacity {
             // More would not be faster, because a node hashes only one replica at a time.
             verifications: Limiter::with_metric("verifications", 1),
             library_tests: Limiter::with_metric("test runs", 1),
-            log_subscribers: Limiter::with_metric("log followers", settings.log_subscribers),
+            log_subscribers: Limiter::with_metric("log followers", procedures.log_followers),
             audit_subscribers: Limiter::with_metric("audit followers", AUDIT_SUBSCRIBERS_MAX),
             metrics: Limiter::with_metric("reads of metrics", READS_OF_METRICS_MAX),
             converted_answers: Limiter::with_metric(
                 "KiB of converted answers",
-                settings.answer_bytes.div_ceil(1024),
+                limits.answer_bytes.div_ceil(1024),
             ),
             live_results: Limiter::with_metric(
                 "KiB of live queries and their results",
-                settings.answer_bytes.div_ceil(1024),
+                limits.answer_bytes.div_ceil(1024),
             ),
         }
     }

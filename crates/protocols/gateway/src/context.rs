@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cirrus_limiter::Tenant;
 use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::limits::Limits;
 use tokio::time::Instant;
 
 use crate::authentication::Authenticated;
@@ -36,6 +37,14 @@ pub struct Deadlines {
 }
 
 impl Deadlines {
+    /// Returns the timeouts that a node's limits set.
+    pub fn of(limits: &Limits) -> Deadlines {
+        Deadlines {
+            default: Duration::from_millis(limits.deadline_default_ms),
+            longest: Duration::from_millis(limits.deadline_max_ms),
+        }
+    }
+
     /// Returns the deadline of a request that arrived at `now`. It is a little before the client's,
     /// so that the client receives the failure before it stops waiting.
     #[inline]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::baton::BatonKeys;
+use cirrus_auth::jwt::Provider;
 use cirrus_evaluator::Erasures;
 use cirrus_limiter::Permit;
 use cirrus_node::ClusterNode;
@@ -29,7 +30,6 @@ use crate::parsing::{self, LARGE_REQUEST_BYTES, ParserPool};
 use crate::pipeline::{self, Pipelines};
 use crate::recent_metrics::RecentMetrics;
 use crate::scan::Scans;
-use crate::settings::Settings;
 use crate::shards::Shards;
 use crate::streams::Stopping;
 use crate::streams::changes::Watchers;
@@ -63,13 +63,14 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Creates the gateway of a node. Once `stopping` is true, streams end with SHUTTING_DOWN, so
-    /// that their clients go on elsewhere.
+    /// Creates the gateway of a node, with that node's limits. `identity_provider` is a provider
+    /// whose tokens count, and the file or URL with its keys. Once `stopping` is true, streams end
+    /// with SHUTTING_DOWN, so that their clients go on elsewhere.
     pub fn new(
         node: &Arc<ClusterNode>,
         audit: Arc<AuditLog>,
         forwarder: Arc<dyn Forwarder>,
-        settings: Settings,
+        identity_provider: Option<(Provider, String)>,
         stopping: watch::Receiver<bool>,
     ) -> Gateway {
         // This makes each method appear in the node's metrics before its first request.
@@ -79,8 +80,10 @@ impl Gateway {
 
         let cluster = node.cluster();
         let evaluators = node.evaluators();
-        let deadlines = settings.deadlines;
-        let capacity = Capacity::new(&settings);
+        let limits = cluster.limits();
+        let sql_limits = cluster.sql_limits();
+        let deadlines = Deadlines::of(&limits);
+        let capacity = Capacity::new(&limits, sql_limits, evaluators.procedure_settings());
         let stopping = Stopping::new(stopping);
         let shards = Arc::new(Shards::new(
             cluster,
@@ -107,23 +110,27 @@ impl Gateway {
         );
         let recent_metrics = RecentMetrics::new(cluster, evaluators, node.surveyor());
         let scans = Scans::new(&shards);
-        let pipelines = Pipelines::new(&shards, forwarder.clone(), &settings, stopping.clone());
+        let pipelines = Pipelines::new(&shards, forwarder.clone(), &limits, stopping.clone());
         let database_streams = DatabaseStreams::new(
             &shards,
             node.databases(),
-            *cluster.sql_limits(),
+            *sql_limits,
             forwarder,
-            settings.stream_idle,
+            Duration::from_millis(sql_limits.stream_idle_ms),
         );
 
-        let bodies = Bodies::new(settings.requests, settings.request_bytes, deadlines.longest);
-        let parsers = ParserPool::new(evaluators, settings.request_bytes);
+        let bodies = Bodies::new(
+            limits.requests_in_flight,
+            limits.request_bytes,
+            deadlines.longest,
+        );
+        let parsers = ParserPool::new(evaluators, limits.request_bytes);
         let authenticator = Authenticator::new(
             cluster,
             node.status(),
             evaluators,
             node.security(),
-            settings.identity_provider,
+            identity_provider,
         );
 
         Gateway {
@@ -384,7 +391,7 @@ impl Gateway {
         &self.bodies
     }
 
-    /// Returns the limits on keys and values, which follow the cluster's settings.
+    /// Returns the node's limits. Some of them follow the cluster's settings.
     pub fn limits(&self) -> Limits {
         self.node.cluster().limits()
     }

@@ -15,17 +15,15 @@ pub struct Settings {
     pub user: String,
     /// Whether `flush_all` deletes keys.
     pub allows_flush: bool,
-    /// Maximum size of the large requests that are arriving, and of the large replies that wait, in
-    /// bytes.
-    pub buffer_bytes: usize,
-    /// How long a client may take to send a value, or to read a reply.
-    pub transfer_timeout: Duration,
 }
 
 /// What a node's memcached connections share.
 pub struct Service {
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) settings: Settings,
+    /// How long a client may take to send a value, or to read a reply.
+    pub(crate) transfer_timeout: Duration,
+    /// Limits the large requests that are arriving, and the large replies that wait.
     pub(crate) buffers: Limiter,
     pub(crate) statistics: Statistics,
     pub(crate) sessions: Arc<Sessions>,
@@ -34,12 +32,14 @@ pub struct Service {
 impl Service {
     /// Creates the service.
     pub fn new(gateway: Arc<Gateway>, settings: Settings) -> Arc<Service> {
-        let buffers = Limiter::with_metric("KiB of memcached buffers", settings.buffer_bytes >> 10);
+        let limits = gateway.limits();
+        let buffers = Limiter::with_metric("KiB of memcached buffers", limits.answer_bytes >> 10);
         Arc::new(Service {
             sessions: Sessions::new(gateway.clone(), "memcached"),
             statistics: Statistics::new(gateway.now_ms()),
             gateway,
             settings,
+            transfer_timeout: Duration::from_millis(limits.answer_idle_ms),
             buffers,
         })
     }

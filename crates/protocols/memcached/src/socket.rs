@@ -100,7 +100,7 @@ impl<'s> Socket<'s> {
             self.permits.extend(self.reserve(more)?);
             let mut part = (&mut self.stream).take(more as u64);
             if within(
-                self.service.settings.transfer_timeout,
+                self.service.transfer_timeout,
                 part.read_until(b'\n', &mut line),
             )
             .await?
@@ -119,7 +119,7 @@ impl<'s> Socket<'s> {
             self.flush().await?;
         }
         let limit = self.service.gateway.limits().value_bytes;
-        let timeout = self.service.settings.transfer_timeout;
+        let timeout = self.service.transfer_timeout;
         let admitted = if bytes > limit {
             Err(Failure::too_large(
                 Reason::ValueTooLarge,
@@ -178,6 +178,6 @@ impl<'s> Socket<'s> {
             self.stream.write_all(&unsent).await?;
             self.stream.flush().await
         };
-        within(self.service.settings.transfer_timeout, writing).await
+        within(self.service.transfer_timeout, writing).await
     }
 }

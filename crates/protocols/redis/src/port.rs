@@ -23,9 +23,10 @@ pub struct Port {
 }
 
 impl Port {
-    /// `buffer_bytes` limits the large requests that are arriving, and the large replies that wait,
-    /// of all connections together.
-    pub fn new(gateway: &Arc<Gateway>, settings: Settings, buffer_bytes: usize) -> Port {
+    /// The node's [`Limits::answer_bytes`] also limits the large requests that are arriving, and
+    /// the large replies that wait, of all connections together.
+    pub fn new(gateway: &Arc<Gateway>, settings: Settings) -> Port {
+        let buffer_bytes = gateway.limits().answer_bytes;
         Port {
             service: Service::new(settings),
             gateway: gateway.clone(),

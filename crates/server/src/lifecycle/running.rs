@@ -3,10 +3,9 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use cirrus_auth::jwt::Provider;
-use cirrus_gateway::{Deadlines, Gateway, Settings};
+use cirrus_gateway::{Deadlines, Gateway};
 use cirrus_grpc::Dispatcher;
 use cirrus_listener::RequestInfo;
 use cirrus_node::ClusterNode;
@@ -47,18 +46,17 @@ impl Running {
             kept.keep_ms,
             kept.keep_mib << 20,
         );
-        let settings = gateway_settings(config);
         let forwarder = GrpcForwarder::new(
             node.replication(),
             node.router(),
-            settings.exports.saturating_add(settings.query_streams),
+            config.sql.exports.saturating_add(config.sql.query_streams),
         );
-        let peer_service = peers::service(node, settings.deadlines);
+        let peer_service = peers::service(node, Deadlines::of(&config.limits));
         let gateway = Arc::new(Gateway::new(
             node,
             audit.clone(),
             Arc::new(forwarder),
-            settings,
+            identity_provider(&config.jwt),
             stop.streams.subscribe(),
         ));
         let dispatcher = Dispatcher::new(
@@ -115,44 +113,18 @@ impl Running {
     }
 }
 
-fn gateway_settings(config: &ServerConfig) -> Settings {
-    let limits = &config.limits;
-    let sql = &config.sql;
-    let JwtSection {
-        issuer,
-        audience,
-        keys,
-        name_claim,
-        roles_claim,
-        roles,
-    } = config.jwt.clone();
-    Settings {
-        deadlines: Deadlines {
-            default: Duration::from_millis(limits.deadline_default_ms),
-            longest: Duration::from_millis(limits.deadline_max_ms),
-        },
-        requests: limits.requests_in_flight,
-        scans: limits.scan_streams,
-        watchers: limits.watchers,
-        pipelines: limits.pipeline_streams,
-        pipeline_requests: limits.pipeline_requests,
-        pipeline_bytes: limits.pipeline_bytes,
-        log_subscribers: config.procedures.log_followers,
-        imports: sql.imports,
-        exports: sql.exports,
-        query_streams: sql.query_streams,
-        request_bytes: limits.request_bytes,
-        answer_bytes: limits.answer_bytes,
-        stream_idle: Duration::from_millis(sql.stream_idle_ms),
-        identity_provider: (!keys.is_empty()).then_some((
-            Provider {
-                issuer,
-                audience,
-                name_claim,
-                roles_claim,
-                roles,
-            },
-            keys,
-        )),
+/// Returns the provider whose tokens count and the source of its keys, if one is configured.
+fn identity_provider(jwt: &JwtSection) -> Option<(Provider, String)> {
+    if jwt.keys.is_empty() {
+        return None;
     }
+
+    let provider = Provider {
+        issuer: jwt.issuer.clone(),
+        audience: jwt.audience.clone(),
+        name_claim: jwt.name_claim.clone(),
+        roles_claim: jwt.roles_claim.clone(),
+        roles: jwt.roles.clone(),
+    };
+    Some((provider, jwt.keys.clone()))
 }

@@ -372,6 +372,11 @@ impl Evaluators {
         self.context.versions.take()
     }
 
+    /// Returns the node's settings for procedures.
+    pub fn procedure_settings(&self) -> &ProcedureSettings {
+        &self.settings.procedures
+    }
+
     /// Returns the calls that are running now.
     pub fn running(&self, map: &ShardMap) -> Vec<RunningCall> {
         self.controls.running(self.settings.node_id, map)

@@ -20,6 +20,7 @@ use cirrus_auth::{Action, Resource};
 use cirrus_evaluator::Turn;
 use cirrus_limiter::Permit;
 use cirrus_proto::internal::v1::{Caller, Command, Query, query, query_result, reply};
+use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{PipelineRequest, PipelineResponse};
 use cirrus_proto::{Failure, Reason, ShardMap};
@@ -34,9 +35,8 @@ use self::lane::Runner;
 use self::stream::{Bounds, Job, OpenPipeline, Outcome, Routing};
 pub(crate) use self::translate::METRICS;
 use self::translate::{Operation, ordered_read, response_of_ordered_read, response_of_reply};
-use crate::context::RequestContext;
+use crate::context::{Deadlines, RequestContext};
 use crate::forwarder::{Forwarder, Opening};
-use crate::settings::Settings;
 use crate::shards::{Shards, mismatched_reply, read_span, reply_kind, request_span};
 use crate::streams::{Messages, Stopping};
 
@@ -53,15 +53,13 @@ impl Pipelines {
     pub(crate) fn new(
         shards: &Arc<Shards>,
         forwarder: Arc<dyn Forwarder>,
-        settings: &Settings,
+        limits: &Limits,
         stopping: Stopping,
     ) -> Pipelines {
-        let requests = settings.pipeline_requests;
-        let bytes = settings.pipeline_bytes;
         let bounds = Bounds {
-            requests,
-            bytes,
-            deadline: settings.deadlines.default,
+            requests: limits.pipeline_requests,
+            bytes: limits.pipeline_bytes,
+            deadline: Deadlines::of(limits).default,
             may_relay: true,
         };
         Pipelines {
