@@ -68,6 +68,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let builder = tonic_prost_build::configure()
         .codec_path("crate::codec::SizedCodec")
         .bytes(".");
+    // Without a caller, these messages have all rights. So other crates cannot write them as
+    // literals, and must name a principal (src/caller.rs). `type_attribute` would also mark the
+    // enums of their kinds, whose matches must stay exhaustive.
+    let builder = builder
+        .message_attribute(".cirrus.internal.v1.Command", "#[non_exhaustive]")
+        .message_attribute(".cirrus.internal.v1.Query", "#[non_exhaustive]");
     // Every request moves these enums, so their large and rare variants are boxed.
     let boxed = [
         "Command.kind.sql_run",

@@ -4,6 +4,7 @@ use std::hash::{BuildHasher as _, Hash};
 use std::num::NonZeroU64;
 use std::sync::LazyLock;
 
+use cirrus_proto::Principal;
 use cirrus_proto::internal::v1::Caller;
 use hashbrown::DefaultHashBuilder;
 
@@ -54,12 +55,14 @@ impl Tenant {
         }
     }
 
-    /// Returns the caller's account, with the user whose data it works on. Anonymous callers count
-    /// as one account.
-    pub fn of_caller_for_user(caller: Option<&Caller>, user: &[u8]) -> Tenant {
-        let account = caller
-            .and_then(Caller::share_id)
-            .map_or(Tenant::UNAUTHENTICATED.account, Id::new);
+    /// Returns the principal's account, with the user whose data it works on. Anonymous callers and
+    /// the cluster itself count as one account.
+    pub fn of_principal_for_user(principal: Principal<'_>, user: &[u8]) -> Tenant {
+        let share_id = match principal {
+            Principal::Client(caller) => caller.share_id(),
+            Principal::Cluster => None,
+        };
+        let account = share_id.map_or(Tenant::UNAUTHENTICATED.account, Id::new);
         Tenant {
             account,
             ..Tenant::of_user(user)

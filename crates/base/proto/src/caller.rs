@@ -1,10 +1,17 @@
 //! Callers, and the commands and queries that carry them.
+//!
+//! On the wire, a command or a query without a caller is the cluster's own, since nodes of version
+//! 0.2.0 send none. Only this module knows that. All other code names a [`Principal`] when it makes
+//! such a message, and asks the message for its principal. The build script marks both messages
+//! `#[non_exhaustive]`, so that other crates cannot write them as literals. Their `Default`, which
+//! prost needs for decoding, has no kind, which makes it invalid.
 
 use std::hash::BuildHasher as _;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
 use hashbrown::DefaultHashBuilder;
+use prost::Message as _;
 
 use crate::internal::v1::{Caller, CallerKind, Command, Query, command, query};
 
@@ -16,6 +23,55 @@ pub enum Principal<'a> {
     Cluster,
     /// A client's request. The caller may be anonymous.
     Client(&'a Caller),
+}
+
+impl<'a> Principal<'a> {
+    /// Reads the field `caller` of a message.
+    #[inline]
+    fn from_field(caller: Option<&'a Caller>) -> Self {
+        match caller {
+            None => Principal::Cluster,
+            Some(caller) => Principal::Client(caller),
+        }
+    }
+
+    /// Returns the field `caller` of a message.
+    #[inline]
+    fn to_field(self) -> Option<Caller> {
+        match self {
+            Principal::Cluster => None,
+            Principal::Client(caller) => Some(caller.clone()),
+        }
+    }
+
+    /// Clones the caller, for work that outlives its message.
+    #[inline]
+    pub fn into_owned(self) -> OwnedPrincipal {
+        match self {
+            Principal::Cluster => OwnedPrincipal::Cluster,
+            Principal::Client(caller) => OwnedPrincipal::Client(caller.clone()),
+        }
+    }
+}
+
+/// A [`Principal`] that owns its caller.
+#[derive(Clone, Debug)]
+pub enum OwnedPrincipal {
+    /// The cluster's own work.
+    Cluster,
+    /// A client's request.
+    Client(Caller),
+}
+
+impl OwnedPrincipal {
+    /// Borrows the principal.
+    #[inline]
+    pub fn as_principal(&self) -> Principal<'_> {
+        match self {
+            OwnedPrincipal::Cluster => Principal::Cluster,
+            OwnedPrincipal::Client(caller) => Principal::Client(caller),
+        }
+    }
 }
 
 impl Caller {
@@ -64,57 +120,114 @@ impl Caller {
 }
 
 impl Command {
-    /// Returns a command that a node sends for itself. No rights are checked.
-    pub fn own(kind: command::Kind) -> Command {
+    /// Returns a command that runs on behalf of `principal`.
+    pub fn new(principal: Principal<'_>, kind: command::Kind) -> Command {
         Command {
             kind: Some(kind),
-            caller: None,
+            caller: principal.to_field(),
         }
+    }
+
+    /// Returns a command that a node sends for itself. No rights are checked.
+    #[inline]
+    pub fn own(kind: command::Kind) -> Command {
+        Command::new(Principal::Cluster, kind)
     }
 
     /// Returns a client's command.
+    #[inline]
     pub fn of(caller: &Caller, kind: command::Kind) -> Command {
-        Command {
-            kind: Some(kind),
-            caller: Some(caller.clone()),
-        }
+        Command::new(Principal::Client(caller), kind)
     }
 
-    /// Returns on whose behalf the command runs. Between nodes, the cluster's own commands are
-    /// those without a caller.
+    /// Returns on whose behalf the command runs.
     #[inline]
     pub fn principal(&self) -> Principal<'_> {
-        self.caller
-            .as_ref()
-            .map_or(Principal::Cluster, Principal::Client)
+        Principal::from_field(self.caller.as_ref())
+    }
+
+    /// Encodes what a command does, without saying for whom. These bytes are for recognising a
+    /// repeated request, and must never be run.
+    #[inline]
+    pub fn encode_kind(kind: Option<command::Kind>) -> Vec<u8> {
+        Command { kind, caller: None }.encode_to_vec()
     }
 }
 
 impl Query {
-    /// Returns a query that a node sends for itself. No rights are checked.
-    pub fn own(kind: query::Kind, consistency: impl Into<i32>) -> Query {
+    /// Returns a query that runs on behalf of `principal`.
+    pub fn new(principal: Principal<'_>, kind: query::Kind, consistency: impl Into<i32>) -> Query {
         Query {
             kind: Some(kind),
             consistency: consistency.into(),
-            caller: None,
+            caller: principal.to_field(),
             reports_reads: false,
         }
     }
 
+    /// Returns a query that a node sends for itself. No rights are checked.
+    #[inline]
+    pub fn own(kind: query::Kind, consistency: impl Into<i32>) -> Query {
+        Query::new(Principal::Cluster, kind, consistency)
+    }
+
     /// Returns a client's query.
+    #[inline]
     pub fn of(caller: &Caller, kind: query::Kind, consistency: impl Into<i32>) -> Query {
-        Query {
-            caller: Some(caller.clone()),
-            ..Query::own(kind, consistency)
+        Query::new(Principal::Client(caller), kind, consistency)
+    }
+
+    /// Returns the same query on behalf of another principal.
+    #[must_use]
+    pub fn with_principal(mut self, principal: Principal<'_>) -> Query {
+        self.caller = principal.to_field();
+        self
+    }
+
+    /// Returns on whose behalf the query runs.
+    #[inline]
+    pub fn principal(&self) -> Principal<'_> {
+        Principal::from_field(self.caller.as_ref())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::v1::{GetRequest, PutRequest, ReadConsistency};
+
+    fn put() -> command::Kind {
+        command::Kind::Put(PutRequest::default())
+    }
+
+    #[test]
+    fn every_principal_survives_the_wire() {
+        let anonymous = Caller::default();
+        let shop = Caller::account("shop");
+        let principals = [
+            Principal::Cluster,
+            Principal::Client(&anonymous),
+            Principal::Client(&shop),
+        ];
+
+        for principal in principals {
+            let sent = Command::new(principal, put()).encode_to_vec();
+            assert_eq!(Command::decode(&sent[..]).unwrap().principal(), principal);
+
+            let get = query::Kind::Get(GetRequest::default());
+            let sent = Query::new(principal, get, ReadConsistency::Stale).encode_to_vec();
+            assert_eq!(Query::decode(&sent[..]).unwrap().principal(), principal);
+
+            assert_eq!(principal.into_owned().as_principal(), principal);
         }
     }
 
-    /// Returns on whose behalf the query runs. Between nodes, the cluster's own queries are those
-    /// without a caller.
-    #[inline]
-    pub fn principal(&self) -> Principal<'_> {
-        self.caller
-            .as_ref()
-            .map_or(Principal::Cluster, Principal::Client)
+    #[test]
+    fn the_clusters_own_command_is_sent_without_a_caller() {
+        let mut kind_alone = Vec::new();
+        put().encode(&mut kind_alone);
+
+        assert_eq!(Command::own(put()).encode_to_vec(), kind_alone);
+        assert_eq!(Command::encode_kind(Some(put())), kind_alone);
     }
 }

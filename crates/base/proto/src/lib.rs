@@ -38,7 +38,7 @@ mod time;
 mod unsent;
 pub mod value;
 
-pub use caller::Principal;
+pub use caller::{OwnedPrincipal, Principal};
 pub use counted::counted;
 pub use failure::Failure;
 pub use hex::{from_hex, hex};

@@ -9,7 +9,7 @@ use cirrus_kv::{Cost, Space, describe};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Lock, LockReceipt, Locked, StoredCommit, reply};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_replication::{CommandResult, Handover, OpenTransaction, RunOutcome, Shard};
 use cirrus_routing::{Router, unexpected};
 use futures::future::join_all;
@@ -251,7 +251,7 @@ impl<'a> Attempt<'a> {
     fn refuse(&mut self, exceeded: ExceededLimit) -> Result<(), Ending> {
         let failure = exceeded.into_failure();
         let command = self.handover.command();
-        let is_from_client = command.caller.is_some();
+        let is_from_client = matches!(command.principal(), Principal::Client(_));
         let wants_trace =
             call_of(command).is_some_and(|call| call.failure_in_response || call.dry_run);
         if is_from_client && !wants_trace {

@@ -543,18 +543,10 @@ fn what_is_wrong_is_refused_with_its_reason_and_field() {
             "{failure}"
         );
     }
-    assert_eq!(
-        validate(
-            &Command {
-                kind: None,
-                caller: None
-            },
-            &Limits::DEFAULT
-        )
-        .unwrap_err()
-        .reason,
-        Reason::InvalidField
-    );
+
+    let without_kind = Command::default();
+    let failure = validate(&without_kind, &Limits::DEFAULT).unwrap_err();
+    assert_eq!(failure.reason, Reason::InvalidField);
 }
 
 #[test]

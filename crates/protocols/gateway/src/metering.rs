@@ -39,7 +39,7 @@ impl Meter {
     }
 
     fn claim(&self) -> Claim<'_> {
-        Claim::of_caller(Some(&self.caller), &self.user)
+        Claim::of_caller(&self.caller, &self.user)
     }
 
     /// Counts the request, after waiting for any debt to be paid. Fails with QUOTA_EXCEEDED or

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use cirrus_guarded_stack::Cause;
 use cirrus_platform::SystemClock;
 use cirrus_proto::internal::v1::{CallerKind, Incident};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Principal, Reason};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -175,9 +175,12 @@ impl Quarantine {
 
     fn new_incident(&self, suspect: &Suspect<'_>, cause: Cause) -> Incident {
         let names_users = !self.settings.encrypts;
-        let caller = suspect
-            .caller
-            .filter(|caller| names_users || caller.kind() != CallerKind::Jwt);
+        let caller = match suspect.principal {
+            Principal::Client(caller) if names_users || caller.kind() != CallerKind::Jwt => {
+                printable(&caller.name)
+            }
+            Principal::Client(_) | Principal::Cluster => String::new(),
+        };
         // Whatever the clocks say, a new incident must not be the first to be forgotten.
         let latest_ms = self
             .incidents
@@ -191,9 +194,7 @@ impl Quarantine {
             at_ms: self.settings.clock.now_ms().max(latest_ms + 1),
             code: suspect.code.name(),
             cause: cause.to_string(),
-            caller: caller
-                .map(|caller| printable(&caller.name))
-                .unwrap_or_default(),
+            caller,
             user: if names_users {
                 printable(suspect.user)
             } else {

@@ -1,5 +1,6 @@
 //! Says whose code is about to run.
 
+use cirrus_proto::Principal;
 use cirrus_proto::internal::v1::{Caller, CallerKind, Fingerprints};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{CallRequest, SqlStatement};
@@ -16,8 +17,8 @@ pub(crate) const NO_CALLER: u64 = 0;
 pub struct Suspect<'a> {
     /// What runs.
     pub code: Code<'a>,
-    /// `None` for the cluster's own work, such as a timer.
-    pub caller: Option<&'a Caller>,
+    /// For whom it runs. A timer, for example, is the cluster's own work.
+    pub principal: Principal<'a>,
     /// The owner of the data; empty if there is no single one.
     pub user: &'a [u8],
 }
@@ -45,7 +46,7 @@ impl<'a> Suspect<'a> {
     pub fn definition(source: &'a [u8]) -> Suspect<'a> {
         Suspect {
             code: Code::Definition(source),
-            caller: None,
+            principal: Principal::Cluster,
             user: b"",
         }
     }
@@ -58,18 +59,16 @@ impl<'a> Suspect<'a> {
             Code::Definition(source) | Code::Script(source) => source,
             _ => self.user,
         };
+        let (caller, end_users) = match self.principal {
+            Principal::Client(caller) => (caller_hash(caller), end_users_hash(caller)),
+            Principal::Cluster => (NO_CALLER, None),
+        };
         Fingerprints {
             code: hash(&[self.code.name().as_bytes()]),
             request: self.code.request_hash(),
             subject: hash(&[subject]),
-            caller: self.caller.map_or(NO_CALLER, |caller| {
-                hash(&[
-                    &caller.kind.to_le_bytes()[..],
-                    &caller.name,
-                    &caller.only_user,
-                ])
-            }),
-            end_users: self.caller.and_then(end_users_hash),
+            caller,
+            end_users,
         }
     }
 }
@@ -112,6 +111,14 @@ impl Code<'_> {
             }
         }
     }
+}
+
+fn caller_hash(caller: &Caller) -> u64 {
+    hash(&[
+        &caller.kind.to_le_bytes()[..],
+        &caller.name,
+        &caller.only_user,
+    ])
 }
 
 /// If a stranger can become such a caller by signing up, identifies all who have done so.

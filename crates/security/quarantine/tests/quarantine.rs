@@ -2,9 +2,9 @@
 #![allow(clippy::unwrap_used)]
 
 use cirrus_platform::SystemClock;
-use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::{Caller, CallerKind, Incident};
 use cirrus_proto::v1::CallRequest;
+use cirrus_proto::{Principal, Reason};
 use cirrus_quarantine::{
     Code, Incidents, Quarantine, QuarantineSettings, Suspect, simulate_faults,
 };
@@ -38,7 +38,7 @@ fn account(name: &'static str) -> Caller {
 fn sql<'a>(caller: &'a Caller, user: &'a [u8]) -> Suspect<'a> {
     Suspect {
         code: Code::Sql(&[]),
-        caller: Some(caller),
+        principal: Principal::Client(caller),
         user,
     }
 }
@@ -59,7 +59,7 @@ fn an_incident_blocks_its_request_and_its_user_but_nobody_else() {
         &quarantine,
         &Suspect {
             code: Code::Call(&call("l.f", "poison")),
-            caller: Some(&shop),
+            principal: Principal::Client(&shop),
             user: b"eve",
         },
     );
@@ -67,7 +67,7 @@ fn an_incident_blocks_its_request_and_its_user_but_nobody_else() {
         quarantine
             .check(&Suspect {
                 code: Code::Call(&request),
-                caller: Some(caller),
+                principal: Principal::Client(caller),
                 user,
             })
             .is_err()
@@ -95,7 +95,7 @@ fn a_procedure_without_arguments_goes_on_for_other_users() {
     };
     let eve = Suspect {
         code: Code::Call(&request),
-        caller: Some(&account("shop")),
+        principal: Principal::Client(&account("shop")),
         user: b"eve",
     };
     crash(&quarantine, &eve);

@@ -15,7 +15,7 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::ValueType;
 use cirrus_proto::v1::{DatabaseDifference, KeyDifference, Moment, UserDifference};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Code, Quarantine, Suspect};
 use cirrus_sql::{DatabaseId, Databases, has_contents_of};
 
@@ -346,7 +346,7 @@ impl DesiredState {
     ) {
         let suspect = Suspect {
             code: Code::Sql(&[]),
-            caller: None,
+            principal: Principal::Cluster,
             user: &self.user,
         };
         for database in &mut difference.databases {

@@ -89,12 +89,7 @@ impl Databases {
                 count_max,
                 slots,
             };
-            let query = match principal {
-                Principal::Cluster => Query::own(query::Kind::SqlList(list), request.consistency),
-                Principal::Client(caller) => {
-                    Query::of(caller, query::Kind::SqlList(list), request.consistency)
-                }
-            };
+            let query = Query::new(principal, query::Kind::SqlList(list), request.consistency);
             match self
                 .router
                 .query(shard_id, &query, deadline, true)

@@ -439,10 +439,8 @@ impl Router {
             request: Some(request.clone()),
             reports_reads: query.reports_reads,
         };
-        Ok(Command {
-            kind: Some(command::Kind::ReadCall(read_call)),
-            caller: query.caller.clone(),
-        })
+        let kind = command::Kind::ReadCall(read_call);
+        Ok(Command::new(query.principal(), kind))
     }
 
     /// Runs a query on another node, which is believed to lead the shard.

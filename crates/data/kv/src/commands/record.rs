@@ -1,5 +1,6 @@
 //! Describes a command for the log, so that the history says where each change came from.
 
+use cirrus_proto::Principal;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
 use cirrus_proto::internal::v1::{Command, CommandRecord, Release};
@@ -22,10 +23,8 @@ pub fn record_of(command: &Command) -> CommandRecord {
         cause: description.properties().cause.into(),
         ..CommandRecord::default()
     };
-    if let Some(caller) = command
-        .caller
-        .as_ref()
-        .filter(|caller| !caller.is_anonymous())
+    if let Principal::Client(caller) = command.principal()
+        && !caller.is_anonymous()
     {
         record.caller = caller.label();
     }

@@ -75,7 +75,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Command, Reply, StoredReply, StoredSession, Table};
 use cirrus_proto::v1::RequestId;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Principal, Reason};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -444,9 +444,9 @@ fn from_before_credentials(
 /// know or guess the client id. Nor can tokens of one account that differ in their rights. A
 /// renewed token has the same rights, and so finds its predecessor's replies.
 fn session_id(command: &Command, id: &RequestId) -> Bytes {
-    let caller = match &command.caller {
-        Some(caller) if !caller.is_anonymous() => caller,
-        _ => return id.client_id.clone(),
+    let caller = match command.principal() {
+        Principal::Client(caller) if !caller.is_anonymous() => caller,
+        Principal::Client(_) | Principal::Cluster => return id.client_id.clone(),
     };
 
     let mut hash = Sha256::new();
@@ -529,11 +529,8 @@ fn remove(transaction: &mut Transaction<'_>, key: Bytes) {
 /// since prost encodes fields in the order of their numbers. Map fields would have no fixed order,
 /// but no command with an id has any.
 fn fingerprint(command: &Command) -> [u8; 32] {
-    let bare = Command {
-        kind: describe(command).without_request_id(),
-        caller: None,
-    };
-    Sha256::digest(bare.encode_to_vec()).into()
+    let kind = describe(command).without_request_id();
+    Sha256::digest(Command::encode_kind(kind)).into()
 }
 
 fn expired(id: &RequestId, session: &StoredSession) -> Failure {

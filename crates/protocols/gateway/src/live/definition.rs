@@ -3,10 +3,10 @@
 use cirrus_auth::needs::{self, Check};
 use cirrus_evaluator::databases::database_id;
 use cirrus_kv::describe_query;
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{Caller, Command, Query, ReadSet, command, query};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{CallRequest, LiveQuery, ReadConsistency, live_query};
+use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Suspect};
 use prost::Message as _;
 
@@ -14,7 +14,7 @@ use crate::shards::Shards;
 
 /// What a runner reads. Subscribers with equal definitions share a runner.
 pub(super) struct Definition {
-    /// Has no caller yet.
+    /// Never runs as it is: [`Definition::routed`] puts it in a caller's name.
     query: Query,
 }
 
@@ -63,10 +63,8 @@ impl Definition {
                 })
             }
         };
-        let query = Query {
-            reports_reads: true,
-            ..Query::own(kind, ReadConsistency::Linearizable)
-        };
+        let mut query = Query::own(kind, ReadConsistency::Linearizable);
+        query.reports_reads = true;
         // Decoded anew, since slices of the request would keep all its other queries in memory.
         Ok(Definition {
             query: Query::decode(&query.encode_to_vec()[..]).map_err(Failure::internal)?,
@@ -97,7 +95,7 @@ impl Definition {
         };
         Suspect {
             code,
-            caller: Some(caller),
+            principal: Principal::Client(caller),
             user: self.user(),
         }
     }
@@ -116,13 +114,8 @@ impl Definition {
             Some(request) => shards.router().shard_of(&request.key)?,
             None => shards.router().shard_of_user(self.user())?,
         };
-        Ok((
-            Query {
-                caller: Some(caller.clone()),
-                ..self.query.clone()
-            },
-            shard_id,
-        ))
+        let query = self.query.clone().with_principal(Principal::Client(caller));
+        Ok((query, shard_id))
     }
 
     /// Returns what the first run will probably read. For SQL, that is certain.

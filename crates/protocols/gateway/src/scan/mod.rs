@@ -139,7 +139,7 @@ impl Scans {
         // A scan of one user counts towards the user's quota. With a token for that user, the
         // replica counts each page instead.
         if let Some(user) = user.filter(|_| context.caller.only_user.is_empty()) {
-            let claim = Claim::of_caller(Some(&context.caller), user);
+            let claim = Claim::of_caller(&context.caller, user);
             drop(
                 self.shards
                     .evaluators()

@@ -155,7 +155,7 @@ impl Session {
     }
 
     fn claim(&self) -> Claim<'_> {
-        Claim::of_caller(Some(self.client().caller()), b"")
+        Claim::of_caller(self.client().caller(), b"")
     }
 
     /// Serves an operation that is safe to repeat.

@@ -4,10 +4,10 @@
 use cirrus_catalog::CATALOG_WAIT;
 use cirrus_kv::Transaction;
 use cirrus_kv::schedules::{self, Next, Tick};
-use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::{RunSchedule, ScheduleTurn, reply};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Schedule, ScheduleRun};
+use cirrus_proto::{Principal, Reason};
 use cirrus_quarantine::{Code, Suspect};
 use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 
@@ -90,7 +90,7 @@ impl ShardEvaluator {
         let before = transaction.savepoint();
         let suspect = Suspect {
             code: Code::Handler(&schedule.procedure),
-            caller: None,
+            principal: Principal::Cluster,
             user: routing_key(&schedule.key),
         };
         // After an abort nothing can be written, so the tick is retried. It is then refused, which

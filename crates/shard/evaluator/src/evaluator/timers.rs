@@ -6,8 +6,8 @@
 
 use cirrus_kv::timers::Timer;
 use cirrus_kv::{Savepoint, Transaction};
-use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::{Caller, RunTimer, TimerOutcome, TimerTurn, reply};
+use cirrus_proto::{Principal, Reason};
 use cirrus_quarantine::{Code, Suspect};
 use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 use tokio::time::Instant;
@@ -39,7 +39,7 @@ pub(super) fn run(
     let anonymous = Caller::default();
     let user = timer.id.user.clone();
     let shares = evaluator.shares.clone();
-    let claim = Claim::of_caller(Some(&anonymous), &user);
+    let claim = Claim::of_caller(&anonymous, &user);
     // Only the first run of a transaction waits for its turn, since the later ones would wait for
     // the debt of the earlier ones.
     let enter = || {
@@ -64,7 +64,7 @@ pub(super) fn run(
     // records it.
     let suspect = Suspect {
         code: Code::Handler(&timer.stored.procedure),
-        caller: None,
+        principal: Principal::Cluster,
         user: &user,
     };
     let attempt = match &request.failure {

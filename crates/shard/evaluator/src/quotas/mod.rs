@@ -16,7 +16,7 @@ use std::time::Duration;
 use cirrus_auth::Policy;
 use cirrus_proto::internal::v1::{Caller, Command, Query};
 use cirrus_proto::v1::Usage;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Code, Suspect};
 use hashbrown::DefaultHashBuilder;
 use parking_lot::Mutex;
@@ -47,34 +47,40 @@ const CPU: usize = 1;
 /// Those for whom a request counts.
 #[derive(Clone, Copy)]
 pub struct Claim<'a> {
-    /// `None` for the node's own requests, which never wait.
-    caller: Option<&'a Caller>,
+    /// The cluster's own requests never wait.
+    principal: Principal<'a>,
     user: &'a [u8],
 }
 
 impl<'a> Claim<'a> {
     /// Returns the claim of a request to one user's data, or with an empty name, to that of many.
-    pub fn of_caller(caller: Option<&'a Caller>, user: &'a [u8]) -> Self {
-        // A token for one user never acts for anybody else, even in a scan.
-        let only_user = || caller.map_or(&[][..], |caller| &caller.only_user);
-        Claim {
-            caller,
-            user: if user.is_empty() { only_user() } else { user },
-        }
+    pub fn new(principal: Principal<'a>, user: &'a [u8]) -> Self {
+        let user = match principal {
+            // A token for one user never acts for anybody else, even in a scan.
+            Principal::Client(caller) if user.is_empty() => &caller.only_user[..],
+            Principal::Client(_) | Principal::Cluster => user,
+        };
+        Claim { principal, user }
+    }
+
+    /// Returns the claim of a client's request.
+    #[inline]
+    pub fn of_caller(caller: &'a Caller, user: &'a [u8]) -> Self {
+        Claim::new(Principal::Client(caller), user)
     }
 
     /// Returns a command's claim.
     pub fn of_command(command: &'a Command) -> Self {
-        Claim::of_caller(
-            command.caller.as_ref(),
+        Claim::new(
+            command.principal(),
             cirrus_kv::describe(command).scope().user(),
         )
     }
 
     /// Returns a query's claim.
     pub fn of_query(query: &'a Query) -> Self {
-        Claim::of_caller(
-            query.caller.as_ref(),
+        Claim::new(
+            query.principal(),
             cirrus_kv::describe_query(query).scope.user(),
         )
     }
@@ -83,7 +89,7 @@ impl<'a> Claim<'a> {
     pub fn suspect(self, code: Code<'a>) -> Suspect<'a> {
         Suspect {
             code,
-            caller: self.caller,
+            principal: self.principal,
             user: self.user,
         }
     }
@@ -95,8 +101,10 @@ impl<'a> Claim<'a> {
 
     /// Whether the caller has a token for one user, and so shares its account with strangers.
     fn is_confined(&self) -> bool {
-        self.caller
-            .is_some_and(|caller| !caller.only_user.is_empty())
+        match self.principal {
+            Principal::Client(caller) => !caller.only_user.is_empty(),
+            Principal::Cluster => false,
+        }
     }
 }
 
@@ -169,10 +177,11 @@ impl Shares {
     }
 
     fn ids(&self, claim: Claim<'_>) -> Ids {
-        let user = || (!claim.user.is_empty()).then(|| self.hasher.hash_one(claim.user));
-        claim
-            .caller
-            .map_or([None; 2], |caller| [caller.share_id(), user()])
+        let Principal::Client(caller) = claim.principal else {
+            return [None; 2];
+        };
+        let user = (!claim.user.is_empty()).then(|| self.hasher.hash_one(claim.user));
+        [caller.share_id(), user]
     }
 
     /// Returns the ledger that holds a request back, and for how long at least.
@@ -306,7 +315,7 @@ impl Shares {
 
     /// Whether a caller's next request would run at once.
     pub fn has_room(&self, caller: &Caller) -> bool {
-        let claim = Claim::of_caller(Some(caller), b"");
+        let claim = Claim::of_caller(caller, b"");
         let ids = self.ids(claim);
         ids == [None; 2]
             || self
@@ -372,9 +381,9 @@ impl Shares {
         let now = Instant::now();
         ledgers[kind].tenant(id, claim.user, now).sums.refused += 1.0;
         metrics::counter!("cirrus_share_refusals_total").increment(1);
-        let who = match claim.caller.filter(|_| kind == CALLERS) {
-            Some(caller) => caller.label(),
-            None => format!("user {}", claim.user.escape_ascii()),
+        let who = match claim.principal {
+            Principal::Client(caller) if kind == CALLERS => caller.label(),
+            _ => format!("user {}", claim.user.escape_ascii()),
         };
         let debt = debt(&ledgers, self.ids(claim), now).map_or(Duration::ZERO, |(_, _, debt)| debt);
         let why = match debt {

@@ -11,7 +11,7 @@ async fn a_user_in_debt_does_not_hold_up_the_callers_other_users() {
     let policy = Policy::default();
     let shop = Caller::account("shop");
     let now = Instant::now();
-    let of = |user| Claim::of_caller(Some(&shop), user);
+    let of = |user| Claim::of_caller(&shop, user);
     let [Some(caller), Some(ada)] = shares.ids(of(b"ada")) else {
         unreachable!()
     };
@@ -55,7 +55,7 @@ fn crowded() -> Arc<Shares> {
 
 fn runs_slowly(shares: &Shares, user: &str) {
     shares.charge(
-        Claim::of_caller(Some(&token(user)), b""),
+        Claim::of_caller(&token(user), b""),
         Duration::from_secs(10),
         true,
         Instant::now(),
@@ -71,7 +71,7 @@ async fn an_accounts_debt_is_paid_by_the_user_who_caused_it() {
     runs_slowly(&shares, "ada");
     let enter = |caller| {
         shares.enter(
-            Claim::of_caller(Some(caller), b""),
+            Claim::of_caller(caller, b""),
             &policy,
             Instant::now() + Duration::from_secs(600),
         )
@@ -99,7 +99,7 @@ async fn one_user_does_not_take_the_last_places_of_its_account() {
     let policy = Policy::default();
     let enter = |user: &str| {
         shares
-            .enter_now(Claim::of_caller(Some(&token(user)), b""), &policy)
+            .enter_now(Claim::of_caller(&token(user), b""), &policy)
             .unwrap()
     };
     let _ada: Vec<_> = (0..20).map(|_| enter("ada")).collect();
@@ -118,7 +118,7 @@ async fn a_stream_gets_its_turn_before_later_requests_and_cannot_keep_it() {
     let shares = crowded();
     let policy = Policy::default();
     let shop = Caller::account("shop");
-    let claim = Claim::of_caller(Some(&shop), b"");
+    let claim = Claim::of_caller(&shop, b"");
     let running = shares.enter_now(claim, &policy).unwrap();
 
     let turn = shares.queue_for_turn(&shop);

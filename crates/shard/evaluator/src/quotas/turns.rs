@@ -28,7 +28,7 @@ struct Head<'s> {
 impl Shares {
     /// Returns how many requests and streams wait before a caller's next request.
     pub fn waiting(&self, caller: &Caller) -> usize {
-        let claim = Claim::of_caller(Some(caller), b"");
+        let claim = Claim::of_caller(caller, b"");
         tenants(self.ids(claim))
             .map(|tenant| waiting_before(&self.ledgers.lock(), claim, tenant))
             .sum()
@@ -49,7 +49,7 @@ impl Shares {
         let _head = tokio::select! {
             biased;
             () = grant.closed() => return,
-            head = self.reach_head(Claim::of_caller(Some(&caller), b"")) => head,
+            head = self.reach_head(Claim::of_caller(&caller, b"")) => head,
         };
 
         let (mut used, in_use) = oneshot::channel();

@@ -10,7 +10,7 @@ use cirrus_proto::internal::v1::{CallWithReads, Query, query_result};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, ReadConsistency};
-use cirrus_proto::{Failure, Principal, Reason};
+use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::{Code, Leak};
 use cirrus_replication::{Shard, SnapshotView, Stopped, is_final};
 use tokio::time::Instant;
@@ -89,7 +89,7 @@ impl ReadCalls {
         let shares = self.context.shares.clone();
         let key = request.key.clone();
         let catalog = self.context.catalog.clone();
-        let caller = query.caller.clone();
+        let principal = query.principal().into_owned();
         let reports_reads = query.reports_reads;
         let is_stale = request.consistency() == ReadConsistency::Stale;
         let quarantine = self.context.quarantine.clone();
@@ -113,11 +113,9 @@ impl ReadCalls {
                 Scope::Keys(&request.key, &request.more_keys),
             );
             let mut transaction = Transaction::isolated(&isolation, head, &limits);
-            let claim = Claim::of_caller(caller.as_ref(), routing_key(&request.key));
+            let principal = principal.as_principal();
+            let claim = Claim::new(principal, routing_key(&request.key));
             shares.check_debt(claim)?;
-            let principal = caller
-                .as_ref()
-                .map_or(Principal::Cluster, Principal::Client);
             let call = |Reader { runner, sql }: &mut Reader| {
                 runner.read(principal, &request, reports_reads, &mut transaction, sql)
             };

@@ -9,9 +9,9 @@ use std::time::Duration;
 use cirrus_kv::named_database;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::sql_commit::Step;
-use cirrus_proto::internal::v1::{Caller, Command, Done, Reply, SqlExecute, reply};
+use cirrus_proto::internal::v1::{Command, Done, Reply, SqlExecute, reply};
 use cirrus_proto::v1::SqlExecuteResponse;
-use cirrus_proto::{Advice, Failure, Reason};
+use cirrus_proto::{Advice, Failure, Principal, Reason};
 use cirrus_sql::{DatabaseId, LARGE_FROM_BYTES, PendingChange, Request};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
@@ -115,7 +115,7 @@ impl LargeChanges {
     }
 
     async fn run_upgrade(&self, shard_id: u32, upgrade: &Upgrade) -> Result<(), Failure> {
-        let target = self.target(shard_id, upgrade.database.clone(), None)?;
+        let target = self.target(shard_id, upgrade.database.clone(), Principal::Cluster)?;
         let _locked = target.lock(&CommitId::default()).await?;
 
         // Only large databases count towards `UPGRADES_MAX`.
@@ -164,7 +164,7 @@ impl LargeChanges {
             return Err(Failure::internal("only Execute is staged"));
         };
         let id = database_id(named_database(cirrus_kv::databases(&command).next())?);
-        let target = self.target(shard_id, id, command.caller.clone())?;
+        let target = self.target(shard_id, id, command.principal())?;
 
         match execute_once(target, execute.clone(), CommitId::of(&command)).await? {
             Some(kind) => Ok(Reply { kind: Some(kind) }),
@@ -176,10 +176,11 @@ impl LargeChanges {
         &self,
         shard_id: u32,
         id: DatabaseId,
-        caller: Option<Caller>,
+        principal: Principal<'_>,
     ) -> Result<Target, Failure> {
         let shard = self.context.catalog.replica(shard_id)?;
-        Target::new(&self.context, &shard, id, caller, Instant::now() + TIMEOUT)
+        let deadline = Instant::now() + TIMEOUT;
+        Target::new(&self.context, &shard, id, principal, deadline)
     }
 }
 

@@ -18,7 +18,7 @@ use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::{
     ReadConsistency, RequestId, SqlConnection, SqlRunRequest, SqlRunResponse, SqlTransactionMode,
 };
-use cirrus_proto::{Advice, Failure, Reason};
+use cirrus_proto::{Advice, Failure, Principal, Reason};
 use cirrus_replication::Shard;
 use cirrus_sql::text::StatementKind;
 use parking_lot::Mutex;
@@ -59,14 +59,18 @@ impl<'r> ConnectionRequest<'r> {
         deadline: Instant,
     ) -> Result<Self, Failure> {
         let id = database_id(named_database(message.database.as_ref())?);
-        let caller = command.caller.clone().unwrap_or_default();
+        let caller = match command.principal() {
+            Principal::Client(caller) => caller.clone(),
+            // A connection is always a client's, so a request without a caller is anonymous.
+            Principal::Cluster => Caller::default(),
+        };
         let kind = match &message.action {
             Some(Action::Statement(statement)) => StatementKind::of(&statement.sql),
             Some(Action::Close(_)) => StatementKind::Rollback,
             Some(Action::Describe(_)) | None => StatementKind::Other,
         };
         let context = &large_changes.context;
-        let target = Target::new(context, shard, id, Some(caller.clone()), deadline)?;
+        let target = Target::new(context, shard, id, Principal::Client(&caller), deadline)?;
 
         Ok(ConnectionRequest {
             large_changes,

@@ -9,11 +9,11 @@ use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::sql_commit::Step;
-use cirrus_proto::internal::v1::{Caller, Command, Done, Reply, SqlCommit, reply};
+use cirrus_proto::internal::v1::{Command, Done, Reply, SqlCommit, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::{RequestId, SlotRange};
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, OwnedPrincipal, Principal, Reason};
 use cirrus_quarantine::{Code, Quarantine};
 use cirrus_replication::{Executed, LocalLock, LockOutcome, OwnedSnapshot, Shard};
 use cirrus_sql::{DatabaseId, PendingChange, PrivateCopy, Schema};
@@ -104,8 +104,8 @@ pub(super) struct Target {
     pub(super) context: Arc<CopyContext>,
     pub(super) shard: Arc<Shard>,
     pub(super) id: DatabaseId,
-    /// `None` for an upgrade, which is the cluster's own work.
-    pub(super) caller: Option<Caller>,
+    /// An upgrade is the cluster's own work, and all other work is a client's.
+    principal: OwnedPrincipal,
     pub(super) deadline: Instant,
     /// How often the user had been erased when the work began.
     pub(super) erasures: u32,
@@ -147,7 +147,7 @@ impl Target {
         context: &Arc<CopyContext>,
         shard: &Arc<Shard>,
         id: DatabaseId,
-        caller: Option<Caller>,
+        principal: Principal<'_>,
         deadline: Instant,
     ) -> Result<Self, Failure> {
         id.check(&context.limits)?;
@@ -156,22 +156,22 @@ impl Target {
             context: context.clone(),
             shard: shard.clone(),
             id,
-            caller,
+            principal: principal.into_owned(),
             deadline,
             erasures,
         })
     }
 
     fn is_upgrade(&self) -> bool {
-        self.caller.is_none()
+        matches!(self.principal, OwnedPrincipal::Cluster)
     }
 
     pub(super) fn claim(&self) -> Claim<'_> {
-        Claim::of_caller(self.caller.as_ref(), &self.id.user)
+        Claim::new(self.principal.as_principal(), &self.id.user)
     }
 
     pub(super) fn permit(&self) -> Result<CopyPermit, Failure> {
-        let tenant = Tenant::of_caller_for_user(self.caller.as_ref(), &self.id.user);
+        let tenant = Tenant::of_principal_for_user(self.principal.as_principal(), &self.id.user);
         Ok(CopyPermit {
             _place: self.context.copies.try_acquire(tenant)?,
             memory: self.context.memory.try_acquire(tenant)?,
@@ -347,22 +347,16 @@ impl Target {
     }
 
     fn command(&self, step: Step, commit_id: &CommitId, reply: Option<reply::Kind>) -> Command {
-        let origin = Command {
-            kind: commit_id.origin.clone(),
-            caller: None,
-        };
         let reply = Reply { kind: reply };
         let commit = SqlCommit {
             request_id: commit_id.request_id.clone(),
-            origin: origin.encode_to_vec().into(),
+            origin: Command::encode_kind(commit_id.origin.clone()).into(),
             reply: reply.encode_to_vec().into(),
             ..self.step_message(step)
         };
 
-        Command {
-            kind: Some(Kind::SqlCommit(Box::new(commit))),
-            caller: self.caller.clone(),
-        }
+        let kind = Kind::SqlCommit(Box::new(commit));
+        Command::new(self.principal.as_principal(), kind)
     }
 
     /// Returns a message with the fields that all steps have.

@@ -8,13 +8,10 @@ use super::*;
 const RESERVE: u64 = 512 << 20;
 
 fn delete(key: &'static str) -> Command {
-    Command {
-        caller: None,
-        kind: Some(Kind::Delete(DeleteRequest {
-            key: key.into(),
-            ..DeleteRequest::default()
-        })),
-    }
+    Command::own(Kind::Delete(DeleteRequest {
+        key: key.into(),
+        ..DeleteRequest::default()
+    }))
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -39,7 +39,7 @@ use cirrus_limiter::{Limiter, Tenant};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Reply, reply};
 use cirrus_proto::v1::CallStep;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::{Failure, Principal, Reason};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -336,14 +336,11 @@ impl Scheduler {
             Some(Kind::Lock(lock)) => lock.users.first().map_or(&[][..], |user| user),
             _ => envelope.user(),
         };
-        match envelope
-            .command
-            .caller
-            .as_ref()
-            .filter(|caller| !caller.is_anonymous())
-        {
-            Some(caller) => Tenant::of_caller_for_user(Some(caller), user),
-            None => Tenant::of_user(user),
+        match envelope.command.principal() {
+            principal @ Principal::Client(caller) if !caller.is_anonymous() => {
+                Tenant::of_principal_for_user(principal, user)
+            }
+            Principal::Client(_) | Principal::Cluster => Tenant::of_user(user),
         }
     }
 
