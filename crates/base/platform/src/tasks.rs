@@ -92,11 +92,10 @@ pub trait Task: Send + 'static {
         let Some(failure) = failure.filter(|_| has_changed) else {
             return;
         };
-        match failure.advice() {
-            Advice::Report | Advice::FixRequest => {
-                tracing::error!(%failure, "{} failed", Self::NAME)
-            }
-            _ => tracing::debug!(%failure, "{} is put off", Self::NAME),
+        if failure.is_permanent() {
+            tracing::error!(%failure, "{} failed", Self::NAME);
+        } else {
+            tracing::debug!(%failure, "{} is put off", Self::NAME);
         }
     }
 }

@@ -18,6 +18,7 @@ pub mod cipher;
 pub mod codec;
 mod counted;
 pub mod failure;
+mod failure_classes;
 pub mod feature_level;
 mod hex;
 pub mod history;

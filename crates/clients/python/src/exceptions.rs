@@ -1,6 +1,6 @@
 //! Converts failures to Python exceptions, whose classes are in `python/cirrus/_errors.py`.
 
-use cirrus_client::{Advice, ClientError};
+use cirrus_client::ClientError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
@@ -16,10 +16,7 @@ fn build<'py>(py: Python<'py>, error: &ClientError) -> PyResult<Bound<'py, PyAny
     }
     let code = error.code_name();
     let may_pass = match &error.failure {
-        Some(failure) => matches!(
-            failure.advice(),
-            Advice::Retry | Advice::RetryElsewhere | Advice::OutcomeUnknown
-        ),
+        Some(failure) => !failure.is_permanent(),
         // No node reported a failure, so only the status code is known.
         None => matches!(code, "UNAVAILABLE" | "DEADLINE_EXCEEDED" | "CANCELLED"),
     };

@@ -369,13 +369,14 @@ impl<'a> Attempt<'a> {
                 });
             }
             // The first failure that will not pass by itself counts, or else the last one.
-            if worst_failure.as_ref().is_none_or(is_temporary) {
+            if worst_failure.as_ref().is_none_or(Failure::suggests_failover) {
                 worst_failure = Some(failure);
             }
         }
 
+        // A failover may soon pass by itself. The client should know of any other failure.
         match worst_failure {
-            Some(failure) if is_temporary(&failure) => Err(Ending::Unavailable(failure)),
+            Some(failure) if failure.suggests_failover() => Err(Ending::Unavailable(failure)),
             Some(failure) => Err(Ending::failed(failure)),
             None if lost.is_some() => Err(Ending::Conflict(lost)),
             None => Ok(()),
@@ -406,15 +407,6 @@ fn decision_after(result: &CommandResult, commit: Option<Box<StoredCommit>>) -> 
         (Err(failure), None) if failure.reason == Reason::OutcomeUnknown => Decision::Unknown,
         (_, None) => Decision::Aborted,
     }
-}
-
-/// Whether another shard's failure may soon pass by itself. Otherwise the client should know of it.
-fn is_temporary(failure: &Failure) -> bool {
-    use Reason::{DeadlineExceeded, NoLeader, NotLeader, NotReady, OutcomeUnknown, ShuttingDown};
-    matches!(
-        failure.reason,
-        NoLeader | NotLeader | NotReady | ShuttingDown | OutcomeUnknown | DeadlineExceeded
-    )
 }
 
 fn describe_round(locks: &BTreeMap<u32, Lock>) -> String {

@@ -287,7 +287,7 @@ impl<'r> RequestRun<'r> {
     fn is_ended_by(&self, failure: &Failure, transaction: &Transaction<'_>) -> bool {
         let must_run_elsewhere =
             self.mode == RunMode::Read || transaction.scheduling().needs_own_thread();
-        must_run_elsewhere || matches!(failure.reason, Reason::Internal | Reason::NotReady)
+        must_run_elsewhere || failure.is_node_fault()
     }
 
     /// Whether the request has done enough, and takes no further unit.

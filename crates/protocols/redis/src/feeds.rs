@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_proto::v1::{KeyValuePair, WatchRequest};
-use cirrus_proto::{Advice, Failure, Reason};
+use cirrus_proto::{Failure, Reason};
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
 use hashbrown::HashMap;
@@ -147,7 +147,7 @@ impl Feeds {
             while let Some(message) = messages.next().await {
                 let message = match message {
                     Ok(message) => message,
-                    Err(failure) if is_permanent(&failure) => return Err(failure),
+                    Err(failure) if failure.is_permanent() => return Err(failure),
                     Err(_) => break,
                 };
                 if message.position.is_empty() {
@@ -165,10 +165,6 @@ impl Feeds {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
-}
-
-fn is_permanent(failure: &Failure) -> bool {
-    matches!(failure.advice(), Advice::FixRequest | Advice::Report)
 }
 
 /// Wakes the stream's connections only the first time.

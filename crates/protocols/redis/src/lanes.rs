@@ -25,7 +25,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::RedisExecute;
 use cirrus_proto::v1::{RedisResult, RedisScript, RedisUnit};
-use cirrus_proto::{Advice, Failure, Reason};
+use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::{Error, Kind, Reply, names};
 use hashbrown::HashMap;
 use parking_lot::Mutex;
@@ -126,7 +126,7 @@ impl Lanes {
 
         // Another unit may be the cause: a deletion must succeed although a neighbour exceeds the
         // quota. So the first unit gets a request of its own.
-        if failure.advice() == Advice::FixRequest || failure.reason == Reason::DiskFull {
+        if failure.is_rejection() {
             return match Box::pin(self.execute(vec![&units[0]])).await {
                 Ok(results) => Ok(results),
                 Err(failure) => Ok(vec![aborted_result(failure, units)?]),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_client::v1::SqlDatabase;
-use cirrus_client::{Advice, Client, ClientError, Reason};
+use cirrus_client::{Client, ClientError, Reason};
 use futures::stream::{self, StreamExt as _};
 
 use super::keys::is_refused;
@@ -251,15 +251,11 @@ impl Databases {
 
 /// Returns whether another attempt may succeed.
 fn may_pass(error: &ClientError) -> bool {
-    error.outcome_unknown
-        || match error.reason() {
-            Some(reason) => matches!(
-                reason.advice(),
-                Advice::Retry | Advice::RetryElsewhere | Advice::OutcomeUnknown
-            ),
-            // An error without a reason means that no node has answered.
-            None => true,
-        }
+    match &error.failure {
+        Some(failure) => error.outcome_unknown || !failure.is_permanent(),
+        // An error without a failure means that no node has answered.
+        None => true,
+    }
 }
 
 impl Sink<DatabaseFile> for Databases {

@@ -141,16 +141,9 @@ impl AttemptError {
     pub(crate) fn suggests_stale_map(&self) -> bool {
         match self {
             AttemptError::NotSent(_) | AttemptError::Lost(_) | AttemptError::TimedOut(_) => true,
-            AttemptError::Failed(failure) => matches!(
-                failure.reason,
-                Reason::NotLeader
-                    | Reason::NoLeader
-                    | Reason::NotReady
-                    | Reason::ShuttingDown
-                    | Reason::OutcomeUnknown
-                    | Reason::DeadlineExceeded
-                    | Reason::CrossShard
-            ),
+            AttemptError::Failed(failure) => {
+                failure.suggests_failover() || failure.reason == Reason::CrossShard
+            }
             AttemptError::Foreign(code, _) => *code == Code::Unavailable,
         }
     }

@@ -22,7 +22,7 @@ use cirrus_proto::internal::v1::{
     ArchiveEnd, BackupTarget, Blank, LostNodes, Membership, ShardLayout, Survivor, VoterSet,
 };
 use cirrus_proto::v1::{RecoverRequest, RecoverResponse, ShardRecovery};
-use cirrus_proto::{Advice, CATALOG_SHARD, Failure, Reason};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::{Recipient, Replication};
 use cirrus_routing::{ClusterView, Router};
 use futures::future::BoxFuture;
@@ -235,7 +235,7 @@ impl Recovery {
             .ask_catalog_leader(Kind::GiveUp(lost.clone()))
             .await
         {
-            if matches!(failure.advice(), Advice::FixRequest | Advice::Report)
+            if failure.is_permanent()
                 || Instant::now() + PAUSE >= deadline
             {
                 return Err(failure);

@@ -11,7 +11,7 @@ use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{SqlAdvanceRollout, StoredRollout};
 use cirrus_proto::v1::{SlotRange, SqlDatabase, SqlListRequest};
-use cirrus_proto::{Advice, CATALOG_SHARD, Failure, Principal, Reason};
+use cirrus_proto::{CATALOG_SHARD, Failure, Principal, Reason};
 use cirrus_replication::Replication;
 use cirrus_routing::{Databases, Router};
 use futures::future::join_all;
@@ -159,9 +159,7 @@ impl RolloutRunner {
                             failure.reason,
                             Reason::DatabaseNotFound | Reason::ChangeRefused
                         ) => {}
-                    Err(failure)
-                        if matches!(failure.advice(), Advice::FixRequest | Advice::Report) =>
-                    {
+                    Err(failure) if failure.is_permanent() => {
                         tracing::warn!(
                             dbname = database.dbname,
                             reason = failure.reason.as_str(),

@@ -15,7 +15,7 @@ use cirrus_proto::internal::v1::{
     BackupTarget, Base, Command, NoteArchive, ShardArchiving, execute_request, execute_response,
 };
 use cirrus_proto::v1::NodeDetails;
-use cirrus_proto::{Advice, CATALOG_SHARD, Failure, Reason, time_with_ms};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason, time_with_ms};
 use cirrus_replication::{Node, Replication, Shard, StateView};
 use cirrus_routing::{ClusterView, PeerClient, REQUEST_TIMEOUT};
 use futures::future::BoxFuture;
@@ -125,8 +125,7 @@ impl Archiver {
 }
 
 pub(super) fn is_problem(failure: &Failure) -> bool {
-    failure.reason == Reason::ArchiveUnavailable
-        || matches!(failure.advice(), Advice::Report | Advice::FixRequest)
+    failure.reason == Reason::ArchiveUnavailable || failure.is_permanent()
 }
 
 pub(super) async fn note(

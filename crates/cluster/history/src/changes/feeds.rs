@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cirrus_proto::internal::v1::{LogCursor, LogSegment};
-use cirrus_proto::{Advice, Failure, Reason};
+use cirrus_proto::{Failure, Reason};
 use cirrus_replication::LogTail;
 use cirrus_routing::ReplicaReader;
 use parking_lot::Mutex;
@@ -22,18 +22,13 @@ const FAILING_MAX: Duration = Duration::from_secs(5);
 /// After this long without entries, a feed checks that its replica is not cut off.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// Whether a failure may pass by itself.
-pub(super) fn is_transient(failure: &Failure) -> bool {
-    matches!(failure.advice(), Advice::Retry | Advice::RetryElsewhere)
-}
-
 /// Returns a failure to read a shard, unless it is worth another attempt.
 pub(super) fn tolerate(
     failure: Failure,
     failing_since: &mut Option<Instant>,
 ) -> Result<(), Failure> {
     let is_recent = failing_since.get_or_insert_with(Instant::now).elapsed() <= FAILING_MAX;
-    if is_transient(&failure) && is_recent {
+    if failure.is_safe_to_retry() && is_recent {
         Ok(())
     } else {
         Err(failure)

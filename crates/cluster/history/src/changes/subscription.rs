@@ -21,7 +21,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::feeds::{Feeds, READ_PAUSE, RETRY_PAUSE, is_transient, recovered, tolerate};
+use super::feeds::{Feeds, READ_PAUSE, RETRY_PAUSE, recovered, tolerate};
 use super::filter::Filter;
 use super::position;
 use super::shard_feed::Subscriber;
@@ -363,7 +363,7 @@ impl Subscription {
         {
             Some(Ok(Some(entries))) => return Ok(Some(entries)),
             // The feed has tried for long enough.
-            Some(Err(failure)) if is_transient(&failure) => return Err(failure),
+            Some(Err(failure)) if failure.is_safe_to_retry() => return Err(failure),
             // The archive may have what the logs have lost.
             Some(Err(_)) => *subscriber = None,
             Some(Ok(None)) | None => {}

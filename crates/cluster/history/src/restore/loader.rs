@@ -8,7 +8,7 @@ use bytes::Bytes;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Effect, Load, reply};
 use cirrus_proto::v1::RequestId;
-use cirrus_proto::{Advice, Failure, ShardMap};
+use cirrus_proto::{Failure, ShardMap};
 use cirrus_replication::Executed;
 use cirrus_routing::{REQUEST_TIMEOUT, Router};
 use prost::Message as _;
@@ -135,7 +135,7 @@ impl<'n> Loader<'n> {
             {
                 Ok(executed) => return Ok(executed.value),
                 Err(failure)
-                    if matches!(failure.advice(), Advice::FixRequest | Advice::Report)
+                    if failure.is_permanent()
                         || Instant::now() >= gives_up =>
                 {
                     return Err(failure);

@@ -27,7 +27,7 @@ use cirrus_proto::internal::v1::{Command, LogCursor, RestoreUser};
 use cirrus_proto::v1::{
     Moment, Partners, RestoreUsersRequest, RestoreUsersResponse, UserDifference, UserToRestore,
 };
-use cirrus_proto::{Advice, Failure, Reason};
+use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Quarantine;
 use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, Router};
 use cirrus_sql::DatabaseId;
@@ -362,18 +362,16 @@ impl UserRestore {
             may_have_happened |= failure.reason == Reason::OutcomeUnknown;
             let has_time =
                 Instant::now() < *gives_up.get_or_insert_with(|| Instant::now() + RETRIES_TIMEOUT);
-            match (failure.reason, failure.advice()) {
-                (Reason::ConditionFailed, _) if has_time => {}
+            match failure.reason {
+                Reason::ConditionFailed if has_time => {}
                 // A late copy of a command must not touch the pages of the next attempt, so these
                 // get another token.
-                (_, Advice::Retry | Advice::RetryElsewhere | Advice::OutcomeUnknown)
-                    if has_time =>
-                {
+                _ if has_time && !failure.is_permanent() => {
                     tokens.insert(0, new_token());
                     staged = Staged::default();
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
-                (reason, _) => {
+                reason => {
                     let hint = if reason == Reason::ConditionFailed {
                         ", again and again: stop its writers for a moment"
                     } else {

@@ -123,8 +123,7 @@ impl Router {
         Box::pin(async move {
             self.learn_split(&failure);
 
-            // After these two reasons, the request has had no effect, so a retry is safe.
-            if !matches!(failure.reason, Reason::NotLeader | Reason::NoLeader) {
+            if !failure.has_missed_leader() {
                 return Err(failure);
             }
             self.learn_leader(shard_id, &failure);

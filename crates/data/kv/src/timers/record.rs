@@ -6,7 +6,7 @@ use cirrus_proto::internal::v1::{
     Effect, StoredMessageQueue, StoredTimer, StoredTimerUsage, Table, TimerOutcome,
 };
 use cirrus_proto::v1::{self, CallRequest, LuaValue, TimerId, TimerState, Trigger};
-use cirrus_proto::{Advice, Failure, Reason};
+use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
 use super::{ATTEMPTS_MAX, USER_BYTES_MAX, USER_COUNT_MAX};
@@ -206,7 +206,7 @@ impl Timer {
     /// Records a failure, and chooses the time of the next attempt. A failure that passes by itself
     /// does not count as an attempt.
     pub fn fail(mut self, tx: &mut Transaction<'_>, mut failure: Failure) -> TimerOutcome {
-        let counts = matches!(failure.advice(), Advice::FixRequest | Advice::Report);
+        let counts = failure.is_permanent();
         self.stored.attempts += u32::from(counts);
         let (outcome, state, due_at_ms) = match self.stored.attempts {
             _ if !counts => {

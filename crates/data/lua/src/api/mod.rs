@@ -242,7 +242,7 @@ impl<'a, 'v> Access<'a, 'v> {
                 let text = failure.to_string();
                 // These are failures of the node, not errors in the statement or key, so no script
                 // should continue after them.
-                if matches!(failure.reason, Reason::Internal | Reason::NotReady) {
+                if failure.is_node_fault() {
                     self.fault = Some(failure.clone());
                 }
                 self.raised = Some((text.clone(), failure));

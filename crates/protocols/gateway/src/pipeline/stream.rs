@@ -337,13 +337,9 @@ where
         let number = pending.number;
         let response = match (result, operation) {
             (Ok(response), _) => response,
-            (
-                Err(Failure {
-                    reason: Reason::NoLeader | Reason::NotLeader,
-                    ..
-                }),
-                Some(operation),
-            ) if self.has_moved(&pending, &operation) => {
+            (Err(failure), Some(operation))
+                if failure.has_missed_leader() && self.has_moved(&pending, &operation) =>
+            {
                 self.hold(Some(runner), pending, operation);
                 return self.advance(shard_id);
             }

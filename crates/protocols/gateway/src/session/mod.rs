@@ -235,7 +235,7 @@ async fn retrying<T, F: Future<Output = Result<T, Failure>>>(
             unknown = Some(Failure::new(Reason::OutcomeUnknown, &failure.message));
         }
         let next = Instant::now() + failure.retry_after.unwrap_or(RETRY_PAUSE);
-        if matches!(failure.advice(), Advice::FixRequest | Advice::Report)
+        if failure.is_permanent()
             || failure.reason == Reason::DiskFull
             || next >= gives_up
         {

@@ -16,7 +16,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::v1::{
     SlotRange, SqlCell, SqlColumn, SqlQueryAllRequest, SqlQueryAllResponse, SqlResult, sql_cell,
 };
-use cirrus_proto::{Advice, Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_routing::ClusterView;
 use cirrus_sql::{DatabaseId, Statement, Summary};
 use futures::StreamExt as _;
@@ -229,7 +229,7 @@ impl FleetQuery {
                 Ok(Some(query_result::Kind::SqlQueryAll(page))) => return Ok(Some(page)),
                 Ok(_) => return Err(mismatched_reply()),
                 Err(failure)
-                    if matches!(failure.advice(), Advice::Retry | Advice::RetryElsewhere)
+                    if failure.is_safe_to_retry()
                         && Instant::now() < deadline =>
                 {
                     tokio::time::sleep(RETRY_PAUSE).await;

@@ -4,10 +4,10 @@
 use cirrus_catalog::CATALOG_WAIT;
 use cirrus_kv::Transaction;
 use cirrus_kv::schedules::{self, Next, Tick};
+use cirrus_proto::Principal;
 use cirrus_proto::internal::v1::{RunSchedule, ScheduleTurn, reply};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{Schedule, ScheduleRun};
-use cirrus_proto::{Principal, Reason};
 use cirrus_quarantine::{Code, Suspect};
 use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 
@@ -105,11 +105,7 @@ impl ShardEvaluator {
 
         let (library_version, outcome) = match ticked {
             Ok(ended) => ended,
-            Err(Stopped::Failed(failure))
-                if !matches!(failure.reason, Reason::NotReady | Reason::Internal) =>
-            {
-                (0, Err(failure))
-            }
+            Err(Stopped::Failed(failure)) if !failure.is_node_fault() => (0, Err(failure)),
             Err(stopped) => return Err(stopped),
         };
         let run = ScheduleRun {

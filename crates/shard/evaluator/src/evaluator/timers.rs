@@ -6,8 +6,8 @@
 
 use cirrus_kv::timers::Timer;
 use cirrus_kv::{Savepoint, Transaction};
+use cirrus_proto::Principal;
 use cirrus_proto::internal::v1::{Caller, RunTimer, TimerOutcome, TimerTurn, reply};
-use cirrus_proto::{Principal, Reason};
 use cirrus_quarantine::{Code, Suspect};
 use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 use tokio::time::Instant;
@@ -74,9 +74,7 @@ pub(super) fn run(
                 attempt(evaluator, &timer, claim, transaction, before)
             })? {
                 // These are problems of the node, after which nothing can be written.
-                Err(Stopped::Failed(failure))
-                    if matches!(failure.reason, Reason::NotReady | Reason::Internal) =>
-                {
+                Err(Stopped::Failed(failure)) if failure.is_node_fault() => {
                     return Err(failure.into());
                 }
                 attempt => attempt,

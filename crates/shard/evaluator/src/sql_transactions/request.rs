@@ -431,9 +431,7 @@ impl ConnectionRequest<'_> {
             }
             // Any other reply is that of an earlier attempt, which has used the id first.
             Ok(earlier_reply) => Ok(self.replay(connection, earlier_reply)),
-            Err(failure)
-                if failure.advice() == Advice::FixRequest || failure.reason == Reason::DiskFull =>
-            {
+            Err(failure) if failure.is_rejection() => {
                 let old_tables = connection.temporary_tables.as_ref();
                 Ok(refusal(between_transactions(&state, old_tables), failure))
             }

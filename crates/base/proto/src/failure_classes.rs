@@ -1,0 +1,86 @@
+//! The classes of failures by which nodes and clients decide whether to try again.
+
+use crate::{Advice, Failure, Reason};
+
+impl Failure {
+    /// Whether waiting does not help: the request is wrong, or the node has an error. All other
+    /// failures may pass by themselves, but their request may have taken effect.
+    pub fn is_permanent(&self) -> bool {
+        matches!(self.advice(), Advice::FixRequest | Advice::Report)
+    }
+
+    /// Whether the failure may pass by itself, and the request has had no effect. Even a write
+    /// without a request id can then be sent again.
+    pub fn is_safe_to_retry(&self) -> bool {
+        matches!(self.advice(), Advice::Retry | Advice::RetryElsewhere)
+    }
+
+    /// Whether the request is refused for what it asks: it is wrong, or needs space on disks that
+    /// are nearly full. A different request may succeed at once.
+    pub fn is_rejection(&self) -> bool {
+        self.advice() == Advice::FixRequest || self.reason == Reason::DiskFull
+    }
+
+    /// Whether the request has not reached its shard's leader, and so has had no effect.
+    pub fn has_missed_leader(&self) -> bool {
+        matches!(self.reason, Reason::NotLeader | Reason::NoLeader)
+    }
+
+    /// Whether this is how requests fail while a shard changes its leader, or a node starts or
+    /// stops. Unlike a limit or a quota, that is usually over soon.
+    pub fn suggests_failover(&self) -> bool {
+        matches!(
+            self.reason,
+            Reason::NotLeader
+                | Reason::NoLeader
+                | Reason::NotReady
+                | Reason::ShuttingDown
+                | Reason::OutcomeUnknown
+                | Reason::DeadlineExceeded
+        )
+    }
+
+    /// Whether a command has failed because of the node that evaluates it. Such a failure says
+    /// nothing about the command, so it must not become its result.
+    pub fn is_node_fault(&self) -> bool {
+        matches!(self.reason, Reason::Internal | Reason::NotReady)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn all_failures() -> impl Iterator<Item = Failure> {
+        Reason::ALL.iter().map(|reason| Failure::new(*reason, ""))
+    }
+
+    #[test]
+    fn only_an_unknown_outcome_is_neither_permanent_nor_safe_to_retry() {
+        for failure in all_failures() {
+            if failure.reason == Reason::OutcomeUnknown {
+                assert!(!failure.is_permanent() && !failure.is_safe_to_retry());
+            } else {
+                assert_ne!(
+                    failure.is_permanent(),
+                    failure.is_safe_to_retry(),
+                    "{failure}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_request_that_has_missed_the_leader_is_safe_to_retry() {
+        for failure in all_failures().filter(Failure::has_missed_leader) {
+            assert!(failure.is_safe_to_retry(), "{failure}");
+        }
+    }
+
+    #[test]
+    fn a_failover_is_never_permanent() {
+        for failure in all_failures().filter(Failure::suggests_failover) {
+            assert!(!failure.is_permanent(), "{failure}");
+        }
+    }
+}
