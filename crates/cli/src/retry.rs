@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-const PAUSE: Duration = Duration::from_millis(500);
+use cirrus_platform::retry::RetryPolicy;
+
+const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(500));
 
 /// Repeats `attempt` as long as its error `may_pass`. Reports each error that differs from the one
 /// before.
@@ -12,6 +14,7 @@ pub(crate) async fn retry_while<T, E: std::fmt::Debug>(
     report: impl Fn(&E),
     attempt: impl AsyncFn() -> Result<T, E>,
 ) -> Result<T, E> {
+    let mut retries = RETRY.start();
     let mut reported = String::new();
     loop {
         match attempt().await {
@@ -24,6 +27,6 @@ pub(crate) async fn retry_while<T, E: std::fmt::Debug>(
             }
             outcome => return outcome,
         }
-        tokio::time::sleep(PAUSE).await;
+        retries.pause().await;
     }
 }

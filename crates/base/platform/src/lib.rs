@@ -11,6 +11,7 @@ pub mod cpu_clock;
 mod disk;
 mod faulty_disk;
 mod resource_limits;
+pub mod retry;
 mod system_disk;
 pub mod tasks;
 pub mod threads;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::{
     DescribeReplicaResponse, HashReplicaRequest, HashReplicaResponse,
 };
@@ -22,16 +23,16 @@ use tokio::sync::Semaphore;
 
 use crate::status::LocalStatus;
 
-/// How many indexes to try before giving up.
-const ATTEMPTS: u32 = 8;
+/// Each attempt tries another index.
+const RETRY: RetryPolicy = RetryPolicy::linear(Duration::from_millis(100)).with_attempts_max(8);
+/// When a caller may ask again while this node hashes another replica.
+const BUSY_RETRY_AFTER: Duration = Duration::from_millis(100);
 /// How long to watch a shard to measure how fast its log grows.
 const WATCH: Duration = Duration::from_millis(100);
 /// Time limit for an entry to get from the leader's log to the slowest replica's state.
 const APPLY_WAIT: Duration = Duration::from_secs(3);
 /// Time limit for hashing a replica.
 const HASH_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The pause before the next attempt. It is multiplied by the number of attempts so far.
-const PAUSE: Duration = Duration::from_millis(100);
 /// Maximum time for which [`Verifier::hash_replica`] waits for the requested entry, even if the
 /// request allows more.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -114,7 +115,7 @@ impl Verifier {
                 Reason::TooManyRequests,
                 "the node hashes another replica, one at a time",
             )
-            .retry_after(PAUSE)
+            .retry_after(BUSY_RETRY_AFTER)
         })?;
         let wait = Duration::from_millis(request.wait_ms).min(WAIT_MAX);
         let hashed = shard
@@ -138,13 +139,13 @@ impl Verifier {
         bytes_per_second: u64,
         silent: &mut BTreeMap<u64, Failure>,
     ) -> VerifyResponse {
-        let mut attempt = 1;
+        let mut retries = RETRY.start();
         loop {
             let before = self.replicas(shard_id, silent).await;
             tokio::time::sleep(WATCH).await;
             let replicas = self.replicas(shard_id, silent).await;
             let grown = replicas.applied_index.saturating_sub(before.applied_index);
-            let log_index = replicas.applied_index + grown * 2 * u64::from(attempt);
+            let log_index = replicas.applied_index + grown * 2 * u64::from(retries.attempt());
             let asked = replicas
                 .nodes
                 .into_iter()
@@ -166,11 +167,10 @@ impl Verifier {
                     Reason::DeadlineExceeded | Reason::TooManyRequests
                 ),
             };
-            if attempt >= ATTEMPTS || !hashed.iter().any(|(_, hashed)| missed(hashed)) {
+            if !retries.can_retry() || !hashed.iter().any(|(_, hashed)| missed(hashed)) {
                 return compare(shard_id, log_index, hashed);
             }
-            tokio::time::sleep(PAUSE * attempt).await;
-            attempt += 1;
+            retries.pause().await;
         }
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::transactions::commits;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::tasks::log_failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
@@ -20,7 +21,7 @@ use tokio::time::Instant;
 
 /// A command is sent again after this time, since its connection may have been lost in silence.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(100)).without_margin();
 /// After this time, the rest is left to the [`Resolver`](crate::Resolver)s, so that a failed shard
 /// does not pile up tasks here.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -139,17 +140,17 @@ impl Completion {
     /// commit record.
     pub(crate) async fn finish(&self, home: &Shard, unfinished: &Unfinished) {
         let mut unfinished = unfinished.clone();
-        let gives_up_at = Instant::now() + FINISH_TIMEOUT;
+        let mut retries = RETRY.start_until(Instant::now() + FINISH_TIMEOUT);
         loop {
             let deadline = Instant::now() + COMMAND_TIMEOUT;
             let is_released = self.try_release(&mut unfinished, deadline).await;
             if is_released {
                 break;
             }
-            if Instant::now() >= gives_up_at {
+            if !retries.can_retry() {
                 return;
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            retries.pause().await;
         }
 
         if matches!(unfinished.decision, Decision::Committed(_)) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cirrus_kv::describe;
 use cirrus_kv::transactions::Contested;
+use cirrus_platform::retry::{Retries, RetryPolicy};
 use cirrus_platform::tasks::Tasks;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{CommandResult, Handover, Replication, Shard};
@@ -21,7 +22,7 @@ use crate::home_queue::HomeQueue;
 use crate::progress::{Progress, RestartCause, describe_metrics};
 
 /// How long a transaction pauses after a shard has failed to answer.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50));
 /// A transaction that begins again waits this long at most for its releases. Later ones do no harm.
 const RELEASE_WAIT: Duration = Duration::from_millis(200);
 
@@ -132,6 +133,7 @@ impl Coordinator {
     ) -> CommandResult {
         let mut first_locks = handover.needs.by_shard(&*self.router.shard_map()?);
         let mut contested = Contested::default();
+        let mut retries = RETRY.start_until(handover.deadline());
         loop {
             let limits = self.cluster.limits();
             let mut attempt = Attempt::open(&self.router, home, handover, &contested, limits)?;
@@ -166,25 +168,25 @@ impl Coordinator {
                 unfinished.push(closed);
             }
 
-            pause_before_restart(&cause, handover.deadline()).await?;
+            pause_before_restart(&cause, &mut retries).await?;
         }
     }
 }
 
 /// Waits until the next attempt may begin. Fails at once if the deadline would have passed by then.
-async fn pause_before_restart(cause: &RestartCause, deadline: Instant) -> Result<(), Failure> {
+async fn pause_before_restart(cause: &RestartCause, retries: &mut Retries) -> Result<(), Failure> {
     match cause {
         RestartCause::Conflict => {
-            if Instant::now() >= deadline {
+            if !retries.has_time_for(Duration::ZERO) {
                 return Err(deadline_passed("it waited for locks"));
             }
         }
         RestartCause::Unavailable(failure) => {
-            if Instant::now() + RETRY_PAUSE >= deadline {
+            if !retries.can_retry() {
                 let activity = format!("it waited for another shard: {}", failure.message);
                 return Err(deadline_passed(&activity));
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            retries.pause().await;
         }
     }
     Ok(())

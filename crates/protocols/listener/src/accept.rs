@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::LINK_FIRST_BYTE;
 use cirrus_tls::{Listener, Tls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -22,7 +23,7 @@ use super::transport::Opened;
 
 /// How long to wait after a connection could not be accepted, for example because the process has
 /// no file descriptors left.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(100));
 
 /// Maximum number of connections that have sent their first byte and wait for the gRPC server to
 /// take them over.
@@ -65,6 +66,7 @@ impl Connections {
     /// that its peer gets an error. If the connection were left in the listener's queue, the node
     /// would seem to hang.
     pub(crate) async fn next(&mut self) -> (Connection, SocketAddr) {
+        let mut retries = ACCEPT_RETRY.start();
         loop {
             let accepted = tokio::select! {
                 accepted = self.listener.accept() => accepted,
@@ -78,7 +80,7 @@ impl Connections {
                 Err(error) => {
                     if !is_of_one_connection(&error) {
                         tracing::warn!(%error, "cannot accept a connection");
-                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                        retries.pause().await;
                     }
                     continue;
                 }

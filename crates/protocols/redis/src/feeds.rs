@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::v1::{KeyValuePair, WatchRequest};
 use cirrus_proto::{Failure, Reason};
 use futures::future::BoxFuture;
@@ -16,7 +17,7 @@ use tokio::sync::watch;
 
 use crate::backend::Backend;
 
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50));
 
 /// Gets each changed key, in order.
 pub(crate) type Sink = Arc<dyn Fn(KeyValuePair) -> BoxFuture<'static, ()> + Send + Sync>;
@@ -142,6 +143,7 @@ impl Feeds {
             prefix: prefix.clone(),
             ..WatchRequest::default()
         };
+        let mut retries = RETRY.start();
         loop {
             let mut messages = self.backend.watch(request.clone()).await?;
             while let Some(message) = messages.next().await {
@@ -162,7 +164,7 @@ impl Feeds {
                     }
                 }
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            retries.pause().await;
         }
     }
 }

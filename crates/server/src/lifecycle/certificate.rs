@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cirrus_http::host_of;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::v1::EnrollRequest;
 use cirrus_proto::v1::security_client::SecurityClient;
 use cirrus_proto::{Advice, Failure};
@@ -17,7 +18,7 @@ use crate::config::validation::is_unspecified;
 use crate::error::ServeError;
 
 const ENROLL_BOUND: Duration = Duration::from_secs(10);
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const ENROLL_RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(500));
 
 fn unusable(problem: impl ToString) -> ServeError {
     ServeError::Security(problem.to_string())
@@ -137,6 +138,7 @@ async fn enroll(config: &ServerConfig, files: &Files) -> Result<(), ServeError> 
         public_key: key.public.clone(),
         hosts: hosts(config),
     };
+    let mut retries = ENROLL_RETRY.start();
     let mut logged = String::new();
     loop {
         let mut refusal = None;
@@ -172,6 +174,6 @@ async fn enroll(config: &ServerConfig, files: &Files) -> Result<(), ServeError> 
             tracing::warn!(problem, "has no certificate yet");
             logged = problem;
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        retries.pause().await;
     }
 }

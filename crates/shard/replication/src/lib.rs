@@ -63,7 +63,6 @@ pub use shard::transactions::{Contention, ContentionMeter, Handover, OpenTransac
 pub use shard::{LeaderView, LockOutcome, LogTail, Shard, ShardReport, Submitted};
 pub use state_view::{MemoryView, OwnedSnapshot, SnapshotView, StateView};
 pub use timing::Timing;
-pub use transport::backoff::Backoff;
 pub use transport::channel::{Windows, channel};
 pub use transport::node_channels::{NodeChannel, NodeChannels, Recipient};
 pub use transport::wire::{MESSAGE_BYTES_MAX, fuzz_link};

@@ -3,13 +3,16 @@
 use std::io;
 use std::time::Duration;
 
+use cirrus_platform::retry::RetryPolicy;
 use serde::Serialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::dev_socket::{DevCluster, LINE_TIMEOUT, Started};
+
+const ACCEPT_RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(100));
 
 /// The id of a node that should be started, and where the answer goes.
 pub(super) type StartRequest = (u64, oneshot::Sender<Started>);
@@ -20,6 +23,7 @@ pub(super) async fn serve(
     cluster: DevCluster,
     starts: mpsc::Sender<StartRequest>,
 ) {
+    let mut retries = ACCEPT_RETRY.start();
     loop {
         match listener.accept().await {
             // If a connection fails, the command on its other side reports that.
@@ -28,7 +32,7 @@ pub(super) async fn serve(
                 cluster.clone(),
                 starts.clone(),
             ))),
-            Err(_) => sleep(Duration::from_millis(100)).await,
+            Err(_) => retries.pause().await,
         }
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_client::v1::SqlDatabase;
 use cirrus_client::{Client, ClientError, Reason};
+use cirrus_platform::retry::RetryPolicy;
 use futures::stream::{self, StreamExt as _};
 
 use super::keys::is_refused;
@@ -21,10 +22,8 @@ use crate::sqlite_file;
 
 /// Number of files sent at the same time. A node accepts this many by default (`sql.imports`).
 const IMPORTS_AT_ONCE: usize = 4;
-/// Number of attempts to send a file, and the pause after the first attempt. Later pauses are
-/// longer.
-const ATTEMPTS: u32 = 6;
-const PAUSE: Duration = Duration::from_millis(250);
+/// The attempts to send a file.
+const RETRY: RetryPolicy = RetryPolicy::linear(Duration::from_millis(250)).with_attempts_max(6);
 /// How long to wait for another import of the same database. After this time without progress, the
 /// cluster lets a new one replace it.
 const BUSY_WAIT_MAX: Duration =
@@ -227,7 +226,7 @@ impl Databases {
             Err(error) if may_pass(&error) => false,
             Err(error) => return Err(error),
         };
-        let mut attempt = 1;
+        let mut retries = RETRY.start();
         let mut perhaps_stored = false;
         loop {
             match self
@@ -240,11 +239,10 @@ impl Databases {
                 Err(error) if error.reason() == Some(Reason::DatabaseExists) => {
                     return Ok(was_absent && perhaps_stored);
                 }
-                Err(error) if attempt == ATTEMPTS || !may_pass(&error) => return Err(error),
+                Err(error) if !retries.can_retry() || !may_pass(&error) => return Err(error),
                 Err(error) => perhaps_stored |= error.outcome_unknown,
             }
-            tokio::time::sleep(PAUSE * attempt).await;
-            attempt += 1;
+            retries.pause().await;
         }
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use cirrus_client::v1::{AuditEvent, FollowAuditRequest, NodeStatus};
 use cirrus_client::{Advice, Client};
+use cirrus_platform::retry::RetryPolicy;
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -16,7 +17,7 @@ use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
 use crate::output::{self, on_one_line, time_with_ms};
 
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_secs(1));
 /// Kept events are sorted by time. Above this many, they are printed in several sorted parts.
 const SORTED_MAX: usize = 500_000;
 
@@ -82,6 +83,7 @@ async fn follow_node(
         request.since_ms
     };
     let mut is_reported = false;
+    let mut retries = RETRY.start();
     loop {
         let pass_on = async |events: Vec<AuditEvent>| {
             next_ms = events
@@ -118,7 +120,7 @@ async fn follow_node(
             return Ok(());
         }
         request.since_ms = next_ms;
-        tokio::time::sleep(RETRY_PAUSE).await;
+        retries.pause().await;
     }
 }
 

@@ -16,8 +16,8 @@
 
 use std::time::Duration;
 
+use cirrus_platform::retry::{Retries, RetryPolicy};
 use cirrus_proto::{Advice, Failure, Reason, was_never_sent};
-use rand::Rng as _;
 use tonic::{Code, Status};
 
 use crate::ClientError;
@@ -208,11 +208,10 @@ impl AttemptError {
     }
 }
 
-/// Determines the pauses between attempts. They grow exponentially. Each one is randomly shortened
-/// by up to half, so that clients that failed at the same time do not all retry at the same time.
+/// Determines the pauses between attempts. They grow exponentially, unless the cause of a failure
+/// calls for none, or for a longer one.
 pub(crate) struct Backoff {
-    next: Duration,
-    max: Duration,
+    retries: Retries,
     hasty_left: u32,
 }
 
@@ -221,8 +220,7 @@ impl Backoff {
         // Allow two attempts without a pause, so that a request does not wait even if the first
         // hint about the leader was outdated.
         Backoff {
-            next: min,
-            max,
+            retries: RetryPolicy::exponential(min, max).with_jitter().start(),
             hasty_left: 2,
         }
     }
@@ -233,10 +231,7 @@ impl Backoff {
             self.hasty_left -= 1;
             return Duration::ZERO;
         }
-        let full = self.next.min(self.max);
-        self.next = full * 2;
-        let jittered = full.mul_f64(rand::rng().random_range(0.5..=1.0));
-        jittered.max(cause.retry_after())
+        self.retries.next_pause().max(cause.retry_after())
     }
 }
 

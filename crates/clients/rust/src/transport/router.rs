@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::v1::{StatusRequest, StatusResponse};
 use cirrus_proto::{ShardMap, routing};
 use futures::StreamExt as _;
@@ -276,18 +277,21 @@ impl Router {
     /// request may take, but fails at once if all of them refuse the connection or the request.
     pub(crate) async fn connect(&self) -> Result<(), ClientError> {
         let deadline = Instant::now() + self.config.timeout;
+        // After a shorter pause, a node would only repeat its last failure.
+        let mut retries = RetryPolicy::fixed(REDIAL_PAUSE)
+            .with_margin(self.config.connect_timeout)
+            .start_until(deadline);
         loop {
             let began = Instant::now();
             let outcome = self
                 .ask(usize::MAX, deadline.saturating_duration_since(began))
                 .await;
             let is_unanswered = outcome.as_ref().is_err_and(|error| error.failure.is_none());
-            let has_time = Instant::now() + self.config.connect_timeout <= deadline;
-            if !(is_unanswered && began.elapsed() >= self.config.connect_timeout && has_time) {
+            let was_slow = began.elapsed() >= self.config.connect_timeout;
+            if !(is_unanswered && was_slow && retries.can_retry()) {
                 return outcome;
             }
-            // Any sooner, a node would only repeat its last failure.
-            tokio::time::sleep(REDIAL_PAUSE).await;
+            retries.pause().await;
         }
     }
 

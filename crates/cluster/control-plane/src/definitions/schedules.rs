@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cirrus_kv::schedules;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
     Command, Query, RunSchedule, ScheduleProgressQuery, ScheduleProgressResult,
@@ -29,7 +30,7 @@ use super::Definitions;
 const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often to check whether a leader's catalog has caught up.
-const CATALOG_POLL: Duration = Duration::from_millis(100);
+const CATALOG_RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(100));
 
 impl Definitions {
     /// Creates a schedule, or returns an identical existing one.
@@ -145,29 +146,22 @@ impl Definitions {
             slots: Some(SlotRange::of_key(&schedule.key)),
         };
         let command = Command::own(Kind::RunSchedule(turn));
-        loop {
-            match self
-                .router
+
+        let send = || {
+            self.router
                 .command(shard_id, command.clone(), deadline, true)
-                .await
-            {
-                Ok(routed) => match routed.value.reply.kind {
-                    Some(reply::Kind::ScheduleTurn(turn)) => return Ok(turn.forgotten),
-                    other => {
-                        return Err(Failure::internal(format!(
-                            "a turn of a schedule answered with {other:?}"
-                        )));
-                    }
-                },
-                // The leader's catalog does not have the change yet.
-                Err(failure)
-                    if failure.reason == Reason::NotReady
-                        && Instant::now() + CATALOG_POLL < deadline =>
-                {
-                    tokio::time::sleep(CATALOG_POLL).await;
-                }
-                Err(failure) => return Err(failure),
-            }
+        };
+        // NOT_READY means that the leader's catalog does not have the change yet.
+        let routed = CATALOG_RETRY
+            .start_until(deadline)
+            .run(send, |failure| failure.reason == Reason::NotReady)
+            .await?;
+
+        match routed.value.reply.kind {
+            Some(reply::Kind::ScheduleTurn(turn)) => Ok(turn.forgotten),
+            other => Err(Failure::internal(format!(
+                "a turn of a schedule answered with {other:?}"
+            ))),
         }
     }
 

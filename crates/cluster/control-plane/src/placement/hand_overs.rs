@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cirrus_replication::Backoff;
+use cirrus_platform::retry::Cooldown;
 use tokio::time::Instant;
 
 use crate::planning::steps::Step;
@@ -18,8 +18,8 @@ const STEP_ASIDE_PAUSE: Duration = Duration::from_secs(2);
 /// usually costs the leadership, and the node would fail with other shards as well.
 #[derive(Default)]
 pub(super) struct FailedHandOvers {
-    handed_over: BTreeMap<u64, Backoff>,
-    stepped_aside: BTreeMap<u64, Backoff>,
+    handed_over: BTreeMap<u64, Cooldown>,
+    stepped_aside: BTreeMap<u64, Cooldown>,
 }
 
 impl FailedHandOvers {
@@ -48,10 +48,10 @@ impl FailedHandOvers {
     /// Returns the nodes that get no [`Step::HandOver`] for now, and those that get no
     /// [`Step::Resign`].
     pub(super) fn paused(&self, now: Instant) -> (BTreeSet<u64>, BTreeSet<u64>) {
-        let pausing = |failed: &BTreeMap<u64, Backoff>| {
+        let pausing = |failed: &BTreeMap<u64, Cooldown>| {
             failed
                 .iter()
-                .filter(|(_, backoff)| backoff.is_pausing(now))
+                .filter(|(_, cooldown)| cooldown.is_pausing(now))
                 .map(|(node_id, _)| *node_id)
                 .collect()
         };

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_catalog as catalog;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ChangeLayout, Command, StoredLayout};
@@ -23,9 +24,8 @@ use crate::planning::{Draft, SPLIT_REASON_BYTES_MAX, check_zone};
 use crate::status::survey::Surveyor;
 
 const BRANCH_BYTES_MAX: usize = 16 * 1024;
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Another attempt begins only if this much time is left.
-const ATTEMPT_MIN: Duration = Duration::from_secs(1);
+const RETRY: RetryPolicy =
+    RetryPolicy::fixed(Duration::from_millis(100)).with_margin(Duration::from_secs(1));
 
 /// The only way in which this node changes the layout.
 pub struct LayoutEditor {
@@ -153,6 +153,7 @@ impl LayoutEditor {
         deadline: Instant,
         change: impl Fn(&mut Draft) -> Result<T, Failure> + Clone + Send + 'static,
     ) -> Result<T, Failure> {
+        let mut retries = RETRY.start_until(deadline);
         loop {
             let survey = self.surveyor.catch_up(deadline).await?;
             self.cluster.check_feature_level(feature_level::LAYOUT)?;
@@ -179,10 +180,8 @@ impl LayoutEditor {
                 other => other.map(|(answer, _)| answer),
             };
             match result {
-                Err(failure)
-                    if survey.may_pass(&failure) && Instant::now() + ATTEMPT_MIN < deadline =>
-                {
-                    tokio::time::sleep(RETRY_PAUSE).await
+                Err(failure) if survey.may_pass(&failure) && retries.can_retry() => {
+                    retries.pause().await
                 }
                 result => return result,
             }

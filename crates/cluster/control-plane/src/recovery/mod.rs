@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::recovery_request::Kind;
 use cirrus_proto::internal::v1::{
     ArchiveEnd, BackupTarget, Blank, LostNodes, Membership, ShardLayout, Survivor, VoterSet,
@@ -35,6 +36,7 @@ use crate::wording::{listed, named_shards};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(50);
+const RETRY: RetryPolicy = RetryPolicy::fixed(PAUSE);
 
 /// A shard without a majority.
 struct Broken {
@@ -230,32 +232,29 @@ impl Recovery {
             catalog_is_behind,
             rights_are_behind,
         };
-        while let Err(failure) = self
-            .survivors
-            .ask_catalog_leader(Kind::GiveUp(lost.clone()))
-            .await
-        {
-            if failure.is_permanent()
-                || Instant::now() + PAUSE >= deadline
-            {
-                return Err(failure);
-            }
-            tokio::time::sleep(PAUSE).await;
-        }
+        let give_up_nodes = || {
+            self.survivors
+                .ask_catalog_leader(Kind::GiveUp(lost.clone()))
+        };
+        RETRY
+            .start_until(deadline)
+            .run(give_up_nodes, |failure| !failure.is_permanent())
+            .await?;
         self.survivors
             .await_nodes(deadline, |answer| answer.recoveries > recoveries)
             .await;
         // Any step may have to wait for an election or for the catalog, and a shard that gets a
         // leader may still apply a split.
+        let mut retries = RETRY.with_margin(ANSWER_TIMEOUT).start_until(deadline);
         while let Err(failure) = self.finish_recovery(deadline).await {
-            if Instant::now() + ANSWER_TIMEOUT >= deadline {
+            if !retries.can_retry() {
                 let message = format!(
                     "the recovery is not complete: run it again. {}",
                     failure.message
                 );
                 return Err(Failure { message, ..failure });
             }
-            tokio::time::sleep(PAUSE).await;
+            retries.pause().await;
         }
         self.cluster.check_not_restoring(None)?;
         Ok(response)

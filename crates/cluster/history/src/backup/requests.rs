@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cirrus_archive::{Stores, normal_url};
 use cirrus_control_plane::Surveyor;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
     ArchiveMarker, BackupTarget, ChangeBackups, Command, RunningBackup, StoredBackups,
@@ -24,9 +25,9 @@ use super::archiver::Archivers;
 
 const CLAIMS_MAX: usize = 4;
 const EVERY_MS_MIN: u64 = 1000;
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Another attempt to change the record begins only if this much time is left.
-const ATTEMPT_MIN: Duration = Duration::from_secs(1);
+/// The attempts to change the record.
+const RETRY: RetryPolicy =
+    RetryPolicy::fixed(Duration::from_millis(100)).with_margin(Duration::from_secs(1));
 
 fn refused(text: impl Into<String>) -> Failure {
     Failure::new(Reason::ChangeRefused, text)
@@ -197,6 +198,7 @@ impl Backups {
         deadline: Instant,
         change: impl Fn(&mut StoredBackups, &mut Vec<String>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
+        let mut retries = RETRY.start_until(deadline);
         loop {
             let survey = self.surveyor.catch_up(deadline).await?;
             self.cluster.check_feature_level(feature_level::LAYOUT)?;
@@ -222,10 +224,10 @@ impl Backups {
                 }
                 Err(failure) => failure,
             };
-            if !survey.may_pass(&failure) || Instant::now() + ATTEMPT_MIN >= deadline {
+            if !survey.may_pass(&failure) || !retries.can_retry() {
                 return Err(failure);
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            retries.pause().await;
         }
     }
 

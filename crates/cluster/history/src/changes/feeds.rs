@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use cirrus_platform::retry::{Retries, RetryPolicy};
 use cirrus_proto::internal::v1::{LogCursor, LogSegment};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::LogTail;
@@ -17,19 +18,23 @@ use super::shard_feed::{ShardFeed, Subscriber};
 /// The pause between two reads of a shard, in which entries gather.
 pub(super) const READ_PAUSE: Duration = Duration::from_millis(3);
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY: RetryPolicy = RetryPolicy::fixed(RETRY_PAUSE).without_margin();
 /// After a shard could not be read for this long, the client should try another node.
 const FAILING_MAX: Duration = Duration::from_secs(5);
 /// After this long without entries, a feed checks that its replica is not cut off.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// Returns a failure to read a shard, unless it is worth another attempt.
+/// Returns the pause before a shard is read again, or the failure if it is not worth another
+/// attempt. The first failure in a row starts `retries`. They are boxed, since each subscription
+/// has them for each of its shards.
 pub(super) fn tolerate(
     failure: Failure,
-    failing_since: &mut Option<Instant>,
-) -> Result<(), Failure> {
-    let is_recent = failing_since.get_or_insert_with(Instant::now).elapsed() <= FAILING_MAX;
-    if failure.is_safe_to_retry() && is_recent {
-        Ok(())
+    retries: &mut Option<Box<Retries>>,
+) -> Result<Duration, Failure> {
+    let retries =
+        retries.get_or_insert_with(|| Box::new(RETRY.start_until(Instant::now() + FAILING_MAX)));
+    if failure.is_safe_to_retry() && retries.can_retry() {
+        Ok(retries.next_pause())
     } else {
         Err(failure)
     }
@@ -101,18 +106,18 @@ struct Source {
 impl Source {
     /// Runs until the last subscriber has left, the feed is replaced, or the shard cannot be read.
     async fn feed(mut self, feed: Weak<ShardFeed>) {
-        let mut failing_since = None;
+        let mut retries = None;
         while feed.upgrade().is_some_and(|feed| !feed.has_ended()) {
             let next = self.next().await;
             let Some(feed) = feed.upgrade() else { return };
             match next {
                 Ok(segment) => {
-                    failing_since = None;
+                    retries = None;
                     self.cursor.finish(&segment);
                     feed.publish(segment);
                 }
-                Err(failure) => match tolerate(failure, &mut failing_since) {
-                    Ok(()) => tokio::time::sleep(RETRY_PAUSE).await,
+                Err(failure) => match tolerate(failure, &mut retries) {
+                    Ok(pause) => tokio::time::sleep(pause).await,
                     Err(failure) => return feed.fail(failure),
                 },
             }

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use cirrus_encryption::Keys;
+use cirrus_platform::retry::Retries;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::LogCursor;
 use cirrus_proto::v1::{Change, FollowResponse};
@@ -139,7 +140,8 @@ struct Followed {
     subscriber: Option<Subscriber>,
     /// With `until_now`: the last entry to read, once it is known.
     last_index: Option<u64>,
-    failing_since: Option<Instant>,
+    /// Set while the shard cannot be read.
+    retries: Option<Box<Retries>>,
 }
 
 /// Where a shard's next entries are.
@@ -397,10 +399,14 @@ impl Subscription {
         };
         let read = match read.await {
             Ok(read) => {
-                followed.failing_since = None;
+                followed.retries = None;
                 read
             }
-            Err(failure) => tolerate(failure, &mut followed.failing_since).map(|()| None)?,
+            Err(failure) => {
+                let pause = tolerate(failure, &mut followed.retries)?;
+                self.wait_for(shard_id, pause);
+                return Ok(None);
+            }
         };
         let has_subscriber = followed.subscriber.is_some();
         let Some((segment, applied)) = read else {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Effect, Load, reply};
 use cirrus_proto::v1::RequestId;
@@ -20,7 +21,7 @@ const COMMAND_BYTES: usize = 512 << 10;
 const EFFECT_BYTES: usize = 64;
 /// How long a shard may refuse a command, for example because it has no leader.
 const RETRIES_TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50)).without_margin();
 
 /// Sends effects in order. Request ids keep a late copy of a command from undoing a later one.
 pub(super) struct Loader<'n> {
@@ -121,27 +122,16 @@ impl<'n> Loader<'n> {
             ..load
         };
         let command = Command::own(Kind::Load(load));
-        let gives_up = Instant::now() + RETRIES_TIMEOUT;
-        loop {
-            match self
-                .router
-                .command(
-                    shard_id,
-                    command.clone(),
-                    Instant::now() + REQUEST_TIMEOUT,
-                    true,
-                )
-                .await
-            {
-                Ok(executed) => return Ok(executed.value),
-                Err(failure)
-                    if failure.is_permanent()
-                        || Instant::now() >= gives_up =>
-                {
-                    return Err(failure);
-                }
-                Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
-            }
-        }
+
+        let send = || {
+            let deadline = Instant::now() + REQUEST_TIMEOUT;
+            self.router
+                .command(shard_id, command.clone(), deadline, true)
+        };
+        let routed = RETRY
+            .start_until(Instant::now() + RETRIES_TIMEOUT)
+            .run(send, |failure| !failure.is_permanent())
+            .await?;
+        Ok(routed.value)
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_kv::transactions::locks;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::internal::v1::{ReadState, Table};
 use cirrus_proto::v1::SlotRange;
@@ -15,8 +16,8 @@ use tokio::time::Instant;
 
 use super::ledger::Ledger;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(200);
+const RETRY: RetryPolicy =
+    RetryPolicy::exponential(Duration::from_millis(5), Duration::from_millis(200)).without_margin();
 
 /// Waits until the locks on users in the wanted slots are gone that exist now, and were taken up to
 /// a time. Later locks do not matter. Fails with DEADLINE_EXCEEDED if one of them stays.
@@ -32,8 +33,7 @@ pub(crate) async fn await_releases(
     {
         return Ok(());
     }
-    let deadline = Instant::now() + REQUEST_TIMEOUT;
-    let mut pause = FIRST_PAUSE;
+    let mut retries = RETRY.start_until(Instant::now() + REQUEST_TIMEOUT);
     let mut awaited: Option<BTreeSet<_>> = None;
     loop {
         // The shards are looked up each time, since a split takes locks along.
@@ -55,15 +55,14 @@ pub(crate) async fn await_releases(
         let Some((transaction_id, _)) = awaited.insert(held).first().copied() else {
             return Ok(());
         };
-        if Instant::now() >= deadline {
+        if !retries.can_retry() {
             let text = format!(
                 "transaction {} still holds a lock: see `cirrus status`",
                 transaction_text(transaction_id)
             );
             return Err(Failure::new(Reason::DeadlineExceeded, text));
         }
-        tokio::time::sleep(pause).await;
-        pause = PAUSE_MAX.min(2 * pause);
+        retries.pause().await;
     }
 }
 

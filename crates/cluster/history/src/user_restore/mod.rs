@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_encryption::Keys;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
@@ -45,7 +46,7 @@ const USERS_MAX: usize = 10_000;
 const PARTNERS_SHOWN: usize = 1000;
 /// How long to keep trying for one user, from the first failed attempt on.
 const RETRIES_TIMEOUT: Duration = Duration::from_secs(20);
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(100)).without_margin();
 const PRESENT: Moment = Moment {
     at_ms: u64::MAX,
     before: None,
@@ -350,7 +351,7 @@ impl UserRestore {
             desired.compare(present.excerpt.data(&desired.user)?, self.cluster.now_ms())?;
         let mut tokens = vec![new_token()];
         let mut staged = Staged::default();
-        let mut gives_up = None;
+        let mut retries = None;
         let mut may_have_happened = false;
         loop {
             let Err(failure) = self
@@ -360,8 +361,9 @@ impl UserRestore {
                 return Ok(difference);
             };
             may_have_happened |= failure.reason == Reason::OutcomeUnknown;
-            let has_time =
-                Instant::now() < *gives_up.get_or_insert_with(|| Instant::now() + RETRIES_TIMEOUT);
+            let retries =
+                retries.get_or_insert_with(|| RETRY.start_until(Instant::now() + RETRIES_TIMEOUT));
+            let has_time = retries.can_retry();
             match failure.reason {
                 Reason::ConditionFailed if has_time => {}
                 // A late copy of a command must not touch the pages of the next attempt, so these
@@ -369,7 +371,7 @@ impl UserRestore {
                 _ if has_time && !failure.is_permanent() => {
                     tokens.insert(0, new_token());
                     staged = Staged::default();
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    retries.pause().await;
                 }
                 reason => {
                     let hint = if reason == Reason::ConditionFailed {

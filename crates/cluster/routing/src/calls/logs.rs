@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_evaluator::last_of;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::FollowLocalLogsResponse;
 use cirrus_proto::v1::follow_logs_response::Event;
@@ -38,6 +39,7 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often to retry a node whose stream failed, and to look for new nodes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY: RetryPolicy = RetryPolicy::fixed(RETRY_INTERVAL);
 
 /// The stream of messages from one node.
 type Messages = BoxStream<'static, Result<FollowLocalLogsResponse, Failure>>;
@@ -256,6 +258,7 @@ async fn follow_node(
     updates: mpsc::Sender<(u64, NodeUpdate)>,
 ) {
     let mut is_lost = false;
+    let mut retries = RETRY.start();
     loop {
         let mut began = false;
         let failure = match follow_once(&calls, node_id, &request, &updates, &mut began).await {
@@ -276,7 +279,7 @@ async fn follow_node(
         }
         is_lost = true;
         request = from_now_on(&request);
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        retries.pause().await;
     }
 }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use cirrus_evaluator::databases::database_id;
 use cirrus_evaluator::{await_consistency, check_user};
 use cirrus_kv::transactions::Footprint;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Caller, Command, reply};
 use cirrus_proto::v1::{ReadConsistency, RequestId, SqlDatabase, SqlRemoveRequest};
@@ -23,6 +24,9 @@ use crate::view::ClusterView;
 /// Maximum number of bytes of an imported file in one command. It is small, so that other requests
 /// can be replicated between these commands.
 const IMPORT_PART_BYTES: usize = 512 * 1024;
+
+/// The attempts to store a part whose outcome is unknown.
+const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50)).without_margin();
 
 /// How long to wait for an upgrade. A large one goes on afterwards.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -234,6 +238,7 @@ impl Databases {
             migration: part.migration,
         };
         let command = Command::of(caller, Kind::SqlImport(import));
+        let mut retries = RETRY.start_until(deadline);
         let mut unknown = None;
         loop {
             match self
@@ -246,11 +251,9 @@ impl Databases {
                 }
                 Ok(routed) => return Err(unexpected(routed.value.reply)),
                 // The request id makes it safe to send this again.
-                Err(failure)
-                    if failure.reason == Reason::OutcomeUnknown && Instant::now() < deadline =>
-                {
+                Err(failure) if failure.reason == Reason::OutcomeUnknown && retries.can_retry() => {
                     unknown = Some(failure);
-                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    retries.pause().await;
                 }
                 // These failures only prove that the last attempt had no effect. If the outcome of
                 // an earlier one is unknown, report that instead.

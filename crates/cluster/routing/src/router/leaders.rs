@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_replication::{LeaderView, Node, Recipient, Shard};
 use futures::future::BoxFuture;
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 use super::{Route, Router};
 
 /// How often a waiting request checks for a leader.
-const LEADER_POLL: Duration = Duration::from_millis(25);
+const LEADER_RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(25));
 
 /// Leaders reported by other nodes. They count while this node has no replica of the shard, or its
 /// replica has not learned of a later term, for example because its disk does not respond.
@@ -128,13 +129,15 @@ impl Router {
             }
             self.learn_leader(shard_id, &failure);
 
-            if !may_forward || Instant::now() + LEADER_POLL >= deadline {
+            // The pause is fixed, so the count of attempts need not outlive this one.
+            let mut retries = LEADER_RETRY.start_until(deadline);
+            if !may_forward || !retries.can_retry() {
                 return Err(failure);
             }
             self.check_wait_for_leader(shard_id, failure)?;
 
             tokio::select! {
-                () = tokio::time::sleep(LEADER_POLL) => {}
+                () = retries.pause() => {}
                 Some(()) = self.leader_changed(shard_id) => {}
             }
             Ok(())

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_limiter::Permit;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::{CallWithReads, Caller, ReadSet, query_result};
 use cirrus_proto::v1::subscribe_response::Outcome;
 use cirrus_proto::v1::{CallResponse, SubscribeResponse};
@@ -34,8 +35,11 @@ use crate::shards::mismatched_reply;
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// A slower run is followed by a pause as long as itself, up to this.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
-/// The first pause before a run that no change has caused. It doubles, up to one of the next two.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// The pauses before runs that no change has caused. They double ten times. After the jitter, one
+/// of the next two limits applies.
+const RETRY: RetryPolicy =
+    RetryPolicy::exponential(Duration::from_millis(50), Duration::from_millis(50 << 10))
+        .with_jitter();
 /// After a failure that a failover may end, and while the reads do not settle.
 const SHORT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// After a run that has exceeded a limit, or was refused by one.
@@ -235,9 +239,9 @@ impl Runner {
     }
 
     async fn serve(&mut self) {
-        // The runs in a row that did not end with `Next::AfterChange`.
         let mut failing_since = None;
-        let mut attempts = 0;
+        // Counts the runs in a row that did not end with `Next::AfterChange`.
+        let mut retries = RETRY.start();
         loop {
             let began = Instant::now();
             self.dependencies.skip_arrived();
@@ -250,9 +254,8 @@ impl Runner {
                     tokio::time::timeout(SHORT_BACKOFF_MAX, self.shared.joined.notified()).await;
                 continue;
             };
-            let backoff =
-                (RETRY_PAUSE * (1 << attempts.min(10))).mul_f32(rand::random_range(0.5..=1.0));
-            attempts += 1;
+            let is_first_attempt = retries.attempt() == 1;
+            let backoff = retries.next_pause();
             // Boxed, since each idle query would otherwise keep the memory for this future.
             match Box::pin(self.run(run, &context)).await {
                 Ok(next) => {
@@ -260,14 +263,14 @@ impl Runner {
                     let pause_until = Instant::now() + began.elapsed().clamp(PAUSE_MIN, PAUSE_MAX);
                     let patience = match next {
                         Next::AfterChange => None,
-                        Next::Unsettled if attempts == 1 => Some(Duration::ZERO),
+                        Next::Unsettled if is_first_attempt => Some(Duration::ZERO),
                         Next::Unsettled => Some(backoff.min(SHORT_BACKOFF_MAX)),
                         Next::Retry => Some(backoff.clamp(SHORT_BACKOFF_MAX, LONG_BACKOFF_MAX)),
                     };
                     if let Some(patience) = patience {
                         let _ = tokio::time::timeout(patience, self.wait_for_change()).await;
                     } else {
-                        attempts = 0;
+                        retries.reset();
                         self.wait_for_change().await;
                     }
                     tokio::time::sleep_until(pause_until).await;

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use cirrus_auth::{Action, Resource, needs};
 use cirrus_evaluator::databases::result_sets;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::{SqlExecute, command, query, query_result, reply};
 use cirrus_proto::{Failure, Principal, Reason, feature_level, v1};
 use cirrus_routing::Routed;
 use cirrus_sql::json_rpc::{Answer, Call, check_offered};
-use tokio::time::Instant;
 
 use super::{Method, Operation};
 use crate::authorization::Need;
@@ -19,7 +19,7 @@ use crate::observation::MethodMetrics;
 use crate::shards::{Shards, check_consistency};
 use crate::streams::{Messages, fleet, import, migration};
 
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50));
 
 /// Stores a file as a new database. The first message names the database, and all carry the file's
 /// bytes.
@@ -147,6 +147,7 @@ async fn run_on_connection(
         deadline: context.long_deadline(&gateway.shards.deadlines()),
         ..context.clone()
     };
+    let mut retries = RETRY.start_until(context.deadline);
     let mut unknown = None;
     loop {
         match gateway
@@ -157,16 +158,13 @@ async fn run_on_connection(
             Ok(routed) => {
                 return Ok(answer_of!(reply::Kind::SqlRun, routed)?.map(|response| *response));
             }
-            Err(failure)
-                if failure.reason == Reason::OutcomeUnknown
-                    && Instant::now() + RETRY_PAUSE < context.deadline =>
-            {
+            Err(failure) if failure.reason == Reason::OutcomeUnknown && retries.can_retry() => {
                 unknown = Some(failure)
             }
             // This only proves that the last attempt had no effect.
             Err(failure) => return Err(unknown.unwrap_or(failure)),
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        retries.pause().await;
     }
 }
 

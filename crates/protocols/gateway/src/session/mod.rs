@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_auth::{Action, Resource};
 use cirrus_evaluator::{Claim, Shares};
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::v1::{KeyValuePair, RequestId, ScanRequest};
 use cirrus_proto::{Advice, Failure, Reason};
 use futures::TryStreamExt as _;
@@ -19,7 +20,7 @@ pub use self::login::Transport;
 use crate::{Authenticated, Gateway, Operation, RequestHead};
 
 const RETRIES_TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50));
 
 /// Opens the sessions of one protocol.
 pub struct Sessions {
@@ -222,11 +223,11 @@ impl Session {
 async fn retrying<T, F: Future<Output = Result<T, Failure>>>(
     attempt: impl Fn(bool) -> F,
 ) -> Result<T, Failure> {
-    let gives_up = Instant::now() + RETRIES_TIMEOUT;
+    let mut retries = RETRY.start_until(Instant::now() + RETRIES_TIMEOUT);
     let mut unknown = None;
-    let mut is_first = true;
     loop {
-        let failure = match attempt(std::mem::take(&mut is_first)).await {
+        let is_first = retries.attempt() == 1;
+        let failure = match attempt(is_first).await {
             Ok(answer) => return Ok(answer),
             Err(failure) => failure,
         };
@@ -234,13 +235,13 @@ async fn retrying<T, F: Future<Output = Result<T, Failure>>>(
         if failure.advice() == Advice::OutcomeUnknown {
             unknown = Some(Failure::new(Reason::OutcomeUnknown, &failure.message));
         }
-        let next = Instant::now() + failure.retry_after.unwrap_or(RETRY_PAUSE);
-        if failure.is_permanent()
-            || failure.reason == Reason::DiskFull
-            || next >= gives_up
-        {
+
+        let usual_pause = retries.next_pause();
+        let pause = failure.retry_after.unwrap_or(usual_pause);
+        let is_final = failure.is_permanent() || failure.reason == Reason::DiskFull;
+        if is_final || !retries.has_time_for(pause) {
             return Err(unknown.unwrap_or(failure));
         }
-        tokio::time::sleep_until(next).await;
+        tokio::time::sleep(pause).await;
     }
 }

@@ -8,6 +8,7 @@ use cirrus_auth::{Resource, needs};
 use cirrus_evaluator::KillOnDrop;
 use cirrus_evaluator::databases::{result_sets, results, statements};
 use cirrus_limiter::Permit;
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{
     Caller, Query, SqlListRange, SqlShardQuery, SqlShardQueryResult, SqlUserResult, query,
@@ -32,7 +33,7 @@ use crate::shards::{Shards, check_consistency, mismatched_reply};
 
 /// Number of shards that are asked at once, for each node.
 const PAGES_PER_NODE: usize = 2;
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(100)).without_margin();
 
 struct FleetQuery {
     cluster: Arc<ClusterView>,
@@ -216,6 +217,7 @@ impl FleetQuery {
             self.request.consistency,
         );
         let deadline = Instant::now() + self.shards.deadlines().longest;
+        let mut retries = RETRY.start_until(deadline);
         loop {
             let (shard_id, has) = router.shard_map()?.find(slots.first);
             if !has.covers(slots) {
@@ -228,11 +230,8 @@ impl FleetQuery {
             {
                 Ok(Some(query_result::Kind::SqlQueryAll(page))) => return Ok(Some(page)),
                 Ok(_) => return Err(mismatched_reply()),
-                Err(failure)
-                    if failure.is_safe_to_retry()
-                        && Instant::now() < deadline =>
-                {
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                Err(failure) if failure.is_safe_to_retry() && retries.can_retry() => {
+                    retries.pause().await;
                 }
                 Err(failure) => return Err(failure),
             }

@@ -9,11 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cirrus_platform::retry::Cooldown;
 use cirrus_proto::internal::v1 as pb;
 use tokio::time::Instant;
 
 use crate::health::connectivity::Connectivity;
-use crate::transport::backoff::Backoff;
 use crate::transport::timeouts::SILENCE_MAX;
 
 /// A working link carries a ping every second, so it is not silent for this long.
@@ -65,7 +65,7 @@ struct Contact {
     ran: Option<Instant>,
     /// Silence before this moment does not count, since the node itself was away.
     expected_from: Option<Instant>,
-    probation: Backoff,
+    probation: Cooldown,
     /// The node's latest report, and when it arrived. Earlier versions send none.
     report: Option<(Instant, Vec<pb::Contact>)>,
 }

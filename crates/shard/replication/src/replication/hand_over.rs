@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_storage::NodeLog;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{Instant, timeout_at};
@@ -19,7 +20,7 @@ use crate::transport::links::Links;
 const TRANSFER_BOUND: Duration = Duration::from_millis(500);
 /// The pause after each attempt. An attempt can end at once: if no voter has caught up, or if only
 /// the pings name the next leader so far.
-const ATTEMPT_PAUSE: Duration = Duration::from_millis(20);
+const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(20));
 
 /// Passes the leadership of a stopping node's shards to other nodes.
 pub(super) struct HandOver<'a> {
@@ -59,6 +60,7 @@ impl<'a> HandOver<'a> {
     async fn hand_over_shard(&self, shard: &Shard, preferred: Option<u64>) {
         let mut leader = shard.leader();
         let is_led_elsewhere = |view: &LeaderView| view.leader.is_some() && !view.is_here;
+        let mut retries = RETRY.start();
         while !is_led_elsewhere(&leader.borrow())
             && !shard.has_no_other_voter()
             && self.reaches_quorum(shard)
@@ -94,7 +96,7 @@ impl<'a> HandOver<'a> {
                 {
                     tracing::warn!(shard = shard.id(), %failure, "leadership was not taken over");
                 }
-                tokio::time::sleep(ATTEMPT_PAUSE).await;
+                retries.pause().await;
             };
             tokio::select! {
                 () = attempt => {}

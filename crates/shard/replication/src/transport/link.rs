@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::{Connector, Socket};
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::link_frame::Body;
@@ -35,8 +36,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// nobody takes the ping for an answer.
 pub(crate) const UNASKED_CALL_ID: u64 = u64::MAX;
 
-const RECONNECT_MIN: Duration = Duration::from_millis(20);
-const RECONNECT_MAX: Duration = Duration::from_millis(500);
+const RECONNECT: RetryPolicy =
+    RetryPolicy::exponential(Duration::from_millis(20), Duration::from_millis(500));
 
 /// Why a working link is closed and opened again: only a greeting lets the peer's log be checked.
 const MUST_GREET_AGAIN: &str = "the node must greet again";
@@ -273,7 +274,7 @@ impl Shared {
 }
 
 async fn keep_connected(node: Node, shared: Arc<Shared>) {
-    let mut pause = RECONNECT_MIN;
+    let mut retries = RECONNECT.start();
     let mut attempt = 0;
     // Which start of the node the link last reached, until the end of that process has been
     // reported.
@@ -285,7 +286,7 @@ async fn keep_connected(node: Node, shared: Arc<Shared>) {
         let address = &addresses[attempt % addresses.len()];
         let problem = match connect(&shared, &node, address).await {
             Ok((stream, reached)) => {
-                pause = RECONNECT_MIN;
+                retries.reset();
                 attempt = 0;
                 // After a very quick restart, no connection was refused.
                 if last_start
@@ -313,8 +314,7 @@ async fn keep_connected(node: Node, shared: Arc<Shared>) {
             }
         };
         shared.set_disconnected(problem);
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(RECONNECT_MAX);
+        retries.pause().await;
     }
     if shared.peers.is_removed(node.node_id) {
         shared.peers.forget(node.node_id);

@@ -5,7 +5,6 @@
 //! gRPC calls ─► node_channels ─► channel
 //! ```
 
-pub(crate) mod backoff;
 pub(crate) mod channel;
 pub(crate) mod leaders;
 pub(crate) mod link;
