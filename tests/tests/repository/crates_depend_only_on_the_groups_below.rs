@@ -27,6 +27,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("security", &["security", "data"]),
     ("data", &["data"]),
     ("base", &[]),
+    // It uses the node's codec (docs/decisions/0093).
+    ("clients/redis-client", &["data/redis-commands"]),
     ("clients", &["clients", "security/tls"]),
     ("tools/lua-tools", &["data"]),
     ("tools", &["cli", "server", "protocols", "cluster", "shard", "security", "data", "clients"]),
