@@ -9,6 +9,7 @@ pub(crate) mod memcached;
 pub(crate) mod redis;
 
 use std::future::Future;
+use std::io;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -146,6 +147,30 @@ impl Answer {
             )),
         }
     }
+}
+
+impl From<io::Error> for OperationError {
+    fn from(error: io::Error) -> Self {
+        OperationError::new("DISCONNECTED", error)
+    }
+}
+
+/// Creates the error for an answer that reports an error, or that the protocol does not allow here.
+fn unexpected(line: &[u8]) -> OperationError {
+    let shown = String::from_utf8_lossy(&line[..line.len().min(100)]).into_owned();
+    let kind = match shown.strip_prefix('-').unwrap_or(&shown).split(' ').next() {
+        // Errors begin with a word in capitals, which names their kind.
+        Some(word)
+            if word.len() > 2
+                && word
+                    .bytes()
+                    .all(|byte| byte.is_ascii_uppercase() || byte == b'_') =>
+        {
+            word.to_owned()
+        }
+        _ => "UNEXPECTED_ANSWER".to_owned(),
+    };
+    OperationError::new(kind, shown)
 }
 
 /// Runs one request and checks its answer.

@@ -1,5 +1,5 @@
-//! A TCP connection to Redis or memcached. Their answers consist of lines, some of which announce
-//! the length of the data that follows.
+//! A TCP connection to memcached. Its answers consist of lines, some of which announce the length
+//! of the data that follows.
 
 use std::io;
 
@@ -7,6 +7,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use super::unexpected;
 use crate::recorder::OperationError;
 
 pub(super) struct LineConnection {
@@ -79,28 +80,4 @@ impl LineConnection {
         }
         Ok(())
     }
-}
-
-impl From<io::Error> for OperationError {
-    fn from(error: io::Error) -> Self {
-        OperationError::new("DISCONNECTED", error)
-    }
-}
-
-/// Creates the error for an answer that reports an error, or that the protocol does not allow here.
-pub(super) fn unexpected(line: &[u8]) -> OperationError {
-    let shown = String::from_utf8_lossy(&line[..line.len().min(100)]).into_owned();
-    let kind = match shown.strip_prefix('-').unwrap_or(&shown).split(' ').next() {
-        // Errors begin with a word in capitals, which names their kind.
-        Some(word)
-            if word.len() > 2
-                && word
-                    .bytes()
-                    .all(|byte| byte.is_ascii_uppercase() || byte == b'_') =>
-        {
-            word.to_owned()
-        }
-        _ => "UNEXPECTED_ANSWER".to_owned(),
-    };
-    OperationError::new(kind, shown)
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::line_connection::{LineConnection, unexpected};
-use super::{Driver, Session, patiently};
+use super::line_connection::LineConnection;
+use super::{Driver, Session, patiently, unexpected};
 use crate::recorder::OperationError;
 use crate::workload::Operation;
 

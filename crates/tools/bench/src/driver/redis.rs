@@ -1,15 +1,13 @@
 //! Redis: GET, SET and a script through EVALSHA, with one connection for each client.
-//!
-//! This file implements the protocol (RESP2) itself, since compiling the crate `redis` and its
-//! dependencies took 5 % of the time of a clean build.
 
-use std::io::Write as _;
+use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_platform::{Connector, Socket};
+use cirrus_redis_client::{Connection, Error, Reply};
 
-use super::line_connection::{LineConnection, unexpected};
-use super::{Driver, Session, patiently};
+use super::{Driver, Session, patiently, unexpected};
 use crate::recorder::OperationError;
 use crate::workload::Operation;
 
@@ -38,7 +36,7 @@ impl RedisDriver {
         patiently(
             patience,
             &format!("redis at {address}"),
-            async || match query(&mut LineConnection::open(&address).await?, &[b"PING"]).await {
+            async || match query(&mut open(&address).await?, &[b"PING"]).await {
                 Ok(_) => Ok(()),
                 Err(error) => Err(anyhow::anyhow!(error.message)),
             },
@@ -56,14 +54,14 @@ impl Driver for RedisDriver {
 
     async fn prepare(&self, operation: Operation) -> anyhow::Result<()> {
         if operation == Operation::Call {
-            let mut connection = LineConnection::open(&self.address).await?;
+            let mut connection = open(&self.address).await?;
             let loaded = query(
                 &mut connection,
                 &[b"SCRIPT", b"LOAD", INCREMENT_SCRIPT.as_bytes()],
             )
             .await;
             match loaded.map_err(|error| anyhow::anyhow!(error.message))? {
-                Reply::Value(Some(sha1)) => *self.script_sha1.lock() = sha1,
+                Reply::Bulk(sha1) => *self.script_sha1.lock() = sha1,
                 other => anyhow::bail!("SCRIPT LOAD answered {other:?}"),
             }
         }
@@ -71,7 +69,7 @@ impl Driver for RedisDriver {
     }
 
     async fn session(&self, _: usize) -> anyhow::Result<RedisSession> {
-        let connection = Some(LineConnection::open(&self.address).await?);
+        let connection = Some(open(&self.address).await?);
         Ok(RedisSession {
             address: self.address.clone(),
             connection,
@@ -85,7 +83,7 @@ pub(crate) struct RedisSession {
     address: String,
     /// The client's connection. It is `None` after any error, until the next request opens a new
     /// one.
-    connection: Option<LineConnection>,
+    connection: Option<Connection<Socket>>,
     script_sha1: Bytes,
 }
 
@@ -93,7 +91,7 @@ impl RedisSession {
     async fn query(&mut self, words: &[&[u8]]) -> Result<Reply, OperationError> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => LineConnection::open(&self.address).await?,
+            None => open(&self.address).await?,
         };
         let reply = query(&mut connection, words).await?;
         self.connection = Some(connection);
@@ -105,14 +103,15 @@ impl Session for RedisSession {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OperationError> {
         match self.query(&[b"SET", &key, &value]).await? {
             Reply::Status(ok) if &ok[..] == b"OK" => Ok(()),
-            other => Err(other.wrong()),
+            other => Err(wrong_result(&other)),
         }
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<usize>, OperationError> {
         match self.query(&[b"GET", &key]).await? {
-            Reply::Value(value) => Ok(value.map(|value| value.len())),
-            other => Err(other.wrong()),
+            Reply::Bulk(value) => Ok(Some(value.len())),
+            Reply::Null => Ok(None),
+            other => Err(wrong_result(&other)),
         }
     }
 
@@ -120,49 +119,50 @@ impl Session for RedisSession {
         let sha1 = self.script_sha1.clone();
         match self.query(&[b"EVALSHA", &sha1, b"1", &key, b"1"]).await? {
             Reply::Integer(1..) => Ok(()),
-            other => Err(other.wrong()),
+            other => Err(wrong_result(&other)),
         }
     }
 }
 
-/// The replies that these commands can get.
-#[derive(Debug, PartialEq, Eq)]
-enum Reply {
-    Status(Bytes),
-    Integer(i64),
-    Value(Option<Bytes>),
+async fn open(address: &str) -> io::Result<Connection<Socket>> {
+    let socket = Connector::default().connect(address).await?;
+    Ok(Connection::new(socket))
 }
 
-impl Reply {
-    fn wrong(&self) -> OperationError {
-        OperationError::new("WRONG_RESULT", format!("the server answered {self:?}"))
+/// Fails unless the reply has a type with which the commands in this file can succeed.
+async fn query(
+    connection: &mut Connection<Socket>,
+    words: &[&[u8]],
+) -> Result<Reply, OperationError> {
+    let reply = connection.call(words).await?;
+    match reply {
+        Reply::Status(_) | Reply::Integer(_) | Reply::Bulk(_) | Reply::Null => Ok(reply),
+        other => Err(unexpected(first_line(&other.to_bytes(false)))),
     }
 }
 
-async fn query(connection: &mut LineConnection, words: &[&[u8]]) -> Result<Reply, OperationError> {
-    write!(connection.outgoing, "*{}\r\n", words.len())?;
-    for word in words {
-        write!(connection.outgoing, "${}\r\n", word.len())?;
-        connection.outgoing.extend_from_slice(word);
-        connection.outgoing.extend_from_slice(b"\r\n");
+/// Returns the start of an answer, up to its first line break.
+fn first_line(answer: &[u8]) -> &[u8] {
+    match answer.windows(2).position(|pair| pair == b"\r\n") {
+        Some(length) => &answer[..length],
+        None => answer,
     }
-    let line = connection.exchange().await?;
-    let number = || {
-        std::str::from_utf8(&line[1..])
-            .ok()
-            .and_then(|digits| digits.parse::<i64>().ok())
-    };
-    match line.first() {
-        Some(b'+') => Ok(Reply::Status(line.slice(1..))),
-        Some(b':') => number()
-            .map(Reply::Integer)
-            .ok_or_else(|| unexpected(&line)),
-        Some(b'$') => match number().map(usize::try_from) {
-            Some(Ok(length)) => Ok(Reply::Value(Some(connection.data(length).await?))),
-            Some(Err(_)) => Ok(Reply::Value(None)),
-            None => Err(unexpected(&line)),
-        },
-        _ => Err(unexpected(&line)),
+}
+
+fn wrong_result(reply: &Reply) -> OperationError {
+    OperationError::new("WRONG_RESULT", format!("the server answered {reply:?}"))
+}
+
+impl From<Error> for OperationError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Io(error) => error.into(),
+            Error::Closed => {
+                OperationError::new("DISCONNECTED", "the server closed the connection")
+            }
+            Error::TooLarge => OperationError::new("UNEXPECTED_ANSWER", error),
+            Error::Malformed(answer) => unexpected(first_line(&answer)),
+        }
     }
 }
 
