@@ -1,20 +1,19 @@
-//! A client that hides nothing: it never retries, and takes errors for replies.
+//! Commands and expected replies as text, on a connection that never retries, and takes errors for
+//! replies.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use bytes::{Buf as _, Bytes};
 use cirrus_platform::Stream;
+use cirrus_redis_client::Connection;
 use cirrus_redis_commands::{Reply, request};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One connection.
 pub struct RedisClient {
-    stream: Box<dyn Stream>,
-    input: Bytes,
+    connection: Connection<Box<dyn Stream>>,
 }
 
 /// Formats a reply briefly, as in `[a 1 nil]` or `-ERR syntax error`.
@@ -34,8 +33,7 @@ impl RedisClient {
     /// Wraps a connection.
     pub fn new(stream: Box<dyn Stream>) -> RedisClient {
         RedisClient {
-            stream,
-            input: Bytes::new(),
+            connection: Connection::new(stream),
         }
     }
 
@@ -48,8 +46,8 @@ impl RedisClient {
 
     /// Sends any bytes.
     pub async fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        tokio::time::timeout(TIMEOUT, self.stream.write_all(bytes)).await??;
-        Ok(self.stream.flush().await?)
+        tokio::time::timeout(TIMEOUT, self.connection.write(bytes)).await??;
+        Ok(())
     }
 
     /// Sends commands at once. Each line has one, with quotes as in `redis-cli`.
@@ -68,19 +66,8 @@ impl RedisClient {
 
     /// Reads a reply.
     pub async fn read(&mut self) -> Result<Reply> {
-        loop {
-            if let Some((reply, length)) = Reply::decode(&self.input) {
-                self.input.advance(length);
-                return Ok(reply);
-            }
-            let mut input = Vec::from(std::mem::take(&mut self.input));
-            input.reserve(16 << 10);
-            ensure!(
-                tokio::time::timeout(TIMEOUT, self.stream.read_buf(&mut input)).await?? > 0,
-                "the connection is closed"
-            );
-            self.input = input.into();
-        }
+        let reply = tokio::time::timeout(TIMEOUT, self.connection.read()).await??;
+        Ok(reply)
     }
 
     /// Sends commands, and returns the last one's reply.
