@@ -48,6 +48,7 @@ pub mod erasures;
 mod evaluate;
 mod key_scope;
 mod number;
+pub mod page_sets;
 mod queries;
 mod reads;
 pub mod restoring;

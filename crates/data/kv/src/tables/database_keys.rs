@@ -4,8 +4,10 @@
 //! 1, dbfile, user, dbname            a database's entry; entries are sorted by dbfile, user and dbname
 //! 2, dbfile, user, dbname, number    a page, counted from 1; all pages of a database are adjacent
 //! 3, dbfile, user, dbname, set, number   the same for a restored database, whose entry names a set of pages above 0
-//! 4, dbfile, user, dbname, set       the record of a set that no database uses (`page_sets.rs` in `cirrus-sql`)
+//! 4, dbfile, user, dbname, set       the record of a set that no database uses
 //! ```
+//!
+//! [`page_sets`](crate::page_sets) explains the sets and their records.
 //!
 //! Numbers are 4 bytes and sets 8, big-endian. In a string, each byte 0 is followed by a byte 255,
 //! and the bytes 0 and 1 mark the end. Strings may therefore contain any bytes, and are sorted byte

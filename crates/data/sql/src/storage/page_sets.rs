@@ -1,16 +1,15 @@
 //! Replaces a whole database with one small write: its new pages are first staged as another set,
 //! and then its entry switches to that set.
 //!
-//! Every set that no database uses has a record. Sweeps delete these sets once they are replaced or
-//! abandoned.
+//! [`cirrus_kv::page_sets`] has the life cycle of these sets. This module says where a database's
+//! sets lie, and switches its entry between them.
 
-use std::ops::ControlFlow;
+use std::ops::Range;
 
 use bytes::Bytes;
-use cirrus_kv::Transaction;
-use cirrus_proto::internal::v1::{
-    DatabaseStage, SqlChange, StoredDatabase, StoredPageSet, SweepOutcome, Table,
-};
+use cirrus_kv::page_sets::{self, Stageable};
+use cirrus_kv::{Transaction, effect};
+use cirrus_proto::internal::v1::{DatabaseStage, SqlChange, StoredDatabase, SweepOutcome, Table};
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
@@ -21,39 +20,59 @@ use crate::storage::keys::{
 use crate::storage::stored::{Stored, entry, store};
 use crate::{DatabaseId, Databases};
 
-/// A set that has got no pages for this long is abandoned.
-const ABANDONED_AFTER_MS: u64 = 10 * 60 * 1000;
-/// Maximum number of keys that one sweep deletes. This many fit into the smallest write set.
-const SWEPT_MAX: usize = 1000;
-
-fn decode(stored: &[u8]) -> Result<StoredPageSet, Failure> {
-    StoredPageSet::decode(stored)
-        .map_err(|error| Failure::internal(format!("the record of a set of pages: {error}")))
+/// The name of a set of a database's pages. Its owner is the database's entry.
+struct DatabaseSet {
+    database: DatabaseId,
+    /// A database begins with set 0, which is never staged.
+    id: u64,
 }
 
-/// Returns the number of pages in a set that is being staged; `None` if there is no such set, or
-/// its deletion has begun.
-fn staged_pages(
-    transaction: &Transaction<'_>,
-    id: &DatabaseId,
-    set: u64,
-) -> Result<Option<u32>, Failure> {
-    let record = transaction
-        .read(Table::Objects, &set_record_key(id, set))?
-        .map(|stored| decode(&stored))
-        .transpose()?;
-    Ok(record
-        .filter(|record| record.staged_at_ms != 0)
-        .map(|record| record.page_count))
+impl DatabaseSet {
+    fn new(database: &DatabaseId, id: u64) -> Self {
+        DatabaseSet {
+            database: database.clone(),
+            id,
+        }
+    }
+
+    /// Returns the database's entry, if that names this set.
+    fn owner(&self, transaction: &Transaction<'_>) -> Result<Option<StoredDatabase>, Failure> {
+        let present = entry(transaction, &self.database)?;
+        Ok(present.filter(|present| present.page_set == self.id))
+    }
+
+    /// Whether the staging of this set may begin.
+    fn is_new(&self, transaction: &Transaction<'_>) -> Result<bool, Failure> {
+        if page_sets::has_record(self, transaction)? {
+            return Ok(false);
+        }
+        Ok(self.owner(transaction)?.is_none() && self.id != 0)
+    }
 }
 
-/// An empty record has `staged_at_ms` 0, which means that the set is to be deleted.
-fn retire(transaction: &mut Transaction<'_>, id: &DatabaseId, set: u64) -> Result<(), Failure> {
-    transaction.write(Table::Objects, set_record_key(id, set), Bytes::new())
-}
+impl Stageable for DatabaseSet {
+    const RECORDS: u8 = UNUSED_SETS;
+    const NOT_STAGED: &'static str = "the pages of a database are not staged";
 
-fn not_staged() -> Failure {
-    Failure::new(Reason::NotReady, "the pages of a database are not staged")
+    fn of_record(key: &[u8]) -> Option<Self> {
+        let (database, id) = set_of_record(key)?;
+        Some(DatabaseSet { database, id })
+    }
+
+    fn record_key(&self) -> Bytes {
+        set_record_key(&self.database, self.id)
+    }
+
+    fn unused_pages(&self, transaction: &Transaction<'_>) -> Result<Option<Range<Bytes>>, Failure> {
+        // Set 0 is used again if the database was created anew. Only pages after that database's
+        // end are left over.
+        let used_pages = self.owner(transaction)?.map_or(0, |owner| owner.page_count);
+
+        let prefix = page_prefix(&self.database, self.id);
+        let start = page_key(&prefix, used_pages.saturating_add(1));
+        let end = Bytes::from(past(&prefix));
+        Ok(Some(start..end))
+    }
 }
 
 impl Databases {
@@ -67,34 +86,27 @@ impl Databases {
         pages: &[Bytes],
     ) -> Result<(), Failure> {
         id.check(self.limits())?;
-        let is_new = transaction
-            .read(Table::Objects, &set_record_key(id, set))?
-            .is_none()
-            && entry(transaction, id)?.is_none_or(|entry| entry.page_set != set);
-        let staged = if is_new && set != 0 {
+        let set = DatabaseSet::new(id, set);
+        let staged_pages = if set.is_new(transaction)? {
             0
         } else {
-            staged_pages(transaction, id, set)?.ok_or_else(not_staged)?
+            page_sets::check_staged(&set, transaction)?
         };
-        let page_count = u32::try_from(pages.len())
-            .ok()
-            .and_then(|count| staged.checked_add(count));
-        let page_count = page_count
-            .filter(|_| first_page.checked_sub(1) == Some(staged))
-            .ok_or_else(not_staged)?;
-        let prefix = page_prefix(id, set);
-        for (number, page) in (first_page..=page_count).zip(pages) {
-            transaction.write(Table::Objects, page_key(&prefix, number), page.clone())?;
+
+        let not_staged = || Failure::new(Reason::NotReady, DatabaseSet::NOT_STAGED);
+        if first_page.checked_sub(1) != Some(staged_pages) {
+            return Err(not_staged());
         }
-        let record = StoredPageSet {
-            staged_at_ms: transaction.now_ms().max(1),
-            page_count,
-        };
-        transaction.write(
-            Table::Objects,
-            set_record_key(id, set),
-            record.encode_to_vec().into(),
-        )
+        let added_pages = u32::try_from(pages.len()).map_err(|_| not_staged())?;
+        let page_count = staged_pages
+            .checked_add(added_pages)
+            .ok_or_else(not_staged)?;
+
+        let prefix = page_prefix(id, set.id);
+        let effects = (first_page..=page_count).zip(pages).map(|(number, page)| {
+            effect::put(Table::Objects, page_key(&prefix, number), page.clone())
+        });
+        page_sets::stage(&set, effects, page_count, transaction)
     }
 
     /// Stores what has run on a private copy. Fails with `TRANSACTION_ABORTED` if the database has
@@ -161,34 +173,32 @@ impl Databases {
     ) -> Result<(), Failure> {
         id.check(self.limits())?;
         let present = entry(transaction, id)?;
-        let staged = staged_pages(transaction, id, set)?;
+        let set = DatabaseSet::new(id, set);
         let key = Bytes::from(entry_key(id));
-        match restored {
-            Some(restored)
-                if !present
-                    .as_ref()
-                    .is_some_and(|present| has_contents_of(present, restored)) =>
+
+        if let Some(restored) = restored {
+            if let Some(present) = &present
+                && has_contents_of(present, restored)
             {
-                if staged != Some(restored.page_count) {
-                    return Err(Failure {
-                        reason: Reason::ConditionFailed,
-                        ..not_staged()
-                    });
-                }
-                let entry = StoredDatabase {
-                    page_set: set,
-                    changed_at_ms: transaction.now_ms(),
-                    ..restored.clone()
-                };
-                transaction.write(Table::Objects, key, entry.encode_to_vec().into())?;
-                transaction.remove(Table::Objects, set_record_key(id, set))?;
+                return page_sets::discard(&set, transaction);
             }
-            Some(_) => return staged.map_or(Ok(()), |_| retire(transaction, id, set)),
-            None if present.is_some() => transaction.remove(Table::Objects, key)?,
-            None => {}
+
+            page_sets::publish(&set, restored.page_count, transaction)?;
+            let switched = StoredDatabase {
+                page_set: set.id,
+                changed_at_ms: transaction.now_ms(),
+                ..restored.clone()
+            };
+            transaction.write(Table::Objects, key, switched.encode_to_vec().into())?;
+        } else if present.is_some() {
+            transaction.remove(Table::Objects, key)?;
         }
+
         self.close(id);
-        present.map_or(Ok(()), |present| retire(transaction, id, present.page_set))
+        if let Some(replaced) = present {
+            page_sets::retire(&DatabaseSet::new(id, replaced.page_set), transaction)?;
+        }
+        Ok(())
     }
 }
 
@@ -198,7 +208,7 @@ pub fn discard_page_set(
     id: &DatabaseId,
     set: u64,
 ) -> Result<(), Failure> {
-    staged_pages(transaction, id, set)?.map_or(Ok(()), |_| retire(transaction, id, set))
+    page_sets::discard(&DatabaseSet::new(id, set), transaction)
 }
 
 /// Whether two entries describe the same pages, and the same state of the schema.
@@ -224,58 +234,5 @@ pub fn is_live(entry: &StoredDatabase) -> bool {
 
 /// Deletes some pages of sets that were replaced or abandoned.
 pub fn sweep_page_sets(transaction: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
-    let now_ms = transaction.now_ms();
-    let mut due = Vec::new();
-    transaction.scan_table(
-        Table::Objects,
-        &[UNUSED_SETS],
-        Some(&[UNUSED_SETS + 1]),
-        &mut |key, stored| {
-            let staged_at_ms = decode(stored).map_or(0, |record| record.staged_at_ms);
-            if staged_at_ms == 0 || now_ms >= staged_at_ms + ABANDONED_AFTER_MS {
-                due.extend(set_of_record(key));
-            }
-            if due.len() < SWEPT_MAX {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
-        },
-    )?;
-    let mut removed = 0;
-    for (id, set) in due {
-        // Set 0 is used again if the database was created anew. Only pages after that database's
-        // end are left over.
-        let used = entry(transaction, &id)?
-            .filter(|entry| entry.page_set == set)
-            .map_or(0, |entry| entry.page_count);
-        let prefix = page_prefix(&id, set);
-        let mut keys = Vec::new();
-        let start = page_key(&prefix, used.saturating_add(1));
-        transaction.scan_table(
-            Table::Objects,
-            &start,
-            Some(&past(&prefix)),
-            &mut |key, _| {
-                keys.push(Bytes::copy_from_slice(key));
-                if removed + keys.len() < SWEPT_MAX {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                }
-            },
-        )?;
-        removed += keys.len() + 1;
-        keys.into_iter()
-            .try_for_each(|key| transaction.remove(Table::Objects, key))?;
-        if removed > SWEPT_MAX {
-            retire(transaction, &id, set)?;
-            break;
-        }
-        transaction.remove(Table::Objects, set_record_key(&id, set))?;
-    }
-    Ok(SweepOutcome {
-        removed: removed as u32,
-        more: removed >= SWEPT_MAX,
-    })
+    page_sets::sweep::<DatabaseSet>(transaction)
 }
