@@ -19,7 +19,7 @@
 //!
 //! Invariants:
 //! 1. Pages that no owner uses have a record. [`stage`] writes it with the pages, and whoever takes
-//!    an owner away from a set calls [`retire`] in the same transaction.
+//!    an owner away from its pages [retires](retire) their set in the same transaction.
 //! 2. A record does not prove that its set is unused. A [`sweep`] deletes only the pages that
 //!    [`Stageable::unused_pages`] returns, in the transaction that has asked.
 //! 3. A sweep that deletes only a part of a set leaves it retired. [`check_staged`] and [`publish`]

@@ -17,15 +17,12 @@ use crate::state::view::WithErased;
 use crate::state::write_set::{TooLarge, WriteSet};
 use crate::tables::collection_keys::PageSet;
 use crate::tables::timer_keys::due_time;
-use crate::{ExpiryCheck, ShardHead, View, Visit};
+use crate::{ExpiryCheck, ShardHead, View, Visit, page_sets};
 
 /// A batch or a transaction may read this many times as much as it may write.
 const READ_PER_WRITTEN_BYTE: usize = 16;
 /// It leaves a shared thread once it has read more bytes than this.
 const SHARED_READ_BYTES_MAX: usize = 1 << 20;
-
-/// The record of a set of pages that a sweep should look at now: the time 0, in 8 bytes.
-const SWEEP_AT_ONCE: &[u8] = &0_u64.to_be_bytes();
 
 /// A view of the applied state, with the effects in flight and the command's own writes on top.
 ///
@@ -614,7 +611,7 @@ impl<'v> Transaction<'v> {
         let old_page_set = old.map_or(0, Value::page_set);
         if old_page_set != 0 && old_page_set != page_set {
             let unused = PageSet::new(routing::routing_key(key), old_page_set);
-            let record = Bytes::from_static(SWEEP_AT_ONCE);
+            let record = Bytes::from_static(page_sets::RETIRED);
             self.write_unlimited(Table::Objects, unused.record_key(), Some(record));
         }
     }

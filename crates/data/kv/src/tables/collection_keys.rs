@@ -4,8 +4,10 @@
 //! ```text
 //! 7, user, set, 0         the key that holds the collection
 //! 7, user, set, number    a page of its tree
-//! 8, user, set            the record of a set that may be unused: when to look at it, in Unix milliseconds
+//! 8, user, set            the record of a set that may be unused
 //! ```
+//!
+//! [`page_sets`](crate::page_sets) explains the sets and their records.
 //!
 //! The user is a routing key, written as in [`database_keys`](super::database_keys). Numbers have 8
 //! bytes, big-endian.
