@@ -39,6 +39,10 @@ use prost::Message as _;
 use crate::sweep::first_keys;
 use crate::{Transaction, effect};
 
+/// The size of the pages that a sender stages with one command. It is small, so that other users'
+/// requests are replicated between the parts.
+pub const PART_BYTES: usize = 512 << 10;
+
 /// A staged set that has got no pages for this long is abandoned.
 const ABANDONED_AFTER_MS: u64 = 10 * 60 * 1000;
 /// Maximum number of keys that one sweep deletes. This many fit into the smallest write set.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use cirrus_evaluator::databases::database_message;
 use cirrus_kv::collections::staged_id;
+use cirrus_kv::page_sets::PART_BYTES;
 use cirrus_kv::tables::collection_keys::{PageSet, is_collection_entry};
 use cirrus_kv::{MemoryView, Value, View, effect, restoring};
 use cirrus_proto::internal::v1::StagedCollections;
@@ -26,9 +27,6 @@ const VALUE_BYTES_SHOWN: usize = 256;
 /// Each key and page counts as this much more than its contents.
 const KEY_BYTES: usize = 64;
 const PAGE_KEY_BYTES: usize = 700;
-/// The size of the pages in one command. It is small, so that other requests are replicated in
-/// between.
-const PART_BYTES: usize = 512 * 1024;
 /// Up to this size, all of a user's keys are sent, whether they differ or not. Clients may then
 /// keep changing them.
 const ALL_KEYS_BYTES_MAX: usize = 1 << 20;
@@ -71,6 +69,23 @@ fn renamed(key: &Bytes, user: &[u8]) -> Bytes {
     [&key[..start], user, &key[start + tag.len()..]]
         .concat()
         .into()
+}
+
+/// Cuts pages into the parts that one command stages. Without pages, returns one empty part.
+fn cut_into_parts<Page>(pages: Vec<Page>, size_bytes: impl Fn(&Page) -> usize) -> Vec<Vec<Page>> {
+    let mut parts = Vec::new();
+    let mut part = Vec::new();
+    let mut part_bytes = 0;
+    for page in pages {
+        if part_bytes >= PART_BYTES {
+            parts.push(std::mem::take(&mut part));
+            part_bytes = 0;
+        }
+        part_bytes += size_bytes(&page) + PAGE_KEY_BYTES;
+        part.push(page);
+    }
+    parts.push(part);
+    parts
 }
 
 /// Whether a user has a key or a database.
@@ -169,14 +184,8 @@ impl DesiredState {
             .get(id)
             .ok_or_else(|| Failure::internal("the database is not wanted"))?;
         let prefix = cirrus_sql::page_prefix(source, entry.page_set);
-        let part = |first_page| StagedPages {
-            database: Some(database_message(id)),
-            first_page,
-            pages: Vec::new(),
-        };
-        let mut parts = Vec::new();
-        let mut last = part(1);
-        let mut bytes = 0;
+
+        let mut pages = Vec::new();
         for number in 1..=entry.page_count {
             let lost = || {
                 Failure::new(
@@ -188,14 +197,21 @@ impl DesiredState {
                 .source
                 .get(Table::Objects, &cirrus_sql::page_key(&prefix, number))?
                 .ok_or_else(lost)?;
-            if bytes >= PART_BYTES {
-                parts.push(std::mem::replace(&mut last, part(number)));
-                bytes = 0;
-            }
-            bytes += page.len() + PAGE_KEY_BYTES;
-            last.pages.push(page);
+            pages.push(page);
         }
-        parts.push(last);
+
+        // An empty database needs its one empty part, since only a staged set can be published.
+        let mut parts = Vec::new();
+        let mut first_page = 1;
+        for part in cut_into_parts(pages, Bytes::len) {
+            let page_count = part.len() as u32;
+            parts.push(StagedPages {
+                database: Some(database_message(id)),
+                first_page,
+                pages: part,
+            });
+            first_page += page_count;
+        }
         Ok(parts)
     }
 
@@ -207,9 +223,7 @@ impl DesiredState {
         token: u64,
         staged: &mut BTreeSet<u64>,
     ) -> Result<Vec<StagedCollections>, Failure> {
-        let mut parts = Vec::new();
-        let mut last = StagedCollections::default();
-        let mut bytes = 0;
+        let mut effects = Vec::new();
         for (old_key, stored) in self.source.table(Table::Data) {
             let Some(value) = live_value(Some(stored), 0)?.filter(|value| value.page_set() != 0)
             else {
@@ -231,20 +245,19 @@ impl DesiredState {
             let pages =
                 pages.filter_map(|(page_key, page)| Some((PageSet::parse(page_key)?.1?, page)));
             for (number, page) in [(0, &key)].into_iter().chain(pages) {
-                if bytes >= PART_BYTES {
-                    parts.push(std::mem::take(&mut last));
-                    bytes = 0;
-                }
-                bytes += page.len() + PAGE_KEY_BYTES;
-                last.pages.push(effect::put(
-                    Table::Objects,
-                    to.page_key(number),
-                    page.clone(),
-                ));
+                let page_key = to.page_key(number);
+                effects.push(effect::put(Table::Objects, page_key, page.clone()));
             }
         }
-        parts.extend(Some(last).filter(|last| !last.pages.is_empty()));
-        Ok(parts)
+        if effects.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let size_bytes = |page: &Effect| effect::value_after(page).map_or(0, Bytes::len);
+        let parts = cut_into_parts(effects, size_bytes)
+            .into_iter()
+            .map(|pages| StagedCollections { pages });
+        Ok(parts.collect())
     }
 
     /// Returns the difference for people, and the command that removes it. Fails if the keys do not
@@ -383,5 +396,16 @@ mod tests {
         ] {
             assert_eq!(renamed(&key.into(), b"bo"), expected);
         }
+    }
+
+    #[test]
+    fn a_part_ends_with_the_page_that_fills_it() {
+        let cut = |sizes: Vec<usize>| cut_into_parts(sizes, |size_bytes| *size_bytes);
+        assert_eq!(
+            cut(vec![1, PART_BYTES, 2, 3]),
+            [vec![1, PART_BYTES], vec![2, 3]]
+        );
+        assert_eq!(cut(vec![PART_BYTES]), [vec![PART_BYTES]]);
+        assert_eq!(cut(Vec::new()), [Vec::<usize>::new()]);
     }
 }

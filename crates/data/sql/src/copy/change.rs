@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_kv::View;
+use cirrus_kv::page_sets::PART_BYTES;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{SqlChange, StagedPages, StoredDatabase, Table};
 
@@ -12,10 +13,6 @@ use crate::sqlite::file::Written;
 use crate::storage::keys::{entry_key, page_key, page_prefix};
 use crate::storage::page;
 use crate::storage::stored::new_generation;
-
-/// Maximum size of the pages in one part, in bytes. It is small, so that other users' requests are
-/// replicated between the parts.
-const PART_BYTES: usize = 512 << 10;
 
 /// What a private copy has changed.
 pub struct PendingChange {
