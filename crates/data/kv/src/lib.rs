@@ -36,7 +36,8 @@
 //! [`describe`], [`describe_query`] and [`tables`].
 //!
 //! Read in this order: [`View`], [`Overlay`], [`Transaction`], [`evaluate`], [`sessions`], and then
-//! the reads that do not go through the executor, [`get`] and [`shard_scan`].
+//! the reads that do not go through the executor, [`get`] and [`shard_scan`]. Tests, here and in
+//! other crates, run their transactions on a [`MemoryShard`].
 //!
 //! Next, read the shard executor in `cirrus-replication`, which proposes the effects.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
@@ -80,6 +81,7 @@ pub use state::bounds::check_key;
 pub use state::expiry::ExpiryCheck;
 pub use state::head::{Guard, Moment, ShardHead};
 pub use state::memory::MemoryView;
+pub use state::memory_shard::MemoryShard;
 pub use state::overlay::{Overlaid, Overlay};
 pub use state::scheduling::{Scheduling, deferred};
 pub use state::transaction::{Savepoint, Transaction};

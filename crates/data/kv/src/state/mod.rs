@@ -7,6 +7,7 @@ pub(crate) mod expiry;
 pub(crate) mod head;
 pub(crate) mod isolated;
 pub(crate) mod memory;
+pub(crate) mod memory_shard;
 pub(crate) mod overlay;
 pub(crate) mod per_table;
 pub mod revisions;
