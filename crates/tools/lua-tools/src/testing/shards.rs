@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use cirrus_kv::timers::{self, DueScan, Timer};
-use cirrus_kv::{MemoryView, Moment, ShardHead, Transaction};
+use cirrus_kv::MemoryShard;
 use cirrus_lua::extension::{Access, CpuBudget, ExtensionState, check_budget};
 use cirrus_lua::sandbox::{CallLog, Platform, Sql, VirtualMachine};
 use cirrus_lua::{
@@ -23,6 +23,7 @@ use mlua::{Lua, MultiValue, Table as LuaTable, Value};
 
 use super::TestSettings;
 use super::handlers::LinkedHandlers;
+use super::remote_reads::RemoteReads;
 use super::report::TestWrite;
 use crate::sources::{Linked, Linker};
 
@@ -37,10 +38,9 @@ pub(super) struct Shards<'a> {
     linker: &'a Linker<'a>,
     settings: &'a TestSettings,
     platform: Platform,
-    state: MemoryView,
-    /// The clock and the latest version number. All shards share them, so versions are unique
-    /// across all keys.
-    head: ShardHead,
+    /// The keys, the clock and the latest version number. All shards share them, so versions are
+    /// unique across all keys.
+    memory: MemoryShard,
     runtimes: BTreeMap<u32, Runtime>,
     /// The databases of all shards.
     databases: Option<Box<dyn SqlDatabases>>,
@@ -63,16 +63,11 @@ impl<'a> Shards<'a> {
         settings: &'a TestSettings,
         platform: Platform,
     ) -> Self {
-        let mut head = ShardHead::default();
-        head.advance_to(Moment {
-            now_ms: CLOCK_BEGINS_MS,
-        });
         Shards {
             linker,
             settings,
             platform,
-            state: MemoryView::new(),
-            head,
+            memory: MemoryShard::starting_at(CLOCK_BEGINS_MS, settings.limits),
             runtimes: BTreeMap::new(),
             databases: settings.databases.as_ref().map(|make| make()),
             own: (EXTENSION.new_state)(),
@@ -83,10 +78,10 @@ impl<'a> Shards<'a> {
     /// Advances the clock, and returns the new time. On the way, runs each timer and message at its
     /// time, while the test has CPU time.
     pub(super) fn advance(&mut self, by_ms: u64, budget: &CpuBudget) -> Result<u64, Failure> {
-        let until_ms = self.head.clock_ms.saturating_add(by_ms);
-        while (1..=until_ms).contains(&self.head.next_timer_ms) {
-            self.set_clock(self.head.next_timer_ms);
-            let due = self.commit(|transaction| {
+        let until_ms = self.memory.head.clock_ms.saturating_add(by_ms);
+        while (1..=until_ms).contains(&self.memory.head.next_timer_ms) {
+            self.set_clock(self.memory.head.next_timer_ms);
+            let due = self.memory.try_run(|transaction| {
                 DueScan::begin(transaction.head()).map_or(Ok(Vec::new()), |mut scan| {
                     scan.next(transaction, usize::MAX, &Default::default())
                 })
@@ -100,32 +95,20 @@ impl<'a> Shards<'a> {
                 }
                 self.run_timer(&id)?;
             }
-            self.commit(timers::advance)?;
+            self.memory.try_run(timers::advance)?;
         }
         self.set_clock(until_ms);
         Ok(until_ms)
     }
 
     fn set_clock(&mut self, now_ms: u64) {
-        self.head.advance_to(Moment { now_ms });
-        self.platform.set_now_ms(self.head.clock_ms);
-    }
-
-    fn commit<T>(
-        &mut self,
-        work: impl FnOnce(&mut Transaction<'_>) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
-        let mut transaction = Transaction::new(&self.state, self.head, &self.settings.limits);
-        let outcome = work(&mut transaction)?;
-        let (effects, head) = transaction.finish();
-        self.state.apply(&effects);
-        self.head = head;
-        Ok(outcome)
+        self.memory.advance_to(now_ms);
+        self.platform.set_now_ms(self.memory.head.clock_ms);
     }
 
     /// Makes one attempt. As in a cluster, a handler that fails is tried again later.
     fn run_timer(&mut self, id: &TimerId) -> Result<(), Failure> {
-        let Some(timer) = self.commit(|transaction| Timer::due(transaction, id))? else {
+        let Some(timer) = self.memory.try_run(|transaction| Timer::due(transaction, id))? else {
             return Ok(());
         };
         let Err(failure) = self.call_for(&timer.call()?, Some(&timer)).outcome else {
@@ -138,8 +121,9 @@ impl<'a> Shards<'a> {
                 timer.stored.attempts + 1
             ));
         }
-        self.commit(|transaction| Ok(timer.fail(transaction, failure)))
-            .map(drop)
+        self.memory
+            .run(|transaction| timer.fail(transaction, failure));
+        Ok(())
     }
 
     /// Runs an API function that a test uses directly, instead of in a call. It can access all
@@ -152,7 +136,7 @@ impl<'a> Shards<'a> {
         (file, environment): (&str, &LuaTable),
     ) -> mlua::Result<(Value, Value, Value)> {
         let trace = Trace::begin();
-        let mut transaction = Transaction::new(&self.state, self.head, &self.settings.limits);
+        let mut transaction = self.memory.begin();
         let everywhere = |_: &[u8]| Ok(());
         let state = &mut *self.own;
         let log = CallLog::new((file, 0), "test", None, false);
@@ -178,8 +162,7 @@ impl<'a> Shards<'a> {
         let answer = access.enter(lua, arguments);
         if matches!(&answer, Ok((Value::Nil, ..))) {
             let (effects, head) = transaction.finish();
-            self.state.apply(&effects);
-            self.head = head;
+            self.memory.apply(effects, head);
             self.own.settle(true);
             self.keep_lines("", &trace.into_steps());
         } else {
@@ -254,8 +237,8 @@ impl<'a> Shards<'a> {
         shard_id: u32,
         trace: &Trace,
     ) -> Result<(CallResult, Vec<TestWrite>), Failure> {
-        let view = super::remote_reads::RemoteReads::new(&self.state, &request.key, self.settings);
-        let mut transaction = Transaction::new(&view, self.head, &self.settings.limits);
+        let view = RemoteReads::new(&self.memory.view, &request.key, self.settings);
+        let mut transaction = self.memory.begin_over(&view);
         let before = transaction.savepoint();
         let Some(runtime) = self.runtimes.get_mut(&shard_id) else {
             return Err(Failure::internal(format!(
@@ -311,8 +294,7 @@ impl<'a> Shards<'a> {
             });
         let writes = writes.collect();
         let (effects, head) = transaction.finish();
-        self.state.apply(&effects);
-        self.head = head;
+        self.memory.apply(effects, head);
         Ok((outcome.result, writes))
     }
 
