@@ -4,11 +4,10 @@
 
 mod shard;
 
-use cirrus_kv::{ShardHead, Transaction, evaluate_batch, has_sql};
+use cirrus_kv::{Transaction, evaluate_batch, has_sql};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::effect::Change;
 use cirrus_proto::internal::v1::{CreateCluster, Effect, SweepOutcome, Table, reply};
-use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::compare::{Operator, Target};
 use cirrus_proto::v1::write_condition::Kind as Condition;
 use cirrus_proto::v1::{
@@ -100,7 +99,8 @@ fn changes(shard: &Shard) -> Vec<(Table, String, bool)> {
     };
     let text = |effect: &Effect| String::from_utf8(key(effect).to_vec()).unwrap();
     shard
-        .effects
+        .memory
+        .last_effects
         .iter()
         .map(|effect| (effect.table(), text(effect), stored(&effect.change)))
         .collect()
@@ -178,7 +178,10 @@ fn a_put_happens_only_where_its_condition_holds() {
             let found = u64::from(before.is_some());
             if !expected {
                 assert_eq!(response.version, found);
-                assert!(shard.effects.is_empty(), "a refused put writes nothing");
+                assert!(
+                    shard.memory.last_effects.is_empty(),
+                    "a refused put writes nothing"
+                );
             }
         }
     }
@@ -194,7 +197,7 @@ fn a_delete_says_what_it_found_and_happens_only_where_its_condition_holds() {
             version: 0
         }
     );
-    assert!(shard.effects.is_empty());
+    assert!(shard.memory.last_effects.is_empty());
     run_put(&mut shard, put("a", "one"));
     let wrong = DeleteRequest {
         condition: condition(Condition::IfVersion(9)),
@@ -267,7 +270,7 @@ fn expired_values_are_absent_to_everything_and_swept_later() {
             .unwrap()
             .succeeded
     );
-    assert_eq!(shard.view.count(Table::Data), 1);
+    assert_eq!(shard.memory.view.count(Table::Data), 1);
     assert_eq!(
         shard.sweep(10),
         SweepOutcome {
@@ -277,8 +280,8 @@ fn expired_values_are_absent_to_everything_and_swept_later() {
     );
     assert_eq!(
         (
-            shard.view.count(Table::Data),
-            shard.view.count(Table::Expiry)
+            shard.memory.view.count(Table::Data),
+            shard.memory.view.count(Table::Expiry)
         ),
         (0, 0)
     );
@@ -320,11 +323,11 @@ fn an_overwrite_moves_the_expiry() {
             ..put("key", "two")
         },
     );
-    assert_eq!(shard.view.count(Table::Expiry), 1);
+    assert_eq!(shard.memory.view.count(Table::Expiry), 1);
     shard.now_ms += 10;
     assert_eq!(shard.text("key").as_deref(), Some("two"));
     run_put(&mut shard, put("key", "three"));
-    assert_eq!(shard.view.count(Table::Expiry), 0);
+    assert_eq!(shard.memory.view.count(Table::Expiry), 0);
     shard.now_ms += 1_000_000;
     assert_eq!(shard.sweep(10).removed, 0);
     assert_eq!(shard.text("key").as_deref(), Some("three"));
@@ -336,7 +339,7 @@ fn an_overwrite_moves_the_expiry() {
         },
     );
     run_delete(&mut shard, delete("key"));
-    assert_eq!(shard.view.count(Table::Expiry), 0);
+    assert_eq!(shard.memory.view.count(Table::Expiry), 0);
 }
 
 #[test]
@@ -410,7 +413,7 @@ fn a_sweep_removes_at_most_its_limit_and_says_whether_more_is_left() {
         .map(|outcome| (outcome.removed, outcome.more))
         .collect();
     assert_eq!(outcomes, [(2, true), (2, true), (1, false)]);
-    assert_eq!(shard.view.count(Table::Data), 1);
+    assert_eq!(shard.memory.view.count(Table::Data), 1);
 }
 
 #[test]
@@ -426,14 +429,14 @@ fn a_sweep_proposes_no_more_than_a_write_set() {
         );
     }
     shard.now_ms += 10;
-    shard.limits.write_set_bytes = 500;
+    shard.memory.limits.write_set_bytes = 500;
     let outcome = shard.sweep(100);
     assert!(
         (1..10).contains(&outcome.removed) && outcome.more,
         "{outcome:?}"
     );
     while shard.sweep(100).more {}
-    assert_eq!(shard.view.count(Table::Data), 0);
+    assert_eq!(shard.memory.view.count(Table::Data), 0);
 }
 
 #[test]
@@ -598,7 +601,7 @@ fn a_batch_with_a_failing_operation_writes_nothing_and_names_it() {
         (Increment(increment("text", 1)), Reason::NotANumber, None),
     ];
     for (failing, reason, version) in cases {
-        let before = pairs(&shard.view, Table::Data);
+        let before = pairs(&shard.memory.view, Table::Data);
         let failure = run_batch(
             &mut shard,
             vec![Put(put("first", "x")), failing, Put(put("last", "x"))],
@@ -615,7 +618,7 @@ fn a_batch_with_a_failing_operation_writes_nothing_and_names_it() {
             "{}",
             failure.message
         );
-        assert_eq!(pairs(&shard.view, Table::Data), before);
+        assert_eq!(pairs(&shard.memory.view, Table::Data), before);
     }
 }
 
@@ -657,7 +660,7 @@ fn operations_of_sql_are_run_in_their_places_by_whoever_knows_sql() {
     assert!(has_sql(&request) && !has_sql(&BatchRequest::default()));
 
     let mut shard = Shard::new();
-    let mut transaction = Transaction::new(&shard.view, ShardHead::default(), &Limits::DEFAULT);
+    let mut transaction = shard.memory.begin();
     let mut seen = Vec::new();
     let response = evaluate_batch(&request, &mut transaction, &mut |execute, transaction| {
         let n = transaction.get(b"n")?.unwrap().value;
@@ -682,7 +685,7 @@ fn operations_of_sql_are_run_in_their_places_by_whoever_knows_sql() {
                 .with("statement", 2),
         )
     };
-    let mut transaction = Transaction::new(&shard.view, ShardHead::default(), &Limits::DEFAULT);
+    let mut transaction = shard.memory.begin();
     let failure = evaluate_batch(&request, &mut transaction, &mut fails).unwrap_err();
     assert_eq!(
         (
@@ -769,7 +772,7 @@ fn a_transaction_runs_one_list_atomically() {
     let second = run_transact(&mut shard, absent(), taken(), vec![get("lock")]).unwrap();
     assert!(!second.succeeded);
     assert_eq!(second.results.len(), 1);
-    assert!(shard.effects.is_empty());
+    assert!(shard.memory.last_effects.is_empty());
     assert_eq!(shard.text("fence").as_deref(), Some("1"));
 
     let broken = vec![Put(put("lock", "you")), Increment(increment("lock", 1))];
@@ -810,7 +813,7 @@ fn a_transaction_runs_one_list_atomically() {
 #[test]
 fn a_transaction_cannot_ask_for_an_unbounded_reply() {
     let mut shard = Shard::new();
-    shard.limits.call_reply_bytes = 25;
+    shard.memory.limits.call_reply_bytes = 25;
     run_put(&mut shard, put("key", "0123456789"));
     let get = || {
         transact_operation::Operation::Get(GetRequest {

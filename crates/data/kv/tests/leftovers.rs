@@ -7,7 +7,7 @@ mod shard;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_kv::{MemoryView, Overlay, ShardHead, Transaction, View, ViewError, Visit, split};
+use cirrus_kv::{MemoryView, Overlay, View, ViewError, Visit, split};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{SplitShard, Table};
 use cirrus_proto::v1::SlotRange;
@@ -51,39 +51,39 @@ fn the_sweep_deletes_the_names_of_erased_users_and_their_expiries() {
     let mut shard = Shard::new();
     let [kept, _] = SlotRange::ALL.halves().unwrap();
     let keys: Vec<String> = (0..1100).map(|number| format!("key{number}")).collect();
-    let mut tx = Transaction::new(&shard.view, ShardHead::default(), &shard.limits);
-    for key in &keys {
-        tx.put(bytes(key), Bytes::new(), u64::MAX, 0).unwrap();
-    }
-    let (effects, head) = tx.finish();
-    shard.view.apply(&[effects, vec![head.effect()]].concat());
+    shard.memory.run(|transaction| {
+        for key in &keys {
+            transaction
+                .put(bytes(key), Bytes::new(), u64::MAX, 0)
+                .unwrap();
+        }
+    });
+    shard.store_head();
     shard
         .run(Kind::SplitShard(SplitShard {
             new_shard_id: 2,
             slots: Some(SlotRange::ALL),
         }))
         .unwrap();
-    let mut head = ShardHead::load(&shard.view).unwrap();
-    while head.own_slots.unwrap().has_leftovers {
-        let erased = Erased(&shard.view);
+    while shard.memory.head.own_slots.unwrap().has_leftovers {
+        let erased = Erased(&shard.memory.view);
         let overlay = Overlay::new();
         let view = overlay.over(&erased);
-        let mut tx = Transaction::new(&view, head, &shard.limits);
-        split::sweep_leftovers(&mut tx).unwrap();
-        let effects;
-        (effects, head) = tx.finish();
-        shard.view.apply(&effects);
+        let mut transaction = shard.memory.begin_over(&view);
+        split::sweep_leftovers(&mut transaction).unwrap();
+        let (effects, head) = transaction.finish();
+        shard.memory.apply(effects, head);
     }
     let own = keys
         .iter()
         .filter(|key| kept.has_key(key.as_bytes()))
         .count();
-    let count = |table| pairs(&shard.view, table).len();
+    let count = |table| pairs(&shard.memory.view, table).len();
     assert_eq!(
         (
             count(Table::Data),
             count(Table::Expiry),
-            head.expiring_values
+            shard.memory.head.expiring_values
         ),
         (own, own, own as u64)
     );

@@ -264,15 +264,17 @@ proptest! {
             let now_ms = shard.now_ms;
             model.retain(|_, known| known.expires_at_ms == 0 || known.expires_at_ms > now_ms);
             let request = cirrus_proto::internal::v1::ShardScan::default();
-            let page = cirrus_kv::shard_scan(&shard.view, &ExpiryCheck::at(now_ms), &request, &shard.limits).unwrap();
+            let view = &shard.memory.view;
+            let limits = &shard.memory.limits;
+            let page = cirrus_kv::shard_scan(view, &ExpiryCheck::at(now_ms), &request, limits).unwrap();
             let found: Vec<_> = page.pairs.iter().map(|pair| (&pair.key[..], &pair.value[..], pair.expires_at_ms)).collect();
             let expected: Vec<_> = model
                 .iter()
                 .map(|(key, known)| (key.as_bytes(), known.text.as_bytes(), known.expires_at_ms))
                 .collect();
             prop_assert_eq!(found, expected);
-            let head = ShardHead::load(&shard.view).unwrap();
-            let mut tx = Transaction::new(&shard.view, ShardHead { clock_ms: now_ms, ..head }, &shard.limits);
+            let head = ShardHead::load(view).unwrap();
+            let mut tx = Transaction::new(view, ShardHead { clock_ms: now_ms, ..head }, limits);
             let mut through_transaction = Vec::new();
             tx.scan(&[], None, &mut |key, value| {
                 through_transaction.extend(value.map(|value| (Bytes::copy_from_slice(key), value.version)));

@@ -5,7 +5,7 @@
 mod shard;
 
 use bytes::Bytes;
-use cirrus_kv::{ExpiryCheck, ShardHead, Transaction, shard_scan};
+use cirrus_kv::{ExpiryCheck, shard_scan};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{ShardScan, ShardScanResult};
@@ -25,10 +25,10 @@ fn shard_with(keys: &[&str]) -> Shard {
 
 fn page(shard: &Shard, request: &ShardScan) -> ShardScanResult {
     shard_scan(
-        &shard.view,
+        &shard.memory.view,
         &ExpiryCheck::at(shard.now_ms),
         request,
-        &shard.limits,
+        &shard.memory.limits,
     )
     .unwrap()
 }
@@ -53,9 +53,14 @@ fn a_get_refuses_keys_that_cannot_exist() {
             ..GetRequest::default()
         };
         assert_eq!(
-            cirrus_kv::get(&shard.view, &ExpiryCheck::at(0), &request, &shard.limits)
-                .unwrap_err()
-                .reason,
+            cirrus_kv::get(
+                &shard.memory.view,
+                &ExpiryCheck::at(0),
+                &request,
+                &shard.memory.limits
+            )
+            .unwrap_err()
+            .reason,
             reason
         );
     }
@@ -124,7 +129,7 @@ fn a_page_ends_at_its_bounds_and_says_where_the_next_one_starts() {
 #[test]
 fn the_nodes_own_limits_bound_a_page() {
     let mut shard = shard_with(&["a", "b", "c"]);
-    shard.limits.scan_page_pairs = 2;
+    shard.memory.limits.scan_page_pairs = 2;
     assert_eq!(
         page(
             &shard,
@@ -137,7 +142,7 @@ fn the_nodes_own_limits_bound_a_page() {
         .len(),
         2
     );
-    shard.limits.scan_page_bytes = 1;
+    shard.memory.limits.scan_page_bytes = 1;
     assert_eq!(
         page(
             &shard,
@@ -253,14 +258,20 @@ fn a_read_reports_an_expiry_that_the_stored_clock_has_not_reached() {
     ] {
         let expiry = ExpiryCheck::at(now_ms);
         assert_eq!(
-            cirrus_kv::get(&shard.view, &expiry, &request, &shard.limits)
+            cirrus_kv::get(&shard.memory.view, &expiry, &request, &shard.memory.limits)
                 .unwrap()
                 .found,
             found
         );
         assert_eq!(expiry.latest_ms(), latest_ms);
         let expiry = ExpiryCheck::at(now_ms);
-        shard_scan(&shard.view, &expiry, &ShardScan::default(), &shard.limits).unwrap();
+        shard_scan(
+            &shard.memory.view,
+            &expiry,
+            &ShardScan::default(),
+            &shard.memory.limits,
+        )
+        .unwrap();
         assert_eq!(expiry.latest_ms(), latest_ms);
     }
     // Once the shard's stored clock has passed the expiry, there is nothing to report.
@@ -268,7 +279,7 @@ fn a_read_reports_an_expiry_that_the_stored_clock_has_not_reached() {
     shard.run(Kind::Put(put("other", "3"))).unwrap();
     let expiry = ExpiryCheck::at(shard.now_ms);
     assert!(
-        !cirrus_kv::get(&shard.view, &expiry, &request, &shard.limits)
+        !cirrus_kv::get(&shard.memory.view, &expiry, &request, &shard.memory.limits)
             .unwrap()
             .found
     );
@@ -278,15 +289,14 @@ fn a_read_reports_an_expiry_that_the_stored_clock_has_not_reached() {
 #[test]
 fn a_page_ends_among_the_keys_of_another_shard() {
     let mut shard = Shard::new();
-    let mut transaction = Transaction::new(&shard.view, ShardHead::default(), &shard.limits);
-    for key in (0..25_000)
-        .map(|nth| format!("{{foo}}{nth}"))
-        .chain(["{g}".to_owned()])
-    {
-        transaction.put(key.into(), Bytes::new(), 0, 0).unwrap();
-    }
-    let (effects, _) = transaction.finish();
-    shard.view.apply(&effects);
+    shard.memory.run(|transaction| {
+        for key in (0..25_000)
+            .map(|nth| format!("{{foo}}{nth}"))
+            .chain(["{g}".to_owned()])
+        {
+            transaction.put(key.into(), Bytes::new(), 0, 0).unwrap();
+        }
+    });
     let slots = SlotRange::ALL
         .halves()
         .unwrap()

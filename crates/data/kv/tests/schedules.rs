@@ -1,8 +1,8 @@
 //! Tests which ticks of a schedule run, and how they are recorded.
 #![allow(clippy::unwrap_used)]
 
+use cirrus_kv::MemoryShard;
 use cirrus_kv::schedules::{self, BACKLOG_MAX, Next, Tick};
-use cirrus_kv::{MemoryView, Moment, ShardHead, Transaction};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
     Failure, LuaValue, MissedTicks, ProcedureDeclaration, ProcedureParameter, Schedule,
@@ -199,60 +199,46 @@ fn a_function_that_declares_them_gets_its_ticks_number_and_time() {
     }
 }
 
-/// A shard in memory.
-#[derive(Default)]
-struct Shard {
-    view: MemoryView,
+/// Returns a shard in which a command could not write anything. The records of schedules are always
+/// stored.
+fn shard_without_writes() -> MemoryShard {
+    let limits = Limits {
+        write_set_bytes: 0,
+        ..Limits::DEFAULT
+    };
+    MemoryShard::starting_at(CREATED_AT_MS, limits)
 }
 
-impl Shard {
-    fn change<T>(&mut self, change: impl FnOnce(&mut Transaction<'_>) -> T) -> T {
-        let mut head = ShardHead::load(&self.view).unwrap();
-        head.advance_to(Moment {
-            now_ms: CREATED_AT_MS,
-        });
-        // A command could not write anything with this limit, but the records of schedules are
-        // always stored.
-        let limits = Limits {
-            write_set_bytes: 0,
-            ..Limits::DEFAULT
-        };
-        let mut tx = Transaction::new(&self.view, head, &limits);
-        let outcome = change(&mut tx);
-        let (effects, _) = tx.finish();
-        self.view.apply(&effects);
-        outcome
-    }
-
-    fn record(&mut self, schedule: &Schedule, number: u64, skipped: u64, run: ScheduleRun) {
-        self.change(|tx| {
-            let before = schedules::progress_in(tx, schedule).unwrap();
-            let tick = Tick {
-                number,
-                due_at_ms: at(number),
-                skipped,
-            };
-            schedules::record(
-                tx,
-                schedule,
-                before,
-                tick,
-                ScheduleRun {
-                    tick: number,
-                    ..run
-                },
-            );
-        });
-    }
+fn record(
+    shard: &mut MemoryShard,
+    schedule: &Schedule,
+    number: u64,
+    skipped: u64,
+    run: ScheduleRun,
+) {
+    let tick = Tick {
+        number,
+        due_at_ms: at(number),
+        skipped,
+    };
+    let run = ScheduleRun {
+        tick: number,
+        ..run
+    };
+    shard.run(|transaction| {
+        let before = schedules::progress_in(transaction, schedule).unwrap();
+        schedules::record(transaction, schedule, before, tick, run);
+    });
 }
 
 #[test]
 fn runs_are_counted_and_the_last_one_is_kept() {
-    let mut shard = Shard::default();
+    let mut shard = shard_without_writes();
     let schedule = schedule(MissedTicks::Skip);
     assert_eq!(schedules::progress(&shard.view, &schedule).unwrap(), None);
     let result = |bytes| Some(LuaValue::from(vec![b'x'; bytes]));
-    shard.record(
+    record(
+        &mut shard,
         &schedule,
         1,
         0,
@@ -275,7 +261,8 @@ fn runs_are_counted_and_the_last_one_is_kept() {
         reason: "PROCEDURE_FAILED".to_owned(),
         ..Default::default()
     });
-    shard.record(
+    record(
+        &mut shard,
         &schedule,
         5,
         3,
@@ -296,7 +283,8 @@ fn runs_are_counted_and_the_last_one_is_kept() {
         (run.tick, run.failure.unwrap().message),
         (5, "ü".repeat(512))
     );
-    shard.record(
+    record(
+        &mut shard,
         &schedule,
         6,
         0,
@@ -317,15 +305,15 @@ fn runs_are_counted_and_the_last_one_is_kept() {
 
 #[test]
 fn a_schedule_of_an_earlier_ones_name_starts_anew() {
-    let mut shard = Shard::default();
+    let mut shard = shard_without_writes();
     let old = schedule(MissedTicks::CatchUp);
     let new = Schedule {
         id: 4,
         ..old.clone()
     };
-    shard.record(&old, 1, 0, ScheduleRun::default());
+    record(&mut shard, &old, 1, 0, ScheduleRun::default());
     assert_eq!(schedules::progress(&shard.view, &new).unwrap(), None);
-    shard.record(&new, 1, 0, ScheduleRun::default());
+    record(&mut shard, &new, 1, 0, ScheduleRun::default());
     assert_eq!(
         schedules::progress(&shard.view, &new)
             .unwrap()
@@ -340,13 +328,13 @@ fn a_schedule_of_an_earlier_ones_name_starts_anew() {
         id: 9,
         ..old
     };
-    shard.record(&other, 1, 0, ScheduleRun::default());
+    record(&mut shard, &other, 1, 0, ScheduleRun::default());
     let recorded = schedules::recorded(&shard.view).unwrap();
     assert_eq!(recorded, [("flush".to_owned(), 4), ("other".to_owned(), 9)]);
-    let forgotten = shard.change(|tx| schedules::forget(tx, "flush").unwrap());
+    let forgotten = shard.run(|tx| schedules::forget(tx, "flush").unwrap());
     assert_eq!(forgotten.unwrap().schedule_id, 4);
     assert_eq!(
-        shard.change(|tx| schedules::forget(tx, "flush").unwrap()),
+        shard.run(|tx| schedules::forget(tx, "flush").unwrap()),
         None
     );
     assert_eq!(

@@ -8,13 +8,12 @@ mod shard;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use cirrus_kv::sessions::{self, Admission};
-use cirrus_kv::{ShardHead, Transaction, evaluate};
+use cirrus_kv::{MemoryShard, evaluate};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
     Command, CommandFailure, Reply, StoredReply, StoredSession, Table, reply,
 };
-use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
     BatchRequest, CallRequest, IncrementRequest, PutRequest, RequestId, WriteOperation,
     write_operation,
@@ -44,7 +43,7 @@ fn incr_sent_at(client: &str, sequence: u64, sent_at_ms: u64) -> Kind {
 fn kept(shard: &Shard) -> (usize, Vec<u64>) {
     let mut replies = 0;
     let mut sequences = Vec::new();
-    for (key, stored) in pairs(&shard.view, Table::Sessions) {
+    for (key, stored) in pairs(&shard.memory.view, Table::Sessions) {
         match key[0] {
             1 => sequences.extend(StoredSession::decode(stored).unwrap().kept_sequences),
             2 => {
@@ -63,7 +62,7 @@ fn a_repeated_request_gets_the_first_reply_and_changes_nothing() {
     let first = shard.run(incr("c", 1, 0)).unwrap();
     shard.run(incr("c", 2, 0)).unwrap();
     assert_eq!(shard.run(incr("c", 1, 0)).unwrap(), first);
-    assert!(shard.effects.is_empty());
+    assert!(shard.memory.last_effects.is_empty());
     assert_eq!(shard.text("n").as_deref(), Some("2"));
     shard.run(incr("another", 1, 0)).unwrap();
     assert_eq!(
@@ -124,7 +123,7 @@ fn an_acknowledged_reply_is_forgotten_and_its_id_never_evaluated_again() {
 #[test]
 fn a_session_keeps_a_bounded_number_of_replies() {
     let mut shard = Shard::new();
-    shard.limits.session_replies = 100;
+    shard.memory.limits.session_replies = 100;
     for sequence in 1..=100 {
         shard.run(incr("c", sequence, 0)).unwrap();
     }
@@ -157,7 +156,7 @@ fn a_failed_command_is_not_remembered() {
     let mut shard = Shard::new();
     shard.run(Kind::Put(put("n", "text"))).unwrap();
     assert_eq!(shard.reason(incr("c", 1, 0)), Reason::NotANumber);
-    assert_eq!(shard.view.count(Table::Sessions), 0);
+    assert_eq!(shard.memory.view.count(Table::Sessions), 0);
     shard.run(Kind::Put(put("n", "1"))).unwrap();
     shard.run(incr("c", 1, 0)).unwrap();
     assert_eq!(shard.text("n").as_deref(), Some("2"));
@@ -165,7 +164,7 @@ fn a_failed_command_is_not_remembered() {
 
 #[test]
 fn a_procedures_own_error_is_remembered_like_any_reply() {
-    let mut view = cirrus_kv::MemoryView::new();
+    let mut memory = MemoryShard::default();
     let call = CallRequest {
         procedure: "l.f".into(),
         key: bytes("k"),
@@ -183,16 +182,16 @@ fn a_procedures_own_error_is_remembered_like_any_reply() {
     let reply = Reply {
         kind: Some(reply::Kind::Failure(failure)),
     };
-    let mut tx = Transaction::new(&view, ShardHead::default(), &Limits::DEFAULT);
+    let mut tx = memory.begin();
     assert_eq!(sessions::admit(&mut tx, &command).unwrap(), Admission::New);
     let savepoint = tx.savepoint();
     tx.put(bytes("k"), bytes("half done"), 0, 0).unwrap();
     tx.rollback_to(savepoint);
     sessions::remember(&mut tx, &command, &reply).unwrap();
     let (effects, head) = tx.finish();
-    view.apply(&effects);
-    assert_eq!(view.count(Table::Data), 0);
-    let mut tx = Transaction::new(&view, head, &Limits::DEFAULT);
+    memory.apply(effects, head);
+    assert_eq!(memory.view.count(Table::Data), 0);
+    let mut tx = memory.begin();
     assert_eq!(
         sessions::admit(&mut tx, &command).unwrap(),
         Admission::Repeat(Box::new(reply))
@@ -201,11 +200,11 @@ fn a_procedures_own_error_is_remembered_like_any_reply() {
 
 #[test]
 fn a_reply_can_be_remembered_in_another_transaction_than_the_admitting_one() {
-    let view = cirrus_kv::MemoryView::new();
+    let memory = MemoryShard::default();
     let command = Command::own(incr("c", 1, 0));
-    let mut tx = Transaction::new(&view, ShardHead::default(), &Limits::DEFAULT);
+    let mut tx = memory.begin();
     assert_eq!(sessions::admit(&mut tx, &command).unwrap(), Admission::New);
-    let mut tx = Transaction::new(&view, ShardHead::default(), &Limits::DEFAULT);
+    let mut tx = memory.begin();
     let reply = evaluate(&command, &mut tx).unwrap();
     sessions::remember(&mut tx, &command, &reply).unwrap();
     assert_eq!(
@@ -217,7 +216,7 @@ fn a_reply_can_be_remembered_in_another_transaction_than_the_admitting_one() {
 #[test]
 fn a_command_at_the_write_set_limit_succeeds_with_an_id_as_without() {
     let mut shard = Shard::new();
-    shard.limits.write_set_bytes = 1024;
+    shard.memory.limits.write_set_bytes = 1024;
     let value = "v".repeat(1000);
     let operations = vec![WriteOperation {
         operation: Some(write_operation::Operation::Put(put("key", &value))),
@@ -237,7 +236,8 @@ fn a_busy_session_writes_its_idle_index_entry_once_a_minute() {
     shard.now_ms = 60_000 * 100;
     let idle_writes = |shard: &Shard| {
         shard
-            .effects
+            .memory
+            .last_effects
             .iter()
             .filter(|effect| effect.table() == Table::Sessions && effect.key[0] == 3)
             .count()
@@ -255,7 +255,7 @@ fn a_busy_session_writes_its_idle_index_entry_once_a_minute() {
         "out of the old minute, into the new one"
     );
     assert_eq!(
-        pairs(&shard.view, Table::Sessions)
+        pairs(&shard.memory.view, Table::Sessions)
             .iter()
             .filter(|(key, _)| key[0] == 3)
             .count(),
@@ -268,16 +268,16 @@ fn an_idle_session_is_swept_and_a_busy_one_is_kept() {
     let mut shard = Shard::new();
     shard.run(incr("idle", 1, 0)).unwrap();
     shard.run(incr("busy", 1, 0)).unwrap();
-    shard.now_ms += shard.limits.session_idle_ms - 1;
+    shard.now_ms += shard.memory.limits.session_idle_ms - 1;
     let first = shard.run(incr("busy", 2, 0)).unwrap();
     assert_eq!(shard.sweep(100).removed, 0, "not idle for long enough");
     shard.now_ms += 60_001;
     assert_eq!(shard.sweep(100).removed, 2, "one reply and one session");
     assert_eq!(kept(&shard), (2, vec![1, 2]));
     assert_eq!(shard.run(incr("busy", 2, 0)).unwrap(), first);
-    shard.now_ms += shard.limits.session_idle_ms + 60_000;
+    shard.now_ms += shard.memory.limits.session_idle_ms + 60_000;
     shard.sweep(100);
-    assert_eq!(shard.view.count(Table::Sessions), 0);
+    assert_eq!(shard.memory.view.count(Table::Sessions), 0);
 }
 
 #[test]
@@ -286,7 +286,7 @@ fn a_session_swept_in_part_refuses_what_it_forgot() {
     for sequence in 1..=5 {
         shard.run(incr("c", sequence, 0)).unwrap();
     }
-    shard.now_ms += shard.limits.session_idle_ms + 60_000;
+    shard.now_ms += shard.memory.limits.session_idle_ms + 60_000;
     let outcome = shard.sweep(3);
     assert_eq!((outcome.removed, outcome.more), (3, true));
     assert_eq!(kept(&shard), (2, vec![4, 5]));
@@ -303,7 +303,7 @@ fn a_session_swept_in_part_refuses_what_it_forgot() {
         .map(|outcome| (outcome.removed, outcome.more))
         .collect();
     assert_eq!(rest, [(2, true), (1, false)]);
-    assert_eq!(shard.view.count(Table::Sessions), 0);
+    assert_eq!(shard.memory.view.count(Table::Sessions), 0);
 }
 
 #[test]
@@ -311,9 +311,9 @@ fn a_copy_that_arrives_after_its_session_was_removed_does_not_run_again() {
     let mut shard = Shard::new();
     let request = incr_sent_at("c", 1, shard.now_ms);
     shard.run(request.clone()).unwrap();
-    shard.now_ms += shard.limits.session_idle_ms + 60_000;
+    shard.now_ms += shard.memory.limits.session_idle_ms + 60_000;
     shard.sweep(100);
-    assert_eq!(shard.view.count(Table::Sessions), 0);
+    assert_eq!(shard.memory.view.count(Table::Sessions), 0);
     assert_eq!(shard.reason(request), Reason::RequestIdExpired);
     assert_eq!(shard.text("n").as_deref(), Some("1"));
 }
@@ -322,7 +322,7 @@ fn a_copy_that_arrives_after_its_session_was_removed_does_not_run_again() {
 fn a_copy_without_a_time_is_recognised_only_while_its_session_exists() {
     let mut shard = Shard::new();
     shard.run(incr("c", 1, 0)).unwrap();
-    shard.now_ms += shard.limits.session_idle_ms;
+    shard.now_ms += shard.memory.limits.session_idle_ms;
     shard.run(incr("c", 1, 0)).unwrap();
     assert_eq!(shard.text("n").as_deref(), Some("1"));
     shard.now_ms += 60_000;
@@ -382,7 +382,7 @@ fn a_kept_reply_is_returned_however_old_the_request_is() {
     let first = shard.run(request.clone()).unwrap();
     // Later requests keep the session alive.
     for sequence in 2..=10 {
-        shard.now_ms += shard.limits.session_idle_ms - 1;
+        shard.now_ms += shard.memory.limits.session_idle_ms - 1;
         shard.run(incr("c", sequence, 1)).unwrap();
         shard.sweep(100);
     }
@@ -420,7 +420,7 @@ proptest! {
         steps in proptest::collection::vec((0usize..3, 1u64..40, 0u64..40, 0u64..2_900, any::<bool>()), 1..200),
     ) {
         let mut shard = Shard::new();
-        shard.limits.session_replies = 8;
+        shard.memory.limits.session_replies = 8;
         let clients = ["a", "bb", "ccc"];
         let mut answers: BTreeMap<(usize, u64), Reply> = BTreeMap::new();
         for (client, sequence, acknowledged_below, pause_ms, sweep) in steps {
@@ -488,11 +488,11 @@ fn merged_sessions_remember_requests_whose_replies_are_missing_or_differ() {
     one.run(incr("c", 2, 0)).unwrap();
     other.run(incr("c", 2, 0)).unwrap();
     other.run(incr("c", 3, 0)).unwrap();
-    let mut lacking = other.view.table(Table::Sessions).clone();
+    let mut lacking = other.memory.view.table(Table::Sessions).clone();
     lacking.retain(|key, _| !(sessions::is_reply_key(key) && key.ends_with(&[3])));
-    merged
-        .view
-        .apply(&sessions::merge([one.view.table(Table::Sessions), &lacking], false).unwrap());
+    merged.memory.view.apply(
+        &sessions::merge([one.memory.view.table(Table::Sessions), &lacking], false).unwrap(),
+    );
     assert_eq!(merged.run(incr("c", 1, 0)).unwrap(), first);
     assert_eq!(
         [2, 3].map(|sequence| merged.reason(incr("c", sequence, 0))),

@@ -120,13 +120,13 @@ fn nothing_is_stored_for_a_transaction_that_cannot_write() {
             ..transact([get("k")])
         }))
         .unwrap();
-    assert_eq!(shard.effects, []);
+    assert_eq!(shard.memory.last_effects, []);
 }
 
 #[test]
 fn a_users_large_replies_are_bounded_and_no_request_runs_twice() {
     let mut shard = Shard::new();
-    shard.limits.call_reply_bytes = 10_000;
+    shard.memory.limits.call_reply_bytes = 10_000;
     let request = |user, client: &str, sequence| {
         let operations = [
             get(user),
@@ -155,18 +155,20 @@ fn a_users_large_replies_are_bounded_and_no_request_runs_twice() {
         .map(|client| shard.run(request("ada", &client.to_string(), 1)))
         .collect();
     // A restore keeps the bound.
-    let sessions = shard.view.table(Table::Sessions).clone();
-    shard.view.apply(
+    let sessions = shard.memory.view.table(Table::Sessions).clone();
+    shard.memory.view.apply(
         &sessions
             .keys()
             .map(|key| effect::delete(Table::Sessions, key.clone()))
             .collect::<Vec<_>>(),
     );
     shard
+        .memory
         .view
         .apply(&sessions::merge([&sessions, &sessions], false).unwrap());
     replies.extend((25..50).map(|client| shard.run(request("ada", &client.to_string(), 1))));
     let stored: usize = shard
+        .memory
         .view
         .table(Table::Sessions)
         .values()
@@ -181,9 +183,9 @@ fn a_users_large_replies_are_bounded_and_no_request_runs_twice() {
     );
     assert_eq!(shard.text("{ada}.n").unwrap(), "70");
 
-    shard.now_ms += 2 * shard.limits.session_idle_ms;
+    shard.now_ms += 2 * shard.memory.limits.session_idle_ms;
     while shard.sweep(7).more {}
-    assert_eq!(shard.view.count(Table::Sessions), 0);
+    assert_eq!(shard.memory.view.count(Table::Sessions), 0);
 }
 
 #[test]
@@ -211,15 +213,27 @@ fn all_bytes_that_a_request_reads_count() {
         keys_only: true,
         ..ShardScan::default()
     };
-    let page = shard_scan(&shard.view, &ExpiryCheck::at(0), &scan, &shard.limits).unwrap();
+    let page = shard_scan(
+        &shard.memory.view,
+        &ExpiryCheck::at(0),
+        &scan,
+        &shard.memory.limits,
+    )
+    .unwrap();
     let scan = ShardScan {
         start: page.next_start,
         ..scan
     };
-    let rest = shard_scan(&shard.view, &ExpiryCheck::at(0), &scan, &shard.limits).unwrap();
+    let rest = shard_scan(
+        &shard.memory.view,
+        &ExpiryCheck::at(0),
+        &scan,
+        &shard.memory.limits,
+    )
+    .unwrap();
     assert_eq!((page.pairs.len(), rest.pairs.len()), (16, 4));
 
-    shard.limits.write_set_bytes = 1 << 16;
+    shard.memory.limits.write_set_bytes = 1 << 16;
     let deletion = |key: i32| WriteOperation {
         operation: Some(write_operation::Operation::Delete(delete(&key.to_string()))),
     };

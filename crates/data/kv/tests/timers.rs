@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use cirrus_kv::tables::{owner_of, slot_of};
 use cirrus_kv::timers::{self, DueScan, HandlerCall, Timer};
-use cirrus_kv::{MemoryView, ShardHead, Transaction, effect, restoring};
+use cirrus_kv::{MemoryShard, effect, restoring};
 use cirrus_proto::internal::v1::{OwnSlots, ShardTimers, Table, TimerOutcome};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
@@ -15,8 +15,7 @@ use cirrus_proto::v1::{
 use cirrus_proto::{Failure, Reason};
 
 struct Shard {
-    view: MemoryView,
-    head: ShardHead,
+    memory: MemoryShard,
 }
 
 fn call(key: &'static str, value: impl Into<v1::LuaValue>) -> HandlerCall {
@@ -30,37 +29,26 @@ fn call(key: &'static str, value: impl Into<v1::LuaValue>) -> HandlerCall {
 impl Shard {
     fn new() -> Shard {
         Shard {
-            view: MemoryView::new(),
-            head: ShardHead {
-                clock_ms: 1000,
-                ..ShardHead::default()
-            },
+            memory: MemoryShard::starting_at(1000, Limits::DEFAULT),
         }
     }
 
-    fn run<T>(&mut self, work: impl FnOnce(&mut Transaction<'_>) -> T) -> T {
-        let mut tx = Transaction::new(&self.view, self.head, &Limits::DEFAULT);
-        let outcome = work(&mut tx);
-        let (effects, head) = tx.finish();
-        self.view.apply(&effects);
-        self.head = head;
-        outcome
-    }
-
     fn set(&mut self, key: &'static str, name: &'static str, at_ms: u64) {
-        self.run(|tx| timers::set(tx, name.into(), at_ms, call(key, name)))
+        self.memory
+            .run(|tx| timers::set(tx, name.into(), at_ms, call(key, name)))
             .unwrap();
     }
 
     fn send(&mut self, from: &'static str, to: &'static str, value: &'static str) {
-        self.run(|tx| timers::send(tx, &from.into(), call(to, value)))
+        self.memory
+            .run(|tx| timers::send(tx, &from.into(), call(to, value)))
             .unwrap();
     }
 
     /// Returns what is due at a time. It is found one by one, as in the smallest rounds.
     fn due_at(&mut self, now_ms: u64) -> Vec<Timer> {
-        self.head.clock_ms = now_ms;
-        self.run(|tx| {
+        self.memory.head.clock_ms = now_ms;
+        self.memory.run(|tx| {
             timers::advance(tx).unwrap();
             let mut scan = DueScan::begin(tx.head());
             let mut due = Vec::new();
@@ -80,7 +68,7 @@ impl Shard {
     fn take_at(&mut self, now_ms: u64) -> Vec<v1::LuaValue> {
         let due = self.due_at(now_ms);
         due.iter()
-            .for_each(|timer| self.run(|tx| timer.remove(tx)).unwrap());
+            .for_each(|timer| self.memory.run(|tx| timer.remove(tx)).unwrap());
         due.iter()
             .map(|timer| timer.call().unwrap().values.remove(0))
             .collect()
@@ -94,7 +82,7 @@ impl Shard {
         let mut all = Vec::new();
         loop {
             let page = timers::list(
-                &self.view,
+                &self.memory.view,
                 &ShardTimers {
                     request: Some(request.clone()),
                     slots: None,
@@ -114,13 +102,18 @@ impl Shard {
             timers: listed.to_vec(),
             action: action.into(),
         };
-        self.run(|tx| timers::change(tx, b"ada", &request)).unwrap()
+        self.memory
+            .run(|tx| timers::change(tx, b"ada", &request))
+            .unwrap()
     }
 
     fn assert_empty(&mut self) {
-        assert!(self.due_at(self.head.clock_ms).is_empty());
+        assert!(self.due_at(self.memory.head.clock_ms).is_empty());
         assert_eq!(
-            (self.view.count(Table::Objects), self.head.next_timer_ms),
+            (
+                self.memory.view.count(Table::Objects),
+                self.memory.head.next_timer_ms
+            ),
             (0, 0)
         );
     }
@@ -143,6 +136,7 @@ fn a_timer_is_due_once_at_the_time_that_was_set_last() {
     }
     let mut cancel = |key: &'static str| {
         shard
+            .memory
             .run(|tx| timers::cancel(tx, &key.into(), "c".into()))
             .unwrap()
     };
@@ -151,7 +145,7 @@ fn a_timer_is_due_once_at_the_time_that_was_set_last() {
         [false, true, false]
     );
     assert_eq!(
-        (shard.take_at(1999), shard.head.next_timer_ms),
+        (shard.take_at(1999), shard.memory.head.next_timer_ms),
         (vec![], 2000)
     );
     let early = TimerId {
@@ -159,7 +153,13 @@ fn a_timer_is_due_once_at_the_time_that_was_set_last() {
         name: "b".into(),
         ..Default::default()
     };
-    assert!(shard.run(|tx| Timer::due(tx, &early)).unwrap().is_none());
+    assert!(
+        shard
+            .memory
+            .run(|tx| Timer::due(tx, &early))
+            .unwrap()
+            .is_none()
+    );
     shard.set("eve", "past", 0);
     assert_eq!(shard.take_at(2999), values(["past", "b"]));
     assert_eq!(shard.take_at(3000), values(["a"]));
@@ -204,12 +204,14 @@ fn pauses_double_up_to_an_hour_and_the_twentieth_failure_is_the_last() {
     shard.send("ada", "bob", "2");
     let fail = |shard: &mut Shard, reason| {
         let timer = shard.due_at(shard.list()[0].due_at_ms).remove(0);
-        let outcome = shard.run(|tx| timer.fail(tx, Failure::new(reason, "é".repeat(1000))));
+        let outcome = shard
+            .memory
+            .run(|tx| timer.fail(tx, Failure::new(reason, "é".repeat(1000))));
         (
             outcome,
             shard.list()[0]
                 .due_at_ms
-                .saturating_sub(shard.head.clock_ms)
+                .saturating_sub(shard.memory.head.clock_ms)
                 / 1000,
         )
     };
@@ -253,20 +255,24 @@ fn a_user_is_limited_in_bytes_and_in_number() {
         (&|| call("ada", 1), 100_000),
     ] {
         let mut shard = Shard::new();
-        let mut set =
-            |name: u64| shard.run(|tx| timers::set(tx, name.to_string().into(), 2000, make()));
+        let mut set = |name: u64| {
+            shard
+                .memory
+                .run(|tx| timers::set(tx, name.to_string().into(), 2000, make()))
+        };
         (0..fitting).for_each(|name| set(name).unwrap());
         assert_eq!(set(fitting).unwrap_err().reason, Reason::TimersFull);
         set(0).unwrap();
-        let stored = shard.view.count(Table::Objects);
+        let stored = shard.memory.view.count(Table::Objects);
         assert_eq!(
             shard
+                .memory
                 .run(|tx| timers::send(tx, &"ada".into(), make()))
                 .unwrap_err()
                 .reason,
             Reason::TimersFull
         );
-        assert_eq!(shard.view.count(Table::Objects), stored);
+        assert_eq!(shard.memory.view.count(Table::Objects), stored);
         shard.set("bob", "b", 2000);
     }
 }
@@ -279,8 +285,8 @@ fn each_entry_goes_with_its_user_into_a_restore_and_a_split() {
         let mut alone = Shard::new();
         alone.set(user, "t", 2000);
         alone.send(user, "eve", "m");
-        assert_eq!(alone.view.count(Table::Objects), 6);
-        for key in alone.view.table(Table::Objects).keys() {
+        assert_eq!(alone.memory.view.count(Table::Objects), 6);
+        for key in alone.memory.view.table(Table::Objects).keys() {
             assert_eq!(
                 owner_of(Table::Objects, key, true).as_deref(),
                 Some(user.as_bytes())
@@ -294,18 +300,22 @@ fn each_entry_goes_with_its_user_into_a_restore_and_a_split() {
     old.set("foo", "foo", 2000);
     old.set("bar", "bar", 3000);
     let mut new = Shard::new();
-    for (key, value) in old.view.table(Table::Objects) {
-        new.run(|tx| restoring::load(&effect::put(Table::Objects, key.clone(), value.clone()), tx))
+    for (key, value) in old.memory.view.table(Table::Objects) {
+        new.memory
+            .run(|tx| restoring::load(&effect::put(Table::Objects, key.clone(), value.clone()), tx))
             .unwrap();
     }
-    assert_eq!(new.head.next_timer_ms, 2000);
-    new.head.own_slots = Some(OwnSlots {
+    assert_eq!(new.memory.head.next_timer_ms, 2000);
+    new.memory.head.own_slots = Some(OwnSlots {
         first: 0,
         last: 8191,
         shard_count: 2,
         has_leftovers: true,
     });
-    assert_eq!((new.take_at(2500), new.head.next_timer_ms), (vec![], 3000));
+    assert_eq!(
+        (new.take_at(2500), new.memory.head.next_timer_ms),
+        (vec![], 3000)
+    );
     assert_eq!(new.take_at(3000), values(["bar"]));
 }
 
@@ -313,7 +323,11 @@ fn each_entry_goes_with_its_user_into_a_restore_and_a_split() {
 fn a_receiver_that_takes_nothing_leaves_room_for_the_others() {
     let mut shard = Shard::new();
     let large = Bytes::from(vec![0; 60_000]);
-    let mut send = |to| shard.run(|tx| timers::send(tx, &"ada".into(), call(to, large.clone())));
+    let mut send = |to| {
+        shard
+            .memory
+            .run(|tx| timers::send(tx, &"ada".into(), call(to, large.clone())))
+    };
     let (sent, refused) = (0..)
         .find_map(|sent| Some((sent, send("eve").err()?)))
         .unwrap();
@@ -326,6 +340,7 @@ fn a_receiver_that_takes_nothing_leaves_room_for_the_others() {
     let last = shard.list().pop().unwrap();
     assert_eq!(shard.change(TimerAction::Drop, &[last]), 1);
     shard
+        .memory
         .run(|tx| timers::send(tx, &"ada".into(), call("eve", large.clone())))
         .unwrap();
 }

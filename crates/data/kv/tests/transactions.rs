@@ -9,10 +9,9 @@ use bytes::Bytes;
 use cirrus_kv::transactions::{
     Boundary, Footprint, Interruption, Isolation, Reach, RemoteData, commits, locks, participant,
 };
-use cirrus_kv::{MemoryView, Scope, ShardHead, Transaction};
+use cirrus_kv::{MemoryShard, Scope, ShardHead, Transaction};
 use cirrus_proto::ShardMap;
 use cirrus_proto::internal::v1::{Effect, KeyRange, Lock, Locked, Release, StoredCommit};
-use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::SlotRange;
 use proptest::prelude::*;
 
@@ -21,7 +20,7 @@ const ID: u64 = 7;
 
 struct Cluster {
     map: ShardMap,
-    shards: BTreeMap<u32, (MemoryView, ShardHead)>,
+    shards: BTreeMap<u32, MemoryShard>,
     last_token: u64,
     /// Small, so that scans need several rounds.
     read_bytes_max: u64,
@@ -32,7 +31,7 @@ impl Cluster {
         let map = ShardMap::even(shard_count);
         let shards = map
             .shards()
-            .map(|(id, _)| (id, (MemoryView::new(), ShardHead::default())))
+            .map(|(id, _)| (id, MemoryShard::default()))
             .collect();
         Cluster {
             map,
@@ -50,13 +49,7 @@ impl Cluster {
     }
 
     fn change<T>(&mut self, shard_id: u32, change: impl FnOnce(&mut Transaction<'_>) -> T) -> T {
-        let (state, head) = self.shards.get_mut(&shard_id).unwrap();
-        let mut tx = Transaction::new(state, *head, &Limits::DEFAULT);
-        let result = change(&mut tx);
-        let effects;
-        (effects, *head) = tx.finish();
-        state.apply(&effects);
-        result
+        self.shards.get_mut(&shard_id).unwrap().run(change)
     }
 
     fn lock(&mut self, shard_id: u32, lock: Lock) -> Locked {
@@ -87,20 +80,20 @@ impl Cluster {
             slots: self.map.slots_of(shard_id).unwrap(),
             is_open: true,
         };
-        let (state, head) = self.shards.get_mut(&shard_id).unwrap();
-        let isolation = Isolation::new(state, head, boundary, Scope::Shard).with_remote(remote);
+        let shard = self.shards.get_mut(&shard_id).unwrap();
+        let isolation =
+            Isolation::new(&shard.view, &shard.head, boundary, Scope::Shard).with_remote(remote);
         let raised = ShardHead {
-            revision: head.revision.max(remote.revision()),
-            ..*head
+            revision: shard.head.revision.max(remote.revision()),
+            ..shard.head
         };
-        let mut tx = Transaction::isolated(&isolation, raised, &Limits::DEFAULT);
+        let mut tx = Transaction::isolated(&isolation, raised, &shard.limits);
         let result = body(&mut tx);
         isolation.take_interruption().map_or(Ok(()), Err)?;
-        let mut effects;
-        (effects, *head) = tx.finish();
+        let (mut effects, head) = tx.finish();
         let writes = isolation.take_remote_effects(&mut effects);
         drop(isolation);
-        state.apply(&effects);
+        shard.apply(effects, head);
         Ok((result, writes))
     }
 
@@ -137,7 +130,11 @@ impl Cluster {
         for (shard_id, slots) in self.map.clone().shards() {
             self.release(shard_id, &commits::release_of(&commit, slots));
         }
-        assert!(self.shards.values().all(|(_, head)| head.lock_buckets == 0));
+        assert!(
+            self.shards
+                .values()
+                .all(|shard| shard.head.lock_buckets == 0)
+        );
         result
     }
 
@@ -235,7 +232,7 @@ proptest! {
         for steps in transactions.iter().chain([&vec![Step::Scan(String::new(), None, usize::MAX)]]) {
             prop_assert_eq!(five.transact(|tx| take(steps, tx)), one.transact(|tx| take(steps, tx)));
         }
-        let expiring = |cluster: &Cluster| cluster.shards.values().map(|(_, head)| head.expiring_values).sum::<u64>();
+        let expiring = |cluster: &Cluster| cluster.shards.values().map(|shard| shard.head.expiring_values).sum::<u64>();
         prop_assert_eq!(expiring(&five), expiring(&one));
     }
 }
@@ -332,9 +329,9 @@ fn a_lock_on_a_range_blocks_writes_into_it_and_locks_on_users() {
     );
     assert!(cluster.is_blocked(1, |tx| _ = put(tx, b"b1", "new")));
     assert!(!cluster.is_blocked(1, |tx| drop((tx.get(b"b1"), put(tx, b"c", "outside")))));
-    let (state, head) = &cluster.shards[&1];
+    let shard = &cluster.shards[&1];
     let holders = |id, footprint| {
-        locks::against_lock(state, head.lock_buckets, id, &footprint)
+        locks::against_lock(&shard.view, shard.head.lock_buckets, id, &footprint)
             .unwrap()
             .len()
     };
@@ -359,7 +356,7 @@ fn a_scan_of_one_user_locks_only_that_user() {
     let all = cluster
         .shards
         .values()
-        .flat_map(|(state, head)| locks::all(state, head.lock_buckets).unwrap());
+        .flat_map(|shard| locks::all(&shard.view, shard.head.lock_buckets).unwrap());
     assert_eq!(
         all.map(|lock| (lock.users, lock.ranges))
             .collect::<Vec<_>>(),

@@ -5,9 +5,8 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use cirrus_kv::{AnyKey, MemoryView, ShardHead, Transaction};
+use cirrus_kv::{AnyKey, MemoryShard, Transaction};
 use cirrus_proto::internal::v1::RedisExecute;
-use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::{
@@ -38,20 +37,13 @@ fn call(context: &mut Context<'_, '_>, command: &str) -> Result<Reply> {
 }
 
 fn after(commands: &[String], test: impl FnOnce(&mut Transaction<'_>)) {
-    let mut view = MemoryView::new();
-    let mut head = ShardHead::default();
+    let mut shard = MemoryShard::default();
     for command in commands {
-        let mut transaction = Transaction::new(&view, head, &Limits::DEFAULT);
-        call(
-            &mut Context::new(&mut transaction, &AnyKey, usize::MAX),
-            command,
-        )
-        .unwrap();
-        let (effects, next_head) = transaction.finish();
-        view.apply(&effects);
-        head = next_head;
+        shard.run(|transaction| {
+            call(&mut Context::new(transaction, &AnyKey, usize::MAX), command).unwrap();
+        });
     }
-    test(&mut Transaction::new(&view, head, &Limits::DEFAULT));
+    test(&mut shard.begin());
 }
 
 #[test]

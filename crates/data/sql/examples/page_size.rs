@@ -7,7 +7,7 @@
 
 use std::time::Instant;
 
-use cirrus_kv::{MemoryView, ShardHead, Transaction};
+use cirrus_kv::MemoryShard;
 use cirrus_proto::internal::v1::{Effect, Table};
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_sql::{Cell, DatabaseId, Databases, Request, Statement};
@@ -17,7 +17,7 @@ const BOOK: &str = "CREATE TABLE addrgroup(gid INTEGER PRIMARY KEY AUTOINCREMENT
     CREATE TABLE note(id INTEGER PRIMARY KEY, at int, body TEXT);";
 
 struct Shard {
-    state: MemoryView,
+    memory: MemoryShard,
     databases: Databases,
     id: DatabaseId,
 }
@@ -30,8 +30,12 @@ impl Shard {
             ..SqlLimits::DEFAULT
         };
         let databases = Databases::new(limits).unwrap();
+        let shard_limits = Limits {
+            write_set_bytes: 1 << 30,
+            ..Limits::DEFAULT
+        };
         Shard {
-            state: MemoryView::new(),
+            memory: MemoryShard::starting_at(0, shard_limits),
             databases,
             id: DatabaseId::new(0, "user:1234567", "addrbook"),
         }
@@ -40,16 +44,13 @@ impl Shard {
     /// Executes a statement. Returns the size of its effects' keys and values, and the number of
     /// effects.
     fn execute(&mut self, statement: Statement) -> (usize, usize) {
-        let limits = Limits {
-            write_set_bytes: 1 << 30,
-            ..Limits::DEFAULT
-        };
-        let mut transaction = Transaction::new(&self.state, ShardHead::default(), &limits);
-        self.databases
-            .execute(&mut transaction, Request::new(&self.id, &[statement]))
+        let statements = [statement];
+        let request = Request::new(&self.id, &statements);
+        self.memory
+            .try_run(|transaction| self.databases.execute(transaction, request))
             .unwrap();
-        let (effects, _) = transaction.finish();
-        self.state.apply(&effects);
+
+        let effects = &self.memory.last_effects;
         (effects.iter().map(bytes).sum(), effects.len())
     }
 
@@ -93,9 +94,12 @@ fn main() {
         let mut shard = Shard::new(page_bytes);
         let (empty, _) = shard.execute(Statement::script(BOOK));
         let inserted: usize = (0..50).map(|n| shard.insert(n).0).sum();
-        let described = shard.databases.describe(&shard.state, &shard.id).unwrap();
+        let described = shard
+            .databases
+            .describe(&shard.memory.view, &shard.id)
+            .unwrap();
         let full = described.info.stored_bytes;
-        let keys = shard.state.count(Table::Objects);
+        let keys = shard.memory.view.count(Table::Objects);
 
         // Take the best of several rounds, since other processes can slow down a round.
         let mut number = 1_000_000;
@@ -116,12 +120,12 @@ fn main() {
         )];
         let query = |shard: &mut Shard| {
             let Shard {
-                state,
+                memory,
                 databases,
                 id,
             } = shard;
             databases
-                .query(state, 0, Request::new(id, &select))
+                .query(&memory.view, 0, Request::new(id, &select))
                 .unwrap();
         };
         let insert_us = time(&mut shard, &mut |shard, n| _ = shard.insert(n));

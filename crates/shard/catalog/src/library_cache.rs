@@ -178,23 +178,15 @@ impl CachedLibraries {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use cirrus_kv::{MemoryView, ShardHead, Transaction};
-    use cirrus_proto::limits::Limits;
+    use cirrus_kv::MemoryShard;
     use cirrus_proto::v1::{ActivateLibraryRequest, UploadLibraryRequest};
 
     use super::super::library_changes;
     use super::super::reads::Committed;
     use super::*;
 
-    fn change(view: &mut MemoryView, change: impl FnOnce(&mut Transaction<'_>)) {
-        let mut transaction = Transaction::new(view, ShardHead::default(), &Limits::DEFAULT);
-        change(&mut transaction);
-        let (effects, _) = transaction.finish();
-        view.apply(&effects);
-    }
-
-    fn upload(view: &mut MemoryView, source: &'static str) {
-        change(view, |transaction| {
+    fn upload(shard: &mut MemoryShard, source: &'static str) {
+        shard.run(|transaction| {
             let request = UploadLibraryRequest {
                 name: "l".into(),
                 source: source.into(),
@@ -206,35 +198,35 @@ mod tests {
 
     #[test]
     fn what_is_kept_goes_when_the_catalog_moves() {
-        let mut view = MemoryView::new();
+        let mut shard = MemoryShard::default();
         let cache = LibraryCache::default();
-        let version = |view: &MemoryView, applied_next, procedure| {
+        let version = |shard: &MemoryShard, applied_next, procedure| {
             let procedure = ProcedureName::parse(procedure).unwrap();
-            let runnable = cache.runnable(&Committed(view), applied_next, &procedure, b"k");
+            let runnable = cache.runnable(&Committed(&shard.view), applied_next, &procedure, b"k");
             runnable
                 .map(|(runnable, _)| runnable.source.version)
                 .map_err(|failure| failure.reason)
         };
-        assert!(version(&view, 1, "l.f").is_err());
+        assert!(version(&shard, 1, "l.f").is_err());
         upload(
-            &mut view,
+            &mut shard,
             "---@procedure f\n---@read_only\nfunction f() end",
         );
-        assert_eq!(version(&view, 2, "l.f"), Ok(1));
-        upload(&mut view, "function f() end");
+        assert_eq!(version(&shard, 2, "l.f"), Ok(1));
+        upload(&mut shard, "function f() end");
         assert_eq!(
-            version(&view, 2, "l.f"),
+            version(&shard, 2, "l.f"),
             Ok(1),
             "as long as the index stays"
         );
-        assert_eq!(version(&view, 3, "l.f"), Ok(2));
-        assert_eq!(version(&view, 3, "l@1.f"), Ok(1));
+        assert_eq!(version(&shard, 3, "l.f"), Ok(2));
+        assert_eq!(version(&shard, 3, "l@1.f"), Ok(1));
         assert_eq!(
-            version(&view, 2, "l.f"),
+            version(&shard, 2, "l.f"),
             Ok(2),
             "an executor that looked earlier gets no older version"
         );
-        change(&mut view, |transaction| {
+        shard.run(|transaction| {
             let canary_percent = 50;
             let request = ActivateLibraryRequest {
                 name: "l".into(),
@@ -248,7 +240,7 @@ mod tests {
         let mut seen = [0; 3];
         for key in 0..100u8 {
             let (runnable, _) = cache
-                .runnable(&Committed(&view), 4, &procedure, &[key])
+                .runnable(&Committed(&shard.view), 4, &procedure, &[key])
                 .unwrap();
             seen[runnable.source.version as usize] += 1;
             let declared = runnable

@@ -7,14 +7,11 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_kv::sessions::{self, Admission};
-use cirrus_kv::{
-    ExpiryCheck, MemoryView, Moment, ShardHead, Transaction, View, evaluate, validate,
-};
+use cirrus_kv::{ExpiryCheck, MemoryShard, ShardHead, View, evaluate, validate};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    Command, Effect, Reply, StoredValue, SweepExpired, SweepOutcome, Table, reply,
+    Command, Reply, StoredValue, SweepExpired, SweepOutcome, Table, reply,
 };
-use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
     DeleteRequest, GetRequest, GetResponse, IncrementRequest, PutRequest, RequestId,
     WriteCondition, write_condition,
@@ -23,24 +20,20 @@ use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
 pub struct Shard {
-    pub view: MemoryView,
-    pub limits: Limits,
+    pub memory: MemoryShard,
+    /// The time on the leader's clock, which may be behind the shard's.
     pub now_ms: u64,
     /// Number of evaluated commands. Repeated requests do not count, since they get their stored
     /// replies.
     pub evaluated: usize,
-    /// The effects of the last command.
-    pub effects: Vec<Effect>,
 }
 
 impl Shard {
     pub fn new() -> Shard {
         Shard {
-            view: MemoryView::new(),
-            limits: Limits::DEFAULT,
+            memory: MemoryShard::default(),
             now_ms: 1_000_000,
             evaluated: 0,
-            effects: vec![],
         }
     }
 
@@ -49,27 +42,31 @@ impl Shard {
     }
 
     pub fn run_command(&mut self, command: Command) -> Result<Reply, Failure> {
-        validate(&command, &self.limits)?;
-        let mut head = ShardHead::load(&self.view)?;
-        head.advance_to(Moment {
-            now_ms: self.now_ms,
-        });
-        let mut tx = Transaction::new(&self.view, head, &self.limits);
-        let reply = match sessions::admit(&mut tx, &command)? {
-            Admission::Repeat(reply) => *reply,
-            Admission::New => {
-                let reply = evaluate(&command, &mut tx)?;
-                sessions::remember(&mut tx, &command, &reply)?;
-                self.evaluated += 1;
-                reply
+        validate(&command, &self.memory.limits)?;
+
+        // Each command begins with the stored head, as the first one of a new leader does.
+        self.memory.head = ShardHead::load(&self.memory.view)?;
+        self.memory.advance_to(self.now_ms);
+
+        let reply = self.memory.try_run(|transaction| {
+            if let Admission::Repeat(reply) = sessions::admit(transaction, &command)? {
+                return Ok(*reply);
             }
-        };
-        let (effects, head) = tx.finish();
-        self.view.apply(&effects);
-        self.view.apply(&[head.effect()]);
-        self.effects = effects;
+            let reply = evaluate(&command, transaction)?;
+            sessions::remember(transaction, &command, &reply)?;
+            self.evaluated += 1;
+            Ok(reply)
+        })?;
+
+        self.store_head();
         self.check_expiry_index();
         Ok(reply)
+    }
+
+    /// Stores the head in the state, as each proposal does.
+    pub fn store_head(&mut self) {
+        let effect = self.memory.head.effect();
+        self.memory.view.apply(&[effect]);
     }
 
     pub fn reason(&mut self, kind: Kind) -> Reason {
@@ -100,10 +97,10 @@ impl Shard {
             ..GetRequest::default()
         };
         cirrus_kv::get(
-            &self.view,
+            &self.memory.view,
             &ExpiryCheck::at(self.now_ms),
             &request,
-            &self.limits,
+            &self.memory.limits,
         )
         .unwrap()
     }
@@ -119,20 +116,20 @@ impl Shard {
     /// counts them correctly.
     fn check_expiry_index(&self) {
         let mut expected = Vec::new();
-        for (key, stored) in pairs(&self.view, Table::Data) {
+        for (key, stored) in pairs(&self.memory.view, Table::Data) {
             let stored = StoredValue::decode(stored).unwrap();
             if stored.expires_at_ms != 0 {
                 expected.push([&stored.expires_at_ms.to_be_bytes()[..], &key].concat());
             }
         }
         expected.sort();
-        let index: Vec<Vec<u8>> = pairs(&self.view, Table::Expiry)
+        let index: Vec<Vec<u8>> = pairs(&self.memory.view, Table::Expiry)
             .into_iter()
             .map(|(key, _)| key.to_vec())
             .collect();
         assert_eq!(index, expected);
         assert_eq!(
-            ShardHead::load(&self.view).unwrap().expiring_values,
+            ShardHead::load(&self.memory.view).unwrap().expiring_values,
             expected.len() as u64
         );
     }

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_kv::{MemoryView, Moment, ShardHead, Transaction, Value, View, ViewError, Visit};
+use cirrus_kv::{MemoryShard, MemoryView, Value, View, ViewError, Visit};
 use cirrus_lua::{
     Arguments, CallResult, Invocation, LibrarySource, LogSink, Runtime, SqlDatabases, Trace,
     inspect,
@@ -18,9 +18,7 @@ use cirrus_proto::{Failure, Reason};
 use super::EXTENSION;
 
 pub(crate) struct Shard {
-    view: MemoryView,
-    head: ShardHead,
-    limits: Limits,
+    memory: MemoryShard,
     runtime: Runtime,
     versions: Vec<Bytes>,
     /// Number of effects of the last successful call.
@@ -67,13 +65,8 @@ impl Shard {
     }
 
     pub(crate) fn with_limits(limits: Limits) -> Self {
-        let mut head = ShardHead::default();
-        head.advance_to(Moment { now_ms: 1_000_000 });
-        let view = MemoryView::new();
         Shard {
-            view,
-            head,
-            limits,
+            memory: MemoryShard::starting_at(1_000_000, limits),
             runtime: Runtime::new(limits, &EXTENSION, 0),
             versions: Vec::new(),
             effects: 0,
@@ -140,8 +133,9 @@ impl Shard {
     ) -> Result<LuaValue, Failure> {
         let library = self.library(source);
         let resolve = |_: &str, _| Err(Failure::internal("nothing is required here"));
+        let limits = &self.memory.limits;
         let declarations =
-            inspect("lib", &library.source, &self.limits, &EXTENSION, &resolve)?.declarations;
+            inspect("lib", &library.source, limits, &EXTENSION, &resolve)?.declarations;
         let declaration = declarations
             .iter()
             .find(|declaration| declaration.name == function);
@@ -211,10 +205,10 @@ impl Shard {
             false => Ok(()),
         };
         let view = Counting {
-            view: &self.view,
+            view: &self.memory.view,
             pairs_scanned: Cell::new(0),
         };
-        let mut transaction = Transaction::new(&view, self.head, &self.limits);
+        let mut transaction = self.memory.begin_over(&view);
         let invocation = Invocation {
             library,
             required,
@@ -241,15 +235,12 @@ impl Shard {
         let (effects, head) = transaction.finish();
         self.effects = effects.len();
         self.cpu = outcome.cpu;
-        self.view.apply(&effects);
-        self.head = head;
+        self.memory.apply(effects, head);
         Ok(outcome.result)
     }
 
     pub(crate) fn value(&self, key: &[u8]) -> Option<Value> {
-        Transaction::new(&self.view, self.head, &self.limits)
-            .get(key)
-            .unwrap()
+        self.memory.begin().get(key).unwrap()
     }
 
     pub(crate) fn text(&self, key: &[u8]) -> Option<String> {
@@ -258,23 +249,16 @@ impl Shard {
     }
 
     pub(crate) fn put(&mut self, key: &[u8], value: &[u8]) {
-        let mut transaction = Transaction::new(&self.view, self.head, &self.limits);
-        transaction
-            .put(
-                Bytes::copy_from_slice(key),
-                Bytes::copy_from_slice(value),
-                0,
-                0,
-            )
+        let key = Bytes::copy_from_slice(key);
+        let value = Bytes::copy_from_slice(value);
+        self.memory
+            .try_run(|transaction| transaction.put(key, value, 0, 0))
             .unwrap();
-        let (effects, head) = transaction.finish();
-        self.view.apply(&effects);
-        self.head = head;
     }
 
     /// Gives the upper half of the slots to another shard. Their keys stay as leftovers.
     pub(crate) fn split(&mut self) {
-        self.head.own_slots = Some(OwnSlots {
+        self.memory.head.own_slots = Some(OwnSlots {
             first: 0,
             last: 8191,
             shard_count: 2,
@@ -283,9 +267,8 @@ impl Shard {
     }
 
     pub(crate) fn advance_clock(&mut self, by_ms: u64) {
-        self.head.advance_to(Moment {
-            now_ms: self.head.clock_ms + by_ms,
-        });
+        let now_ms = self.memory.head.clock_ms + by_ms;
+        self.memory.advance_to(now_ms);
     }
 }
 

@@ -1,20 +1,16 @@
 use std::collections::BTreeMap;
 
-use cirrus_kv::{AnyKey, MemoryView, ShardHead, Transaction};
-use cirrus_proto::limits::Limits;
+use cirrus_kv::{AnyKey, MemoryShard};
 use prost::Message as _;
 use rand::prelude::*;
 
 use super::*;
 use crate::{Reply, table};
 
-/// A shard in memory, without replication.
+/// A shard in memory that runs Redis's commands.
 #[derive(Default)]
 struct Shard {
-    state: MemoryView,
-    head: ShardHead,
-    /// The size of the last transaction's effects.
-    written_bytes: usize,
+    memory: MemoryShard,
 }
 
 impl Shard {
@@ -27,14 +23,14 @@ impl Shard {
 
     /// Runs one transaction, and applies its effects.
     fn run<T>(&mut self, work: impl FnOnce(&mut Context<'_, '_>) -> Result<T>) -> T {
-        let mut transaction = Transaction::new(&self.state, self.head, &Limits::DEFAULT);
-        let outcome = work(&mut Context::new(&mut transaction, &AnyKey, usize::MAX)).unwrap();
+        self.memory
+            .run(|transaction| work(&mut Context::new(transaction, &AnyKey, usize::MAX)).unwrap())
+    }
 
-        let (effects, head) = transaction.finish();
-        self.state.apply(&effects);
-        self.head = head;
-        self.written_bytes = effects.iter().map(|effect| effect.encoded_len()).sum();
-        outcome
+    /// Returns the size of the last transaction's effects.
+    fn written_bytes(&self) -> usize {
+        let effects = &self.memory.last_effects;
+        effects.iter().map(|effect| effect.encoded_len()).sum()
     }
 
     fn call(&mut self, command: &str) -> Reply {
@@ -50,7 +46,7 @@ impl Shard {
         loop {
             let outcome = self.run(|context| Ok(collections::sweep(context.transaction)?));
             if !outcome.more {
-                return self.state.count(Table::Objects);
+                return self.memory.view.count(Table::Objects);
             }
         }
     }
@@ -155,9 +151,9 @@ fn a_change_to_a_large_collection_writes_little() {
     ] {
         shard.call(command);
         assert!(
-            (1..4 * PAGE_BYTES).contains(&shard.written_bytes),
+            (1..4 * PAGE_BYTES).contains(&shard.written_bytes()),
             "{command}: {}",
-            shard.written_bytes
+            shard.written_bytes()
         );
     }
     assert_eq!(shard.sweep(), 0);
@@ -184,6 +180,6 @@ fn a_sweep_deletes_exactly_the_pages_that_no_key_has() {
 fn the_pages_of_a_locked_user_stay_until_the_lock_is_released() {
     let mut shard = Shard::with_list(1000);
     shard.call("del {u}list");
-    shard.head.lock_buckets = u64::MAX;
-    assert_eq!(shard.state.count(Table::Objects), shard.sweep());
+    shard.memory.head.lock_buckets = u64::MAX;
+    assert_eq!(shard.memory.view.count(Table::Objects), shard.sweep());
 }

@@ -442,19 +442,19 @@ fn an_unchanged_page_is_not_written() {
         )
         .unwrap();
     shard.sql(&book(), "UPDATE t SET v = 'x'").unwrap();
-    assert_eq!(shard.effects, []);
+    assert_eq!(shard.memory.last_effects, []);
     shard
         .execute(
             &book(),
             &["UPDATE t SET v = 'y'", "UPDATE t SET v = 'x'"].map(Statement::new),
         )
         .unwrap();
-    assert_eq!(shard.effects, []);
+    assert_eq!(shard.memory.last_effects, []);
     let executed = shard
         .execute(&book(), &[Statement::new("UPDATE t SET v = 'y'")])
         .unwrap();
     assert_eq!(
-        (executed.stored.pages, shard.effects.len()),
+        (executed.stored.pages, shard.memory.last_effects.len()),
         (1, 2),
         "the page of the row, and the entry"
     );
@@ -590,7 +590,7 @@ fn a_state_that_cannot_be_read_fails_the_request_and_says_so() {
     shard.databases.close_all();
     let statements = [Statement::new("SELECT v FROM t")];
     let id = book();
-    let broken = Broken(&shard.state);
+    let broken = Broken(&shard.memory.view);
     let failure = shard
         .databases
         .query(&broken, 0, Request::new(&id, &statements))
@@ -607,7 +607,7 @@ fn a_state_that_cannot_be_read_fails_the_request_and_says_so() {
 #[test]
 fn time_is_the_shards() {
     let mut shard = Shard::new();
-    shard.advance_to(1_700_000_000_123);
+    shard.memory.advance_to(1_700_000_000_123);
     let sql = "SELECT datetime('now'), CURRENT_TIMESTAMP, strftime('%s', 'now'), unixepoch('now', \
                'subsec')";
     let row = shard.sql(&book(), sql).unwrap().rows.remove(0);

@@ -14,7 +14,8 @@ const FILL: &str = "CREATE TABLE t AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL
 
 /// Runs a statement on a copy, and stages its pages unless they fit into a write set of this size.
 fn prepare(shard: &mut Shard, sql: &str, write_set_bytes: usize) -> SqlChange {
-    let mut copy = PrivateCopy::open(Arc::new(shard.state.clone()), book(), AMPLE, 0).unwrap();
+    let mut copy =
+        PrivateCopy::open(Arc::new(shard.memory.view.clone()), book(), AMPLE, 0).unwrap();
     copy.run(&Statement::new(sql), false, &AtomicBool::new(false))
         .unwrap();
     let mut change = copy.finish().0.unwrap();
@@ -76,7 +77,7 @@ fn a_dropped_table_takes_no_space_and_vacuum_removes_its_pages() {
         shard.sql(&book(), "DROP TABLE t").unwrap();
         let info = shard
             .databases
-            .describe(&shard.state, &book())
+            .describe(&shard.memory.view, &book())
             .unwrap()
             .info;
         assert!(info.stored_bytes < info.bytes / 50, "{info:?}");

@@ -311,7 +311,7 @@ fn a_query_only_reads() {
         let failure = shard
             .databases
             .query(
-                &shard.state,
+                &shard.memory.view,
                 0,
                 Request::new(&book(), &[Statement::script(sql)]),
             )
@@ -380,7 +380,10 @@ fn what_never_ends_is_stopped() {
         cpu: Some(Duration::from_millis(5)),
         ..Request::new(&id, &endless)
     };
-    let failure = shard.databases.query(&shard.state, 0, request).unwrap_err();
+    let failure = shard
+        .databases
+        .query(&shard.memory.view, 0, request)
+        .unwrap_err();
     assert_eq!(
         failure.message,
         "the statements used more than 5 ms of CPU time"

@@ -2,8 +2,7 @@
 //! They must be the same even if requests are rolled back, dropped after evaluation or evaluated by
 //! another executor, or if databases are closed in between.
 
-use cirrus_kv::Transaction;
-use cirrus_proto::limits::{Limits, SqlLimits};
+use cirrus_proto::limits::SqlLimits;
 use cirrus_sql::{Cell, DatabaseId, Databases, Parameters, Request, Statement};
 use proptest::prelude::*;
 use rusqlite::Connection;
@@ -208,7 +207,7 @@ fn run(steps: &[Step]) -> Result<(), TestCaseError> {
                 } else {
                     &mut other
                 };
-                let mut transaction = Transaction::new(&shard.state, shard.head, &Limits::DEFAULT);
+                let mut transaction = shard.memory.begin();
                 let before = transaction.savepoint();
                 let answer =
                     databases.execute(&mut transaction, Request::new(&ids[*database], statements));
@@ -237,8 +236,7 @@ fn run(steps: &[Step]) -> Result<(), TestCaseError> {
                     prop_assert_eq!(&effects, &[]);
                 }
                 if *fate != Fate::Dropped {
-                    shard.state.apply(&effects);
-                    shard.head = head;
+                    shard.memory.apply(effects, head);
                 }
                 prop_assert!(databases.statistics().open <= 2);
             }

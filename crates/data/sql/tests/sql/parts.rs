@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use cirrus_kv::Transaction;
 use cirrus_proto::Reason;
-use cirrus_proto::limits::{Limits, SqlLimits};
+use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::SqlMigration;
 use cirrus_sql::{
     Cell, DatabaseId, Databases, Request, Schema, Spent, Statement, changed_databases,
@@ -83,7 +83,7 @@ fn a_query_within_a_transaction_sees_its_writes() {
 fn what_is_given_up_is_not_seen_again() {
     let mut shard = shard(AMPLE);
     for round in 0..10 {
-        let mut transaction = Transaction::new(&shard.state, shard.head, &Limits::DEFAULT);
+        let mut transaction = shard.memory.begin();
         let begin = transaction.savepoint();
         execute(
             &mut shard.databases,
@@ -110,7 +110,7 @@ fn what_is_given_up_is_not_seen_again() {
                 assert_eq!(row(&mut shard.databases, &transaction), sound(1));
             }
         }
-        let transaction = Transaction::new(&shard.state, shard.head, &Limits::DEFAULT);
+        let transaction = shard.memory.begin();
         assert_eq!(
             row(&mut shard.databases, &transaction),
             sound(1),
@@ -141,7 +141,7 @@ fn what_was_spent_counts_towards_the_limits() {
     };
     let mut shard = shard(limits);
     let mut query = |sql: &str, spent: Spent| {
-        let mut transaction = Transaction::new(&shard.state, shard.head, &Limits::DEFAULT);
+        let mut transaction = shard.memory.begin();
         let statements = [Statement::new(sql)];
         let id = DatabaseId::new(0, "u", "d");
         let request = Request {
@@ -219,7 +219,7 @@ fn an_upgrades_time_is_its_own() {
     };
     let schema = Schema::declare(1, "CREATE TABLE t (x)", vec![migration], &limits).unwrap();
     let mut upgrade = |spent: Spent| {
-        let mut transaction = Transaction::new(&shard.state, shard.head, &Limits::DEFAULT);
+        let mut transaction = shard.memory.begin();
         let statements = [Statement::new("SELECT count(*) FROM t")];
         // This is less time than the migration needs.
         let cpu = Some(Duration::from_millis(2));
@@ -264,7 +264,7 @@ fn two_columns_of_one_name_are_refused_where_names_must_differ() {
         ("INSERT INTO t VALUES (2) RETURNING x", false),
     ] {
         let statements = [Statement::new(sql)];
-        let mut transaction = Transaction::new(&shard.state, shard.head, &Limits::DEFAULT);
+        let mut transaction = shard.memory.begin();
         let before = transaction.savepoint();
         let request = Request {
             distinct_columns: true,

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use cirrus_kv::Transaction;
 use cirrus_proto::Failure;
-use cirrus_proto::limits::Limits;
 use cirrus_sql::{Cell, Databases, Prepared, Request, Statement};
 
 use crate::shard::{AMPLE, Shard, book};
@@ -22,11 +21,7 @@ fn command(databases: &mut Databases, transaction: &mut Transaction<'_>) -> Resu
 fn prepare(shard: &Shard) -> Prepared {
     let mut databases = Databases::new(AMPLE).unwrap();
     databases.begin_preparing();
-    command(
-        &mut databases,
-        &mut Transaction::new(&shard.state, shard.head, &Limits::DEFAULT),
-    )
-    .unwrap();
+    command(&mut databases, &mut shard.memory.begin()).unwrap();
     databases.take_prepared()
 }
 

@@ -48,7 +48,7 @@ fn rows(shard: &mut Shard, schema: &Schema, sql: &str) -> Vec<Vec<Cell>> {
     };
     shard
         .databases
-        .query(&shard.state, 0, request)
+        .query(&shard.memory.view, 0, request)
         .unwrap()
         .remove(0)
         .rows
@@ -88,7 +88,7 @@ fn a_database_has_its_schema_from_its_first_request_on() {
     assert_eq!(
         shard
             .databases
-            .describe(&shard.state, &book())
+            .describe(&shard.memory.view, &book())
             .unwrap()
             .info
             .schema_version,
@@ -320,7 +320,7 @@ fn migrations_run_once_in_order_before_indexes_and_triggers() {
 #[test]
 fn a_failed_upgrade_fails_the_request_and_leaves_the_database_as_it_was() {
     let mut shard = Shard::new();
-    shard.advance_to(5000);
+    shard.memory.advance_to(5000);
     let first = schema(1, BOOK_1, &[]);
     for _ in 0..2 {
         execute(
@@ -421,7 +421,14 @@ fn a_failed_upgrade_fails_the_request_and_leaves_the_database_as_it_was() {
             databases.record_upgrade_failure(transaction, &book(), &failure)
         })
         .unwrap();
-    let page = list(&shard.state, &ListFilter::default(), None, 10, &LIMITS).unwrap();
+    let page = list(
+        &shard.memory.view,
+        &ListFilter::default(),
+        None,
+        10,
+        &LIMITS,
+    )
+    .unwrap();
     let noted = page.databases[0].upgrade_failure.clone().unwrap();
     assert_eq!(
         (noted.schema_version, &noted.step[..], noted.failed_at_ms),
@@ -453,7 +460,7 @@ fn a_failed_upgrade_fails_the_request_and_leaves_the_database_as_it_was() {
     );
     let info = shard
         .databases
-        .describe(&shard.state, &book())
+        .describe(&shard.memory.view, &book())
         .unwrap()
         .info;
     assert_eq!((info.schema_version, info.upgrade_failure), (3, None));

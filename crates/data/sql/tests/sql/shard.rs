@@ -1,17 +1,14 @@
-//! A shard in memory. The tests do what its executor would do.
+//! A shard in memory, with its databases. The tests do what its executor would do.
 
-use cirrus_kv::{MemoryView, Moment, ShardHead, Transaction};
+use cirrus_kv::{MemoryShard, Transaction};
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Effect, Table};
-use cirrus_proto::limits::{Limits, SqlLimits};
+use cirrus_proto::internal::v1::Table;
+use cirrus_proto::limits::SqlLimits;
 use cirrus_sql::{Cell, DatabaseId, Databases, Executed, Request, ResultSet, Statement};
 
 pub(crate) struct Shard {
-    pub(crate) state: MemoryView,
-    pub(crate) head: ShardHead,
+    pub(crate) memory: MemoryShard,
     pub(crate) databases: Databases,
-    /// The effects of the last execution.
-    pub(crate) effects: Vec<Effect>,
 }
 
 /// Limits with enough time for any correct request, even on a slow and busy machine.
@@ -29,25 +26,18 @@ impl Shard {
 
     pub(crate) fn with_limits(limits: SqlLimits) -> Shard {
         Shard {
-            state: MemoryView::new(),
-            head: ShardHead::default(),
+            memory: MemoryShard::default(),
             databases: Databases::new(limits).unwrap(),
-            effects: Vec::new(),
         }
     }
 
-    /// Evaluates `work`, and applies its effects.
+    /// Evaluates `work`, and applies its effects if it succeeds.
     pub(crate) fn commit<R>(
         &mut self,
         work: impl FnOnce(&mut Databases, &mut Transaction<'_>) -> Result<R, Failure>,
     ) -> Result<R, Failure> {
-        let mut transaction = Transaction::new(&self.state, self.head, &Limits::DEFAULT);
-        let result = work(&mut self.databases, &mut transaction)?;
-        let (effects, head) = transaction.finish();
-        self.state.apply(&effects);
-        self.head = head;
-        self.effects = effects;
-        Ok(result)
+        self.memory
+            .try_run(|transaction| work(&mut self.databases, transaction))
     }
 
     pub(crate) fn execute(
@@ -70,19 +60,15 @@ impl Shard {
         Ok(self
             .databases
             .query(
-                &self.state,
-                self.head.clock_ms,
+                &self.memory.view,
+                self.memory.head.clock_ms,
                 Request::new(id, &statements),
             )?
             .remove(0))
     }
 
-    pub(crate) fn advance_to(&mut self, now_ms: u64) {
-        self.head.advance_to(Moment { now_ms });
-    }
-
     pub(crate) fn stored_keys(&self) -> usize {
-        self.state.count(Table::Objects)
+        self.memory.view.count(Table::Objects)
     }
 }
 

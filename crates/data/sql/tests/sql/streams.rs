@@ -30,8 +30,8 @@ fn streamed(
     parts: &mut dyn FnMut(Part) -> ControlFlow<()>,
 ) -> Result<(), Failure> {
     shard.databases.stream(
-        &shard.state,
-        shard.head.clock_ms,
+        &shard.memory.view,
+        shard.memory.head.clock_ms,
         Request::new(&book(), statements),
         parts,
     )

@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use cirrus_kv::Transaction;
 use cirrus_proto::Reason;
-use cirrus_proto::limits::{Limits, SqlLimits};
+use cirrus_proto::limits::SqlLimits;
 use cirrus_sql::{Cell, DatabaseId, Import, ListFilter, Removal, Request, Statement, export, list};
 use rusqlite::Connection;
 
@@ -13,7 +12,7 @@ use crate::shard::{AMPLE, Shard, book, text};
 
 fn exported(shard: &Shard, id: &DatabaseId) -> Vec<u8> {
     let mut file = Vec::new();
-    export(&shard.state, id, &SqlLimits::DEFAULT, &mut |page| {
+    export(&shard.memory.view, id, &SqlLimits::DEFAULT, &mut |page| {
         file.extend_from_slice(page);
         ControlFlow::Continue(())
     })
@@ -67,7 +66,7 @@ fn removed(shard: &mut Shard, id: &DatabaseId) -> Removal {
 #[test]
 fn databases_are_listed_by_what_they_are_of_and_in_pages() {
     let mut shard = Shard::new();
-    shard.advance_to(1000);
+    shard.memory.advance_to(1000);
     let mut ids = BTreeSet::new();
     for dbfile in [0, 7] {
         for user in ["ann", "anna", "bob"] {
@@ -83,7 +82,7 @@ fn databases_are_listed_by_what_they_are_of_and_in_pages() {
         let mut after = None;
         loop {
             let page = list(
-                &shard.state,
+                &shard.memory.view,
                 filter,
                 after.as_ref(),
                 count_max,
@@ -129,7 +128,7 @@ fn databases_are_listed_by_what_they_are_of_and_in_pages() {
         ]
     );
 
-    let page = list(&shard.state, &filter, None, 1, &SqlLimits::DEFAULT).unwrap();
+    let page = list(&shard.memory.view, &filter, None, 1, &SqlLimits::DEFAULT).unwrap();
     let info = &page.databases[0];
     assert_eq!(
         (
@@ -146,17 +145,20 @@ fn databases_are_listed_by_what_they_are_of_and_in_pages() {
 #[test]
 fn a_description_tells_size_and_schema() {
     let mut shard = Shard::new();
-    shard.advance_to(1000);
+    shard.memory.advance_to(1000);
     let script = "CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE); CREATE VIEW w AS SELECT v \
                   FROM t; CREATE INDEX i ON t(v);";
     shard
         .execute(&book(), &[Statement::script(script)])
         .unwrap();
-    shard.advance_to(2000);
+    shard.memory.advance_to(2000);
     shard
         .sql(&book(), "INSERT INTO t(v) VALUES (zeroblob(10000))")
         .unwrap();
-    let described = shard.databases.describe(&shard.state, &book()).unwrap();
+    let described = shard
+        .databases
+        .describe(&shard.memory.view, &book())
+        .unwrap();
     assert_eq!(
         (described.info.created_at_ms, described.info.changed_at_ms),
         (1000, 2000)
@@ -189,7 +191,7 @@ fn a_description_tells_size_and_schema() {
     let missing = DatabaseId::new(0, "nobody", "addrbook");
     let failure = shard
         .databases
-        .describe(&shard.state, &missing)
+        .describe(&shard.memory.view, &missing)
         .unwrap_err();
     assert_eq!(
         failure.message,
@@ -235,7 +237,7 @@ fn a_removed_database_is_gone_and_begins_anew() {
 
     // If the transaction with a removal is dropped, the removal has no effect, not even on the open
     // connection.
-    let mut transaction = Transaction::new(&shard.state, shard.head, &Limits::DEFAULT);
+    let mut transaction = shard.memory.begin();
     shard.databases.remove(&mut transaction, &other).unwrap();
     drop(transaction);
     assert_eq!(shard.sql(&other, "SELECT * FROM t").unwrap().rows.len(), 0);
@@ -260,7 +262,7 @@ fn a_database_too_large_for_one_write_set_is_removed_in_steps() {
             Reason::DatabaseBusy
         );
         let page = list(
-            &shard.state,
+            &shard.memory.view,
             &ListFilter::default(),
             None,
             10,
@@ -297,9 +299,12 @@ fn an_export_is_a_file_that_sqlite_opens() {
         .unwrap();
     assert_eq!(strings(&connection, "PRAGMA integrity_check"), ["ok"]);
     let missing = DatabaseId::new(9, "x", "y");
-    let failure = export(&shard.state, &missing, &SqlLimits::DEFAULT, &mut |_| {
-        ControlFlow::Continue(())
-    })
+    let failure = export(
+        &shard.memory.view,
+        &missing,
+        &SqlLimits::DEFAULT,
+        &mut |_| ControlFlow::Continue(()),
+    )
     .unwrap_err();
     assert_eq!(failure.reason, Reason::DatabaseNotFound);
 }
@@ -598,7 +603,7 @@ fn an_import_replaces_nothing_and_goes_in_order() {
     let request = [Statement::new("SELECT length(v) FROM t")];
     let rows = shard
         .databases
-        .query(&shard.state, 0, Request::new(&book(), &request))
+        .query(&shard.memory.view, 0, Request::new(&book(), &request))
         .unwrap();
     assert_eq!(rows[0].rows, [[Cell::Integer(9000)]]);
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
-use cirrus_kv::{AnyKey, MemoryView, Moment, ShardHead, Transaction, Value};
+use cirrus_kv::{AnyKey, MemoryShard, ShardHead, Transaction, Value};
 use cirrus_limiter::{Limiter, Tenant};
 use cirrus_proto::internal::v1::{Caller, RedisExecute};
 use cirrus_proto::limits::Limits;
@@ -20,8 +20,7 @@ use tokio::sync::mpsc;
 
 #[derive(Default)]
 struct Shard {
-    state: MemoryView,
-    head: ShardHead,
+    memory: MemoryShard,
     runner: Runner<cirrus_lua_redis::Interpreter>,
     watchers: Vec<(bytes::Bytes, mpsc::UnboundedSender<Vec<v1::ChangedKey>>)>,
 }
@@ -160,21 +159,20 @@ impl Backend for Node {
     ) -> Result<v1::RedisExecuteResponse, Failure> {
         self.requests.fetch_add(1, Relaxed);
         let Shard {
-            state,
-            head,
+            memory,
             runner,
             watchers,
         } = &mut *self.shard.lock();
-        head.advance_to(Moment {
-            now_ms: self.now_ms(),
-        });
-        let mut tx = Transaction::new(state, *head, &self.limits());
-        tx.set_read_only(!may_write);
-        let start = tx.savepoint();
-        runner.begin_command(&tx);
-        let response = runner.run(&request, &mut tx, &AnyKey, RunMode::OwnThread)?;
-        runner.end_command(&tx, start);
-        let written = tx.values_written_after(start)?;
+        memory.advance_to(self.now_ms());
+
+        let mut transaction = memory.begin();
+        transaction.set_read_only(!may_write);
+        let start = transaction.savepoint();
+        runner.begin_command(&transaction);
+        let response = runner.run(&request, &mut transaction, &AnyKey, RunMode::OwnThread)?;
+        runner.end_command(&transaction, start);
+
+        let written = transaction.values_written_after(start)?;
         watchers.retain(|(prefix, watcher)| {
             let own = written
                 .iter()
@@ -186,9 +184,9 @@ impl Backend for Node {
             });
             watcher.send(keys.collect()).is_ok()
         });
-        let effects;
-        (effects, *head) = tx.finish();
-        state.apply(&effects);
+
+        let (effects, head) = transaction.finish();
+        memory.apply(effects, head);
         Ok(response)
     }
 
@@ -198,9 +196,9 @@ impl Backend for Node {
         let mut pairs = Vec::new();
         let head = ShardHead {
             clock_ms: self.now_ms(),
-            ..shard.head
+            ..shard.memory.head
         };
-        Transaction::new(&shard.state, head, &self.limits()).scan(
+        Transaction::new(&shard.memory.view, head, &self.limits()).scan(
             &request.start,
             Some(&end),
             &mut |key, value| {

@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used)]
-use cirrus_kv::{MemoryView, Moment, ShardHead};
+use cirrus_kv::MemoryShard;
 use cirrus_proto::limits::Limits;
 
 use super::super::libraries::{libraries, version_for, versions};
@@ -8,30 +8,14 @@ use super::*;
 
 /// Shard 0, which holds the catalog, in memory.
 struct Catalog {
-    view: MemoryView,
-    head: ShardHead,
+    memory: MemoryShard,
 }
 
 impl Catalog {
     fn new() -> Self {
-        let mut head = ShardHead::default();
-        head.advance_to(Moment { now_ms: 1_000_000 });
         Catalog {
-            view: MemoryView::new(),
-            head,
+            memory: MemoryShard::starting_at(1_000_000, Limits::DEFAULT),
         }
-    }
-
-    fn change<T>(
-        &mut self,
-        change: impl FnOnce(&mut Transaction<'_>) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
-        let mut transaction = Transaction::new(&self.view, self.head, &Limits::DEFAULT);
-        let outcome = change(&mut transaction)?;
-        let (effects, head) = transaction.finish();
-        self.view.apply(&effects);
-        self.head = head;
-        Ok(outcome)
     }
 
     /// Uploads a version. Returns its number, and that of the active version.
@@ -64,7 +48,10 @@ impl Catalog {
             pins: pins.collect(),
             version: 0,
         };
-        match self.change(|transaction| upload(&request, transaction))? {
+        match self
+            .memory
+            .try_run(|transaction| upload(&request, transaction))?
+        {
             reply::Kind::UploadLibrary(v1::UploadLibraryResponse {
                 library,
                 activation,
@@ -82,7 +69,8 @@ impl Catalog {
             canary_percent,
             ..Default::default()
         };
-        self.change(|transaction| activate(&request, transaction))
+        self.memory
+            .try_run(|transaction| activate(&request, transaction))
             .map(drop)
     }
 
@@ -91,7 +79,10 @@ impl Catalog {
             name: name.to_owned(),
             ..Default::default()
         };
-        match self.change(|transaction| rollback(&request, transaction))? {
+        match self
+            .memory
+            .try_run(|transaction| rollback(&request, transaction))?
+        {
             reply::Kind::RollbackLibrary(response) => {
                 Ok(response.activation.unwrap().active_version)
             }
@@ -105,19 +96,24 @@ impl Catalog {
             version,
             request_id: None,
         };
-        match self.change(|transaction| delete(&request, transaction))? {
+        match self
+            .memory
+            .try_run(|transaction| delete(&request, transaction))?
+        {
             reply::Kind::DeleteLibrary(response) => Ok(response.deleted),
             other => panic!("{other:?}"),
         }
     }
 
     fn running(&self, name: &str, key: &str) -> u64 {
-        let activation = active(&Committed(&self.view), name).unwrap().activation;
+        let activation = active(&Committed(&self.memory.view), name)
+            .unwrap()
+            .activation;
         version_for(name, &activation, key.as_bytes())
     }
 
     fn versions(&self, name: &str) -> Vec<u64> {
-        let listed = versions(&Committed(&self.view), name).unwrap();
+        let listed = versions(&Committed(&self.memory.view), name).unwrap();
         listed
             .versions
             .iter()
@@ -126,7 +122,7 @@ impl Catalog {
     }
 
     fn source(&self, name: &str, number: u64) -> Result<String, Failure> {
-        let found = version(&Committed(&self.view), name, number)?;
+        let found = version(&Committed(&self.memory.view), name, number)?;
         Ok(String::from_utf8(found.source.to_vec()).unwrap())
     }
 }
@@ -154,7 +150,7 @@ fn versions_are_kept_and_uploads_activate_unless_told_otherwise() {
     assert_eq!(catalog.source("a", 2).unwrap(), "function two() end");
     assert_eq!(reason(catalog.source("a", 4)), Reason::LibraryNotFound);
     assert_eq!(reason(catalog.source("b", 1)), Reason::LibraryNotFound);
-    let listed = versions(&Committed(&catalog.view), "a").unwrap();
+    let listed = versions(&Committed(&catalog.memory.view), "a").unwrap();
     let library = &listed.versions[1];
     assert_eq!(
         (library.functions.as_slice(), library.uploaded_by.as_str()),
@@ -168,7 +164,7 @@ fn versions_are_kept_and_uploads_activate_unless_told_otherwise() {
     // other version to run.
     assert_eq!(catalog.upload("b", SOURCE, true), Ok((1, 1)));
     assert_eq!(
-        libraries(&Committed(&catalog.view))
+        libraries(&Committed(&catalog.memory.view))
             .unwrap()
             .libraries
             .len(),
@@ -288,7 +284,7 @@ fn what_is_in_use_cannot_be_deleted() {
     assert_eq!(catalog.delete("user", 0), Ok(true));
     assert_eq!(catalog.delete("text", 0), Ok(true));
     assert_eq!(
-        catalog.view.count(Table::Catalog),
+        catalog.memory.view.count(Table::Catalog),
         2,
         "only the numbers that are used up"
     );
@@ -318,10 +314,10 @@ fn what_a_library_requires_comes_before_it_and_once() {
             false,
         )
         .unwrap();
-    let top = version(&Committed(&catalog.view), "top", 1)
+    let top = version(&Committed(&catalog.memory.view), "top", 1)
         .unwrap()
         .into_source();
-    let found = required(&Committed(&catalog.view), &top).unwrap();
+    let found = required(&Committed(&catalog.memory.view), &top).unwrap();
     let names: Vec<_> = found
         .iter()
         .map(|library| format!("{}@{}", library.name, library.version))
@@ -367,7 +363,8 @@ fn a_library_that_feature_level_1_stored_is_its_only_version() {
         history: None,
     };
     catalog
-        .change(|transaction| {
+        .memory
+        .try_run(|transaction| {
             transaction.write(Table::Catalog, library_key("a"), old.encode_to_vec().into())
         })
         .unwrap();
@@ -395,7 +392,7 @@ fn an_upload_pins_what_is_staged() {
             .unwrap(),
         (1, 1)
     );
-    let listed = versions(&Committed(&catalog.view), "uses").unwrap();
+    let listed = versions(&Committed(&catalog.memory.view), "uses").unwrap();
     let pinned: Vec<_> = listed.versions[0]
         .requires
         .iter()
@@ -446,14 +443,17 @@ fn limits_stay_until_they_are_changed_whatever_is_active() {
             set_by,
             request_id: None,
         };
-        match catalog.change(|transaction| set_limits(&request, transaction))? {
+        match catalog
+            .memory
+            .try_run(|transaction| set_limits(&request, transaction))?
+        {
             reply::Kind::SetLibraryLimits(response) => Ok(response.limits.unwrap()),
             other => panic!("{other:?}"),
         }
     };
     let values = |limits: &v1::LibraryLimits| (limits.concurrency, limits.cpu_percent);
     assert!(
-        active(&Committed(&catalog.view), "lib")
+        active(&Committed(&catalog.memory.view), "lib")
             .unwrap()
             .limits()
             .is_none()
@@ -472,7 +472,7 @@ fn limits_stay_until_they_are_changed_whatever_is_active() {
         (4, 20)
     );
     let check = |catalog: &Catalog, what: &str, expected| {
-        let reads = Committed(&catalog.view);
+        let reads = Committed(&catalog.memory.view);
         assert_eq!(
             active(&reads, "lib").unwrap().limits().map(values),
             Some(expected),
@@ -503,7 +503,7 @@ fn limits_stay_until_they_are_changed_whatever_is_active() {
     catalog.delete("lib", 0).unwrap();
     catalog.upload("lib", SOURCE, false).unwrap();
     assert!(
-        active(&Committed(&catalog.view), "lib")
+        active(&Committed(&catalog.memory.view), "lib")
             .unwrap()
             .limits()
             .is_none(),

@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used)]
-use cirrus_kv::{MemoryView, Moment, ShardHead};
+use cirrus_kv::MemoryShard;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{DeleteLibraryRequest, UploadLibraryRequest};
 
@@ -9,34 +9,18 @@ use super::*;
 
 /// Shard 0, which holds the catalog, in memory. It has the library `counters`.
 struct Catalog {
-    view: MemoryView,
-    head: ShardHead,
+    memory: MemoryShard,
 }
 
 impl Catalog {
     fn new() -> Self {
-        let mut head = ShardHead::default();
-        head.advance_to(Moment { now_ms: 1_000_000 });
         let mut catalog = Catalog {
-            view: MemoryView::new(),
-            head,
+            memory: MemoryShard::starting_at(1_000_000, Limits::DEFAULT),
         };
         for _ in 0..2 {
             catalog.upload("counters", "function flush() end").unwrap();
         }
         catalog
-    }
-
-    fn change<T>(
-        &mut self,
-        change: impl FnOnce(&mut Transaction<'_>) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
-        let mut transaction = Transaction::new(&self.view, self.head, &Limits::DEFAULT);
-        let outcome = change(&mut transaction)?;
-        let (effects, head) = transaction.finish();
-        self.view.apply(&effects);
-        self.head = head;
-        Ok(outcome)
     }
 
     fn upload(&mut self, name: &str, source: &str) -> Result<(), Failure> {
@@ -47,7 +31,8 @@ impl Catalog {
             source,
             ..Default::default()
         };
-        self.change(|transaction| library_changes::upload(&request, transaction))
+        self.memory
+            .try_run(|transaction| library_changes::upload(&request, transaction))
             .map(drop)
     }
 
@@ -57,13 +42,17 @@ impl Catalog {
             version,
             request_id: None,
         };
-        self.change(|transaction| library_changes::delete(&request, transaction))
+        self.memory
+            .try_run(|transaction| library_changes::delete(&request, transaction))
             .map(drop)
     }
 
     /// Creates a schedule. Returns it, and whether it is new.
     fn create(&mut self, request: &ScheduleProcedureRequest) -> Result<(Schedule, bool), Failure> {
-        match self.change(|transaction| create(request, transaction))? {
+        match self
+            .memory
+            .try_run(|transaction| create(request, transaction))?
+        {
             reply::Kind::ScheduleProcedure(response) => {
                 Ok((response.schedule.unwrap(), response.created))
             }
@@ -77,7 +66,8 @@ impl Catalog {
             request_id: None,
         };
         match self
-            .change(|transaction| delete(&request, transaction))
+            .memory
+            .try_run(|transaction| delete(&request, transaction))
             .unwrap()
         {
             reply::Kind::DeleteSchedule(DeleteScheduleResponse {
@@ -91,7 +81,7 @@ impl Catalog {
     }
 
     fn names(&self) -> Vec<String> {
-        all(&Committed(&self.view))
+        all(&Committed(&self.memory.view))
             .unwrap()
             .into_iter()
             .map(|schedule| schedule.name)

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_kv::{MemoryView, Moment, ShardHead};
+use cirrus_kv::MemoryShard;
 use cirrus_lua::{AnyKey, Arguments, CallResult, Invocation, LibrarySource, Runtime};
 use cirrus_proto::internal::v1::{Table, reply};
 use cirrus_proto::limits::Limits;
@@ -19,9 +19,7 @@ use super::*;
 use crate::databases::database_id;
 
 struct Shard {
-    state: MemoryView,
-    head: ShardHead,
-    limits: Limits,
+    memory: MemoryShard,
     runtime: Runtime,
     sql: SqlCommands,
     version: u64,
@@ -46,12 +44,8 @@ impl Shard {
     }
 
     fn with_limits(limits: Limits, sql: SqlLimits) -> Shard {
-        let mut head = ShardHead::default();
-        head.advance_to(Moment { now_ms: 1_000_000 });
         Shard {
-            state: MemoryView::new(),
-            head,
-            limits,
+            memory: MemoryShard::starting_at(1_000_000, limits),
             runtime: Runtime::new(limits, &cirrus_lua_tyrant::EXTENSION, 0),
             sql: SqlCommands::new(Owner::Queries, sql, Schemas::Fixed(Default::default())),
             version: 0,
@@ -83,12 +77,8 @@ impl Shard {
         &mut self,
         work: impl FnOnce(&mut Runtime, &mut SqlCommands, &mut Transaction<'_>) -> Result<R, Failure>,
     ) -> Result<R, Failure> {
-        let mut transaction = Transaction::new(&self.state, self.head, &self.limits);
-        let result = work(&mut self.runtime, &mut self.sql, &mut transaction)?;
-        let (effects, head) = transaction.finish();
-        self.state.apply(&effects);
-        self.head = head;
-        Ok(result)
+        self.memory
+            .try_run(|transaction| work(&mut self.runtime, &mut self.sql, transaction))
     }
 
     /// Runs `body` as a function with the key `{ada}`.
@@ -167,7 +157,7 @@ const TRANSFER: &str = "
 #[test]
 fn keys_and_databases_change_together_or_not_at_all() {
     let mut shard = Shard::with_accounts();
-    let stored = shard.state.count(Table::Objects);
+    let stored = shard.memory.view.count(Table::Objects);
     for (end, reason) in [
         ("error('no')", Reason::ProcedureFailed),
         ("error('ABORTED', 'no')", Reason::ProcedureFailed),
@@ -196,7 +186,7 @@ fn keys_and_databases_change_together_or_not_at_all() {
             "{end}"
         );
         assert_eq!(shard.accounts(), "100 100 100", "{end}");
-        assert_eq!(shard.state.count(Table::Objects), stored, "{end}");
+        assert_eq!(shard.memory.view.count(Table::Objects), stored, "{end}");
         assert_eq!(
             shard
                 .run("return #sql.query('other', 'SELECT * FROM sqlite_schema')")
@@ -548,7 +538,7 @@ fn what_a_call_would_change_is_known() {
         SqlLimits::DEFAULT,
         Schemas::Fixed(Default::default()),
     );
-    let mut transaction = Transaction::new(&shard.state, shard.head, &shard.limits);
+    let mut transaction = shard.memory.begin();
     let before = transaction.savepoint();
     assert!(changed_databases(&transaction, before).is_empty());
     let bank = database("ada", "bank");
