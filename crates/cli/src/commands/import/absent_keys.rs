@@ -13,8 +13,10 @@ use cirrus_client::v1::{
 use cirrus_client::{Client, ClientError};
 use futures::future::join_all;
 
-use super::keys::{Numbered, batches, is_refused, next_batch};
-use super::source::Stored;
+use super::keys::{
+    Numbered, Pair, batches, is_refused, next_batch, push_halves, unexpired_requests,
+};
+use super::source::{Effect, Stored};
 
 /// In batches of up to this size, all keys are written at the same time, each with its own request.
 const SINGLE_KEYS: usize = 32;
@@ -23,26 +25,24 @@ const SINGLE_KEYS: usize = 32;
 pub(super) async fn store(client: &Client, pairs: Vec<Numbered>) -> Result<Stored, ClientError> {
     let mut stored = Stored::default();
     let mut batches = batches(pairs);
-    while let Some(mut batch) = next_batch(&mut batches, client.raw().shard_map()) {
+    while let Some(batch) = next_batch(&mut batches, client.raw().shard_map()) {
         if batch.len() <= SINGLE_KEYS {
-            stored.add(one_by_one(client, batch).await?);
+            stored.add(store_separately(client, batch).await?);
             continue;
         }
-        let requests: Vec<PutRequest> = batch
-            .iter()
-            .filter_map(|(_, pair)| pair.request(None))
-            .collect();
-        let alive = requests.len() as u64;
+
+        let requests = unexpired_requests(&batch);
+        let unexpired = requests.len() as u64;
         let expired = (batch.len() - requests.len()) as u64;
         if put_if_all_are_absent(client, &requests).await? {
-            stored.stored += alive;
+            stored.stored += unexpired;
             stored.expired += expired;
         } else if are_all_present(client, &requests).await? {
-            stored.existing += alive;
+            stored.existing += unexpired;
             stored.expired += expired;
         } else {
-            let second = batch.split_off(batch.len() / 2);
-            batches.extend([second, batch]);
+            // Only some of the keys exist, or one of them cannot be stored.
+            push_halves(&mut batches, batch);
         }
     }
     Ok(stored)
@@ -76,44 +76,50 @@ async fn transact(
     if requests.is_empty() {
         return Ok(true);
     }
-    let compare = |request: &PutRequest| Compare {
+
+    let compare_version = |request: &PutRequest| Compare {
         key: request.key.clone(),
         operator: operator.into(),
         target: Some(compare::Target::Version(0)),
     };
-    let compare = requests.iter().map(compare).collect();
-    match client
-        .raw()
-        .send(TransactRequest {
-            compare,
-            success,
-            ..TransactRequest::default()
-        })
-        .await
-    {
+    let transaction = TransactRequest {
+        compare: requests.iter().map(compare_version).collect(),
+        success,
+        ..TransactRequest::default()
+    };
+
+    match client.raw().send(transaction).await {
         Ok(answer) => Ok(answer.succeeded),
+        // The batch is then halved, until the pair that cannot be stored gets its own request.
         Err(error) if is_refused(&error) => Ok(false),
         Err(error) => Err(error),
     }
 }
 
-async fn one_by_one(client: &Client, pairs: Vec<Numbered>) -> Result<Stored, ClientError> {
-    let put = |(number, pair): Numbered| async move {
-        let answer = match pair.request(Some(write_condition::Kind::IfAbsent(true))) {
-            None => None,
-            Some(request) => Some(client.raw().send(request).await),
-        };
-        (number, pair, answer)
-    };
+/// Writes all pairs at the same time, each with its own request.
+async fn store_separately(client: &Client, pairs: Vec<Numbered>) -> Result<Stored, ClientError> {
+    let puts = pairs.iter().map(|(_, pair)| put_if_absent(client, pair));
+    let outcomes = join_all(puts).await;
+
     let mut stored = Stored::default();
-    for (number, pair, answer) in join_all(pairs.into_iter().map(put)).await {
-        match answer {
-            None => stored.expired += 1,
-            Some(Ok(answer)) if answer.applied => stored.stored += 1,
-            Some(Ok(_)) => stored.existing += 1,
-            Some(Err(error)) if is_refused(&error) => stored.refuse(number, &pair, error),
-            Some(Err(error)) => return Err(error),
+    for ((number, pair), outcome) in pairs.into_iter().zip(outcomes) {
+        match outcome {
+            Ok(effect) => stored.count(effect),
+            Err(error) if is_refused(&error) => stored.refuse(number, &pair, error),
+            Err(error) => return Err(error),
         }
     }
     Ok(stored)
+}
+
+async fn put_if_absent(client: &Client, pair: &Pair) -> Result<Effect, ClientError> {
+    let Some(request) = pair.request(Some(write_condition::Kind::IfAbsent(true))) else {
+        return Ok(Effect::Expired);
+    };
+    let answer = client.raw().send(request).await?;
+    if answer.applied {
+        Ok(Effect::Written)
+    } else {
+        Ok(Effect::Existing)
+    }
 }

@@ -13,42 +13,57 @@ pub(super) struct Checks;
 
 impl Sink<Pair> for Checks {
     async fn store(&self, entries: Vec<(u64, Pair)>) -> Result<Stored, ClientError> {
-        Ok(checked(entries, |pair| {
-            let Limits {
-                key_bytes,
-                value_bytes,
-                ..
-            } = Limits::DEFAULT;
-            match (pair.key.len(), pair.value.len()) {
-                (0, _) => Err(Failure::new(Reason::KeyEmpty, "key is empty")),
-                (actual, _) if actual > key_bytes => Err(Failure::too_large(
-                    Reason::KeyTooLarge,
-                    "key",
-                    actual,
-                    key_bytes,
-                )),
-                (_, actual) if actual > value_bytes => Err(Failure::too_large(
-                    Reason::ValueTooLarge,
-                    "value",
-                    actual,
-                    value_bytes,
-                )),
-                _ => Ok(()),
-            }
-        }))
+        Ok(check_each(entries, check_pair))
     }
 }
 
 impl Sink<DatabaseFile> for Checks {
     async fn store(&self, entries: Vec<(u64, DatabaseFile)>) -> Result<Stored, ClientError> {
-        Ok(checked(entries, |database| match &database.file[..] {
-            [] => Ok(()),
-            file => Import::prepare(file, &SqlLimits::DEFAULT).map(drop),
-        }))
+        Ok(check_each(entries, check_database))
     }
 }
 
-pub(super) fn checked<T: Content>(
+fn check_pair(pair: &Pair) -> Result<(), Failure> {
+    if pair.key.is_empty() {
+        return Err(Failure::new(Reason::KeyEmpty, "key is empty"));
+    }
+    check_key_size(pair.key.len())?;
+    check_value_size("value", pair.value.len())
+}
+
+pub(super) fn check_key_size(bytes: usize) -> Result<(), Failure> {
+    let limit = Limits::DEFAULT.key_bytes;
+    if bytes > limit {
+        return Err(Failure::too_large(Reason::KeyTooLarge, "key", bytes, limit));
+    }
+    Ok(())
+}
+
+/// Checks the size of a value or of a collection's element. The failure calls it `name`.
+pub(super) fn check_value_size(name: &str, bytes: usize) -> Result<(), Failure> {
+    let limit = Limits::DEFAULT.value_bytes;
+    if bytes > limit {
+        return Err(Failure::too_large(
+            Reason::ValueTooLarge,
+            name,
+            bytes,
+            limit,
+        ));
+    }
+    Ok(())
+}
+
+fn check_database(database: &DatabaseFile) -> Result<(), Failure> {
+    // SQLite treats an empty file as an empty database.
+    if database.file.is_empty() {
+        return Ok(());
+    }
+    Import::prepare(&database.file[..], &SqlLimits::DEFAULT)?;
+    Ok(())
+}
+
+/// Counts the entries that pass a check as stored, and refuses the others.
+pub(super) fn check_each<T: Content>(
     entries: Vec<(u64, T)>,
     check: impl Fn(&T) -> Result<(), Failure>,
 ) -> Stored {

@@ -1,20 +1,20 @@
 //! Stores Redis's collections. A large one takes several requests, so readers may see it grow.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use cirrus_client::{Client, ClientError, Failure};
-use cirrus_proto::limits::Limits;
 use cirrus_redis_commands::Reply;
 use futures::{StreamExt as _, stream};
 
-use super::checks::{Checks, checked};
+use super::checks::{Checks, check_each, check_key_size, check_value_size};
 use super::keys::is_refused;
-use super::source::{Content, Sink, Stored};
+use super::source::{Content, Effect, Sink, Stored};
 use crate::collection_dump::{BYTES_TARGET, COMMANDS, WORDS_TARGET, Words, execute, with_key};
 use crate::moments::now_ms;
 use crate::output::cell;
 
+/// Number of collections that are stored at the same time.
 const AT_ONCE: usize = 64;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -22,18 +22,15 @@ pub(super) struct Collection {
     pub(super) key: Bytes,
     /// Unix time; 0 if it never expires.
     pub(super) expires_at_ms: u64,
+    /// The commands that build the collection, without their key.
     pub(super) commands: Vec<Words>,
 }
 
 impl Content for Collection {
     fn bytes(&self) -> usize {
-        self.key.len()
-            + self
-                .commands
-                .iter()
-                .flatten()
-                .map(|word| word.len() + size_of::<Bytes>())
-                .sum::<usize>()
+        let words = self.commands.iter().flatten();
+        let command_bytes: usize = words.map(|word| word.len() + size_of::<Bytes>()).sum();
+        self.key.len() + command_bytes
     }
 
     fn name(&self) -> String {
@@ -42,50 +39,36 @@ impl Content for Collection {
 }
 
 impl Collection {
-    /// A file must not be able to run commands on other keys.
+    /// Checks that all commands are of the kinds that a dump has. A file must not be able to run
+    /// commands on other keys.
     fn check_commands(&self) -> Result<(), Failure> {
-        match self
-            .commands
-            .iter()
-            .all(|words| words.len() > 1 && COMMANDS.iter().any(|name| words[0] == name))
-        {
-            true => Ok(()),
-            false => Err(Failure::invalid_field(
-                "commands",
-                format!(
-                    "each must be one of {}, with arguments",
-                    COMMANDS.join(", ")
-                ),
-            )),
+        for words in &self.commands {
+            let is_allowed = words.len() > 1 && COMMANDS.iter().any(|name| words[0] == name);
+            if !is_allowed {
+                let names = COMMANDS.join(", ");
+                let problem = format!("each must be one of {names}, with arguments");
+                return Err(Failure::invalid_field("commands", problem));
+            }
         }
+        Ok(())
+    }
+
+    /// Checks the collection as far as a dry run can.
+    fn check(&self) -> Result<(), Failure> {
+        check_key_size(self.key.len())?;
+        let longest_word = self.commands.iter().flatten().map(Bytes::len).max();
+        check_value_size("element", longest_word.unwrap_or(0))?;
+        self.check_commands()
+    }
+
+    fn expires(&self) -> bool {
+        self.expires_at_ms != 0
     }
 }
 
 impl Sink<Collection> for Checks {
     async fn store(&self, entries: Vec<(u64, Collection)>) -> Result<Stored, ClientError> {
-        Ok(checked(entries, |collection| {
-            let longest = collection.commands.iter().flatten().map(Bytes::len).max();
-            let Limits {
-                key_bytes,
-                value_bytes,
-                ..
-            } = Limits::DEFAULT;
-            match (collection.key.len(), longest.unwrap_or(0)) {
-                (actual, _) if actual > key_bytes => Err(Failure::too_large(
-                    cirrus_client::Reason::KeyTooLarge,
-                    "key",
-                    actual,
-                    key_bytes,
-                )),
-                (_, actual) if actual > value_bytes => Err(Failure::too_large(
-                    cirrus_client::Reason::ValueTooLarge,
-                    "element",
-                    actual,
-                    value_bytes,
-                )),
-                _ => collection.check_commands(),
-            }
-        }))
+        Ok(check_each(entries, Collection::check))
     }
 }
 
@@ -95,6 +78,7 @@ pub(super) struct Collections {
 }
 
 impl Collections {
+    /// Runs commands in RESP as one unit, and returns the last reply. Fails if a reply is an error.
     async fn run(&self, key: &Bytes, commands: Bytes) -> Result<Reply, ClientError> {
         match execute(&self.client, key, commands).await? {
             Reply::Error(text) => Err(Failure::invalid_field("commands", text).into()),
@@ -102,70 +86,86 @@ impl Collections {
         }
     }
 
-    async fn store_one(&self, collection: &Collection) -> Result<Stored, ClientError> {
-        let Collection {
-            key,
-            expires_at_ms,
-            commands,
-        } = collection;
+    async fn store_one(&self, collection: &Collection) -> Result<Effect, ClientError> {
         collection.check_commands()?;
-        if (1..=now_ms()).contains(expires_at_ms) {
-            return Ok(Stored {
-                expired: 1,
-                ..Stored::default()
-            });
-        } else if self.if_absent
-            && self.run(key, with_key(key, &["EXISTS".into()])).await? == Reply::Integer(1)
-        {
-            return Ok(Stored {
-                existing: 1,
-                ..Stored::default()
-            });
+        if collection.expires() && collection.expires_at_ms <= now_ms() {
+            return Ok(Effect::Expired);
         }
-        let delete = vec!["DEL".into()];
-        let expire = (*expires_at_ms > 0)
-            .then(|| vec!["PEXPIREAT".into(), expires_at_ms.to_string().into()]);
-        let mut commands = [&delete]
-            .into_iter()
-            .chain(commands)
-            .chain(&expire)
-            .peekable();
-        while commands.peek().is_some() {
-            let mut part = Vec::new();
-            let mut words = 0;
-            while let Some(command) =
-                commands.next_if(|_| part.len() < BYTES_TARGET && words < WORDS_TARGET)
-            {
-                part.extend(with_key(key, command));
-                words += command.len();
-            }
-            if let Err(error) = self.run(key, part.into()).await {
-                // A part must not pass for the whole.
-                return self.run(key, with_key(key, &delete)).await.and(Err(error));
-            }
+        if self.if_absent && self.exists(&collection.key).await? {
+            return Ok(Effect::Existing);
         }
-        Ok(Stored {
-            stored: 1,
-            ..Stored::default()
-        })
+
+        self.replace(collection).await?;
+        Ok(Effect::Written)
     }
+
+    async fn exists(&self, key: &Bytes) -> Result<bool, ClientError> {
+        let reply = self.run(key, with_key(key, &["EXISTS".into()])).await?;
+        Ok(reply == Reply::Integer(1))
+    }
+
+    /// Deletes what the key holds, builds the collection, and sets its expiry.
+    async fn replace(&self, collection: &Collection) -> Result<(), ClientError> {
+        let key = &collection.key;
+        let delete: Words = vec!["DEL".into()];
+        let expiry = collection.expires_at_ms.to_string();
+        let expire: Words = vec!["PEXPIREAT".into(), expiry.into()];
+
+        let mut commands = VecDeque::from([&delete]);
+        commands.extend(collection.commands.iter());
+        if collection.expires() {
+            commands.push_back(&expire);
+        }
+
+        while !commands.is_empty() {
+            let part = take_part(key, &mut commands);
+            if let Err(error) = self.run(key, part).await {
+                // Delete the earlier parts, so that nobody takes them for the whole collection.
+                self.run(key, with_key(key, &delete)).await?;
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Takes the commands for the next request, and returns them in RESP.
+fn take_part(key: &Bytes, commands: &mut VecDeque<&Words>) -> Bytes {
+    let mut part: Vec<u8> = Vec::new();
+    let mut words = 0;
+    while part.len() < BYTES_TARGET && words < WORDS_TARGET {
+        let Some(command) = commands.pop_front() else {
+            break;
+        };
+        part.extend_from_slice(&with_key(key, command));
+        words += command.len();
+    }
+    part.into()
 }
 
 impl Sink<Collection> for Collections {
     async fn store(&self, entries: Vec<(u64, Collection)>) -> Result<Stored, ClientError> {
-        // SCAN may repeat a key, and the parts of two copies must not mix.
-        let last = BTreeMap::from_iter(entries.iter().map(|entry| (&entry.1.key, entry)));
+        // SCAN may repeat a key, and the parts of two copies must not mix. So only the last copy is
+        // stored, and the others count as existing.
+        let mut last_copies = BTreeMap::new();
+        for (number, collection) in &entries {
+            last_copies.insert(&collection.key, (*number, collection));
+        }
         let mut stored = Stored {
-            existing: (entries.len() - last.len()) as u64,
+            existing: (entries.len() - last_copies.len()) as u64,
             ..Stored::default()
         };
-        let mut outcomes = stream::iter(last.into_values())
-            .map(async |entry| (entry, self.store_one(&entry.1).await))
+
+        let mut outcomes = stream::iter(last_copies.into_values())
+            .map(|(number, collection)| async move {
+                let outcome = self.store_one(collection).await;
+                (number, collection, outcome)
+            })
             .buffer_unordered(AT_ONCE);
-        while let Some(((number, collection), outcome)) = outcomes.next().await {
+        while let Some((number, collection, outcome)) = outcomes.next().await {
             match outcome {
-                Ok(one) => stored.add(one),
-                Err(error) if is_refused(&error) => stored.refuse(*number, collection, error),
+                Ok(effect) => stored.count(effect),
+                Err(error) if is_refused(&error) => stored.refuse(number, collection, error),
                 Err(error) => return Err(error),
             }
         }

@@ -14,7 +14,7 @@ use futures::stream::{self, StreamExt as _};
 
 use super::keys::is_refused;
 use super::path_pattern::PathPattern;
-use super::source::{Content, ENTRY_BYTES_MAX, Entry, Sink, Source, Stored};
+use super::source::{Content, ENTRY_BYTES_MAX, Effect, Entry, Progress, Sink, Source, Stored};
 use super::tokyo_cabinet::TokyoCabinet;
 use crate::failure::CommandError;
 use crate::output::{at, database_name};
@@ -57,72 +57,161 @@ pub(super) struct DatabaseFiles {
     migration: u64,
     /// Paths relative to the directory. The last one is read next.
     paths: Vec<PathBuf>,
-    files: u64,
+    file_count: u64,
+    /// The number of the last entry that was returned.
     number: u64,
-    /// The SPHiveDB file that is being read, and the dbname and dbfile from its path.
-    open: Option<(TokyoCabinet, SqlDatabase)>,
+    /// The SPHiveDB file that is being read.
+    open_file: Option<SphivedbFile>,
+}
+
+/// A file in which each record's key is a user, and its value is that user's database.
+struct SphivedbFile {
+    records: TokyoCabinet,
+    /// The dbname and dbfile from the file's path.
+    name: SqlDatabase,
 }
 
 impl DatabaseFiles {
-    /// Finds the files.
+    /// Finds the files. Fails if none matches the pattern.
     pub(super) fn open(
         directory: &Path,
         pattern: PathPattern,
         migration: u64,
     ) -> Result<Self, String> {
-        let mut paths = Vec::new();
-        let mut others = 0;
-        // Each folder comes with the real paths of those around it, since links may lead back to
-        // these.
-        let mut folders = vec![(PathBuf::new(), Vec::new())];
-        while let Some((folder, mut around)) = folders.pop() {
-            let place = directory.join(&folder);
-            let real = fs::canonicalize(&place).map_err(|error| at(&place, error))?;
-            if around.contains(&real) {
-                continue;
-            }
-            around.push(real);
-            for entry in fs::read_dir(&place).map_err(|error| at(&place, error))? {
-                let entry = entry.map_err(|error| at(&place, error))?;
-                let path = folder.join(entry.file_name());
-                let kind = entry
-                    .file_type()
-                    .map_err(|error| at(&entry.path(), error))?;
-                if kind.is_dir() || kind.is_symlink() && entry.path().is_dir() {
-                    folders.push((path, around.clone()));
-                } else if pattern.database(path.as_os_str().as_bytes()).is_some() {
-                    paths.push(path);
-                } else {
-                    others += 1;
-                }
-            }
-        }
+        let mut paths = files_below(directory)?;
+        let found_count = paths.len();
+        paths.retain(|path| pattern.database(path.as_os_str().as_bytes()).is_some());
         if paths.is_empty() {
             let problem = format!(
-                "none of {others} files matches the pattern {}",
+                "none of {found_count} files matches the pattern {}",
                 pattern.text()
             );
             return Err(at(directory, problem));
         }
-        paths.sort_unstable_by(|a, b| b.cmp(a));
-        let files = paths.len() as u64;
+
+        // The paths are taken from the end.
+        paths.sort_unstable();
+        paths.reverse();
         Ok(DatabaseFiles {
             directory: directory.to_owned(),
             pattern,
             migration,
+            file_count: paths.len() as u64,
             paths,
-            files,
             number: 0,
-            open: None,
+            open_file: None,
         })
     }
 
-    fn entry(&mut self, content: Result<DatabaseFile, String>) -> Option<Entry<DatabaseFile>> {
-        self.number += 1;
-        Some(Entry {
-            number: self.number,
-            content,
+    /// Returns the next database, or why it cannot be read. Returns `None` after the last file.
+    fn next_database(&mut self) -> Option<Result<DatabaseFile, String>> {
+        loop {
+            if let Some(content) = self.next_in_open_file() {
+                return Some(content);
+            }
+
+            let relative_path = self.paths.pop()?;
+            let path = self.directory.join(&relative_path);
+            let name = match self.pattern.database(relative_path.as_os_str().as_bytes()) {
+                Some(Ok(name)) => name,
+                Some(Err(problem)) => return Some(Err(at(&path, problem))),
+                None => continue,
+            };
+
+            if !self.pattern.of_tokyo_cabinet {
+                return Some(self.read_sqlite_file(&path, name));
+            }
+            match TokyoCabinet::open(&path) {
+                Ok(records) => self.open_file = Some(SphivedbFile { records, name }),
+                Err(problem) => return Some(Err(problem)),
+            }
+        }
+    }
+
+    /// Returns the next database of the open SPHiveDB file, if there is one. Closes the file at its
+    /// end.
+    fn next_in_open_file(&mut self) -> Option<Result<DatabaseFile, String>> {
+        let open_file = self.open_file.as_mut()?;
+        let record = match open_file.records.next() {
+            Ok(Some(record)) => record,
+            Ok(None) => {
+                self.open_file = None;
+                return None;
+            }
+            // The rest of this file cannot be read, but the other files can.
+            Err(problem) => {
+                self.open_file = None;
+                return Some(Err(problem));
+            }
+        };
+
+        let name = open_file.name.clone();
+        Some(record.content.map(|pair| DatabaseFile {
+            database: SqlDatabase {
+                user: pair.key,
+                ..name
+            },
+            file: pair.value,
+            migration: self.migration,
+        }))
+    }
+
+    fn read_sqlite_file(&self, path: &Path, name: SqlDatabase) -> Result<DatabaseFile, String> {
+        Ok(DatabaseFile {
+            database: name,
+            file: sqlite_file::read(path, ENTRY_BYTES_MAX)?,
+            migration: self.migration,
         })
+    }
+}
+
+/// A folder whose files have yet to be listed.
+#[derive(Default)]
+struct Folder {
+    relative_path: PathBuf,
+    /// The real paths of the folders through which it was reached.
+    ancestors: Vec<PathBuf>,
+}
+
+/// Returns the relative paths of all files below a directory. Follows links.
+fn files_below(directory: &Path) -> Result<Vec<PathBuf>, String> {
+    let mut files = Vec::new();
+    let mut folders = vec![Folder::default()];
+    while let Some(folder) = folders.pop() {
+        let path = directory.join(&folder.relative_path);
+
+        // A link that leads back to an ancestor would be followed forever.
+        let real_path = fs::canonicalize(&path).map_err(|error| at(&path, error))?;
+        if folder.ancestors.contains(&real_path) {
+            continue;
+        }
+        let mut ancestors = folder.ancestors;
+        ancestors.push(real_path);
+
+        for entry in fs::read_dir(&path).map_err(|error| at(&path, error))? {
+            let entry = entry.map_err(|error| at(&path, error))?;
+            let relative_path = folder.relative_path.join(entry.file_name());
+            if leads_to_folder(&entry)? {
+                folders.push(Folder {
+                    relative_path,
+                    ancestors: ancestors.clone(),
+                });
+            } else {
+                files.push(relative_path);
+            }
+        }
+    }
+    Ok(files)
+}
+
+/// Returns whether an entry is a folder, or a link to one.
+fn leads_to_folder(entry: &fs::DirEntry) -> Result<bool, String> {
+    let path = entry.path();
+    let kind = entry.file_type().map_err(|error| at(&path, error))?;
+    if kind.is_symlink() {
+        Ok(path.is_dir())
+    } else {
+        Ok(kind.is_dir())
     }
 }
 
@@ -134,55 +223,21 @@ impl Source for DatabaseFiles {
     }
 
     fn next(&mut self) -> Result<Option<Entry<DatabaseFile>>, String> {
-        loop {
-            if let Some((file, named)) = &mut self.open {
-                let database = named.clone();
-                match file.next() {
-                    Ok(Some(Entry { content, .. })) => {
-                        let content = content.map(|pair| DatabaseFile {
-                            database: SqlDatabase {
-                                user: pair.key,
-                                ..database
-                            },
-                            file: pair.value,
-                            migration: self.migration,
-                        });
-                        return Ok(self.entry(content));
-                    }
-                    Ok(None) => self.open = None,
-                    // The rest of this file cannot be read, but the other files can.
-                    Err(problem) => {
-                        self.open = None;
-                        return Ok(self.entry(Err(problem)));
-                    }
-                }
-            }
-            let Some(path) = self.paths.pop() else {
-                return Ok(None);
-            };
-            let place = self.directory.join(&path);
-            let database = match self.pattern.database(path.as_os_str().as_bytes()) {
-                None => continue,
-                Some(Ok(database)) => database,
-                Some(Err(problem)) => return Ok(self.entry(Err(at(&place, problem)))),
-            };
-            if !self.pattern.of_tokyo_cabinet {
-                let content = sqlite_file::read(&place, ENTRY_BYTES_MAX).map(|file| DatabaseFile {
-                    database,
-                    file,
-                    migration: self.migration,
-                });
-                return Ok(self.entry(content));
-            }
-            match TokyoCabinet::open(&place) {
-                Ok(file) => self.open = Some((file, database)),
-                Err(problem) => return Ok(self.entry(Err(problem))),
-            }
-        }
+        let Some(content) = self.next_database() else {
+            return Ok(None);
+        };
+        self.number += 1;
+        Ok(Some(Entry {
+            number: self.number,
+            content,
+        }))
     }
 
-    fn progress(&self) -> (u64, Option<u64>) {
-        (self.files - self.paths.len() as u64, Some(self.files))
+    fn progress(&self) -> Progress {
+        Progress {
+            position: self.file_count - self.paths.len() as u64,
+            total: Some(self.file_count),
+        }
     }
 }
 
@@ -191,64 +246,90 @@ pub(super) struct Databases {
     client: Client,
 }
 
+/// Whether a database exists before it is imported.
+#[derive(Clone, Copy, PartialEq)]
+enum Presence {
+    Present,
+    Absent,
+    /// The cluster could not answer.
+    Unknown,
+}
+
 impl Databases {
     pub(super) fn new(client: Client) -> Self {
         Databases { client }
     }
 
-    /// Stores a database unless it already exists. Returns whether it was stored.
-    async fn import(&self, content: &DatabaseFile) -> Result<bool, ClientError> {
+    /// Stores a database unless it already exists.
+    async fn import(&self, content: &DatabaseFile) -> Result<Effect, ClientError> {
+        // SQLite treats an empty file as an empty database, and Cirrus treats a missing database as
+        // empty. So there is nothing to send.
+        if content.file.is_empty() {
+            return Ok(Effect::Written);
+        }
+
+        // Ask first, since this is cheaper than sending a file that is then refused.
+        let presence = self.presence(&content.database).await?;
+        if presence == Presence::Present {
+            return Ok(Effect::Existing);
+        }
+        self.send(content, presence).await
+    }
+
+    async fn presence(&self, database: &SqlDatabase) -> Result<Presence, ClientError> {
+        let timeout = self.client.timeout().min(BUSY_WAIT_MAX);
+        let client = self.client.with_timeout(timeout);
+        let Err(error) = client.admin().describe_database(database.clone()).await else {
+            return Ok(Presence::Present);
+        };
+
+        match error.reason() {
+            Some(Reason::DatabaseNotFound) => Ok(Presence::Absent),
+            // If an earlier import did not finish, this one replaces it.
+            Some(Reason::DatabaseBusy) => Ok(Presence::Absent),
+            _ if is_transient(&error) => Ok(Presence::Unknown),
+            _ => Err(error),
+        }
+    }
+
+    /// Sends a database's file, and repeats that after transient errors.
+    async fn send(&self, content: &DatabaseFile, before: Presence) -> Result<Effect, ClientError> {
         let DatabaseFile {
             database,
             file,
             migration,
         } = content;
-        // SQLite treats an empty file as an empty database, and Cirrus treats a missing database as
-        // empty. So there is nothing to send.
-        if file.is_empty() {
-            return Ok(true);
-        }
-        // Ask first, since this is cheaper than sending a file that is then refused.
-        let asking = self
-            .client
-            .with_timeout(self.client.timeout().min(BUSY_WAIT_MAX));
-        let was_absent = match asking.admin().describe_database(database.clone()).await {
-            Ok(_) => return Ok(false),
-            // If an earlier import did not finish, this one replaces it.
-            Err(error)
-                if matches!(
-                    error.reason(),
-                    Some(Reason::DatabaseNotFound | Reason::DatabaseBusy)
-                ) =>
-            {
-                true
-            }
-            Err(error) if may_pass(&error) => false,
-            Err(error) => return Err(error),
-        };
         let mut retries = RETRY.start();
         let mut perhaps_stored = false;
         loop {
-            match self
+            let outcome = self
                 .client
                 .admin()
                 .import_migrated_database(database.clone(), file.clone(), *migration)
-                .await
-            {
-                Ok(_) => return Ok(true),
-                Err(error) if error.reason() == Some(Reason::DatabaseExists) => {
-                    return Ok(was_absent && perhaps_stored);
+                .await;
+            let Err(error) = outcome else {
+                return Ok(Effect::Written);
+            };
+
+            if error.reason() == Some(Reason::DatabaseExists) {
+                // If it was absent, an earlier attempt whose answer was lost has stored it.
+                if before == Presence::Absent && perhaps_stored {
+                    return Ok(Effect::Written);
                 }
-                Err(error) if !retries.can_retry() || !may_pass(&error) => return Err(error),
-                Err(error) => perhaps_stored |= error.outcome_unknown,
+                return Ok(Effect::Existing);
             }
+            if !retries.can_retry() || !is_transient(&error) {
+                return Err(error);
+            }
+
+            perhaps_stored |= error.outcome_unknown;
             retries.pause().await;
         }
     }
 }
 
 /// Returns whether another attempt may succeed.
-fn may_pass(error: &ClientError) -> bool {
+fn is_transient(error: &ClientError) -> bool {
     match &error.failure {
         Some(failure) => error.outcome_unknown || !failure.is_permanent(),
         // An error without a failure means that no node has answered.
@@ -258,33 +339,29 @@ fn may_pass(error: &ClientError) -> bool {
 
 impl Sink<DatabaseFile> for Databases {
     async fn store(&self, files: Vec<(u64, DatabaseFile)>) -> Result<Stored, ClientError> {
-        let import = |(number, content): (u64, DatabaseFile)| async move {
-            let answer = self.import(&content).await;
-            (number, content, answer)
-        };
-        let mut answers = std::pin::pin!(
-            stream::iter(files)
-                .map(import)
-                .buffer_unordered(IMPORTS_AT_ONCE)
-        );
+        let imports = stream::iter(files).map(|(number, content)| async move {
+            let outcome = self.import(&content).await;
+            (number, content, outcome)
+        });
+        let mut outcomes = std::pin::pin!(imports.buffer_unordered(IMPORTS_AT_ONCE));
+
         let mut stored = Stored::default();
-        while let Some((number, content, answer)) = answers.next().await {
-            match answer {
-                Ok(true) => stored.stored += 1,
-                Ok(false) => stored.existing += 1,
+        while let Some((number, content, outcome)) = outcomes.next().await {
+            match outcome {
+                Ok(effect) => stored.count(effect),
                 Err(error) if is_refused(&error) => stored.refuse(number, &content, error),
                 Err(error) if error.reason() == Some(Reason::DatabaseBusy) => {
-                    let hint =
-                        ". If nobody does that any more, repeat the import after ten seconds";
-                    stored.refuse(
-                        number,
-                        &content,
-                        CommandError::from(error).map_message(|message| message + hint),
-                    );
+                    stored.refuse(number, &content, busy_error(error));
                 }
                 Err(error) => return Err(error),
             }
         }
         Ok(stored)
     }
+}
+
+/// Adds advice to the error that somebody else is importing the same database.
+fn busy_error(error: ClientError) -> CommandError {
+    let hint = ". If nobody does that any more, repeat the import after ten seconds";
+    CommandError::from(error).map_message(|message| message + hint)
 }

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 
+use bytes::Bytes;
 use cirrus_client::json::from_json;
 use cirrus_client::v1::{
     ActivateLibraryRequest, LibraryPin, MissedTicks, ScheduleProcedureRequest,
@@ -14,19 +15,42 @@ use super::checks::Checks;
 use super::collections::{Collection, Collections};
 use super::databases::{DatabaseFile, Databases};
 use super::keys::{Keys, Pair, is_refused};
-use super::source::{Content, Sink, Stored};
-use crate::export_format::Line;
+use super::source::{Content, Effect, Sink, Stored};
+use crate::export_format::{Line, Migration, Pin, Text};
 use crate::output::on_one_line;
 
 /// The name under which an import activates libraries and sets their limits.
 const AUTHOR: &str = "cirrus import";
+/// The canary's percentage with which a version is activated for all calls.
+const NO_CANARY: u32 = 0;
 
+/// An entry of any kind.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Item {
     Key(Pair),
     Collection(Collection),
     Database(DatabaseFile),
+    /// A schema, a library, a schedule, or SPHiveDB's settings.
     Definition(Line),
+}
+
+/// Consecutive items of the same kind form a run, which is stored together.
+#[derive(Clone, Copy, PartialEq)]
+enum RunKind {
+    /// Strings and collections alternate all the time, so they share a run.
+    Keys,
+    Databases,
+    Definitions,
+}
+
+impl Item {
+    fn run_kind(&self) -> RunKind {
+        match self {
+            Item::Key(_) | Item::Collection(_) => RunKind::Keys,
+            Item::Database(_) => RunKind::Databases,
+            Item::Definition(_) => RunKind::Definitions,
+        }
+    }
 }
 
 impl Content for Item {
@@ -44,35 +68,51 @@ impl Content for Item {
             Item::Key(pair) => pair.name(),
             Item::Collection(collection) => collection.name(),
             Item::Database(database) => database.name(),
-            Item::Definition(line) => on_one_line(&match line {
-                Line::Schema { dbname, .. } => format!("schema {dbname}"),
-                Line::LibraryVersion { name, version, .. } => format!("library {name}@{version}"),
-                Line::Library { name, .. } => format!("library {name}"),
-                Line::Schedule { name, .. } => format!("schedule {name}"),
-                _ => "SPHiveDB's settings".to_owned(),
-            }),
+            Item::Definition(line) => on_one_line(&definition_name(line)),
         }
     }
 }
 
-/// Passes each run of lines of one kind to that kind's sink.
-pub(super) struct Everything<K, D, L, C>(K, D, L, C);
+fn definition_name(line: &Line) -> String {
+    match line {
+        Line::Schema { dbname, .. } => format!("schema {dbname}"),
+        Line::LibraryVersion { name, version, .. } => format!("library {name}@{version}"),
+        Line::Library { name, .. } => format!("library {name}"),
+        Line::Schedule { name, .. } => format!("schedule {name}"),
+        _ => "SPHiveDB's settings".to_owned(),
+    }
+}
 
-pub(super) fn in_cluster(client: Client, if_absent: bool) -> impl Sink<Item> {
-    Everything(
-        Keys::new(client.clone(), if_absent),
-        Databases::new(client.clone()),
-        Definitions {
+/// Passes each run of lines of one kind to that kind's sink.
+struct Everything<K, D, L, C> {
+    keys: K,
+    databases: D,
+    definitions: L,
+    collections: C,
+}
+
+/// Returns the sink that stores items in a cluster.
+pub(super) fn cluster_sink(client: Client, if_absent: bool) -> impl Sink<Item> {
+    Everything {
+        keys: Keys::new(client.clone(), if_absent),
+        databases: Databases::new(client.clone()),
+        definitions: Definitions {
             client: client.clone(),
             if_absent,
             libraries: RefCell::default(),
         },
-        Collections { client, if_absent },
-    )
+        collections: Collections { client, if_absent },
+    }
 }
 
-pub(super) fn checked() -> impl Sink<Item> {
-    Everything(Checks, Checks, Checks, Checks)
+/// Returns the sink that only checks items.
+pub(super) fn dry_run_sink() -> impl Sink<Item> {
+    Everything {
+        keys: Checks,
+        databases: Checks,
+        definitions: Checks,
+        collections: Checks,
+    }
 }
 
 impl<K: Sink<Pair>, D: Sink<DatabaseFile>, L: Sink<Line>, C: Sink<Collection>> Sink<Item>
@@ -80,34 +120,49 @@ impl<K: Sink<Pair>, D: Sink<DatabaseFile>, L: Sink<Line>, C: Sink<Collection>> S
 {
     async fn store(&self, entries: Vec<(u64, Item)>) -> Result<Stored, ClientError> {
         let mut stored = Stored::default();
-        let mut entries = entries.into_iter().peekable();
-        // Strings and collections alternate all the time, so they share a run.
-        let run_of = |item: &Item| {
-            (
-                matches!(item, Item::Database(_)),
-                matches!(item, Item::Definition(_)),
-            )
-        };
-        while let Some(kind) = entries.peek().map(|(_, item)| run_of(item)) {
-            let mut keys = Vec::new();
-            let mut databases = Vec::new();
-            let mut definitions = Vec::new();
-            let mut collections = Vec::new();
-            while let Some((number, item)) = entries.next_if(|(_, item)| run_of(item) == kind) {
-                match item {
-                    Item::Key(pair) => keys.push((number, pair)),
-                    Item::Collection(collection) => collections.push((number, collection)),
-                    Item::Database(database) => databases.push((number, database)),
-                    Item::Definition(line) => definitions.push((number, line)),
-                }
-            }
-            stored.add(self.0.store(keys).await?);
-            stored.add(self.1.store(databases).await?);
-            stored.add(self.2.store(definitions).await?);
-            stored.add(self.3.store(collections).await?);
+        // Runs keep the order of the lines, since a line may depend on earlier ones.
+        for run in split_into_runs(entries) {
+            stored.add(self.keys.store(run.keys).await?);
+            stored.add(self.databases.store(run.databases).await?);
+            stored.add(self.definitions.store(run.definitions).await?);
+            stored.add(self.collections.store(run.collections).await?);
         }
         Ok(stored)
     }
+}
+
+/// The numbered items of a run, for each sink. The lists of the other kinds are empty.
+#[derive(Default)]
+struct Run {
+    keys: Vec<(u64, Pair)>,
+    databases: Vec<(u64, DatabaseFile)>,
+    definitions: Vec<(u64, Line)>,
+    collections: Vec<(u64, Collection)>,
+}
+
+impl Run {
+    fn push(&mut self, number: u64, item: Item) {
+        match item {
+            Item::Key(pair) => self.keys.push((number, pair)),
+            Item::Collection(collection) => self.collections.push((number, collection)),
+            Item::Database(database) => self.databases.push((number, database)),
+            Item::Definition(line) => self.definitions.push((number, line)),
+        }
+    }
+}
+
+fn split_into_runs(entries: Vec<(u64, Item)>) -> Vec<Run> {
+    let mut runs = Vec::new();
+    let mut entries = entries.into_iter().peekable();
+    while let Some((_, first_item)) = entries.peek() {
+        let kind = first_item.run_kind();
+        let mut run = Run::default();
+        while let Some((number, item)) = entries.next_if(|(_, item)| item.run_kind() == kind) {
+            run.push(number, item);
+        }
+        runs.push(run);
+    }
+    runs
 }
 
 /// Only a cluster can check definitions, since they depend on each other. A dry run has checked
@@ -121,15 +176,17 @@ impl Sink<Line> for Checks {
     }
 }
 
+/// Stores definitions in a cluster.
 struct Definitions {
     client: Client,
     if_absent: bool,
-    libraries: RefCell<HashMap<String, Library>>,
+    /// The libraries of which a line was seen, by name.
+    libraries: RefCell<HashMap<String, LibraryState>>,
 }
 
 /// What the import has found out about a library.
-#[derive(Clone, Copy, PartialEq)]
-enum Library {
+#[derive(Clone, Copy)]
+enum LibraryState {
     Imported,
     /// It stays as it is, because of `--if-absent`.
     Present,
@@ -137,73 +194,12 @@ enum Library {
     Refused,
 }
 
-impl Definitions {
-    /// Returns false if the cluster had the definition already.
-    async fn store_line(&self, line: &Line) -> Result<bool, ClientError> {
-        let (Line::LibraryVersion { name, .. } | Line::Library { name, .. }) = line else {
-            return Ok(!(self.if_absent && is_present(&self.client, line).await?)
-                && define(&self.client, line.clone()).await?);
-        };
-        let known = self.libraries.borrow().get(name).copied();
-        let mut library = match known {
-            Some(library) => library,
-            None if self.if_absent && is_present(&self.client, line).await? => Library::Present,
-            None => Library::Imported,
-        };
-        let outcome = match library {
-            Library::Imported => define(&self.client, line.clone())
-                .await
-                .inspect_err(|_| library = Library::Refused),
-            Library::Present => Ok(false),
-            Library::Refused => Err(Failure::invalid_field(
-                "name",
-                "an earlier version of this library was refused",
-            )
-            .into()),
-        };
-        self.libraries.borrow_mut().insert(name.clone(), library);
-        outcome
-    }
-}
-
-async fn is_present(client: &Client, line: &Line) -> Result<bool, ClientError> {
-    Ok(match line {
-        Line::Schema { dbname, .. } => client
-            .admin()
-            .list_schemas()
-            .await?
-            .iter()
-            .any(|schema| schema.dbname == *dbname),
-        Line::LibraryVersion { name, .. } | Line::Library { name, .. } => client
-            .admin()
-            .list_libraries()
-            .await?
-            .iter()
-            .any(|library| library.name == *name),
-        Line::Schedule { name, .. } => client
-            .admin()
-            .list_schedules()
-            .await?
-            .schedules
-            .iter()
-            .flat_map(|status| &status.schedule)
-            .any(|one| one.name == *name),
-        _ => client
-            .admin()
-            .list_schemas_with_dbfiles()
-            .await?
-            .sphivedb_dbfiles
-            .is_some(),
-    })
-}
-
 impl Sink<Line> for Definitions {
     async fn store(&self, lines: Vec<(u64, Line)>) -> Result<Stored, ClientError> {
         let mut stored = Stored::default();
         for (number, line) in lines {
             match self.store_line(&line).await {
-                Ok(true) => stored.stored += 1,
-                Ok(false) => stored.existing += 1,
+                Ok(effect) => stored.count(effect),
                 Err(error) if is_refused(&error) => {
                     stored.refuse(number, &Item::Definition(line), error)
                 }
@@ -214,8 +210,84 @@ impl Sink<Line> for Definitions {
     }
 }
 
-/// Returns false if the cluster had the definition already.
-async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
+impl Definitions {
+    async fn store_line(&self, line: &Line) -> Result<Effect, ClientError> {
+        if let Line::LibraryVersion { name, .. } | Line::Library { name, .. } = line {
+            return self.store_library_line(name, line).await;
+        }
+        if self.if_absent && is_present(&self.client, line).await? {
+            return Ok(Effect::Existing);
+        }
+        define(&self.client, line.clone()).await
+    }
+
+    /// Stores one of the lines of a library. After one of them has failed, refuses the others.
+    async fn store_library_line(&self, name: &str, line: &Line) -> Result<Effect, ClientError> {
+        match self.library_state(name).await? {
+            LibraryState::Imported => {
+                let outcome = define(&self.client, line.clone()).await;
+                if outcome.is_err() {
+                    self.set_library_state(name, LibraryState::Refused);
+                }
+                outcome
+            }
+            LibraryState::Present => Ok(Effect::Existing),
+            LibraryState::Refused => {
+                let problem = "an earlier version of this library was refused";
+                Err(Failure::invalid_field("name", problem).into())
+            }
+        }
+    }
+
+    /// Returns a library's state. Only its first line asks the cluster, since the later ones would
+    /// find the versions that this import has uploaded.
+    async fn library_state(&self, name: &str) -> Result<LibraryState, ClientError> {
+        let known_state = self.libraries.borrow().get(name).copied();
+        if let Some(state) = known_state {
+            return Ok(state);
+        }
+
+        let state = if self.if_absent && has_library(&self.client, name).await? {
+            LibraryState::Present
+        } else {
+            LibraryState::Imported
+        };
+        self.set_library_state(name, state);
+        Ok(state)
+    }
+
+    fn set_library_state(&self, name: &str, state: LibraryState) {
+        self.libraries.borrow_mut().insert(name.to_owned(), state);
+    }
+}
+
+async fn has_library(client: &Client, name: &str) -> Result<bool, ClientError> {
+    let libraries = client.admin().list_libraries().await?;
+    Ok(libraries.iter().any(|library| library.name == name))
+}
+
+/// Returns whether the cluster has a line's schema or schedule, or else SPHiveDB's settings. For
+/// libraries, see [`has_library`].
+async fn is_present(client: &Client, line: &Line) -> Result<bool, ClientError> {
+    match line {
+        Line::Schema { dbname, .. } => {
+            let schemas = client.admin().list_schemas().await?;
+            Ok(schemas.iter().any(|schema| schema.dbname == *dbname))
+        }
+        Line::Schedule { name, .. } => {
+            let statuses = client.admin().list_schedules().await?.schedules;
+            let mut schedules = statuses.into_iter().filter_map(|status| status.schedule);
+            Ok(schedules.any(|schedule| schedule.name == *name))
+        }
+        _ => {
+            let answer = client.admin().list_schemas_with_dbfiles().await?;
+            Ok(answer.sphivedb_dbfiles.is_some())
+        }
+    }
+}
+
+/// Turns a line into the requests that define the same thing in the cluster, and sends them.
+async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
     match line {
         Line::Schema {
             dbname,
@@ -223,73 +295,43 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
             migrations,
             foreign_keys,
         } => {
-            let migrations = migrations.into_iter().map(|one| SqlMigration {
-                number: one.number,
-                sql: one.sql,
-                on_new: one.on_new,
-                name: one.name,
-                generated_at_ms: one.generated_at_ms.unwrap_or(0),
-            });
-            Ok(client
-                .admin()
-                .put_schema(SqlPutSchemaRequest {
-                    dbname,
-                    ddl,
-                    migrations: migrations.collect(),
-                    foreign_keys: Some(foreign_keys),
-                    ..Default::default()
-                })
-                .await?
-                .changed)
+            let request = SqlPutSchemaRequest {
+                dbname,
+                ddl,
+                migrations: migrations.into_iter().map(sql_migration).collect(),
+                foreign_keys: Some(foreign_keys),
+                ..Default::default()
+            };
+            put_schema(client, request).await
         }
         Line::Sphivedb {
             first_dbfile,
             last_dbfile,
-        } => client
-            .admin()
-            .put_sphivedb_settings(first_dbfile, last_dbfile)
-            .await
-            .map(|()| true),
+        } => {
+            client
+                .admin()
+                .put_sphivedb_settings(first_dbfile, last_dbfile)
+                .await?;
+            Ok(Effect::Written)
+        }
         Line::LibraryVersion {
             name,
             version,
-            source,
+            source: Text(source),
             uploaded_by,
             pins,
         } => {
-            match client
-                .admin()
-                .get_library(name.clone(), version.into())
-                .await
-            {
-                Ok(found) if found.source == source.0 => return Ok(false),
-                Err(error) if !is_refused(&error) => return Err(error),
-                _ => {}
-            }
-            let pins = pins
-                .into_iter()
-                .map(|pin| LibraryPin {
-                    name: pin.name,
-                    version: pin.version,
-                })
-                .collect();
             let request = UploadLibraryRequest {
                 name,
-                source: source.0,
+                source,
+                // The library's own line says which version is active.
                 stage_only: true,
                 uploaded_by,
-                pins,
+                pins: pins.into_iter().map(library_pin).collect(),
                 version,
                 request_id: None,
             };
-            match client.admin().upload_library_with(request).await?.library {
-                Some(library) if library.version == u64::from(version) => Ok(true),
-                _ => Err(Failure::new(
-                    Reason::ChangeRefused,
-                    "the cluster chose another number: upgrade all its nodes",
-                )
-                .into()),
-            }
+            upload_version(client, request).await
         }
         Line::Library {
             name,
@@ -299,37 +341,15 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
             concurrency,
             cpu_percent,
         } => {
-            let canary = (canary_version != 0).then_some((canary_version, canary_percent));
-            for (version, canary_percent) in [(active_version, 0)].into_iter().chain(canary) {
-                let name = name.clone();
-                let activated_by = AUTHOR.to_owned();
-                client
-                    .admin()
-                    .activate_library(ActivateLibraryRequest {
-                        name,
-                        version,
-                        canary_percent,
-                        activated_by,
-                        request_id: None,
-                    })
-                    .await?;
+            // In this line, 0 means that there is no canary, or no limit.
+            activate(client, &name, active_version, NO_CANARY).await?;
+            if canary_version != 0 {
+                activate(client, &name, canary_version, canary_percent).await?;
             }
-            if (concurrency, cpu_percent) != (0, 0) {
-                let concurrency = Some(concurrency);
-                let cpu_percent = Some(cpu_percent);
-                let set_by = AUTHOR.to_owned();
-                client
-                    .admin()
-                    .set_library_limits(SetLibraryLimitsRequest {
-                        name,
-                        concurrency,
-                        cpu_percent,
-                        set_by,
-                        request_id: None,
-                    })
-                    .await?;
+            if concurrency != 0 || cpu_percent != 0 {
+                set_limits(client, name, concurrency, cpu_percent).await?;
             }
-            Ok(true)
+            Ok(Effect::Written)
         }
         Line::Schedule {
             name,
@@ -341,31 +361,135 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
             catch_up,
             created_by,
         } => {
-            let mut keys = keys.into_iter().map(|key| key.0);
-            let values = values.iter().map(from_json);
+            let values: Result<_, String> = values.iter().map(from_json).collect();
+            let values = values.map_err(|problem| Failure::invalid_field("values", problem))?;
+            let missed_ticks = if catch_up {
+                MissedTicks::CatchUp
+            } else {
+                MissedTicks::Skip
+            };
+            let mut keys = keys.into_iter().map(text_bytes);
+            let first_key = keys.next().unwrap_or_default();
+
             let request = ScheduleProcedureRequest {
                 name,
                 procedure,
-                key: keys.next().unwrap_or_default(),
+                key: first_key,
                 more_keys: keys.collect(),
-                args: args.into_iter().map(|argument| argument.0).collect(),
-                values: values
-                    .collect::<Result<_, _>>()
-                    .map_err(|problem| Failure::invalid_field("values", problem))?,
+                args: args.into_iter().map(text_bytes).collect(),
+                values,
                 every_ms,
-                missed_ticks: if catch_up {
-                    MissedTicks::CatchUp
-                } else {
-                    MissedTicks::Skip
-                }
-                .into(),
+                missed_ticks: missed_ticks.into(),
                 created_by,
                 request_id: None,
             };
-            Ok(client.admin().schedule_procedure(request).await?.created)
+            put_schedule(client, request).await
         }
         Line::Begin { .. } | Line::Collection { .. } | Line::Database { .. } | Line::End { .. } => {
             Err(Failure::internal("this line is no definition").into())
         }
     }
+}
+
+async fn put_schema(client: &Client, request: SqlPutSchemaRequest) -> Result<Effect, ClientError> {
+    let answer = client.admin().put_schema(request).await?;
+    if answer.changed {
+        Ok(Effect::Written)
+    } else {
+        Ok(Effect::Existing)
+    }
+}
+
+/// Uploads a version of a library under its old number, unless the cluster has it already.
+async fn upload_version(
+    client: &Client,
+    request: UploadLibraryRequest,
+) -> Result<Effect, ClientError> {
+    let name = request.name.clone();
+    let version = u64::from(request.version);
+    match client.admin().get_library(name, version).await {
+        Ok(found) if found.source == request.source => return Ok(Effect::Existing),
+        // The number belongs to other code. The upload's error reports that.
+        Ok(_) => {}
+        // The cluster has no such version.
+        Err(error) if is_refused(&error) => {}
+        Err(error) => return Err(error),
+    }
+
+    // An older node ignores the number in the request, and takes the next one.
+    let uploaded = client.admin().upload_library_with(request).await?.library;
+    let has_old_number = uploaded.is_some_and(|library| library.version == version);
+    if !has_old_number {
+        let problem = "the cluster chose another number: upgrade all its nodes";
+        return Err(Failure::new(Reason::ChangeRefused, problem).into());
+    }
+    Ok(Effect::Written)
+}
+
+/// Makes a version the canary for a percentage of the calls or, with [`NO_CANARY`], the active one.
+async fn activate(
+    client: &Client,
+    name: &str,
+    version: u64,
+    canary_percent: u32,
+) -> Result<(), ClientError> {
+    let request = ActivateLibraryRequest {
+        name: name.to_owned(),
+        version,
+        canary_percent,
+        activated_by: AUTHOR.to_owned(),
+        request_id: None,
+    };
+    client.admin().activate_library(request).await?;
+    Ok(())
+}
+
+async fn set_limits(
+    client: &Client,
+    name: String,
+    concurrency: u32,
+    cpu_percent: u32,
+) -> Result<(), ClientError> {
+    let request = SetLibraryLimitsRequest {
+        name,
+        concurrency: Some(concurrency),
+        cpu_percent: Some(cpu_percent),
+        set_by: AUTHOR.to_owned(),
+        request_id: None,
+    };
+    client.admin().set_library_limits(request).await?;
+    Ok(())
+}
+
+async fn put_schedule(
+    client: &Client,
+    request: ScheduleProcedureRequest,
+) -> Result<Effect, ClientError> {
+    let answer = client.admin().schedule_procedure(request).await?;
+    if answer.created {
+        Ok(Effect::Written)
+    } else {
+        Ok(Effect::Existing)
+    }
+}
+
+fn sql_migration(migration: Migration) -> SqlMigration {
+    SqlMigration {
+        number: migration.number,
+        sql: migration.sql,
+        on_new: migration.on_new,
+        name: migration.name,
+        generated_at_ms: migration.generated_at_ms.unwrap_or(0),
+    }
+}
+
+fn library_pin(pin: Pin) -> LibraryPin {
+    LibraryPin {
+        name: pin.name,
+        version: pin.version,
+    }
+}
+
+pub(super) fn text_bytes(Text(bytes): Text) -> Bytes {
+    bytes
 }

@@ -26,7 +26,7 @@ pub fn fuzz_lines(bytes: &[u8]) {
 /// Reads bytes as a file of Tokyo Cabinet.
 #[doc(hidden)]
 pub fn fuzz_tokyo_cabinet(bytes: &[u8]) {
-    TokyoCabinet::in_memory(bytes.to_vec())
-        .into_iter()
-        .for_each(read_all);
+    if let Ok(source) = TokyoCabinet::in_memory(bytes.to_vec()) {
+        read_all(source);
+    }
 }

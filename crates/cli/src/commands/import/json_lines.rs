@@ -9,12 +9,14 @@ use bytes::Bytes;
 use cirrus_client::v1::SqlDatabase;
 use serde_json::{Map, Value};
 
+use super::collections::Collection;
 use super::databases::DatabaseFile;
-use super::everything::Item;
+use super::everything::{Item, text_bytes};
 use super::keys::Pair;
 use super::lines::Lines;
-use super::source::{Entry, Source};
-use crate::export_format::{FORMAT, Line};
+use super::source::{Entry, Progress, Source};
+use crate::collection_dump::Words;
+use crate::export_format::{FORMAT, Line, Text};
 
 pub(super) struct JsonLines {
     lines: Lines,
@@ -37,23 +39,70 @@ impl JsonLines {
         }
     }
 
-    /// Returns `None` for the first and the last line of an export.
-    fn item(&mut self, mut value: Value) -> Result<Option<Item>, String> {
-        if value.get("type").is_none_or(|kind| kind == "key") {
-            value.as_object_mut().map(|fields| fields.remove("type"));
-            return pair(value).map(|pair| Some(Item::Key(pair)));
+    /// Parses the text of a line. Returns `None` if the line only begins or ends an array or an
+    /// export. Fails if the line says that the export has failed.
+    fn parse_line(&mut self, number: u64, line: &[u8]) -> Result<Option<Entry<Item>>, String> {
+        let text = match line.trim_ascii() {
+            b"" | b"[]" => return Ok(None),
+            b"[" => {
+                self.in_array = true;
+                return Ok(None);
+            }
+            b"]" => {
+                self.in_array = false;
+                return Ok(None);
+            }
+            // In an array, a comma follows each element but the last.
+            text => text.strip_suffix(b",").unwrap_or(text),
+        };
+
+        let value: Value = match serde_json::from_slice(text) {
+            Ok(value) => value,
+            Err(error) => return Ok(Some(refused(number, format!("is no JSON: {error}")))),
+        };
+        if let Some(error) = value.get("error") {
+            return Err(format!(
+                "line {number}: the export failed here, so it is incomplete: {error}"
+            ));
         }
+
+        match self.parse_item(value) {
+            Ok(Some(item)) => Ok(Some(Entry {
+                number,
+                content: Ok(item),
+            })),
+            Ok(None) => Ok(None),
+            Err(problem) => Ok(Some(refused(number, problem))),
+        }
+    }
+
+    /// Converts a line's JSON to an item. For the first and the last line of an export, notes that
+    /// the export begins or ends, and returns `None`.
+    fn parse_item(&mut self, mut value: Value) -> Result<Option<Item>, String> {
+        // `cirrus scan` and `GET /v1/keys` print only keys, and give them no type.
+        let is_key = value.get("type").is_none_or(|kind| kind == "key");
+        if is_key {
+            if let Some(fields) = value.as_object_mut() {
+                fields.remove("type");
+            }
+            return Ok(Some(Item::Key(parse_pair(value)?)));
+        }
+
         let line = serde_json::from_value(value).map_err(|error| error.to_string())?;
         match line {
             Line::Begin { format, .. } if format > FORMAT => Err(format!(
                 "format: is {format}, and this version reads {FORMAT}"
             )),
-            Line::Begin { .. } | Line::End { .. } => {
-                self.in_export = matches!(line, Line::Begin { .. });
+            Line::Begin { .. } => {
+                self.in_export = true;
+                Ok(None)
+            }
+            Line::End { .. } => {
+                self.in_export = false;
                 Ok(None)
             }
             Line::Database {
-                user,
+                user: Text(user),
                 dbname,
                 dbfile,
                 migration,
@@ -61,33 +110,27 @@ impl JsonLines {
             } => {
                 let file = BASE64_STANDARD
                     .decode(file_base64)
-                    .map_err(|error| format!("file_base64: {error}"))?
-                    .into();
+                    .map_err(|error| format!("file_base64: {error}"))?;
+                let database = SqlDatabase {
+                    dbfile,
+                    user,
+                    dbname,
+                };
                 Ok(Some(Item::Database(DatabaseFile {
-                    database: SqlDatabase {
-                        dbfile,
-                        user: user.0,
-                        dbname,
-                    },
-                    file,
+                    database,
+                    file: file.into(),
                     migration,
                 })))
             }
             Line::Collection {
-                key,
+                key: Text(key),
                 expires_at_ms,
                 commands,
-            } => {
-                let commands = commands
-                    .into_iter()
-                    .map(|words| words.into_iter().map(|word| word.0).collect())
-                    .collect();
-                Ok(Some(Item::Collection(super::collections::Collection {
-                    key: key.0,
-                    expires_at_ms,
-                    commands,
-                })))
-            }
+            } => Ok(Some(Item::Collection(Collection {
+                key,
+                expires_at_ms,
+                commands: commands.into_iter().map(command_words).collect(),
+            }))),
             definition => Ok(Some(Item::Definition(definition))),
         }
     }
@@ -104,64 +147,59 @@ impl Source for JsonLines {
         while let Some((number, line)) = self.lines.next()? {
             let line = match line {
                 Ok(line) => line,
-                Err(problem) => {
-                    return Ok(Some(Entry {
-                        number,
-                        content: Err(problem),
-                    }));
-                }
+                Err(problem) => return Ok(Some(refused(number, problem))),
             };
-            match line.trim_ascii() {
-                b"" | b"[]" => {}
-                b"[" => self.in_array = true,
-                b"]" => self.in_array = false,
-                text => {
-                    let object = serde_json::from_slice(text.strip_suffix(b",").unwrap_or(text));
-                    if let Ok(Value::Object(fields)) = &object
-                        && let Some(error) = fields.get("error")
-                    {
-                        return Err(format!(
-                            "line {number}: the export failed here, so it is incomplete: {error}"
-                        ));
-                    }
-                    let content = object
-                        .map_err(|error| format!("is no JSON: {error}"))
-                        .and_then(|value| self.item(value));
-                    if let Some(content) = content.transpose() {
-                        return Ok(Some(Entry { number, content }));
-                    }
-                }
+            if let Some(entry) = self.parse_line(number, &line)? {
+                return Ok(Some(entry));
             }
         }
-        match (self.in_array, self.in_export) {
-            (true, _) => Err("the export is incomplete: its array has no end".to_owned()),
-            (_, true) => Err("the export is incomplete: it has no line of type end".to_owned()),
-            _ => Ok(None),
+
+        if self.in_array {
+            return Err("the export is incomplete: its array has no end".to_owned());
         }
+        if self.in_export {
+            return Err("the export is incomplete: it has no line of type end".to_owned());
+        }
+        Ok(None)
     }
 
-    fn progress(&self) -> (u64, Option<u64>) {
+    fn progress(&self) -> Progress {
         self.lines.progress()
     }
 }
 
-fn pair(value: Value) -> Result<Pair, String> {
+/// Returns the entry for a line that cannot be used.
+fn refused(number: u64, problem: String) -> Entry<Item> {
+    Entry {
+        number,
+        content: Err(problem),
+    }
+}
+
+fn command_words(words: Vec<Text>) -> Words {
+    words.into_iter().map(text_bytes).collect()
+}
+
+fn parse_pair(value: Value) -> Result<Pair, String> {
     let Value::Object(mut fields) = value else {
         return Err("must be an object with key and value".to_owned());
     };
     if fields.contains_key("value_type") {
         return Err("is a collection, whose elements only `cirrus export` prints".to_owned());
     }
+
     let pair = Pair {
-        key: bytes(&mut fields, "key")?,
-        value: bytes(&mut fields, "value")?,
-        flags: number(&mut fields, "flags")?
+        key: take_bytes(&mut fields, "key")?,
+        value: take_bytes(&mut fields, "value")?,
+        flags: take_number(&mut fields, "flags")?
             .try_into()
             .map_err(|_| format!("flags: must be at most {}", u32::MAX))?,
-        expires_at_ms: number(&mut fields, "expires_at_ms")?,
+        expires_at_ms: take_number(&mut fields, "expires_at_ms")?,
     };
     // Ignore the version, since the new cluster assigns its own.
     fields.remove("version");
+
+    // All known fields have been removed by now.
     match fields.keys().next() {
         None => Ok(pair),
         Some(unknown) => Err(format!(
@@ -172,7 +210,7 @@ fn pair(value: Value) -> Result<Pair, String> {
 
 /// Removes the field `{name}`, which contains text, or the field `{name}_base64`, and returns the
 /// field's bytes.
-fn bytes(fields: &mut Map<String, Value>, name: &str) -> Result<Bytes, String> {
+fn take_bytes(fields: &mut Map<String, Value>, name: &str) -> Result<Bytes, String> {
     let encoded_name = format!("{name}_base64");
     match (fields.remove(name), fields.remove(&encoded_name)) {
         (Some(Value::String(text)), None) => Ok(text.into()),
@@ -186,7 +224,8 @@ fn bytes(fields: &mut Map<String, Value>, name: &str) -> Result<Bytes, String> {
     }
 }
 
-fn number(fields: &mut Map<String, Value>, name: &str) -> Result<u64, String> {
+/// Removes a field, and returns its number. A missing field counts as 0.
+fn take_number(fields: &mut Map<String, Value>, name: &str) -> Result<u64, String> {
     match fields.remove(name) {
         None => Ok(0),
         Some(value) => value

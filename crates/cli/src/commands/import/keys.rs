@@ -47,10 +47,16 @@ impl Content for Pair {
 impl Pair {
     /// Returns the request that stores the pair; `None` if it has expired.
     pub(super) fn request(&self, condition: Option<write_condition::Kind>) -> Option<PutRequest> {
-        let ttl_ms = match self.expires_at_ms {
-            0 => 0,
-            at => at.checked_sub(now_ms()).filter(|left| *left > 0)?,
-        };
+        // In both fields, 0 means that the value never expires.
+        let mut ttl_ms = 0;
+        if self.expires_at_ms != 0 {
+            let now_ms = now_ms();
+            if self.expires_at_ms <= now_ms {
+                return None;
+            }
+            ttl_ms = self.expires_at_ms - now_ms;
+        }
+
         Some(PutRequest {
             key: self.key.clone(),
             value: self.value.clone(),
@@ -80,84 +86,80 @@ impl Keys {
     async fn store_in_order(&self, pairs: Vec<Numbered>) -> Result<Stored, ClientError> {
         let mut stored = Stored::default();
         let mut batches = batches(pairs);
-        while let Some(mut batch) = next_batch(&mut batches, self.client.raw().shard_map()) {
-            let requests: Vec<PutRequest> = batch
-                .iter()
-                .filter_map(|(_, pair)| pair.request(None))
-                .collect();
-            let alive = requests.len() as u64;
+        while let Some(batch) = next_batch(&mut batches, self.client.raw().shard_map()) {
+            let requests = unexpired_requests(&batch);
+            let unexpired = requests.len() as u64;
             let expired = (batch.len() - requests.len()) as u64;
+
             match self.put(requests).await {
                 Ok(()) => {
-                    stored.stored += alive;
+                    stored.stored += unexpired;
                     stored.expired += expired;
                 }
                 Err(error) if !is_refused(&error) => return Err(error),
                 Err(error) if batch.len() == 1 => {
-                    for (number, pair) in batch {
-                        stored.refuse(number, &pair, error.clone());
-                    }
+                    let (number, pair) = &batch[0];
+                    stored.refuse(*number, pair, error);
                 }
                 // One of the pairs cannot be stored, so the cluster has stored none. Halve the
                 // batch until that pair is alone.
-                Err(_) => {
-                    let second = batch.split_off(batch.len() / 2);
-                    batches.extend([second, batch]);
-                }
+                Err(_) => push_halves(&mut batches, batch),
             }
         }
         Ok(stored)
     }
 
+    /// Sends the puts as one request.
     async fn put(&self, mut requests: Vec<PutRequest>) -> Result<(), ClientError> {
-        match (requests.pop(), requests.is_empty()) {
-            (None, _) => Ok(()),
-            // Send a single pair as a put. The error of a batch would also name the operation's
-            // number, which means nothing to the user.
-            (Some(only), true) => self.client.raw().send(only).await.map(drop),
-            (Some(last), false) => {
-                requests.push(last);
-                let operation = |put| WriteOperation {
-                    operation: Some(write_operation::Operation::Put(put)),
-                };
-                self.client
-                    .raw()
-                    .send(BatchRequest {
-                        operations: requests.into_iter().map(operation).collect(),
-                        request_id: None,
-                    })
-                    .await
-                    .map(drop)
-            }
+        if requests.is_empty() {
+            return Ok(());
         }
+
+        // Send a single pair as a put. The error of a batch would also name the operation's number,
+        // which means nothing to the user.
+        if requests.len() == 1 {
+            let request = requests.remove(0);
+            self.client.raw().send(request).await?;
+            return Ok(());
+        }
+
+        let operation = |put| WriteOperation {
+            operation: Some(write_operation::Operation::Put(put)),
+        };
+        let batch = BatchRequest {
+            operations: requests.into_iter().map(operation).collect(),
+            request_id: None,
+        };
+        self.client.raw().send(batch).await?;
+        Ok(())
     }
 
     /// Groups the pairs by shard, so that no batch needs locks, and writes to all shards in
     /// parallel.
     async fn store_by_shard(&self, pairs: Vec<Numbered>) -> Result<Stored, ClientError> {
-        let map = self
-            .client
-            .raw()
-            .shard_map()
-            .unwrap_or_else(|| ShardMap::even(1));
-        let mut shards: BTreeMap<u32, Vec<Numbered>> = BTreeMap::new();
+        // If the client does not know the shards yet, all pairs form one group.
+        let known_map = self.client.raw().shard_map();
+        let map = known_map.unwrap_or_else(|| ShardMap::even(1));
+        let mut groups: BTreeMap<u32, Vec<Numbered>> = BTreeMap::new();
         for (number, pair) in pairs {
-            shards
-                .entry(map.shard_of(&pair.key))
-                .or_default()
-                .push((number, pair));
+            let shard_id = map.shard_of(&pair.key);
+            groups.entry(shard_id).or_default().push((number, pair));
         }
-        let store = |pairs| async move {
-            match self.if_absent {
-                true => absent_keys::store(&self.client, pairs).await,
-                false => self.store_in_order(pairs).await,
-            }
-        };
+
+        let writes = groups.into_values().map(|group| self.store_in_shard(group));
         let mut stored = Stored::default();
-        for shard in try_join_all(shards.into_values().map(store)).await? {
-            stored.add(shard);
+        for stored_in_shard in try_join_all(writes).await? {
+            stored.add(stored_in_shard);
         }
         Ok(stored)
+    }
+
+    async fn store_in_shard(&self, pairs: Vec<Numbered>) -> Result<Stored, ClientError> {
+        if self.if_absent {
+            absent_keys::store(&self.client, pairs).await
+        } else {
+            self.store_in_order(pairs).await
+        }
     }
 }
 
@@ -166,31 +168,52 @@ impl Sink<Pair> for Keys {
         if !self.if_absent {
             return self.store_by_shard(pairs).await;
         }
+
         // If a key occurs several times, keep its first value that can be stored. Therefore store
         // each repeated key in a later round.
         let mut stored = Stored::default();
-        let mut left = pairs;
-        while !left.is_empty() {
-            let mut keys = HashSet::new();
-            let (first, again) = left
-                .into_iter()
-                .partition(|(_, pair)| keys.insert(pair.key.clone()));
-            stored.add(self.store_by_shard(first).await?);
-            left = again;
+        let mut waiting = pairs;
+        while !waiting.is_empty() {
+            let round = take_distinct_keys(&mut waiting);
+            stored.add(self.store_by_shard(round).await?);
         }
         Ok(stored)
     }
 }
 
-/// Returns whether the request itself is wrong. Sending it again would not help.
+/// Removes the first pair of each key, and returns these pairs in their order.
+fn take_distinct_keys(pairs: &mut Vec<Numbered>) -> Vec<Numbered> {
+    let mut seen_keys = HashSet::new();
+    let mut distinct = Vec::new();
+    for (number, pair) in std::mem::take(pairs) {
+        let is_first = seen_keys.insert(pair.key.clone());
+        if is_first {
+            distinct.push((number, pair));
+        } else {
+            pairs.push((number, pair));
+        }
+    }
+    distinct
+}
+
+/// Returns an unconditional put for each pair that has not expired.
+pub(super) fn unexpired_requests(batch: &[Numbered]) -> Vec<PutRequest> {
+    batch
+        .iter()
+        .filter_map(|(_, pair)| pair.request(None))
+        .collect()
+}
+
+/// Returns whether the request itself is wrong, and had no effect. Sending it again would not help.
 pub(super) fn is_refused(error: &ClientError) -> bool {
-    // Below feature level 3, a split can separate a batch's keys. If it had been stored before
-    // that, it would have got its reply again.
-    let had_no_effect = !error.outcome_unknown || error.reason() == Some(Reason::CrossShard);
-    had_no_effect
-        && error
-            .reason()
-            .is_some_and(|reason| reason.advice() == Advice::FixRequest)
+    let Some(reason) = error.reason() else {
+        return false;
+    };
+
+    // Below feature level 3, a split can separate a batch's keys, which causes CROSS_SHARD. No
+    // earlier attempt has stored such a batch, or the cluster would have repeated its reply.
+    let had_no_effect = !error.outcome_unknown || reason == Reason::CrossShard;
+    had_no_effect && reason.advice() == Advice::FixRequest
 }
 
 /// Splits pairs into batches. The last batch comes first, so that `pop` returns them in order.
@@ -199,9 +222,8 @@ pub(super) fn batches(pairs: Vec<Numbered>) -> Vec<Vec<Numbered>> {
     let mut batch = Vec::new();
     let mut bytes = 0;
     for (number, pair) in pairs {
-        if !batch.is_empty()
-            && (batch.len() == BATCH_OPERATIONS || bytes + pair.bytes() > BATCH_BYTES)
-        {
+        let fits = batch.len() < BATCH_OPERATIONS && bytes + pair.bytes() <= BATCH_BYTES;
+        if !fits && !batch.is_empty() {
             batches.push(std::mem::take(&mut batch));
             bytes = 0;
         }
@@ -214,18 +236,31 @@ pub(super) fn batches(pairs: Vec<Numbered>) -> Vec<Vec<Numbered>> {
 }
 
 /// Takes the next batch. If a split has separated its keys in the meantime, takes only those in the
-/// shard of the first.
+/// shard of its first key, and leaves the others as the next batch.
 pub(super) fn next_batch(
     batches: &mut Vec<Vec<Numbered>>,
     map: Option<ShardMap>,
 ) -> Option<Vec<Numbered>> {
     let batch = batches.pop()?;
-    let shard_of = |(_, pair): &Numbered| map.as_ref().map(|map| map.shard_of(&pair.key));
-    let first = batch.first().and_then(shard_of);
-    let (batch, rest): (Vec<_>, Vec<_>) =
-        batch.into_iter().partition(|pair| shard_of(pair) == first);
-    batches.extend((!rest.is_empty()).then_some(rest));
-    Some(batch)
+    let (Some(map), Some((_, first_pair))) = (map, batch.first()) else {
+        return Some(batch);
+    };
+
+    let shard_id = map.shard_of(&first_pair.key);
+    let (in_shard, elsewhere): (Vec<_>, Vec<_>) = batch
+        .into_iter()
+        .partition(|(_, pair)| map.shard_of(&pair.key) == shard_id);
+    if !elsewhere.is_empty() {
+        batches.push(elsewhere);
+    }
+    Some(in_shard)
+}
+
+/// Puts a batch back as two halves. The first half is taken next.
+pub(super) fn push_halves(batches: &mut Vec<Vec<Numbered>>, mut batch: Vec<Numbered>) {
+    let second_half = batch.split_off(batch.len() / 2);
+    batches.push(second_half);
+    batches.push(batch);
 }
 
 #[cfg(test)]

@@ -14,7 +14,14 @@ use std::collections::HashSet;
 use bytes::Bytes;
 
 use super::keys::Pair;
-use super::source::{Entry, Source};
+use super::source::{Entry, Progress, Source};
+
+/// The first byte of a list in the library's format.
+const LIST_FORMAT: u8 = 1;
+/// The end of a daily counter's name in LightCloud. Each `d` stands for a digit.
+const DAY_SUFFIX: &[u8; 11] = b"_dddd-dd-dd";
+/// Floating-point numbers below this size fit into an `i64`.
+const COUNTER_LIMIT: f64 = 9.2e18;
 
 /// Converts the pairs that another source reads.
 pub(super) struct LightCloud<S> {
@@ -42,48 +49,60 @@ impl<S: Source<Content = Pair>> Source for LightCloud<S> {
         }))
     }
 
-    fn progress(&self) -> (u64, Option<u64>) {
+    fn progress(&self) -> Progress {
         self.source.progress()
     }
 }
 
+/// Converts a list or a counter to the library's format. Other pairs stay as they are.
 fn converted(pair: Pair) -> Result<Pair, String> {
-    let (key, value) = if let Some(name) = named(&pair.key, b"ll_") {
-        (place("list", name)?, list(&pair.value))
-    } else if let Some(name) = named(&pair.key, b"_LCC.") {
-        let value = counter(&pair.value).ok_or_else(|| {
-            format!(
-                "{} is a counter and has no whole number",
-                pair.key.escape_ascii()
-            )
-        })?;
-        match name.split_last_chunk::<11>() {
-            Some((name, day)) if !name.is_empty() && is_day(day) => {
-                ([&place("day", name)?[..], b".", &day[1..]].concat(), value)
-            }
-            _ => (place("counter", name)?, value),
-        }
-    } else {
-        return Ok(pair);
-    };
-    Ok(Pair {
-        key: key.into(),
-        value,
-        ..pair
-    })
+    if let Some(name) = name_after(&pair.key, b"ll_") {
+        let key = library_key("list", name)?.into();
+        let value = list(&pair.value);
+        return Ok(Pair { key, value, ..pair });
+    }
+
+    if let Some(name) = name_after(&pair.key, b"_LCC.") {
+        let Some(value) = counter(&pair.value) else {
+            let key = pair.key.escape_ascii();
+            return Err(format!("{key} is a counter and has no whole number"));
+        };
+        let key = counter_key(name)?.into();
+        return Ok(Pair { key, value, ..pair });
+    }
+
+    Ok(pair)
 }
 
-/// Returns the name after a prefix.
-fn named<'a>(key: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
+/// Returns the library's key for a counter. A name that ends with a date is one day of a daily
+/// counter.
+fn counter_key(name: &[u8]) -> Result<Vec<u8>, String> {
+    match name.split_last_chunk::<{ DAY_SUFFIX.len() }>() {
+        Some((daily_name, suffix)) if !daily_name.is_empty() && is_day_suffix(suffix) => {
+            let [_underscore, date @ ..] = suffix;
+            let mut key = library_key("day", daily_name)?;
+            key.push(b'.');
+            key.extend_from_slice(date);
+            Ok(key)
+        }
+        _ => library_key("counter", name),
+    }
+}
+
+/// Returns the name after a prefix; `None` if the key lacks the prefix, or nothing follows it.
+fn name_after<'a>(key: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
     key.strip_prefix(prefix).filter(|name| !name.is_empty())
 }
 
-/// Returns the library's key for a name and a kind of data.
-fn place(kind: &str, name: &[u8]) -> Result<Vec<u8>, String> {
-    let tag = cirrus_proto::routing::routing_key(name);
-    if tag.len() < name.len() {
+/// Returns the library's key for a name and a kind of data. The key is in the same shard as the
+/// name: it has the name's hash tag or, if there is none, the whole name as its hash tag.
+fn library_key(kind: &str, name: &[u8]) -> Result<Vec<u8>, String> {
+    let has_hash_tag = cirrus_proto::routing::routing_key(name).len() < name.len();
+    if has_hash_tag {
         return Ok([b"lc.", kind.as_bytes(), b":", name].concat());
     }
+
+    // The brace would end the new hash tag too early.
     if name.contains(&b'}') {
         return Err(format!(
             "{}: a name with }} cannot have lists or counters",
@@ -96,19 +115,17 @@ fn place(kind: &str, name: &[u8]) -> Result<Vec<u8>, String> {
 /// Converts a list, and removes duplicates. The library's lists have none, but some of LightCloud's
 /// do because of a bug.
 fn list(elements: &[u8]) -> Bytes {
-    let mut known = HashSet::new();
-    let mut out = vec![1];
-    for element in elements
-        .split(|byte| *byte == b'~')
-        .filter(|element| !element.is_empty())
-    {
-        if known.insert(element) {
+    let mut seen = HashSet::new();
+    let mut encoded = vec![LIST_FORMAT];
+    for element in elements.split(|byte| *byte == b'~') {
+        let is_new = seen.insert(element);
+        if is_new && !element.is_empty() {
             // The length fits in four bytes, since a source refuses records of more than 128 MiB.
-            out.extend((element.len() as u32).to_be_bytes());
-            out.extend(element);
+            encoded.extend((element.len() as u32).to_be_bytes());
+            encoded.extend(element);
         }
     }
-    out.into()
+    encoded.into()
 }
 
 /// Converts a whole number. LightCloud wrote numbers of more than 14 digits as
@@ -118,16 +135,18 @@ fn counter(text: &[u8]) -> Option<Bytes> {
     if let Ok(whole) = text.parse::<i64>() {
         return Some(whole.to_string().into());
     }
-    let number = text
-        .parse::<f64>()
-        .ok()
-        .filter(|number| number.fract() == 0.0 && number.abs() < 9.2e18)?;
+
+    let number = text.parse::<f64>().ok()?;
+    let fits_i64 = number.fract() == 0.0 && number.abs() < COUNTER_LIMIT;
+    if !fits_i64 {
+        return None;
+    }
     Some((number as i64).to_string().into())
 }
 
 /// Returns whether the text has the form `_2009-12-31`.
-fn is_day(text: &[u8; 11]) -> bool {
-    text.iter().zip(b"_dddd-dd-dd").all(|(byte, form)| {
+fn is_day_suffix(text: &[u8; 11]) -> bool {
+    text.iter().zip(DAY_SUFFIX).all(|(byte, form)| {
         if *form == b'd' {
             byte.is_ascii_digit()
         } else {

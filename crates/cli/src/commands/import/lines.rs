@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
 
-use super::source::ENTRY_BYTES_MAX;
+use super::source::{ENTRY_BYTES_MAX, Progress};
 use crate::output::at;
 
 const BUFFER_BYTES: usize = 256 * 1024;
@@ -13,8 +13,11 @@ pub(super) struct Lines {
     reader: Box<dyn BufRead + Send>,
     /// The name to use for the source in messages.
     name: String,
+    /// The number of the last line that was read.
     number: u64,
+    /// The number of bytes that were read.
     position: u64,
+    /// The size in bytes, if the source is a regular file.
     size: Option<u64>,
     /// Maximum length of a line, in bytes. Longer lines are refused.
     longest: u64,
@@ -58,49 +61,58 @@ impl Lines {
     /// Returns the next line with its number, or `None` after the last one.
     pub(super) fn next(&mut self) -> Result<Option<(u64, Line)>, String> {
         let mut line = Vec::new();
-        let mut length = 0;
-        let mut ended = false;
-        while !ended {
-            let found = match self.reader.fill_buf() {
-                Ok(found) => found,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) => {
-                    return Err(format!(
-                        "{}, behind line {}: {error}",
-                        self.name, self.number
-                    ));
-                }
-            };
-            if found.is_empty() {
-                if length == 0 {
-                    return Ok(None);
-                }
-                break;
-            }
-            let end = found.iter().position(|byte| *byte == b'\n');
-            ended = end.is_some();
-            let part = &found[..end.unwrap_or(found.len())];
-            length += part.len() as u64 + u64::from(ended);
-            if length <= self.longest {
-                line.extend_from_slice(part);
-            }
-            let used = part.len() + usize::from(ended);
-            self.reader.consume(used);
+        let length = self
+            .read_line(&mut line)
+            .map_err(|error| format!("{}, behind line {}: {error}", self.name, self.number))?;
+        if length == 0 {
+            return Ok(None);
         }
         self.number += 1;
         self.position += length;
-        let line = match length <= self.longest {
-            true => Ok(line),
-            false => Err(format!(
-                "is {length} bytes long, above the limit of {}",
-                self.longest
-            )),
-        };
-        Ok(Some((self.number, line)))
+
+        if length > self.longest {
+            let limit = self.longest;
+            let problem = format!("is {length} bytes long, above the limit of {limit}");
+            return Ok(Some((self.number, Err(problem))));
+        }
+        Ok(Some((self.number, Ok(line))))
     }
 
-    pub(super) fn progress(&self) -> (u64, Option<u64>) {
-        (self.position, self.size)
+    /// Reads a line into `line`, without its line break. Returns how many bytes were read with the
+    /// line break, which is 0 at the end of the source. A line that is too long is read to its end,
+    /// but only its beginning is stored.
+    fn read_line(&mut self, line: &mut Vec<u8>) -> io::Result<u64> {
+        let mut length = 0;
+        loop {
+            let buffered = match self.reader.fill_buf() {
+                Ok([]) => return Ok(length),
+                Ok(buffered) => buffered,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => return Err(error),
+            };
+
+            let line_break = buffered.iter().position(|byte| *byte == b'\n');
+            let (part, consumed_bytes) = match line_break {
+                Some(index) => (&buffered[..index], index + 1),
+                None => (buffered, buffered.len()),
+            };
+            length += consumed_bytes as u64;
+            if length <= self.longest {
+                line.extend_from_slice(part);
+            }
+            self.reader.consume(consumed_bytes);
+
+            if line_break.is_some() {
+                return Ok(length);
+            }
+        }
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        Progress {
+            position: self.position,
+            total: self.size,
+        }
     }
 }
 

@@ -39,7 +39,7 @@ use self::path_pattern::PathPattern;
 use self::source::Source;
 use self::tab_separated::TabSeparated;
 use self::tokyo_cabinet::TokyoCabinet;
-use crate::arguments::{Global, ImportCommand, KeyOptions};
+use crate::arguments::{Global, ImportCommand, ImportOptions, KeyOptions};
 use crate::failure::{CommandError, Outcome};
 
 pub(super) async fn run(global: &Global, command: ImportCommand) -> Outcome {
@@ -85,31 +85,22 @@ pub(super) async fn run(global: &Global, command: ImportCommand) -> Outcome {
                 PathPattern::parse(&pattern, dbname, dbfile).map_err(CommandError::local)?;
             let source = DatabaseFiles::open(&directory, pattern, last_migration)
                 .map_err(CommandError::local)?;
-            match options.dry_run {
-                true => run::run(global.output, options, source, Checks).await,
-                false => {
-                    run::run(
-                        global.output,
-                        options,
-                        source,
-                        Databases::new(global.client().await?),
-                    )
-                    .await
-                }
-            }
+            store_databases(global, source, options).await
         }
     }
 }
 
+/// Stores the source's keys. With `lightcloud`, converts LightCloud's lists and counters first.
 async fn import_keys(
     global: &Global,
     source: impl Source<Content = Pair>,
     lightcloud: bool,
     keys: KeyOptions,
 ) -> Outcome {
-    match lightcloud {
-        true => store_keys(global, LightCloud::new(source), keys).await,
-        false => store_keys(global, source, keys).await,
+    if lightcloud {
+        store_keys(global, LightCloud::new(source), keys).await
+    } else {
+        store_keys(global, source, keys).await
     }
 }
 
@@ -118,18 +109,11 @@ async fn store_keys(
     source: impl Source<Content = Pair>,
     keys: KeyOptions,
 ) -> Outcome {
-    match keys.options.dry_run {
-        true => run::run(global.output, keys.options, source, Checks).await,
-        false => {
-            run::run(
-                global.output,
-                keys.options,
-                source,
-                Keys::new(global.client().await?, keys.if_absent),
-            )
-            .await
-        }
+    if keys.options.dry_run {
+        return run::run(global.output, keys.options, source, Checks).await;
     }
+    let sink = Keys::new(global.client().await?, keys.if_absent);
+    run::run(global.output, keys.options, source, sink).await
 }
 
 async fn store_items(
@@ -137,11 +121,22 @@ async fn store_items(
     source: impl Source<Content = everything::Item>,
     keys: KeyOptions,
 ) -> Outcome {
-    match keys.options.dry_run {
-        true => run::run(global.output, keys.options, source, everything::checked()).await,
-        false => {
-            let sink = everything::in_cluster(global.client().await?, keys.if_absent);
-            run::run(global.output, keys.options, source, sink).await
-        }
+    if keys.options.dry_run {
+        let sink = everything::dry_run_sink();
+        return run::run(global.output, keys.options, source, sink).await;
     }
+    let sink = everything::cluster_sink(global.client().await?, keys.if_absent);
+    run::run(global.output, keys.options, source, sink).await
+}
+
+async fn store_databases(
+    global: &Global,
+    source: DatabaseFiles,
+    options: ImportOptions,
+) -> Outcome {
+    if options.dry_run {
+        return run::run(global.output, options, source, Checks).await;
+    }
+    let sink = Databases::new(global.client().await?);
+    run::run(global.output, options, source, sink).await
 }

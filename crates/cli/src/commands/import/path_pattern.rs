@@ -26,83 +26,80 @@ const FIELDS: [(&str, &str); 4] = [
 impl PathPattern {
     /// Parses a pattern. `dbname` and `dbfile` are used if the pattern has no such fields.
     pub(super) fn parse(text: &str, dbname: Option<String>, dbfile: u32) -> Result<Self, String> {
-        let broken = |problem: &str| format!("--pattern {text}: {problem}");
-        let escaped = FIELDS
-            .iter()
-            .fold(regex::escape(text), |escaped, (name, group)| {
-                escaped.replace(name, group)
-            });
-        if escaped.contains(r"\{") {
-            return Err(broken(
-                "the names in braces are {user}, {dbname} and {dbfile}",
-            ));
-        }
-        let expression = Regex::new(&format!("(?s-u)^{escaped}$"));
-        let expression = expression.map_err(|_| broken("a name in braces comes twice"))?;
-        let has = |name: &str| {
-            expression
-                .capture_names()
-                .flatten()
-                .any(|found| found == name)
-        };
-        let of_tokyo_cabinet = text.ends_with(".tch");
-        if has("user") == of_tokyo_cabinet {
-            return Err(broken(match of_tokyo_cabinet {
-                true => {
-                    "in files that end with .tch the users are the keys, so {user} is not for \
-                     their paths"
-                }
-                false => "{user} is missing",
-            }));
-        }
-        match (has("dbname"), &dbname) {
-            (false, None) => return Err(broken("{dbname} is missing; --dbname can name it")),
-            (true, Some(_)) => return Err(broken("has {dbname}, and --dbname names one as well")),
-            _ => {}
-        }
-        if has("dbfile") && dbfile != 0 {
-            return Err(broken("has {dbfile}, and --dbfile names one as well"));
-        }
-        Ok(PathPattern {
+        let invalid = |problem: &str| format!("--pattern {text}: {problem}");
+        let pattern = PathPattern {
             text: text.to_owned(),
-            expression,
+            expression: compile(text).map_err(invalid)?,
             dbname,
             dbfile,
-            of_tokyo_cabinet,
-        })
+            of_tokyo_cabinet: text.ends_with(".tch"),
+        };
+        pattern.check_fields().map_err(invalid)?;
+        Ok(pattern)
+    }
+
+    /// Checks that each part of a database's name comes from exactly one place.
+    fn check_fields(&self) -> Result<(), &'static str> {
+        if self.of_tokyo_cabinet && self.has_field("user") {
+            return Err(
+                "in files that end with .tch the users are the keys, so {user} is not for their \
+                 paths",
+            );
+        }
+        if !self.of_tokyo_cabinet && !self.has_field("user") {
+            return Err("{user} is missing");
+        }
+
+        if !self.has_field("dbname") && self.dbname.is_none() {
+            return Err("{dbname} is missing; --dbname can name it");
+        }
+        if self.has_field("dbname") && self.dbname.is_some() {
+            return Err("has {dbname}, and --dbname names one as well");
+        }
+
+        // 0 is the default of --dbfile.
+        if self.has_field("dbfile") && self.dbfile != 0 {
+            return Err("has {dbfile}, and --dbfile names one as well");
+        }
+        Ok(())
+    }
+
+    fn has_field(&self, name: &str) -> bool {
+        self.expression
+            .capture_names()
+            .any(|group| group == Some(name))
     }
 
     /// Returns the database at a path, or `None` if the path does not match the pattern. The user
     /// is empty if the pattern has none.
     pub(super) fn database(&self, path: &[u8]) -> Option<Result<SqlDatabase, String>> {
-        self.expression
-            .captures(path)
-            .map(|found| self.named(&found))
+        let fields = self.expression.captures(path)?;
+        Some(self.database_from(&fields))
     }
 
-    fn named(&self, found: &Captures<'_>) -> Result<SqlDatabase, String> {
-        let field = |name: &str| found.name(name).map(|found| found.as_bytes().to_vec());
-        let text = |bytes: Vec<u8>| {
-            String::from_utf8(bytes).map_err(|_| "the dbname is not UTF-8".to_owned())
+    /// Builds a database's name from the fields of a path, and from the flags where it has none.
+    fn database_from(&self, fields: &Captures<'_>) -> Result<SqlDatabase, String> {
+        let mut dbname = match fields.name("dbname") {
+            Some(field) => String::from_utf8(field.as_bytes().to_vec())
+                .map_err(|_| "the dbname is not UTF-8".to_owned())?,
+            None => self.dbname.clone().unwrap_or_default(),
         };
-        let mut dbname = field("dbname")
-            .map(text)
-            .transpose()?
-            .or_else(|| self.dbname.clone())
-            .unwrap_or_default();
         if self.of_tokyo_cabinet {
             // SPHiveDB's protocol ignores the case of dbnames, and converts them to lower case.
             dbname.make_ascii_lowercase();
         }
-        let dbfile = match field("dbfile").map(text).transpose()? {
+
+        let dbfile = match fields.name("dbfile") {
+            Some(field) => parse_dbfile(field.as_bytes())?,
             None => self.dbfile,
-            Some(digits) => digits
-                .parse()
-                .map_err(|_| format!("the dbfile {digits} is above {}", u32::MAX))?,
+        };
+        let user = match fields.name("user") {
+            Some(field) => field.as_bytes().to_vec(),
+            None => Vec::new(),
         };
         Ok(SqlDatabase {
             dbfile,
-            user: field("user").unwrap_or_default().into(),
+            user: user.into(),
             dbname,
         })
     }
@@ -111,6 +108,29 @@ impl PathPattern {
     pub(super) fn text(&self) -> &str {
         &self.text
     }
+}
+
+/// Translates a pattern into a regular expression with a named group for each field.
+fn compile(pattern: &str) -> Result<Regex, &'static str> {
+    let mut expression = regex::escape(pattern);
+    for (escaped_field, group) in FIELDS {
+        expression = expression.replace(escaped_field, group);
+    }
+    let has_unknown_field = expression.contains(r"\{");
+    if has_unknown_field {
+        return Err("the names in braces are {user}, {dbname} and {dbfile}");
+    }
+
+    // With these flags, the expression matches any bytes, since a path need not be UTF-8.
+    Regex::new(&format!("(?s-u)^{expression}$")).map_err(|_| "a name in braces comes twice")
+}
+
+/// Parses the field `{dbfile}`, which matches only digits.
+fn parse_dbfile(field: &[u8]) -> Result<u32, String> {
+    let digits = String::from_utf8_lossy(field);
+    digits
+        .parse()
+        .map_err(|_| format!("the dbfile {digits} is above {}", u32::MAX))
 }
 
 #[cfg(test)]

@@ -3,15 +3,14 @@
 
 use std::process::ExitCode;
 
-use cirrus_client::ClientError;
-
 use super::source::{Sink, Source, Stored};
 use super::summary::Summary;
-use super::windows::{self, Window};
+use super::windows::{self, SourceState};
 use crate::arguments::{Format, ImportOptions};
 use crate::commands::signals::StopSignals;
 use crate::failure::{CommandError, Outcome};
 
+/// Imports a source, and prints the totals. The exit status is 1 if an entry was refused.
 pub(super) async fn run<S: Source>(
     format: Format,
     options: ImportOptions,
@@ -21,36 +20,47 @@ pub(super) async fn run<S: Source>(
     let mut signals = StopSignals::listen()?;
     let mut summary = Summary::new(source.unit(), options, format);
     summary.can_skip = S::HAS_FIXED_ORDER;
-    let mut windows = windows::read(source, options.skip, options.keep_going);
+
+    let mut windows = windows::read(source, options);
     loop {
-        let window = tokio::select! {
-            window = windows.recv() => window.ok_or_else(|| CommandError::local("reading ended without a result"))?,
-            () = signals.next() => return Err(summary.stopped(CommandError::local("interrupted"))),
+        let received = tokio::select! {
+            received = windows.recv() => received,
+            () = signals.next() => return Err(interrupted(&summary)),
         };
-        let Window {
-            entries,
-            refused,
-            through,
-            progress,
-            end,
-        } = window;
-        let (stored, interrupted) = store(&sink, entries, &mut signals, &summary).await?;
-        let mut stored = stored.map_err(|error| summary.stopped(error.into()))?;
-        stored.refused.extend(refused);
-        summary.add(stored, through, progress)?;
-        match end {
-            Some(Ok(())) => break,
-            Some(Err(problem)) => return Err(summary.stopped(CommandError::local(problem))),
-            None if interrupted => return Err(summary.stopped(CommandError::local("interrupted"))),
-            None => {}
+        let Some(window) = received else {
+            return Err(CommandError::local("reading ended without a result"));
+        };
+
+        let StoredWindow {
+            mut stored,
+            was_interrupted,
+        } = store(&sink, window.entries, &mut signals, &summary).await?;
+        stored.refused.extend(window.refused);
+        summary.add(stored, window.through, window.progress)?;
+
+        match window.source_state {
+            SourceState::Ended => break,
+            SourceState::Failed(problem) => {
+                return Err(summary.stopped(CommandError::local(problem)));
+            }
+            SourceState::Open if was_interrupted => return Err(interrupted(&summary)),
+            SourceState::Open => {}
         }
     }
+
     summary.print()?;
-    Ok(if summary.is_complete() {
-        ExitCode::SUCCESS
+    if summary.is_complete() {
+        Ok(ExitCode::SUCCESS)
     } else {
-        ExitCode::FAILURE
-    })
+        Ok(ExitCode::FAILURE)
+    }
+}
+
+/// The outcome of storing a window.
+struct StoredWindow {
+    stored: Stored,
+    /// Whether a signal arrived meanwhile, so that no further window may be stored.
+    was_interrupted: bool,
 }
 
 /// Stores a window. The first Ctrl-C or SIGTERM does not interrupt this, so that the import can
@@ -60,19 +70,31 @@ async fn store<T>(
     entries: Vec<(u64, T)>,
     signals: &mut StopSignals,
     summary: &Summary,
-) -> Result<(Result<Stored, ClientError>, bool), CommandError> {
+) -> Result<StoredWindow, CommandError> {
     let storing = sink.store(entries);
     tokio::pin!(storing);
-    let mut interrupted = false;
-    loop {
+
+    let mut was_interrupted = false;
+    let outcome = loop {
         tokio::select! {
-            stored = &mut storing => return Ok((stored, interrupted)),
+            outcome = &mut storing => break outcome,
             () = signals.next() => {
-                if interrupted {
-                    return Err(summary.stopped(CommandError::local("interrupted")));
+                if was_interrupted {
+                    return Err(interrupted(summary));
                 }
-                interrupted = true;
+                was_interrupted = true;
             }
         }
-    }
+    };
+
+    let stored = outcome.map_err(|error| summary.stopped(error.into()))?;
+    Ok(StoredWindow {
+        stored,
+        was_interrupted,
+    })
+}
+
+/// Returns the error for an import that a signal has ended.
+fn interrupted(summary: &Summary) -> CommandError {
+    summary.stopped(CommandError::local("interrupted"))
 }

@@ -23,9 +23,16 @@ pub(super) trait Source: Send + 'static {
     /// be read.
     fn next(&mut self) -> Result<Option<Entry<Self::Content>>, String>;
 
-    /// Returns how much has been read, and the total if it is known. Only the progress line uses
-    /// this.
-    fn progress(&self) -> (u64, Option<u64>);
+    /// Returns how much has been read. Only the progress line uses this.
+    fn progress(&self) -> Progress;
+}
+
+/// How much of a source has been read, in any unit.
+#[derive(Clone, Copy)]
+pub(super) struct Progress {
+    pub(super) position: u64,
+    /// The position at the source's end, if it is known.
+    pub(super) total: Option<u64>,
 }
 
 /// A line, a record or a file.
@@ -53,6 +60,15 @@ pub(super) trait Sink<T> {
     async fn store(&self, entries: Vec<(u64, T)>) -> Result<Stored, ClientError>;
 }
 
+/// The outcome of storing one entry that was not refused.
+pub(super) enum Effect {
+    Written,
+    /// The cluster already had the entry, and it was left unchanged.
+    Existing,
+    /// The entry was left out because it has expired.
+    Expired,
+}
+
 /// The outcome of storing entries.
 #[derive(Default)]
 pub(super) struct Stored {
@@ -73,6 +89,15 @@ impl Stored {
         self.existing += other.existing;
         self.expired += other.expired;
         self.refused.extend(other.refused);
+    }
+
+    /// Adds the outcome of one entry.
+    pub(super) fn count(&mut self, effect: Effect) {
+        match effect {
+            Effect::Written => self.stored += 1,
+            Effect::Existing => self.existing += 1,
+            Effect::Expired => self.expired += 1,
+        }
     }
 
     /// Adds an entry that cannot be stored.
@@ -106,10 +131,10 @@ impl Refusal {
             name,
             problem,
         } = self;
-        let place = name.map_or_else(
-            || format!("{unit} {number}"),
-            |name| format!("{unit} {number}, {name}"),
-        );
+        let place = match name {
+            Some(name) => format!("{unit} {number}, {name}"),
+            None => format!("{unit} {number}"),
+        };
         problem
             .map_message(|message| format!("{place}: {message}"))
             .with(unit, number.to_string())

@@ -1,12 +1,12 @@
 //! Counts what an import does, and reports it: the progress, the refused entries, the totals, and
 //! how far an interrupted import got.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::source::Stored;
+use super::source::{Progress, Refusal, Stored};
 use crate::arguments::{Format, ImportOptions};
 use crate::failure::CommandError;
 use crate::output;
@@ -41,52 +41,59 @@ impl Summary {
         }
     }
 
-    /// Counts a window, and reports its refused entries. Without `--keep-going`, fails with the
-    /// last of them.
+    /// Counts a window that ends with entry number `through`, and reports its refused entries.
+    /// Without `--keep-going`, fails with the last of them.
     pub(super) fn add(
         &mut self,
         mut stored: Stored,
         through: u64,
-        progress: (u64, Option<u64>),
+        progress: Progress,
     ) -> Result<(), CommandError> {
-        self.through = through;
-        let mut refused = std::mem::take(&mut stored.refused);
-        refused.sort_by_key(|refusal| refusal.number);
-        self.refused += refused.len() as u64;
+        // Refusals are only counted, so that they do not pile up in `total`.
+        let refusals = std::mem::take(&mut stored.refused);
+        self.refused += refusals.len() as u64;
         self.total.add(stored);
-        self.show(progress);
-        let last = if self.options.keep_going {
-            None
-        } else {
-            refused.pop()
-        };
-        for refusal in refused {
-            self.bar
-                .suspend(|| refusal.into_error(self.unit).report(self.format));
-        }
-        match last {
-            None => Ok(()),
-            Some(refusal) => {
-                let hint = format!(". --keep-going passes over every such {}", self.unit);
-                Err(self
-                    .stopped(refusal.into_error(self.unit))
-                    .map_message(|message| message + &hint))
-            }
-        }
+        self.through = through;
+
+        self.show_progress(progress);
+        self.report_refusals(refusals)
     }
 
-    fn show(&self, (position, size): (u64, Option<u64>)) {
-        self.bar
-            .set_message(format!("done up to {} {}", self.unit, self.through));
-        if let Some(size) = size {
-            if self.bar.length().is_none() {
-                let style =
-                    ProgressStyle::with_template("{wide_bar} {percent} %, {eta} left, {msg}");
-                self.bar
-                    .set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
-                self.bar.set_length(size);
+    /// Prints refusals in the order of their entries. Without `--keep-going`, returns the last one
+    /// instead of printing it, as the error that ends the import.
+    fn report_refusals(&self, mut refusals: Vec<Refusal>) -> Result<(), CommandError> {
+        refusals.sort_by_key(|refusal| refusal.number);
+        let fatal = if self.options.keep_going {
+            None
+        } else {
+            refusals.pop()
+        };
+
+        for refusal in refusals {
+            let error = refusal.into_error(self.unit);
+            self.bar.suspend(|| error.report(self.format));
+        }
+
+        let Some(fatal) = fatal else {
+            return Ok(());
+        };
+        let hint = format!(". --keep-going passes over every such {}", self.unit);
+        let error = self.stopped(fatal.into_error(self.unit));
+        Err(error.map_message(|message| message + &hint))
+    }
+
+    /// Updates the progress line. It is a spinner until the source knows its total, and then a bar.
+    fn show_progress(&self, progress: Progress) {
+        let message = format!("done up to {} {}", self.unit, self.through);
+        self.bar.set_message(message);
+
+        if let Some(total) = progress.total {
+            let is_spinner = self.bar.length().is_none();
+            if is_spinner {
+                self.bar.set_style(bar_style());
+                self.bar.set_length(total);
             }
-            self.bar.set_position(position);
+            self.bar.set_position(progress.position);
         }
         self.bar.tick();
     }
@@ -94,23 +101,27 @@ impl Summary {
     /// Ends an import early, and returns its error with a note on how far the import got.
     pub(super) fn stopped(&self, error: CommandError) -> CommandError {
         self.bar.finish_and_clear();
-        let unit = self.unit;
-        let through = self.through;
-        if self.options.dry_run || through == 0 {
+
+        let has_nothing_to_resume = self.options.dry_run || self.through == 0;
+        if has_nothing_to_resume {
             return error;
         }
-        let but = match self.refused {
-            0 => String::new(),
-            refused => format!(", but for {refused} refused"),
-        };
         if !self.can_skip {
             return error.map_message(|message| {
                 format!("{message}. The import is incomplete, and can be repeated")
             });
         }
-        let done = format!("Done up to {unit} {through}{but}; --skip {through} goes on behind it");
+
+        let unit = self.unit;
+        let through = self.through;
+        let exceptions = match self.refused {
+            0 => String::new(),
+            refused => format!(", but for {refused} refused"),
+        };
+        let note =
+            format!("Done up to {unit} {through}{exceptions}; --skip {through} goes on behind it");
         error
-            .map_message(|message| format!("{message}. {done}"))
+            .map_message(|message| format!("{message}. {note}"))
             .with("skip", through.to_string())
     }
 
@@ -122,38 +133,49 @@ impl Summary {
     /// Prints the totals.
     pub(super) fn print(&self) -> std::io::Result<()> {
         self.bar.finish_and_clear();
-        let Stored {
-            stored,
-            existing,
-            expired,
-            ..
-        } = self.total;
         let elapsed = self.started.elapsed();
-        if self.format == Format::Json {
-            return output::json(&json!({
-                "stored": if self.options.dry_run { 0 } else { stored },
-                "accepted": stored,
-                "existing": existing,
-                "expired": expired,
-                "refused": self.refused,
-                "through": self.through,
-                "elapsed_ms": elapsed.as_millis() as u64,
-                "dry_run": self.options.dry_run,
-            }));
+        match self.format {
+            Format::Json => output::json(&self.totals_object(elapsed)),
+            Format::Table => output::line(self.totals_text(elapsed)),
         }
-        let mut text = match self.options.dry_run {
-            true => format!("{stored} could be stored"),
-            false => format!("{stored} stored"),
+    }
+
+    fn totals_object(&self, elapsed: Duration) -> Value {
+        let accepted = self.total.stored;
+        let stored = if self.options.dry_run { 0 } else { accepted };
+        json!({
+            "stored": stored,
+            "accepted": accepted,
+            "existing": self.total.existing,
+            "expired": self.total.expired,
+            "refused": self.refused,
+            "through": self.through,
+            "elapsed_ms": elapsed.as_millis() as u64,
+            "dry_run": self.options.dry_run,
+        })
+    }
+
+    /// Returns a line such as "7 stored, 2 expired, in 0.3 s".
+    fn totals_text(&self, elapsed: Duration) -> String {
+        let mut text = if self.options.dry_run {
+            format!("{} could be stored", self.total.stored)
+        } else {
+            format!("{} stored", self.total.stored)
         };
-        for (count, what) in [
-            (existing, "there already"),
-            (expired, "expired"),
+        for (count, label) in [
+            (self.total.existing, "there already"),
+            (self.total.expired, "expired"),
             (self.refused, "refused"),
         ] {
             if count > 0 {
-                text.push_str(&format!(", {count} {what}"));
+                text.push_str(&format!(", {count} {label}"));
             }
         }
-        output::line(format!("{text}, in {:.1} s", elapsed.as_secs_f64()))
+        format!("{text}, in {:.1} s", elapsed.as_secs_f64())
     }
+}
+
+fn bar_style() -> ProgressStyle {
+    ProgressStyle::with_template("{wide_bar} {percent} %, {eta} left, {msg}")
+        .unwrap_or_else(|_| ProgressStyle::default_bar())
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::keys::Pair;
 use super::lines::Lines;
-use super::source::{Entry, Source};
+use super::source::{Entry, Progress, Source};
 use crate::arguments::Notation;
 
 pub(super) struct TabSeparated {
@@ -30,18 +30,20 @@ impl Source for TabSeparated {
     }
 
     fn next(&mut self) -> Result<Option<Entry<Pair>>, String> {
-        Ok(self.lines.next()?.map(|(number, line)| {
-            let content = line.and_then(|line| pair(line, self.notation));
-            Entry { number, content }
-        }))
+        let Some((number, line)) = self.lines.next()? else {
+            return Ok(None);
+        };
+        let content = line.and_then(|line| parse_pair(line, self.notation));
+        Ok(Some(Entry { number, content }))
     }
 
-    fn progress(&self) -> (u64, Option<u64>) {
+    fn progress(&self) -> Progress {
         self.lines.progress()
     }
 }
 
-fn pair(mut line: Vec<u8>, notation: Notation) -> Result<Pair, String> {
+/// Splits a line at its first tab, and decodes the key and the value.
+fn parse_pair(mut line: Vec<u8>, notation: Notation) -> Result<Pair, String> {
     let Some(tab) = line.iter().position(|byte| *byte == b'\t') else {
         let hint = match notation {
             Notation::Plain => {
@@ -52,70 +54,81 @@ fn pair(mut line: Vec<u8>, notation: Notation) -> Result<Pair, String> {
         };
         return Err(format!("has no tab between a key and a value{hint}"));
     };
-    let value = line.split_off(tab + 1);
-    line.pop();
-    let decoded = |name: &str, bytes: Vec<u8>| match notation {
-        Notation::Plain => Ok(bytes),
-        Notation::Escaped => unescaped(&bytes).map_err(|problem| format!("{name}: {problem}")),
-        Notation::Hex => from_hex(&bytes).map_err(|problem| format!("{name}: {problem}")),
-    };
+    let encoded_value = line.split_off(tab + 1);
+    line.truncate(tab);
+
+    let key = decode(line, notation).map_err(|problem| format!("key: {problem}"))?;
+    let value = decode(encoded_value, notation).map_err(|problem| format!("value: {problem}"))?;
     Ok(Pair {
-        key: decoded("key", line)?.into(),
-        value: decoded("value", value)?.into(),
+        key: key.into(),
+        value: value.into(),
         ..Pair::default()
     })
 }
 
-fn unescaped(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut rest = bytes;
-    while let Some((byte, behind)) = rest.split_first() {
-        rest = behind;
-        if *byte != b'\\' {
-            out.push(*byte);
-            continue;
-        }
-        let (letter, behind) = rest.split_first().ok_or("ends with a single \\")?;
-        rest = behind;
-        out.push(match letter {
-            b't' => b'\t',
-            b'n' => b'\n',
-            b'r' => b'\r',
-            b'0' => 0,
-            b'\\' => b'\\',
-            b'x' => {
-                let digits = rest.split_off(..2).ok_or("\\x needs two digits")?;
-                from_hex(digits)?[0]
-            }
-            other => {
-                return Err(format!(
-                    "\\{} is none of \\t \\n \\r \\0 \\\\ \\xFF",
-                    other.escape_ascii()
-                ));
-            }
-        });
+fn decode(text: Vec<u8>, notation: Notation) -> Result<Vec<u8>, String> {
+    match notation {
+        Notation::Plain => Ok(text),
+        Notation::Escaped => unescape(&text),
+        Notation::Hex => from_hex(&text),
     }
-    Ok(out)
+}
+
+fn unescape(mut text: &[u8]) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::with_capacity(text.len());
+    while let Some(&byte) = text.split_off_first() {
+        if byte == b'\\' {
+            bytes.push(take_escape(&mut text)?);
+        } else {
+            bytes.push(byte);
+        }
+    }
+    Ok(bytes)
+}
+
+/// Removes the escape that follows a backslash from the text, and returns the byte it stands for.
+fn take_escape(text: &mut &[u8]) -> Result<u8, String> {
+    let letter = text.split_off_first().ok_or("ends with a single \\")?;
+    match letter {
+        b't' => Ok(b'\t'),
+        b'n' => Ok(b'\n'),
+        b'r' => Ok(b'\r'),
+        b'0' => Ok(0),
+        b'\\' => Ok(b'\\'),
+        b'x' => {
+            let digits = text.split_off(..2).ok_or("\\x needs two digits")?;
+            Ok(from_hex(digits)?[0])
+        }
+        other => Err(format!(
+            "\\{} is none of \\t \\n \\r \\0 \\\\ \\xFF",
+            other.escape_ascii()
+        )),
+    }
 }
 
 /// Decodes bytes that are written as two hexadecimal digits each, with any number of spaces between
 /// them.
 fn from_hex(text: &[u8]) -> Result<Vec<u8>, String> {
-    let mut out = Vec::with_capacity(text.len() / 2);
-    for run in text.split(|byte| *byte == b' ') {
-        let pairs = run.chunks_exact(2);
+    let mut bytes = Vec::with_capacity(text.len() / 2);
+    for word in text.split(|byte| *byte == b' ') {
+        let pairs = word.chunks_exact(2);
         if !pairs.remainder().is_empty() {
             return Err("has an odd number of hexadecimal digits".to_owned());
         }
         for pair in pairs {
-            let digit = |byte: u8| {
-                let digit = char::from(byte).to_digit(16);
-                digit.ok_or_else(|| format!("{} is no hexadecimal digit", byte.escape_ascii()))
-            };
-            out.push((digit(pair[0])? * 16 + digit(pair[1])?) as u8);
+            let high = hex_digit(pair[0])?;
+            let low = hex_digit(pair[1])?;
+            bytes.push(high * 16 + low);
         }
     }
-    Ok(out)
+    Ok(bytes)
+}
+
+fn hex_digit(byte: u8) -> Result<u8, String> {
+    match char::from(byte).to_digit(16) {
+        Some(digit) => Ok(digit as u8),
+        None => Err(format!("{} is no hexadecimal digit", byte.escape_ascii())),
+    }
 }
 
 #[cfg(test)]
@@ -124,7 +137,7 @@ mod tests {
     use super::*;
 
     fn read(line: &[u8], notation: Notation) -> Result<(Vec<u8>, Vec<u8>), String> {
-        pair(line.to_vec(), notation).map(|pair| (pair.key.to_vec(), pair.value.to_vec()))
+        parse_pair(line.to_vec(), notation).map(|pair| (pair.key.to_vec(), pair.value.to_vec()))
     }
 
     #[test]

@@ -4,7 +4,8 @@ use std::thread;
 
 use tokio::sync::mpsc;
 
-use super::source::{Content as _, Refusal, Source};
+use super::source::{Content as _, Progress, Refusal, Source};
+use crate::arguments::ImportOptions;
 use crate::failure::CommandError;
 
 /// A window ends when it has this many entries, or when their contents have this many bytes.
@@ -21,26 +22,36 @@ pub(super) struct Window<T> {
     /// The number of the last entry that was read.
     pub(super) through: u64,
     /// The source's progress after this window.
-    pub(super) progress: (u64, Option<u64>),
-    /// Set only in the last window. An error means that the source could not be read to its end.
-    pub(super) end: Option<Result<(), String>>,
+    pub(super) progress: Progress,
+    pub(super) source_state: SourceState,
 }
 
-/// Starts a thread that reads the entries after number `skip`. Without `keep_going`, an entry that
-/// cannot be read ends its window.
+/// The state of a source after a window.
+pub(super) enum SourceState {
+    /// Another window follows.
+    Open,
+    /// The source was read to its end.
+    Ended,
+    /// The source could not be read to its end, for this reason.
+    Failed(String),
+}
+
+/// Starts a thread that reads the entries after number `options.skip`, and sends them in windows.
 pub(super) fn read<S: Source>(
     mut source: S,
-    skip: u64,
-    keep_going: bool,
+    options: ImportOptions,
 ) -> mpsc::Receiver<Window<S::Content>> {
-    let (windows, receiver) = mpsc::channel(WINDOWS_AHEAD);
+    let (sender, receiver) = mpsc::channel(WINDOWS_AHEAD);
     // Nothing waits for this thread to end, since it may wait for standard input forever.
     thread::spawn(move || {
-        let mut through = skip;
+        let mut through = options.skip;
         loop {
-            let window = window(&mut source, &mut through, keep_going);
-            let ended = window.end.is_some();
-            if windows.blocking_send(window).is_err() || ended {
+            let window = read_window(&mut source, through, options);
+            through = window.through;
+            let is_last = !matches!(window.source_state, SourceState::Open);
+
+            let import_has_ended = sender.blocking_send(window).is_err();
+            if import_has_ended || is_last {
                 return;
             }
         }
@@ -48,20 +59,27 @@ pub(super) fn read<S: Source>(
     receiver
 }
 
-fn window<S: Source>(source: &mut S, through: &mut u64, keep_going: bool) -> Window<S::Content> {
+/// Reads the next window, and skips the entries up to number `through`. Without `--keep-going`, an
+/// entry that cannot be read ends the window, since the import stops there.
+fn read_window<S: Source>(
+    source: &mut S,
+    mut through: u64,
+    options: ImportOptions,
+) -> Window<S::Content> {
     let mut entries = Vec::new();
     let mut refused = Vec::new();
     let mut bytes = 0;
-    let end = loop {
+    let source_state = loop {
         let entry = match source.next() {
             Ok(Some(entry)) => entry,
-            Ok(None) => break Some(Ok(())),
-            Err(problem) => break Some(Err(problem)),
+            Ok(None) => break SourceState::Ended,
+            Err(problem) => break SourceState::Failed(problem),
         };
-        if entry.number <= *through {
+        if entry.number <= through {
             continue;
         }
-        *through = entry.number;
+        through = entry.number;
+
         match entry.content {
             Ok(content) => {
                 bytes += content.bytes();
@@ -73,20 +91,23 @@ fn window<S: Source>(source: &mut S, through: &mut u64, keep_going: bool) -> Win
                     name: None,
                     problem: CommandError::local(problem),
                 });
-                if !keep_going {
-                    break None;
+                if !options.keep_going {
+                    break SourceState::Open;
                 }
             }
         }
-        if bytes >= WINDOW_BYTES || entries.len() + refused.len() >= WINDOW_ENTRIES {
-            break None;
+
+        let is_full = bytes >= WINDOW_BYTES || entries.len() + refused.len() >= WINDOW_ENTRIES;
+        if is_full {
+            break SourceState::Open;
         }
     };
+
     Window {
         entries,
         refused,
-        through: *through,
+        through,
         progress: source.progress(),
-        end,
+        source_state,
     }
 }

@@ -28,6 +28,7 @@ impl Connection {
         let mut connection = Connection(cirrus_redis_client::Connection::new(stream));
 
         if let Some(password) = password(url) {
+            // Without a user, the command is `AUTH password`.
             let user: Vec<u8> = percent_decode_str(url.username()).collect();
             let mut words = vec![b"AUTH".to_vec(), user, password];
             words.retain(|word| !word.is_empty());
@@ -50,7 +51,7 @@ impl Connection {
         }
     }
 
-    /// Fails if the reply is an error.
+    /// Sends a command, and returns its reply. Fails if the reply is an error.
     pub(super) fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Result<Reply> {
         self.send(&request::to_bytes(words))?;
         match self.read()? {
@@ -61,6 +62,7 @@ impl Connection {
 }
 
 fn connect(url: &Url) -> Result<Box<dyn Stream>> {
+    // A URL has brackets around an IPv6 address.
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     let port = url.port().unwrap_or(DEFAULT_PORT);
     let socket =

@@ -8,178 +8,224 @@ use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use cirrus_proto::routing::key_of_user;
 use cirrus_redis_commands::{Reply, names, request};
+use reqwest::Url;
 
 use self::connection::Connection;
 use super::collections::Collection;
 use super::everything::Item;
 use super::keys::Pair;
-use super::source::{Entry, Source};
+use super::source::{Entry, Progress, Source};
 use crate::collection_dump::dump;
 use crate::moments::now_ms;
 
+/// The cursor with which SCAN begins, and which it returns at the end.
+const START_CURSOR: &str = "0";
+/// About how many keys each step of SCAN returns.
+const SCAN_COUNT: &str = "200";
+/// The reply to PTTL for a key that does not exist.
+const PTTL_NO_KEY: i64 = -2;
+/// The reply to TYPE for a key that is no collection.
+const STRING_TYPE: &str = "string";
+
 pub(super) struct Redis {
     connection: Connection,
-    /// Those that have not been begun, each with the prefix that its keys get.
-    databases: VecDeque<(i64, Bytes)>,
+    /// The databases whose scans have not begun.
+    waiting_databases: VecDeque<Database>,
+    /// The prefix that the keys of the selected database get in Cirrus.
     prefix: Bytes,
-    /// `None` between databases.
+    /// Where the scan of the selected database goes on; `None` between databases.
     cursor: Option<Bytes>,
-    /// The keys of the last step with their types. Only a string has its value already.
-    found: VecDeque<(String, Pair)>,
-    count: u64,
-    total: u64,
+    /// The keys of the scan's last step that have not been returned yet.
+    scanned_keys: VecDeque<ScannedKey>,
+    /// The number of the last entry.
+    number: u64,
+    /// The number of keys that Redis reported at the start.
+    expected_keys: u64,
+}
+
+/// One of Redis's numbered databases.
+struct Database {
+    index: i64,
+    /// The prefix that its keys get in Cirrus.
+    prefix: Bytes,
+}
+
+struct ScannedKey {
+    /// The reply to TYPE.
+    value_type: String,
+    /// The key has no prefix yet. Only a string has its value already.
+    pair: Pair,
 }
 
 impl Redis {
+    /// Connects, and chooses the databases to read: the one in the URL, or else all that have keys.
+    /// With a `user`, the keys are given to that user.
     pub(super) fn open(url: &str, user: Option<&str>) -> Result<Redis> {
-        // No message repeats the URL, which may have a password.
-        let url = reqwest::Url::parse(url)
-            .ok()
-            .filter(|url| matches!(url.scheme(), "redis" | "rediss"));
-        let url = url.context(
-            "URL: must be redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss:// for TLS",
-        )?;
-        let only = Some(url.path().trim_matches('/')).filter(|path| !path.is_empty());
-        let only: Option<i64> = only
-            .map(str::parse)
-            .transpose()
-            .context("URL: its path must be the number of a database")?;
-        ensure!(
-            user.is_none_or(|user| !user.is_empty() && !user.contains('}')),
-            "--user: must be a name without a }}"
-        );
+        let url = parse_url(url)?;
+        let named_index = database_in_url(&url)?;
+        if let Some(user) = user {
+            // The name becomes a hash tag, which ends at the first closing brace.
+            ensure!(
+                !user.is_empty() && !user.contains('}'),
+                "--user: must be a name without a }}"
+            );
+        }
+
         let mut connection = Connection::open(&url)?;
-        let info = String::from_utf8_lossy(&connection.call(&["INFO"])?.word().unwrap_or_default())
-            .into_owned();
-        ensure!(
-            only.is_some() || info.contains("# Keyspace"),
-            "the server does not list its databases: name one in the URL"
-        );
-        let size = |line: &str| {
-            let (index, count) = line
-                .strip_prefix("db")?
-                .split(',')
-                .next()?
-                .split_once(":keys=")?;
-            index
-                .parse::<i64>()
-                .ok()
-                .zip(count.parse::<u64>().ok())
-                .filter(|(index, _)| only.is_none_or(|only| only == *index))
-        };
-        let (listed, sizes): (Vec<_>, Vec<_>) = info.lines().filter_map(size).unzip();
-        let indexes = only.map_or(listed, |only| vec![only]);
-        ensure!(
-            user.is_none() || indexes.len() <= 1,
-            "--user: the server has the databases {indexes:?}; name one in the URL"
-        );
-        let prefix = |index| match user {
-            Some(user) => Ok(key_of_user(user.as_bytes()).into()),
-            None if info.contains("cluster_enabled:1") => Ok(Bytes::new()),
-            None if index < names::DATABASES => Ok(names::database_prefix(index)),
-            None => {
-                bail!(
-                    "Cirrus has only {} databases: import database {index} by itself, with --user",
-                    names::DATABASES
-                )
+        let info_bytes = connection.call(&["INFO"])?.word().unwrap_or_default();
+        let info = String::from_utf8_lossy(&info_bytes);
+
+        let mut sizes: Vec<DatabaseSize> = info.lines().filter_map(DatabaseSize::parse).collect();
+        let indexes = match named_index {
+            Some(index) => {
+                sizes.retain(|size| size.index == index);
+                vec![index]
             }
+            None if info.contains("# Keyspace") => sizes.iter().map(|size| size.index).collect(),
+            None => bail!("the server does not list its databases: name one in the URL"),
         };
-        let databases = indexes
-            .into_iter()
-            .map(|index| Ok((index, prefix(index)?)))
-            .collect::<Result<_>>()?;
+
         Ok(Redis {
             connection,
-            databases,
+            waiting_databases: assign_prefixes(indexes, user, &info)?,
             prefix: Bytes::new(),
             cursor: None,
-            found: VecDeque::new(),
-            count: 0,
-            total: sizes.iter().sum(),
+            scanned_keys: VecDeque::new(),
+            number: 0,
+            expected_keys: sizes.iter().map(|size| size.keys).sum(),
         })
     }
 
+    /// Returns the next key of any database, or `None` after the last one.
+    fn next_key(&mut self) -> Result<Option<ScannedKey>> {
+        loop {
+            if let Some(scanned) = self.scanned_keys.pop_front() {
+                return Ok(Some(scanned));
+            }
+            if let Some(cursor) = self.cursor.take() {
+                self.scan(cursor)?;
+                continue;
+            }
+
+            let Some(Database { index, prefix }) = self.waiting_databases.pop_front() else {
+                return Ok(None);
+            };
+            self.connection.call(&["SELECT", &index.to_string()])?;
+            self.prefix = prefix;
+            self.cursor = Some(START_CURSOR.into());
+        }
+    }
+
+    /// Takes one step of the scan, and queues the keys that it finds.
     fn scan(&mut self, cursor: Bytes) -> Result<()> {
-        let step = self
-            .connection
-            .call(&["SCAN".into(), cursor, "COUNT".into(), "200".into()])?;
-        let [next, keys] = step.elements() else {
+        let command = ["SCAN".into(), cursor, "COUNT".into(), SCAN_COUNT.into()];
+        let reply = self.connection.call(&command)?;
+        let [next_cursor, found] = reply.elements() else {
             bail!("the reply to SCAN is malformed")
         };
-        let keys = Vec::from_iter(keys.elements().iter().filter_map(Reply::word));
-        let commands = keys.iter().flat_map(|key| {
-            ["TYPE", "GET", "PTTL"].map(|name| request::to_bytes(&[name.as_bytes(), key]))
-        });
-        self.connection.send(&Vec::from_iter(commands).concat())?;
+        let keys: Vec<Bytes> = found.elements().iter().filter_map(Reply::word).collect();
+
+        self.ask_about(&keys)?;
         for key in keys {
-            let (value_type, value, ttl_ms) = match [
-                self.connection.read()?,
-                self.connection.read()?,
-                self.connection.read()?,
-            ] {
-                // It has expired, or was deleted.
-                [_, Reply::Null, _] | [_, _, Reply::Integer(-2)] => continue,
-                [_, Reply::Bulk(value), Reply::Integer(ttl_ms)] => {
-                    ("string".to_owned(), value, ttl_ms)
-                }
-                [Reply::Status(name), _, Reply::Integer(ttl_ms)] if name != "string" => {
-                    (name.escape_ascii().to_string(), Bytes::new(), ttl_ms)
-                }
-                other => bail!(
-                    "key {}: TYPE, GET and PTTL gave {other:?}",
-                    key.escape_ascii()
-                ),
-            };
-            let expires_at_ms = u64::try_from(ttl_ms).map_or(0, |ttl_ms| now_ms() + ttl_ms);
-            self.found.push_back((
-                value_type,
-                Pair {
-                    key,
-                    value,
-                    flags: 0,
-                    expires_at_ms,
-                },
-            ));
+            if let Some(scanned) = self.read_replies_about(key)? {
+                self.scanned_keys.push_back(scanned);
+            }
         }
-        self.cursor = next.word().filter(|next| next != "0");
+
+        self.cursor = next_cursor.word().filter(|cursor| cursor != START_CURSOR);
         Ok(())
     }
 
-    fn next_item(&mut self) -> Result<Option<Result<Item, String>>> {
-        let (value_type, pair) = loop {
-            if let Some(found) = self.found.pop_front() {
-                break found;
-            } else if let Some(cursor) = self.cursor.take() {
-                self.scan(cursor)?;
-            } else {
-                let Some((index, prefix)) = self.databases.pop_front() else {
-                    return Ok(None);
-                };
-                self.connection.call(&["SELECT", &index.to_string()])?;
-                self.prefix = prefix;
-                self.cursor = Some("0".into());
+    /// Sends TYPE, GET and PTTL for all keys at once, so that they take one round trip.
+    fn ask_about(&mut self, keys: &[Bytes]) -> Result<()> {
+        let mut commands = Vec::new();
+        for key in keys {
+            for name in ["TYPE", "GET", "PTTL"] {
+                commands.extend_from_slice(&request::to_bytes(&[name.as_bytes(), &key[..]]));
             }
-        };
-        let key = names::stored(&self.prefix, &pair.key);
-        let mut is_broken = false;
-        if value_type == "string" {
-            return Ok(Some(Ok(Item::Key(Pair { key, ..pair }))));
         }
+        self.connection.send(&commands)
+    }
+
+    /// Reads the replies to TYPE, GET and PTTL for a key. Returns `None` if the key has expired or
+    /// was deleted since SCAN found it.
+    fn read_replies_about(&mut self, key: Bytes) -> Result<Option<ScannedKey>> {
+        let type_reply = self.connection.read()?;
+        let get_reply = self.connection.read()?;
+        let pttl_reply = self.connection.read()?;
+
+        let (value_type, value, ttl_ms) = match [type_reply, get_reply, pttl_reply] {
+            [_, Reply::Null, _] | [_, _, Reply::Integer(PTTL_NO_KEY)] => return Ok(None),
+            [_, Reply::Bulk(value), Reply::Integer(ttl_ms)] => {
+                (STRING_TYPE.to_owned(), value, ttl_ms)
+            }
+            // GET fails for a collection, whose elements are read later.
+            [Reply::Status(name), _, Reply::Integer(ttl_ms)] if name != STRING_TYPE => {
+                (name.escape_ascii().to_string(), Bytes::new(), ttl_ms)
+            }
+            other => bail!(
+                "key {}: TYPE, GET and PTTL gave {other:?}",
+                key.escape_ascii()
+            ),
+        };
+
+        // For a key that never expires, PTTL returns -1, and a pair has 0.
+        let expires_at_ms = match u64::try_from(ttl_ms) {
+            Ok(ttl_ms) => now_ms() + ttl_ms,
+            Err(_) => 0,
+        };
+        let pair = Pair {
+            key,
+            value,
+            flags: 0,
+            expires_at_ms,
+        };
+        Ok(Some(ScannedKey { value_type, pair }))
+    }
+
+    /// Returns the entry for the next key, or `None` after the last one. Fails if no further key
+    /// can be read.
+    fn next_entry(&mut self) -> Result<Option<Entry<Item>>> {
+        let Some(ScannedKey { value_type, pair }) = self.next_key()? else {
+            return Ok(None);
+        };
+
+        let content = if value_type == STRING_TYPE {
+            let key = names::stored(&self.prefix, &pair.key);
+            Ok(Item::Key(Pair { key, ..pair }))
+        } else {
+            self.read_collection(&pair, &value_type)?
+        };
+        Ok(Some(Entry {
+            number: self.number,
+            content,
+        }))
+    }
+
+    /// Reads the elements of a collection. The outer error means that the connection is broken. The
+    /// inner one concerns only this key, so the import can go on.
+    fn read_collection(&mut self, pair: &Pair, value_type: &str) -> Result<Result<Item, String>> {
+        let mut is_connection_broken = false;
         let ask = async |command: Bytes| {
-            self.connection
-                .send(&command)
-                .and_then(|()| self.connection.read())
-                .inspect_err(|_| is_broken = true)
+            let sent = self.connection.send(&command);
+            let reply = sent.and_then(|()| self.connection.read());
+            is_connection_broken |= reply.is_err();
+            reply
         };
-        match futures::executor::block_on(dump(&pair.key, &value_type, ask)) {
-            Ok(commands) => Ok(Some(Ok(Item::Collection(Collection {
-                key,
-                expires_at_ms: pair.expires_at_ms,
-                commands,
-            })))),
-            Err(error) if is_broken => Err(error),
-            Err(error) => Ok(Some(Err(format!("{}: {error}", pair.key.escape_ascii())))),
-        }
+        // `dump` is async for the sake of `cirrus export`. Here, each command blocks this thread.
+        let dumped = futures::executor::block_on(dump(&pair.key, value_type, ask));
+
+        let commands = match dumped {
+            Ok(commands) => commands,
+            Err(error) if is_connection_broken => return Err(error),
+            Err(error) => return Ok(Err(format!("{}: {error}", pair.key.escape_ascii()))),
+        };
+        let collection = Collection {
+            key: names::stored(&self.prefix, &pair.key),
+            expires_at_ms: pair.expires_at_ms,
+            commands,
+        };
+        Ok(Ok(Item::Collection(collection)))
     }
 }
 
@@ -192,17 +238,84 @@ impl Source for Redis {
     }
 
     fn next(&mut self) -> Result<Option<Entry<Item>>, String> {
-        self.count += 1;
-        Ok(self
-            .next_item()
-            .map_err(|error| format!("{error:#}"))?
-            .map(|content| Entry {
-                number: self.count,
-                content,
-            }))
+        self.number += 1;
+        self.next_entry().map_err(|error| format!("{error:#}"))
     }
 
-    fn progress(&self) -> (u64, Option<u64>) {
-        (self.count, Some(self.total.max(self.count)))
+    fn progress(&self) -> Progress {
+        Progress {
+            position: self.number,
+            // Redis may have gained keys since the start, and SCAN may repeat some.
+            total: Some(self.expected_keys.max(self.number)),
+        }
     }
+}
+
+/// Parses the URL of a Redis. The error does not repeat the URL, which may have a password.
+fn parse_url(text: &str) -> Result<Url> {
+    match Url::parse(text) {
+        Ok(url) if matches!(url.scheme(), "redis" | "rediss") => Ok(url),
+        _ => bail!(
+            "URL: must be redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss:// for TLS"
+        ),
+    }
+}
+
+/// Returns the index of the database that the URL's path names, if it has a path.
+fn database_in_url(url: &Url) -> Result<Option<i64>> {
+    let path = url.path().trim_matches('/');
+    if path.is_empty() {
+        return Ok(None);
+    }
+    let index = path
+        .parse::<i64>()
+        .context("URL: its path must be the number of a database")?;
+    Ok(Some(index))
+}
+
+/// What the reply to INFO says about a database.
+struct DatabaseSize {
+    index: i64,
+    keys: u64,
+}
+
+impl DatabaseSize {
+    /// Parses a line such as `db0:keys=17,expires=2,avg_ttl=0`. Returns `None` for other lines.
+    fn parse(line: &str) -> Option<DatabaseSize> {
+        let first_field = line.strip_prefix("db")?.split(',').next()?;
+        let (index, keys) = first_field.split_once(":keys=")?;
+        Some(DatabaseSize {
+            index: index.parse().ok()?,
+            keys: keys.parse().ok()?,
+        })
+    }
+}
+
+/// Chooses the prefix that the keys of each database get in Cirrus. `info` is the reply to INFO.
+fn assign_prefixes(
+    indexes: Vec<i64>,
+    user: Option<&str>,
+    info: &str,
+) -> Result<VecDeque<Database>> {
+    // Under one prefix, the keys of several databases would overwrite each other.
+    if user.is_some() && indexes.len() > 1 {
+        bail!("--user: the server has the databases {indexes:?}; name one in the URL");
+    }
+
+    let is_redis_cluster = info.contains("cluster_enabled:1");
+    let mut databases = VecDeque::new();
+    for index in indexes {
+        let prefix = match user {
+            Some(user) => Bytes::from(key_of_user(user.as_bytes())),
+            // The keys of a Redis Cluster keep their own hash tags, which a prefix would override.
+            None if is_redis_cluster => Bytes::new(),
+            None if index < names::DATABASES => names::database_prefix(index),
+            None => bail!(
+                "Cirrus has only {} databases: import database {index} by itself, with --user",
+                names::DATABASES
+            ),
+        };
+        databases.push_back(Database { index, prefix });
+    }
+    Ok(databases)
 }

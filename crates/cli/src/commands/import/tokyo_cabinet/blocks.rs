@@ -43,8 +43,9 @@ impl Blocks {
             return Err("is no file; Tokyo Cabinet's cannot be read from a pipe".to_owned());
         }
         let blocks = Blocks::new(Box::new(file), metadata.len())?;
+
         let log = transaction_log(path);
-        if std::fs::metadata(&log).is_ok_and(|log| log.len() > 0) {
+        if std::fs::metadata(&log).is_ok_and(|metadata| metadata.len() > 0) {
             return Err(format!(
                 "has an unfinished transaction in {}; open it with its server once",
                 log.display()
@@ -60,18 +61,22 @@ impl Blocks {
                 "has {actual_bytes} bytes, fewer than the header of a file of Tokyo Cabinet"
             ));
         }
+
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, contents);
-        let mut header = [0; HEADER_BYTES];
+        let mut header_bytes = [0; HEADER_BYTES];
         reader
-            .read_exact(&mut header)
+            .read_exact(&mut header_bytes)
             .map_err(|error| error.to_string())?;
-        let header = Header::parse(&header, actual_bytes)?;
+        let header = Header::parse(&header_bytes, actual_bytes)?;
+
+        // The index lies between the header and the first block, and is not needed.
+        let index_bytes = header.first_block - HEADER_BYTES as u64;
         let mut blocks = Blocks {
             reader,
             offset: HEADER_BYTES as u64,
             header,
         };
-        blocks.pass(blocks.header.first_block - HEADER_BYTES as u64)?;
+        blocks.skip(index_bytes)?;
         Ok(blocks)
     }
 
@@ -87,32 +92,37 @@ impl Blocks {
             let damaged = |problem: String| format!("is damaged at byte {start}: {problem}");
             match self.byte().map_err(damaged)? {
                 RECORD => return self.record(start).map(Some).map_err(damaged),
-                FREE => {
-                    let size = u64::from(u32::from_le_bytes(self.number().map_err(damaged)?));
-                    let rest = size.checked_sub(FREE_HEAD_BYTES);
-                    let rest =
-                        rest.ok_or_else(|| damaged(format!("a free block of {size} bytes")))?;
-                    self.pass(rest).map_err(damaged)?;
-                }
+                FREE => self.skip_free_block().map_err(damaged)?,
                 other => return Err(damaged(format!("no block begins with {other:#04x}"))),
             }
         }
         Ok(None)
     }
 
-    /// Reads the rest of a record, after its first byte.
+    /// Skips the rest of a free block, after its first byte.
+    fn skip_free_block(&mut self) -> Result<(), String> {
+        let block_bytes = u64::from(u32::from_le_bytes(self.number()?));
+        if block_bytes < FREE_HEAD_BYTES {
+            return Err(format!("a free block of {block_bytes} bytes"));
+        }
+        self.skip(block_bytes - FREE_HEAD_BYTES)
+    }
+
+    /// Reads the rest of the record that begins at `offset`, after its first byte.
     fn record(&mut self, offset: u64) -> Result<Block, String> {
         // Skip a byte of the key's hash, and the links to two other records.
-        self.pass(1 + 2 * self.header.link_bytes)?;
-        let padding = u64::from(u16::from_le_bytes(self.number()?));
+        self.skip(1 + 2 * self.header.link_bytes)?;
+        let padding_bytes = u64::from(u16::from_le_bytes(self.number()?));
         let key_bytes = variable_number(|| self.byte())?;
         let value_bytes = variable_number(|| self.byte())?;
-        let contents = key_bytes.saturating_add(value_bytes);
-        self.require(contents.saturating_add(padding))?;
-        if contents > ENTRY_BYTES_MAX {
-            self.pass(contents + padding)?;
+
+        // In a damaged file, the sizes can be any numbers.
+        let pair_bytes = key_bytes.saturating_add(value_bytes);
+        self.require(pair_bytes.saturating_add(padding_bytes))?;
+        if pair_bytes > ENTRY_BYTES_MAX {
+            self.skip(pair_bytes + padding_bytes)?;
             let problem = format!(
-                "the record at byte {offset} has {contents} bytes, above the limit of \
+                "the record at byte {offset} has {pair_bytes} bytes, above the limit of \
                  {ENTRY_BYTES_MAX}"
             );
             return Ok(Block {
@@ -121,11 +131,13 @@ impl Blocks {
                 value: Err(problem),
             });
         }
+
         let key = self.bytes(key_bytes)?;
-        let value = self.bytes(value_bytes)?;
-        self.pass(padding)?;
-        let named = |problem| format!("key {}: {problem}", crate::output::cell(&key));
-        let value = self.header.codec.decode(value).map_err(named);
+        let stored_value = self.bytes(value_bytes)?;
+        self.skip(padding_bytes)?;
+
+        let with_key = |problem| format!("key {}: {problem}", crate::output::cell(&key));
+        let value = self.header.codec.decode(stored_value).map_err(with_key);
         Ok(Block { offset, key, value })
     }
 
@@ -133,15 +145,15 @@ impl Blocks {
     fn require(&self, bytes: u64) -> Result<(), String> {
         let offset = self.offset;
         let end = self.header.file_bytes;
-        match bytes <= end - offset {
-            true => Ok(()),
-            false => Err(format!(
+        if bytes > end - offset {
+            return Err(format!(
                 "{bytes} bytes should follow byte {offset}, but the file ends at byte {end}"
-            )),
+            ));
         }
+        Ok(())
     }
 
-    fn pass(&mut self, bytes: u64) -> Result<(), String> {
+    fn skip(&mut self, bytes: u64) -> Result<(), String> {
         self.require(bytes)?;
         let forward = i64::try_from(bytes).map_err(|error| error.to_string())?;
         self.reader

@@ -30,31 +30,37 @@ impl Codec {
                  `{manager} optimize -tl FILE` rewrites it without"
             ));
         }
-        Ok(match options {
-            options if options & DEFLATE != 0 => Codec::Deflate,
-            options if options & BZIP2 != 0 => Codec::Bzip2,
-            _ => Codec::Plain,
-        })
+        if options & DEFLATE != 0 {
+            Ok(Codec::Deflate)
+        } else if options & BZIP2 != 0 {
+            Ok(Codec::Bzip2)
+        } else {
+            Ok(Codec::Plain)
+        }
     }
 
     pub(super) fn decode(self, value: Vec<u8>) -> Result<Vec<u8>, String> {
         match self {
             Codec::Plain => Ok(value),
-            Codec::Deflate => bounded(DeflateDecoder::new(&value[..])),
-            Codec::Bzip2 => bounded(BzDecoder::new(&value[..])),
+            Codec::Deflate => decompress(DeflateDecoder::new(&value[..])),
+            Codec::Bzip2 => decompress(BzDecoder::new(&value[..])),
         }
     }
 }
 
 /// Decompresses a value up to a maximum size, since a few compressed bytes can become gigabytes.
-fn bounded(decoder: impl Read) -> Result<Vec<u8>, String> {
+fn decompress(decoder: impl Read) -> Result<Vec<u8>, String> {
+    // One more byte than the maximum shows whether the value is larger.
     let mut value = Vec::new();
-    let read = decoder.take(ENTRY_BYTES_MAX + 1).read_to_end(&mut value);
-    read.map_err(|error| format!("the compressed value is damaged: {error}"))?;
-    match value.len() as u64 > ENTRY_BYTES_MAX {
-        true => Err(format!(
+    decoder
+        .take(ENTRY_BYTES_MAX + 1)
+        .read_to_end(&mut value)
+        .map_err(|error| format!("the compressed value is damaged: {error}"))?;
+
+    if value.len() as u64 > ENTRY_BYTES_MAX {
+        return Err(format!(
             "the compressed value has more than {ENTRY_BYTES_MAX} bytes"
-        )),
-        false => Ok(value),
+        ));
     }
+    Ok(value)
 }

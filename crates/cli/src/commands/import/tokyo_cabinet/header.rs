@@ -28,6 +28,40 @@ pub(super) enum Kind {
     Tree,
 }
 
+impl Kind {
+    /// Reads the header's byte for the kind of database. Fails for kinds that cannot be imported.
+    fn parse(byte: u8) -> Result<Kind, String> {
+        match byte {
+            0 => Ok(Kind::Hash),
+            1 => Ok(Kind::Tree),
+            2 => Err(
+                "is a fixed-length database (.tcf); `tcfmgr list -pv` prints it for `import tsv`"
+                    .to_owned(),
+            ),
+            3 => Err("is a table database (.tct), whose records are no plain values".to_owned()),
+            other => Err(format!(
+                "is damaged: byte {KIND_AT} is {other}, which is no kind of database"
+            )),
+        }
+    }
+
+    /// Returns the name of Tokyo Cabinet's tool for files of this kind.
+    fn manager(self) -> &'static str {
+        match self {
+            Kind::Hash => "tchmgr",
+            Kind::Tree => "tcbmgr",
+        }
+    }
+
+    /// Returns the offset of the field that counts the key-value pairs.
+    fn records_at(self) -> usize {
+        match self {
+            Kind::Hash => RECORDS_AT,
+            Kind::Tree => TREE_RECORDS_AT,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Header {
     pub(super) kind: Kind,
@@ -51,32 +85,10 @@ impl Header {
         if !bytes.starts_with(MAGIC) {
             return Err("is no file of Tokyo Cabinet".to_owned());
         }
-        let (kind, manager) = match bytes[KIND_AT] {
-            0 => (Kind::Hash, "tchmgr"),
-            1 => (Kind::Tree, "tcbmgr"),
-            2 => {
-                return Err(
-                    "is a fixed-length database (.tcf); `tcfmgr list -pv` prints it for `import \
-                     tsv`"
-                        .to_owned(),
-                );
-            }
-            3 => {
-                return Err(
-                    "is a table database (.tct), whose records are no plain values".to_owned(),
-                );
-            }
-            other => {
-                return Err(format!(
-                    "is damaged: byte {KIND_AT} is {other}, which is no kind of database"
-                ));
-            }
-        };
-        let little = u64::from_le_bytes(field(bytes, FILE_BYTES_AT));
-        let big = u64::from_be_bytes(field(bytes, FILE_BYTES_AT));
-        // In the wrong byte order, the file's size is a huge number, so the smaller number is
-        // right.
-        let big_endian = big < little;
+        let kind = Kind::parse(bytes[KIND_AT])?;
+        let manager = kind.manager();
+
+        let big_endian = is_big_endian(bytes);
         let number = |at| {
             let bytes = field(bytes, at);
             if big_endian {
@@ -85,6 +97,7 @@ impl Header {
                 u64::from_le_bytes(bytes)
             }
         };
+
         let file_bytes = number(FILE_BYTES_AT);
         let first_block = number(FIRST_BLOCK_AT);
         if file_bytes > actual_bytes {
@@ -103,23 +116,28 @@ impl Header {
                  crash, `{manager} optimize` repairs it"
             ));
         }
+
         let options = bytes[OPTIONS_AT];
         Ok(Header {
             kind,
             big_endian,
             codec: Codec::parse(options, manager)?,
             link_bytes: if options & LARGE == 0 { 4 } else { 8 },
-            records: number(if kind == Kind::Tree {
-                TREE_RECORDS_AT
-            } else {
-                RECORDS_AT
-            }),
+            records: number(kind.records_at()),
             first_block,
             file_bytes,
         })
     }
 }
 
+/// Finds the byte order of a file. In the wrong order, the file's size is a huge number, so the
+/// order that gives the smaller size is right.
+fn is_big_endian(bytes: &[u8; HEADER_BYTES]) -> bool {
+    let size = field(bytes, FILE_BYTES_AT);
+    u64::from_be_bytes(size) < u64::from_le_bytes(size)
+}
+
+/// Returns the eight bytes of the number at an offset.
 fn field(bytes: &[u8; HEADER_BYTES], at: usize) -> [u8; 8] {
     std::array::from_fn(|index| bytes[at + index])
 }

@@ -17,10 +17,10 @@ mod pages;
 use std::collections::VecDeque;
 use std::path::Path;
 
-use self::blocks::Blocks;
+use self::blocks::{Block, Blocks};
 use self::header::Kind;
 use super::keys::Pair;
-use super::source::{Entry, Source};
+use super::source::{Entry, Progress, Source};
 use crate::output::at;
 
 /// The records of a file.
@@ -41,10 +41,8 @@ impl TokyoCabinet {
 
     pub(super) fn in_memory(contents: Vec<u8>) -> Result<Self, String> {
         let bytes = contents.len() as u64;
-        Ok(Self::new(
-            String::new(),
-            Blocks::new(Box::new(std::io::Cursor::new(contents)), bytes)?,
-        ))
+        let blocks = Blocks::new(Box::new(std::io::Cursor::new(contents)), bytes)?;
+        Ok(Self::new(String::new(), blocks))
     }
 
     fn new(path: String, blocks: Blocks) -> Self {
@@ -56,7 +54,9 @@ impl TokyoCabinet {
         }
     }
 
-    fn record(&mut self) -> Result<Option<Result<Pair, String>>, String> {
+    /// Returns the next record, or `None` after the last one. The outer error means that the rest
+    /// of the file cannot be read. The inner one concerns only this record.
+    fn next_record(&mut self) -> Result<Option<Result<Pair, String>>, String> {
         loop {
             if let Some(record) = self.records.pop_front() {
                 return Ok(Some(record));
@@ -65,22 +65,24 @@ impl TokyoCabinet {
                 return Ok(None);
             };
             match self.blocks.header.kind {
-                Kind::Hash => {
-                    let pair = |value: Vec<u8>| Pair {
-                        key: block.key.into(),
-                        value: value.into(),
-                        ..Pair::default()
-                    };
-                    return Ok(Some(block.value.map(pair)));
-                }
-                Kind::Tree if pages::is_leaf(&block.key) => {
-                    let place = |problem| format!("the page at byte {}: {problem}", block.offset);
-                    let page = block.value.map_err(place)?;
-                    self.records = pages::records(&page).map_err(place)?;
-                }
+                Kind::Hash => return Ok(Some(hash_record(block))),
+                Kind::Tree if pages::is_leaf(&block.key) => self.records = leaf_records(block)?,
+                // The other pages of a tree contain no records.
                 Kind::Tree => {}
             }
         }
+    }
+
+    /// Checks, at the end of the file, that it had as many records as its header says.
+    fn check_record_count(&self) -> Result<(), String> {
+        let expected = self.blocks.header.records;
+        if self.number != expected {
+            return Err(format!(
+                "{}: is damaged: its header counts {expected} records, and there are {}",
+                self.path, self.number
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -92,28 +94,45 @@ impl Source for TokyoCabinet {
     }
 
     fn next(&mut self) -> Result<Option<Entry<Pair>>, String> {
-        match self
-            .record()
-            .map_err(|problem| format!("{}: {problem}", self.path))?
-        {
-            Some(content) => {
-                self.number += 1;
-                Ok(Some(Entry {
-                    number: self.number,
-                    content,
-                }))
-            }
-            None if self.number != self.blocks.header.records => Err(format!(
-                "{}: is damaged: its header counts {} records, and there are {}",
-                self.path, self.blocks.header.records, self.number
-            )),
-            None => Ok(None),
-        }
+        let record = self
+            .next_record()
+            .map_err(|problem| format!("{}: {problem}", self.path))?;
+        let Some(content) = record else {
+            self.check_record_count()?;
+            return Ok(None);
+        };
+
+        self.number += 1;
+        Ok(Some(Entry {
+            number: self.number,
+            content,
+        }))
     }
 
-    fn progress(&self) -> (u64, Option<u64>) {
-        (self.blocks.offset(), Some(self.blocks.header.file_bytes))
+    fn progress(&self) -> Progress {
+        Progress {
+            position: self.blocks.offset(),
+            total: Some(self.blocks.header.file_bytes),
+        }
     }
+}
+
+/// Returns the pair in a block of a hash database.
+fn hash_record(block: Block) -> Result<Pair, String> {
+    let value = block.value?;
+    Ok(Pair {
+        key: block.key.into(),
+        value: value.into(),
+        ..Pair::default()
+    })
+}
+
+/// Returns the records in a block that is a leaf of a B+ tree.
+fn leaf_records(block: Block) -> Result<VecDeque<Result<Pair, String>>, String> {
+    let offset = block.offset;
+    let with_offset = |problem: String| format!("the page at byte {offset}: {problem}");
+    let page = block.value.map_err(with_offset)?;
+    pages::records(&page).map_err(with_offset)
 }
 
 /// Reads a number with seven bits in each byte, the least significant bits first. All bytes except
@@ -122,8 +141,9 @@ fn variable_number(mut next: impl FnMut() -> Result<u8, String>) -> Result<u64, 
     let mut number = 0;
     for shift in (0..63).step_by(7) {
         let byte = next()?;
-        if byte < 0x80 {
-            return Ok(number | u64::from(byte) << shift);
+        let is_last = byte < 0x80;
+        if is_last {
+            return Ok(number | (u64::from(byte) << shift));
         }
         number |= u64::from(!byte) << shift;
     }

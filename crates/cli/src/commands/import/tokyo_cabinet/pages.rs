@@ -14,26 +14,27 @@ pub(super) fn is_leaf(key: &[u8]) -> bool {
 
 /// Returns the records of a leaf. A key may have several values. Tokyo Cabinet's `get` returns the
 /// first one, so this function returns an error for each further value.
-pub(super) fn records(page: &[u8]) -> Result<VecDeque<Result<Pair, String>>, String> {
-    let mut rest = page;
-    let mut records = VecDeque::new();
+pub(super) fn records(mut page: &[u8]) -> Result<VecDeque<Result<Pair, String>>, String> {
     // Skip the numbers of the pages before and after this one.
-    number(&mut rest)?;
-    number(&mut rest)?;
-    while !rest.is_empty() {
-        let key_bytes = number(&mut rest)?;
-        let value_bytes = number(&mut rest)?;
-        let more_values = number(&mut rest)?;
-        let key = bytes(&mut rest, key_bytes)?;
-        let value = bytes(&mut rest, value_bytes)?;
+    take_number(&mut page)?;
+    take_number(&mut page)?;
+
+    let mut records = VecDeque::new();
+    while !page.is_empty() {
+        let key_bytes = take_number(&mut page)?;
+        let value_bytes = take_number(&mut page)?;
+        let more_values = take_number(&mut page)?;
+        let key = take_bytes(&mut page, key_bytes)?;
+        let value = take_bytes(&mut page, value_bytes)?;
         records.push_back(Ok(Pair {
             key: key.to_vec().into(),
             value: value.to_vec().into(),
             ..Pair::default()
         }));
+
         for _ in 0..more_values {
-            let value_bytes = number(&mut rest)?;
-            bytes(&mut rest, value_bytes)?;
+            let skipped_bytes = take_number(&mut page)?;
+            take_bytes(&mut page, skipped_bytes)?;
             records.push_back(Err(format!(
                 "key {} has another value, and a key here has one",
                 cell(key)
@@ -43,18 +44,23 @@ pub(super) fn records(page: &[u8]) -> Result<VecDeque<Result<Pair, String>>, Str
     Ok(records)
 }
 
-fn number(rest: &mut &[u8]) -> Result<u64, String> {
-    variable_number(|| {
-        rest.split_off_first()
-            .copied()
-            .ok_or_else(|| "is damaged: it ends too early".to_owned())
+/// Removes a number from the beginning of the page.
+fn take_number(page: &mut &[u8]) -> Result<u64, String> {
+    variable_number(|| match page.split_off_first() {
+        Some(byte) => Ok(*byte),
+        None => Err("is damaged: it ends too early".to_owned()),
     })
 }
 
-fn bytes<'a>(rest: &mut &'a [u8], count: u64) -> Result<&'a [u8], String> {
-    let left = rest.len();
-    let found = usize::try_from(count)
-        .ok()
-        .and_then(|count| rest.split_off(..count));
-    found.ok_or_else(|| format!("is damaged: {count} bytes should follow, and there are {left}"))
+/// Removes `count` bytes from the beginning of the page.
+fn take_bytes<'a>(page: &mut &'a [u8], count: u64) -> Result<&'a [u8], String> {
+    let available = page.len();
+    if count > available as u64 {
+        return Err(format!(
+            "is damaged: {count} bytes should follow, and there are {available}"
+        ));
+    }
+    let (taken, remaining) = page.split_at(count as usize);
+    *page = remaining;
+    Ok(taken)
 }
