@@ -1,13 +1,14 @@
 //! `cirrus backup create`: begins a backup, and waits for it. The cluster does the work, so ending
 //! this command does not end the backup.
 
+use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use cirrus_client::Client;
-use cirrus_client::v1::{Backup, CreateBackupRequest, CreateBackupResponse};
+use cirrus_client::v1::{Backup, BackupTargetStatus, CreateBackupRequest, CreateBackupResponse};
 use serde_json::json;
 
-use super::{conclude, object, progress_bar};
+use super::{backup_object, print_result, progress_bar};
 use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, size, time_with_ms};
@@ -18,27 +19,30 @@ const STUCK_MAX: Duration = Duration::from_secs(30);
 /// How often to print the progress if standard error is no terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(super) async fn run(global: &Global, request: CreateBackupRequest, no_wait: bool) -> Outcome {
+/// Begins a backup, and returns at once.
+pub(super) async fn begin(global: &Global, request: CreateBackupRequest) -> Outcome {
     let client = global.client().await?;
-    let begun = client.admin().create_backup(request).await?;
     let CreateBackupResponse {
         url,
         number,
-        was_running,
         is_archive,
-    } = &begun;
-    if no_wait {
-        let text = format!("Backup {number} to {url} is running: see `cirrus backup status`.");
-        return conclude(
-            global,
-            &text,
-            &json!({ "url": url, "number": number, "is_archive": is_archive }),
-        );
-    }
-    if *was_running && global.output == Format::Table {
-        output::explain(format!("Backup {number} was running already."));
+        ..
+    } = client.admin().create_backup(request).await?;
+
+    let text = format!("Backup {number} to {url} is running: see `cirrus backup status`.");
+    let object = json!({ "url": url, "number": number, "is_archive": is_archive });
+    print_result(global, &text, &object)
+}
+
+/// Begins a backup, and describes it when it is complete.
+pub(super) async fn begin_and_wait(global: &Global, request: CreateBackupRequest) -> Outcome {
+    let client = global.client().await?;
+    let begun = client.admin().create_backup(request).await?;
+    if begun.was_running && global.output == Format::Table {
+        output::explain(format!("Backup {} was running already.", begun.number));
     }
     let backup = wait(global, &client, &begun).await?;
+
     let mut text = format!(
         "Backup {} is complete: {}, of which {} are new, as of {}.",
         backup.number,
@@ -46,84 +50,94 @@ pub(super) async fn run(global: &Global, request: CreateBackupRequest, no_wait: 
         size(backup.new_bytes),
         time_with_ms(backup.at_ms)
     );
-    if *is_archive {
+    if begun.is_archive {
         text.push_str(&format!(
-            "\n\
-             The cluster keeps writing its changes to {url}, so any later moment can be restored."
+            "\nThe cluster keeps writing its changes to {}, so any later moment can be restored.",
+            begun.url
         ));
     }
-    let mut object = object(&backup);
-    object["is_archive"] = (*is_archive).into();
-    conclude(global, &text, &object)
+
+    let mut object = backup_object(&backup);
+    object["is_archive"] = begun.is_archive.into();
+    print_result(global, &text, &object)
 }
 
+/// Shows a backup's progress until it is complete. Fails if it is stopped, or is stuck.
 async fn wait(
     global: &Global,
     client: &Client,
     begun: &CreateBackupResponse,
 ) -> Result<Backup, CommandError> {
-    let unwatched = |message| {
-        format!(
-            "{message}. The cluster goes on by itself: see `cirrus backup status`, or use `cirrus \
-             backup stop {}`",
-            begun.url
-        )
-    };
-    let show = progress_bar();
-    let mut printed = Instant::now();
+    let show_progress = progress_bar();
+    let mut printed_at = Instant::now();
     let mut copied_bytes = 0;
-    let mut moved = Instant::now();
+    let mut healthy_at = Instant::now();
     loop {
-        let status = client
-            .admin()
-            .backup_status()
-            .await
-            .map_err(|error| CommandError::from(error).map_message(unwatched))?;
-        let target = status
+        let status = match client.admin().backup_status().await {
+            Ok(status) => status,
+            Err(error) => return Err(stopped_waiting(error.into(), &begun.url)),
+        };
+        let running_target = status
             .targets
             .into_iter()
             .find(|target| target.url == begun.url && target.running != 0);
+
         // Numbers begin again if a place was emptied, so an old backup may have the same number.
-        let is_running = target
-            .as_ref()
-            .is_some_and(|target| target.running == begun.number);
-        let is_complete =
-            |backup: &Backup| backup.url == begun.url && backup.number >= begun.number;
-        if let Some(backup) = status
-            .recent
-            .into_iter()
-            .rfind(|backup| backup.url == begun.url)
-            .filter(is_complete)
-            && !is_running
+        // The list of recent backups therefore counts only once this backup has stopped running.
+        let running_number = running_target.as_ref().map(|target| target.running);
+        if running_number != Some(begun.number)
+            && let Some(backup) = find_complete(status.recent, begun)
         {
             return Ok(backup);
         }
-        let target = target.ok_or_else(|| {
-            CommandError::local("the backup was stopped: see `cirrus cluster events`")
-        })?;
-        show(target.copied_bytes, target.total_bytes);
-        if target.problems.is_empty() || target.copied_bytes > copied_bytes {
+        let Some(target) = running_target else {
+            return Err(CommandError::local(
+                "the backup was stopped: see `cirrus cluster events`",
+            ));
+        };
+        show_progress(target.copied_bytes, target.total_bytes);
+
+        let is_healthy = target.problems.is_empty() || target.copied_bytes > copied_bytes;
+        if is_healthy {
             copied_bytes = target.copied_bytes;
-            moved = Instant::now();
-        } else if moved.elapsed() > STUCK_MAX {
-            return Err(CommandError::local(unwatched(output::on_one_line(
-                &target.problems.join("; "),
-            ))));
+            healthy_at = Instant::now();
+        } else if healthy_at.elapsed() > STUCK_MAX {
+            let problems = output::on_one_line(&target.problems.join("; "));
+            return Err(stopped_waiting(CommandError::local(problems), &begun.url));
         }
-        if printed.elapsed() >= LINE_INTERVAL && global.output == Format::Table {
-            printed = Instant::now();
-            target
-                .problems
-                .iter()
-                .for_each(|problem| output::explain(output::on_one_line(problem)));
-            if !std::io::IsTerminal::is_terminal(&std::io::stderr()) {
-                output::explain(format!(
-                    "{} of about {} copied",
-                    size(target.copied_bytes),
-                    size(target.total_bytes)
-                ));
-            }
+
+        if printed_at.elapsed() >= LINE_INTERVAL && global.output == Format::Table {
+            printed_at = Instant::now();
+            explain_progress(&target);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns the latest complete backup at the URL, unless it is older than the one that was begun.
+fn find_complete(recent: Vec<Backup>, begun: &CreateBackupResponse) -> Option<Backup> {
+    let latest = recent.into_iter().rfind(|backup| backup.url == begun.url)?;
+    (latest.number >= begun.number).then_some(latest)
+}
+
+/// Prints the nodes' problems, and also the progress if no bar shows it.
+fn explain_progress(target: &BackupTargetStatus) {
+    for problem in &target.problems {
+        output::explain(output::on_one_line(problem));
+    }
+    if !std::io::stderr().is_terminal() {
+        let copied = size(target.copied_bytes);
+        let total = size(target.total_bytes);
+        output::explain(format!("{copied} of about {total} copied"));
+    }
+}
+
+/// Adds to an error that it ends only the waiting, and not the backup.
+fn stopped_waiting(error: CommandError, url: &str) -> CommandError {
+    error.map_message(|message| {
+        format!(
+            "{message}. The cluster goes on by itself: see `cirrus backup status`, or use `cirrus \
+             backup stop {url}`"
+        )
+    })
 }

@@ -1,12 +1,15 @@
 //! `cirrus backup list`, `verify` and `prune`. They work on the files themselves, so they also work
 //! when the cluster is gone.
 
+use std::io;
+use std::process::ExitCode;
+
 use cirrus_archive::{Archive, Pruned, Restorable, Span, Verified};
-use cirrus_client::v1::Retention;
+use cirrus_client::v1::{Backup, Retention};
 use cirrus_proto::counted;
 use serde_json::{Value, json};
 
-use super::{conclude, object, progress_bar};
+use super::{backup_object, print_result, progress_bar};
 use crate::arguments::{Format, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, on_one_line, size, time_with_ms};
@@ -14,23 +17,40 @@ use crate::output::{self, on_one_line, size, time_with_ms};
 pub(super) async fn list(global: &Global, url: &str) -> Outcome {
     let archive = Archive::open(url).await?;
     let cluster_id = archive.required_marker().await?.cluster_id;
-    let (manifests, damaged) = archive.manifests().await?;
-    damaged.iter().for_each(|number| {
+    let (manifests, damaged_numbers) = archive.manifests().await?;
+    for number in damaged_numbers {
         output::explain(format!(
             "Backup {number} is damaged: see `cirrus backup verify`."
-        ))
-    });
-    let backups: Vec<_> = manifests
+        ));
+    }
+    let backups: Vec<Backup> = manifests
         .iter()
         .map(|manifest| archive.summary(manifest))
         .collect();
-    let Restorable {
-        spans,
-        interruption,
-        ..
-    } = archive.restorable(&manifests).await?;
+    let restorable = archive.restorable(&manifests).await?;
+
+    let mut text = if backups.is_empty() {
+        format!("{url} has no complete backup.")
+    } else {
+        format!(
+            "{}\n\nThe history of cluster {} {}.",
+            backups_table(&backups),
+            on_one_line(&cluster_id),
+            reach_text(&restorable.spans)
+        )
+    };
+    if let Some(interruption) = &restorable.interruption {
+        let reason = on_one_line(interruption);
+        text.push_str(&format!("\nNothing later can be restored: {reason}."));
+    }
+
+    let object = list_object(&cluster_id, &backups, &restorable);
+    print_result(global, &text, &object)
+}
+
+fn backups_table(backups: &[Backup]) -> String {
     let mut table = output::table(["BACKUP", "AS OF", "SIZE", "NEW", "SHARDS", "MADE"]);
-    for backup in &backups {
+    for backup in backups {
         let made = if backup.automatic {
             "after a split or gap"
         } else {
@@ -45,107 +65,108 @@ pub(super) async fn list(global: &Global, url: &str) -> Outcome {
             made.to_owned(),
         ]);
     }
-    let span_text = |span: &Span| {
-        format!(
-            "from {} to {}",
-            time_with_ms(span.from_ms),
-            time_with_ms(span.until_ms)
-        )
-    };
-    let reach = match spans
-        .iter()
-        .map(span_text)
-        .collect::<Vec<_>>()
-        .join(", and ")
-    {
-        none if none.is_empty() => "cannot be restored".to_owned(),
-        some => format!("reaches {some}"),
-    };
-    let mut text = match backups.is_empty() {
-        true => format!("{url} has no complete backup."),
-        false => {
-            format!(
-                "{}\n\nThe history of cluster {} {reach}.",
-                output::table_text(&table),
-                on_one_line(&cluster_id)
-            )
-        }
-    };
-    text.extend(
-        interruption
-            .iter()
-            .map(|why| format!("\nNothing later can be restored: {}.", on_one_line(why))),
-    );
-    let object = json!({
+    output::table_text(&table)
+}
+
+/// Says which times can be restored, as the end of the sentence "The history of the cluster …".
+fn reach_text(spans: &[Span]) -> String {
+    if spans.is_empty() {
+        return "cannot be restored".to_owned();
+    }
+
+    let mut periods = Vec::new();
+    for span in spans {
+        let from = time_with_ms(span.from_ms);
+        let until = time_with_ms(span.until_ms);
+        periods.push(format!("from {from} to {until}"));
+    }
+    format!("reaches {}", periods.join(", and "))
+}
+
+fn list_object(cluster_id: &str, backups: &[Backup], restorable: &Restorable) -> Value {
+    let span_object = |span: &Span| json!({ "from_ms": span.from_ms, "until_ms": span.until_ms });
+    let last_span = restorable.spans.last();
+    json!({
         "cluster_id": cluster_id,
-        "backups": backups.iter().map(object).collect::<Value>(),
-        "spans": spans.iter().map(|span| json!({ "from_ms": span.from_ms, "until_ms": span.until_ms })).collect::<Value>(),
+        "backups": backups.iter().map(backup_object).collect::<Value>(),
+        "spans": restorable.spans.iter().map(span_object).collect::<Value>(),
         // These name the last span, so that every moment between them can be restored.
-        "from_ms": spans.last().map(|span| span.from_ms),
-        "until_ms": spans.last().map(|span| span.until_ms),
-        "interruption": interruption,
-    });
-    conclude(global, &text, &object)
+        "from_ms": last_span.map(|span| span.from_ms),
+        "until_ms": last_span.map(|span| span.until_ms),
+        "interruption": restorable.interruption,
+    })
 }
 
 pub(super) async fn verify(global: &Global, url: &str) -> Outcome {
-    let Verified {
-        backups,
-        files,
-        bytes,
-        damage,
-        gaps,
-        interruption,
-    } = Archive::open(url).await?.verify(progress_bar()).await?;
-    if global.output == Format::Json {
-        output::json(
-            &json!({ "backups": backups, "files": files, "bytes": bytes, "damage": damage, "gaps": gaps, "interruption": interruption }),
-        )?;
-    } else {
-        damage
-            .iter()
-            .chain(&gaps)
-            .try_for_each(|finding| output::line(on_one_line(finding)))?;
-        let verdict = if damage.is_empty() && interruption.is_none() {
-            ": no damage"
-        } else {
-            ""
-        };
-        output::line(format!(
-            "Checked {} and {} with {}{verdict}.",
-            counted(backups.len(), "backup"),
-            counted(files, "file"),
-            size(bytes)
-        ))?;
+    let archive = Archive::open(url).await?;
+    let verified = archive.verify(progress_bar()).await?;
+
+    match global.output {
+        Format::Json => output::json(&verified_object(&verified))?,
+        Format::Table => print_findings(&verified)?,
     }
-    match (damage.is_empty(), backups.is_empty()) {
-        (false, _) => {
-            let remedy = "If the cluster still runs, `cirrus backup create --full` makes a backup \
-                          that needs none of the old files, and `cirrus backup prune --keep 1` \
-                          deletes these";
-            Err(CommandError::local(format!("{url} is damaged. {remedy}")).into_answer())
-        }
-        (true, true) => {
-            Err(CommandError::local(format!("{url} has no complete backup")).into_answer())
-        }
-        (true, false) if interruption.is_some() => {
-            let text = format!(
-                "{url} has a gap after its last backup, so only the moments that `cirrus backup \
-                 list` names can be restored. If the cluster still runs, it makes a new backup"
-            );
-            Err(CommandError::local(text).into_answer())
-        }
-        (true, false) => Ok(std::process::ExitCode::SUCCESS),
+    match worst_problem(url, &verified) {
+        Some(problem) => Err(CommandError::local(problem).into_answer()),
+        None => Ok(ExitCode::SUCCESS),
     }
 }
 
+fn verified_object(verified: &Verified) -> Value {
+    json!({
+        "backups": verified.backups,
+        "files": verified.files,
+        "bytes": verified.bytes,
+        "damage": verified.damage,
+        "gaps": verified.gaps,
+        "interruption": verified.interruption,
+    })
+}
+
+fn print_findings(verified: &Verified) -> io::Result<()> {
+    for finding in verified.damage.iter().chain(&verified.gaps) {
+        output::line(on_one_line(finding))?;
+    }
+
+    let is_intact = verified.damage.is_empty() && verified.interruption.is_none();
+    let verdict = if is_intact { ": no damage" } else { "" };
+    output::line(format!(
+        "Checked {} and {} with {}{verdict}.",
+        counted(verified.backups.len(), "backup"),
+        counted(verified.files, "file"),
+        size(verified.bytes)
+    ))
+}
+
+/// Returns why the archive at the URL fails its verification, if it does.
+fn worst_problem(url: &str, verified: &Verified) -> Option<String> {
+    if !verified.damage.is_empty() {
+        return Some(format!(
+            "{url} is damaged. If the cluster still runs, `cirrus backup create --full` makes a \
+             backup that needs none of the old files, and `cirrus backup prune --keep 1` deletes \
+             these"
+        ));
+    }
+    if verified.backups.is_empty() {
+        return Some(format!("{url} has no complete backup"));
+    }
+    if verified.interruption.is_some() {
+        return Some(format!(
+            "{url} has a gap after its last backup, so only the moments that `cirrus backup list` \
+             names can be restored. If the cluster still runs, it makes a new backup"
+        ));
+    }
+    None
+}
+
 pub(super) async fn prune(global: &Global, url: &str, keep: Retention, dry_run: bool) -> Outcome {
+    let archive = Archive::open(url).await?;
     let Pruned {
         backups,
         files,
         bytes,
         reaches_back_to_ms,
-    } = Archive::open(url).await?.prune(keep, dry_run).await?;
+    } = archive.prune(keep, dry_run).await?;
+
     let (deleted, reaches) = if dry_run {
         ("This would delete", "would reach")
     } else {
@@ -157,12 +178,20 @@ pub(super) async fn prune(global: &Global, url: &str, keep: Retention, dry_run: 
         counted(files, "file"),
         size(bytes)
     );
-    if reaches_back_to_ms != 0 {
+    let has_backups = reaches_back_to_ms != 0;
+    if has_backups {
         text.push_str(&format!(
             " The history {reaches} back to {}.",
             time_with_ms(reaches_back_to_ms)
         ));
     }
-    let object = json!({ "backups": backups, "files": files, "bytes": bytes, "from_ms": reaches_back_to_ms, "dry_run": dry_run });
-    conclude(global, &text, &object)
+
+    let object = json!({
+        "backups": backups,
+        "files": files,
+        "bytes": bytes,
+        "from_ms": reaches_back_to_ms,
+        "dry_run": dry_run,
+    });
+    print_result(global, &text, &object)
 }

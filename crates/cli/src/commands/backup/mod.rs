@@ -7,7 +7,7 @@ mod status;
 
 use std::process::ExitCode;
 
-use cirrus_client::v1::{Backup, BackupSchedule, CreateBackupRequest};
+use cirrus_client::v1::{Backup, BackupSchedule, CreateBackupRequest, Retention};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
@@ -23,77 +23,85 @@ pub(super) async fn run(global: &Global, command: BackupCommand) -> Outcome {
             once,
             no_wait,
         } => {
-            let url = or_archive(global, url).await?;
-            create::run(global, CreateBackupRequest { url, full, once }, no_wait).await
+            let url = url_or_archive(global, url).await?;
+            let request = CreateBackupRequest { url, full, once };
+            if no_wait {
+                create::begin(global, request).await
+            } else {
+                create::begin_and_wait(global, request).await
+            }
         }
         BackupCommand::Status => status::run(global).await,
-        BackupCommand::List { url } => files::list(global, &or_archive(global, url).await?).await,
+        BackupCommand::List { url } => {
+            let url = url_or_archive(global, url).await?;
+            files::list(global, &url).await
+        }
         BackupCommand::Verify { url } => {
-            files::verify(global, &or_archive(global, url).await?).await
+            let url = url_or_archive(global, url).await?;
+            files::verify(global, &url).await
         }
         BackupCommand::Prune { url, keep, dry_run } => {
-            files::prune(global, &or_archive(global, url).await?, keep, dry_run).await
+            let url = url_or_archive(global, url).await?;
+            files::prune(global, &url, keep, dry_run).await
         }
-        BackupCommand::Schedule { every, keep, .. } => {
-            let client = global.client().await?;
-            let earlier = client
-                .admin()
-                .backup_status()
-                .await?
-                .targets
-                .into_iter()
-                .find_map(|target| target.schedule?.keep);
-            let keep = keep
-                .or(earlier)
-                .filter(|keep| keep.rule.is_some() && every.is_some());
-            let schedule = BackupSchedule {
-                every_ms: every.unwrap_or(0),
-                keep,
-            };
-            client.admin().schedule_backups(schedule).await?;
-            let text = format!("Scheduled backups: {}.", status::schedule_text(&schedule));
-            conclude(global, &text, &status::schedule_object(&schedule))
-        }
-        BackupCommand::Stop { url } => {
-            let url = global
-                .client()
-                .await?
-                .admin()
-                .stop_backups(url.unwrap_or_default())
-                .await?
-                .url;
-            let text = match url.is_empty() {
-                true => "The cluster was not writing there.".to_owned(),
-                false => format!("The cluster no longer writes to {url}. The backups there stay."),
-            };
-            conclude(
-                global,
-                &text,
-                &json!({ "stopped": (!url.is_empty()).then_some(url) }),
-            )
-        }
+        BackupCommand::Schedule { every, keep, .. } => set_schedule(global, every, keep).await,
+        BackupCommand::Stop { url } => stop(global, url).await,
     }
 }
 
-async fn or_archive(global: &Global, url: Option<String>) -> Result<String, CommandError> {
+/// Sets the schedule, or ends it if there is no `every_ms`. Without `keep`, the cluster keeps as
+/// many backups as before.
+async fn set_schedule(global: &Global, every_ms: Option<u64>, keep: Option<Retention>) -> Outcome {
+    let client = global.client().await?;
+    let targets = client.admin().backup_status().await?.targets;
+    let earlier_keep = targets.iter().find_map(|target| target.schedule?.keep);
+
+    let schedule = match every_ms {
+        Some(every_ms) => BackupSchedule {
+            every_ms,
+            // `--keep all` is a retention without a rule. A schedule has no retention then.
+            keep: keep.or(earlier_keep).filter(|keep| keep.rule.is_some()),
+        },
+        None => BackupSchedule::default(),
+    };
+    client.admin().schedule_backups(schedule).await?;
+
+    let text = format!("Scheduled backups: {}.", status::schedule_text(&schedule));
+    print_result(global, &text, &status::schedule_object(&schedule))
+}
+
+/// Makes the cluster stop writing to a URL or, without one, to its archive.
+async fn stop(global: &Global, url: Option<String>) -> Outcome {
+    let client = global.client().await?;
+    let answer = client.admin().stop_backups(url.unwrap_or_default()).await?;
+
+    let stopped_url = answer.url;
+    if stopped_url.is_empty() {
+        let text = "The cluster was not writing there.";
+        return print_result(global, text, &json!({ "stopped": null }));
+    }
+    let text = format!("The cluster no longer writes to {stopped_url}. The backups there stay.");
+    print_result(global, &text, &json!({ "stopped": stopped_url }))
+}
+
+/// Returns the URL that the user has named, or else asks the cluster for that of its archive.
+async fn url_or_archive(global: &Global, url: Option<String>) -> Result<String, CommandError> {
     if let Some(url) = url {
         return Ok(url);
     }
-    let mut targets = global
-        .client()
-        .await?
-        .admin()
-        .backup_status()
-        .await?
-        .targets
-        .into_iter();
-    let archive = targets.find(|target| target.is_archive);
-    archive
-        .map(|archive| archive.url)
-        .ok_or_else(|| CommandError::local("the cluster has no archive, so name a URL"))
+
+    let client = global.client().await?;
+    let targets = client.admin().backup_status().await?.targets;
+    match targets.into_iter().find(|target| target.is_archive) {
+        Some(archive) => Ok(archive.url),
+        None => Err(CommandError::local(
+            "the cluster has no archive, so name a URL",
+        )),
+    }
 }
 
-fn conclude(global: &Global, text: &str, object: &Value) -> Outcome {
+/// Prints the text or the object, as `--output` says.
+fn print_result(global: &Global, text: &str, object: &Value) -> Outcome {
     match global.output {
         Format::Table => output::line(text)?,
         Format::Json => output::json(object)?,
@@ -101,7 +109,7 @@ fn conclude(global: &Global, text: &str, object: &Value) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-fn object(backup: &Backup) -> Value {
+fn backup_object(backup: &Backup) -> Value {
     json!({
         "url": backup.url,
         "number": backup.number,
@@ -113,15 +121,15 @@ fn object(backup: &Backup) -> Value {
     })
 }
 
-/// Shows how many bytes are done, if standard error is a terminal. Dropping it clears the line.
+/// Returns a function that shows how many bytes are done of how many, if standard error is a
+/// terminal. Dropping the function clears the line.
 fn progress_bar() -> impl Fn(u64, u64) {
-    let style = ProgressStyle::with_template(
-        "{wide_bar} {decimal_bytes} of {decimal_total_bytes}, {eta} left",
-    );
-    let bar =
-        ProgressBar::no_length().with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
-    move |done, total| {
-        bar.set_length(total);
-        bar.set_position(done);
+    let template = "{wide_bar} {decimal_bytes} of {decimal_total_bytes}, {eta} left";
+    let style =
+        ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+    let bar = ProgressBar::no_length().with_style(style);
+    move |done_bytes, total_bytes| {
+        bar.set_length(total_bytes);
+        bar.set_position(done_bytes);
     }
 }

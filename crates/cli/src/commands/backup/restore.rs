@@ -2,75 +2,92 @@
 
 use std::process::ExitCode;
 
-use cirrus_client::v1::RestoreRequest;
+use cirrus_client::ClientError;
 use cirrus_client::v1::restore_request::Until;
+use cirrus_client::v1::{Origin, RestoreRequest};
 use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::counted;
 
 use super::status::origin_object;
-use super::{conclude, progress_bar};
+use super::{print_result, progress_bar};
 use crate::arguments::{Global, RestoreArgs};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, on_one_line, time_with_ms};
 
-pub(crate) async fn run(global: &Global, args: RestoreArgs) -> Outcome {
-    let until = args
-        .at
-        .map(Until::AtMs)
-        .or(args.before.map(Until::BeforeRequest));
-    let request = RestoreRequest {
-        url: args.url,
-        backup_number: args.backup.unwrap_or(0),
-        until,
-        pause_timers: args.pause_timers,
+/// Runs the command. The exit status is 1 if transactions may have been restored only in part.
+pub(crate) async fn run(global: &Global, arguments: RestoreArgs) -> Outcome {
+    let until = match arguments.at {
+        Some(at_ms) => Some(Until::AtMs(at_ms)),
+        None => arguments.before.map(Until::BeforeRequest),
     };
+    let request = RestoreRequest {
+        url: arguments.url,
+        // With 0, the cluster chooses the newest backup that fits.
+        backup_number: arguments.backup.unwrap_or(0),
+        until,
+        pause_timers: arguments.pause_timers,
+    };
+
     let client = global.client().await?;
-    let show = progress_bar();
-    let restored = client
+    let show_progress = progress_bar();
+    let outcome = client
         .admin()
         .restore(request, move |progress| {
-            show(progress.read_bytes, progress.total_bytes)
+            show_progress(progress.read_bytes, progress.total_bytes)
         })
         .await;
-    let origin = restored.map_err(|error| match error.failure {
-        Some(_) => CommandError::from(error),
-        None => CommandError::from(error)
-            .map_message(|message| format!("{message}. Repeat the command to begin again")),
-    })?;
-    let timers = match (origin.timer_count, args.pause_timers) {
-        (0, _) => String::new(),
-        (count, true) => {
-            format!(
-                "\n\
-                 Timers and messages: {count}, paused. To run them: `cirrus proc timers retry \
-                 --state paused`."
-            )
-        }
-        (count, false) => {
-            format!(
-                "\n\
-                 Timers and messages: {count}. Those that are due run now: see `cirrus proc \
-                 timers`."
-            )
-        }
-    };
-    let text = format!(
-        "Restored cluster {} as of {}, from backup {} and the log.{timers}\n\
-         Back this cluster up to a new place: `cirrus backup create URL`.",
-        on_one_line(&origin.cluster_id),
-        time_with_ms(origin.at_ms),
-        origin.backup_number
-    );
-    conclude(global, &text, &origin_object(&origin))?;
-    if args.at.is_some_and(|at_ms| origin.at_ms < at_ms) {
+    let origin = outcome.map_err(restore_error)?;
+
+    let text = origin_text(&origin, arguments.pause_timers);
+    print_result(global, &text, &origin_object(&origin))?;
+
+    if arguments.at.is_some_and(|at_ms| origin.at_ms < at_ms) {
         output::explain(
             "This is earlier than you asked for, since the archive has only a part of a later \
              transaction.",
         );
     }
-    if origin.torn_transaction_count == 0 {
-        return Ok(ExitCode::SUCCESS);
+    if origin.torn_transaction_count > 0 {
+        explain_torn_transactions(&origin);
+        return Ok(ExitCode::FAILURE);
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Converts a restore's error. Unless a node has reported a failure, adds the advice to try again.
+fn restore_error(error: ClientError) -> CommandError {
+    if error.failure.is_some() {
+        return error.into();
+    }
+    CommandError::from(error)
+        .map_message(|message| format!("{message}. Repeat the command to begin again"))
+}
+
+fn origin_text(origin: &Origin, timers_are_paused: bool) -> String {
+    let mut lines = vec![format!(
+        "Restored cluster {} as of {}, from backup {} and the log.",
+        on_one_line(&origin.cluster_id),
+        time_with_ms(origin.at_ms),
+        origin.backup_number
+    )];
+
+    let count = origin.timer_count;
+    if count > 0 && timers_are_paused {
+        lines.push(format!(
+            "Timers and messages: {count}, paused. To run them: `cirrus proc timers retry --state \
+             paused`."
+        ));
+    } else if count > 0 {
+        lines.push(format!(
+            "Timers and messages: {count}. Those that are due run now: see `cirrus proc timers`."
+        ));
+    }
+
+    lines.push("Back this cluster up to a new place: `cirrus backup create URL`.".to_owned());
+    lines.join("\n")
+}
+
+fn explain_torn_transactions(origin: &Origin) {
     let ids: Vec<String> = origin
         .torn_transaction_ids
         .iter()
@@ -83,5 +100,4 @@ pub(crate) async fn run(global: &Global, args: RestoreArgs) -> Outcome {
         counted(origin.torn_transaction_count, "transaction"),
         ids.join(" ")
     ));
-    Ok(ExitCode::FAILURE)
 }

@@ -7,10 +7,11 @@ use cirrus_client::v1::retention::Rule;
 use cirrus_client::v1::{BackupSchedule, BackupTargetStatus, GetBackupStatusResponse, Origin};
 use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::counted;
+use comfy_table::Table;
 use humantime::format_duration;
 use serde_json::{Value, json};
 
-use super::{conclude, object};
+use super::{backup_object, print_result};
 use crate::arguments::Global;
 use crate::failure::Outcome;
 use crate::output::{self, on_one_line, size, time, time_with_ms};
@@ -19,92 +20,79 @@ pub(super) async fn run(global: &Global) -> Outcome {
     let status = global.client().await?.admin().backup_status().await?;
     let object = json!({
         "targets": status.targets.iter().map(target_object).collect::<Value>(),
-        "recent": status.recent.iter().map(object).collect::<Value>(),
+        "recent": status.recent.iter().map(backup_object).collect::<Value>(),
         "origin": status.origin.as_ref().map(origin_object),
     });
-    conclude(global, &text(&status), &object)
+    print_result(global, &text(&status), &object)
 }
 
 fn text(status: &GetBackupStatusResponse) -> String {
     let mut table = output::table([]);
-    let mut row =
-        |name: &str, text: String| _ = table.add_row([name.to_owned(), on_one_line(&text)]);
     if !status.targets.iter().any(|target| target.is_archive) {
-        row(
-            "archive",
-            "none: `cirrus backup create URL` begins one".to_owned(),
-        );
+        let advice = "none: `cirrus backup create URL` begins one";
+        add_row(&mut table, "archive", advice);
     }
     for target in &status.targets {
-        row(
-            if target.is_archive {
-                "archive"
-            } else {
-                "single backup"
-            },
-            target.url.clone(),
-        );
-        if target.is_archive {
-            let until_ms = target.archived_until_ms;
-            row(
-                "  archived until",
-                if until_ms == 0 {
-                    "not known".to_owned()
-                } else {
-                    time_with_ms(until_ms)
-                },
-            );
-            row(
-                "  schedule",
-                schedule_text(&target.schedule.unwrap_or_default()),
-            );
-        }
-        if target.running != 0 {
-            let copied = size(target.copied_bytes);
-            let total = size(target.total_bytes);
-            row(
-                "  running",
-                format!(
-                    "backup {}, {copied} of about {total} copied",
-                    target.running
-                ),
-            );
-        }
-        target
-            .problems
-            .iter()
-            .for_each(|problem| row("  problem", problem.clone()));
+        add_target_rows(&mut table, target);
     }
-    let lasts: BTreeMap<_, _> = status
-        .recent
-        .iter()
-        .map(|backup| (&backup.url, backup))
-        .collect();
-    for last in lasts.values() {
-        row(
-            "last backup",
-            format!(
-                "{} at {}, {}, as of {}",
-                last.number,
-                last.url,
-                size(last.bytes),
-                time(last.at_ms)
-            ),
-        );
+
+    // The latest backups come last, so they replace the earlier ones of their URLs.
+    let mut latest_by_url = BTreeMap::new();
+    for backup in &status.recent {
+        latest_by_url.insert(&backup.url, backup);
     }
-    if let Some(Origin {
-        cluster_id,
-        url,
-        at_ms,
-        ..
-    }) = &status.origin
-    {
-        row(
-            "restored from",
-            format!("{url}, cluster {cluster_id} as of {}", time_with_ms(*at_ms)),
+    for (url, backup) in latest_by_url {
+        let text = format!(
+            "{} at {url}, {}, as of {}",
+            backup.number,
+            size(backup.bytes),
+            time(backup.at_ms)
         );
+        add_row(&mut table, "last backup", &text);
+    }
+
+    if let Some(origin) = &status.origin {
+        let text = format!(
+            "{}, cluster {} as of {}",
+            origin.url,
+            origin.cluster_id,
+            time_with_ms(origin.at_ms)
+        );
+        add_row(&mut table, "restored from", &text);
     }
     output::table_text(&table)
+}
+
+fn add_target_rows(table: &mut Table, target: &BackupTargetStatus) {
+    if target.is_archive {
+        let archived_until = match target.archived_until_ms {
+            0 => "not known".to_owned(),
+            until_ms => time_with_ms(until_ms),
+        };
+        let schedule = schedule_text(&target.schedule.unwrap_or_default());
+        add_row(table, "archive", &target.url);
+        add_row(table, "  archived until", &archived_until);
+        add_row(table, "  schedule", &schedule);
+    } else {
+        add_row(table, "single backup", &target.url);
+    }
+
+    // Backups are numbered from 1, and 0 means that none is running.
+    let number = target.running;
+    if number != 0 {
+        let copied = size(target.copied_bytes);
+        let total = size(target.total_bytes);
+        let text = format!("backup {number}, {copied} of about {total} copied");
+        add_row(table, "  running", &text);
+    }
+
+    for problem in &target.problems {
+        add_row(table, "  problem", problem);
+    }
+}
+
+fn add_row(table: &mut Table, name: &str, text: &str) {
+    table.add_row([name.to_owned(), on_one_line(text)]);
 }
 
 pub(super) fn schedule_text(schedule: &BackupSchedule) -> String {
@@ -133,6 +121,7 @@ pub(super) fn schedule_object(schedule: &BackupSchedule) -> Value {
 }
 
 pub(super) fn origin_object(origin: &Origin) -> Value {
+    let torn_ids = origin.torn_transaction_ids.iter().copied();
     json!({
         "cluster_id": origin.cluster_id,
         "url": origin.url,
@@ -140,7 +129,7 @@ pub(super) fn origin_object(origin: &Origin) -> Value {
         "at_ms": origin.at_ms,
         "timer_count": origin.timer_count,
         "torn_transaction_count": origin.torn_transaction_count,
-        "torn_transaction_ids": origin.torn_transaction_ids.iter().copied().map(transaction_text).collect::<Value>(),
+        "torn_transaction_ids": torn_ids.map(transaction_text).collect::<Value>(),
     })
 }
 
