@@ -6,11 +6,13 @@ pub(super) mod users;
 pub(super) mod watch;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::process::ExitCode;
 
+use bytes::Bytes;
 use cirrus_client::Client;
 use cirrus_client::v1::follow_request::Start;
-use cirrus_client::v1::{Cause, Change, FollowRequest, RequestId, SqlDatabase};
+use cirrus_client::v1::{Cause, Change, ChangedDatabase, ChangedKey, FollowRequest, SqlDatabase};
 use cirrus_proto::change_json::change_to_json;
 
 use crate::arguments::{Format, Global, HistoryArgs};
@@ -27,80 +29,111 @@ const KEPT_BYTES_MAX: usize = 512 << 20;
 const TRANSACTION_COLUMN: usize = 3;
 const NONE: &str = "-";
 
-pub(super) async fn run(global: &Global, args: HistoryArgs) -> Outcome {
-    let user = args.user.map(argument_bytes).unwrap_or_default();
+pub(super) async fn run(global: &Global, arguments: HistoryArgs) -> Outcome {
     let request = FollowRequest {
-        user,
-        procedure: args.procedure.unwrap_or_default(),
+        user: arguments.user.map(argument_bytes).unwrap_or_default(),
+        procedure: arguments.procedure.unwrap_or_default(),
         ..Default::default()
     };
+    let client = global.client().await?;
+
     // Shards are read one after the other, so the latest changes are only known at the end.
-    let mut latest = BTreeMap::new();
-    let mut bytes = 0;
-    let mut left_out = 0u64;
-    let size = |cells: &Vec<String>| cells.iter().map(String::len).sum::<usize>();
-    let begins_at_ms = read_since(&global.client().await?, request, args.since, |change| {
-        let cells = if global.output == Format::Json {
-            vec![change_to_json(&change).to_string()]
-        } else {
-            row(&change)
+    let mut latest = LatestRows::new(arguments.limit as usize);
+    let begins_at_ms = read_since(&client, request, arguments.since, |change| {
+        let cells = match global.output {
+            Format::Json => vec![change_to_json(&change).to_string()],
+            Format::Table => row(&change),
         };
-        bytes += size(&cells);
-        latest.insert(order(&change), cells);
-        while latest.len() > args.limit as usize || bytes > KEPT_BYTES_MAX {
-            bytes -= latest.pop_first().map_or(0, |(_, cells)| size(&cells));
-            left_out += 1;
-        }
+        latest.insert(SortKey::of(&change), cells);
     })
     .await?;
+
     explain_beginning(begins_at_ms);
-    if left_out > 0 {
+    if latest.left_out > 0 {
         output::explain(format!(
-            "Earlier changes that are left out: {left_out}. See --limit and --since."
+            "Earlier changes that are left out: {}. See --limit and --since.",
+            latest.left_out
         ));
     }
+
+    let rows: Vec<Vec<String>> = latest.rows.into_values().collect();
     match global.output {
-        Format::Json => latest.values().flatten().try_for_each(output::line)?,
-        Format::Table if latest.is_empty() => output::explain(format!(
-            "No changes since {}. {WHAT_A_USER_IS}",
-            output::time(args.since)
-        )),
-        Format::Table
-            if latest
-                .values()
-                .any(|cells| cells[TRANSACTION_COLUMN] != NONE) =>
-        {
-            output::print_table(
-                output::table(["TIME", "BY", "REQUEST", "TRANSACTION", "CHANGED"])
-                    .add_rows(latest.into_values()),
-            )?
+        Format::Json => rows.iter().flatten().try_for_each(output::line)?,
+        Format::Table if rows.is_empty() => {
+            let since = output::time(arguments.since);
+            output::explain(format!("No changes since {since}. {WHAT_A_USER_IS}"));
         }
-        Format::Table => {
-            latest
-                .values_mut()
-                .for_each(|cells| drop(cells.remove(TRANSACTION_COLUMN)));
-            output::print_table(
-                output::table(["TIME", "BY", "REQUEST", "CHANGED"]).add_rows(latest.into_values()),
-            )?
-        }
+        Format::Table => print_rows(rows)?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Passes on the changes from a time until now. Returns the time from which they are complete if
-/// that is later, and otherwise 0.
+/// The latest changes, ready for printing. With JSON, each row is a single cell.
+struct LatestRows {
+    rows: BTreeMap<SortKey, Vec<String>>,
+    rows_max: usize,
+    /// The size of all cells.
+    bytes: usize,
+    /// The number of earlier rows that were dropped.
+    left_out: u64,
+}
+
+impl LatestRows {
+    fn new(rows_max: usize) -> Self {
+        LatestRows {
+            rows: BTreeMap::new(),
+            rows_max,
+            bytes: 0,
+            left_out: 0,
+        }
+    }
+
+    /// Adds a row, and drops the earliest rows until the others are within the limits.
+    fn insert(&mut self, key: SortKey, cells: Vec<String>) {
+        self.bytes += row_bytes(&cells);
+        self.rows.insert(key, cells);
+
+        while self.rows.len() > self.rows_max || self.bytes > KEPT_BYTES_MAX {
+            if let Some((_, earliest)) = self.rows.pop_first() {
+                self.bytes -= row_bytes(&earliest);
+            }
+            self.left_out += 1;
+        }
+    }
+}
+
+fn row_bytes(cells: &[String]) -> usize {
+    cells.iter().map(String::len).sum()
+}
+
+/// Prints the table. Leaves out the column for transactions if no row has one.
+fn print_rows(mut rows: Vec<Vec<String>>) -> io::Result<()> {
+    let mut header = vec!["TIME", "BY", "REQUEST", "TRANSACTION", "CHANGED"];
+    let has_transactions = rows.iter().any(|cells| cells[TRANSACTION_COLUMN] != NONE);
+    if !has_transactions {
+        header.remove(TRANSACTION_COLUMN);
+        for cells in &mut rows {
+            cells.remove(TRANSACTION_COLUMN);
+        }
+    }
+    output::print_table(output::table(header).add_rows(rows))
+}
+
+/// Calls `found` for each change from `since_ms` until now. If the history begins after `since_ms`,
+/// returns the time from which it is complete. Otherwise, returns 0.
 async fn read_since(
     client: &Client,
     request: FollowRequest,
     since_ms: u64,
     mut found: impl FnMut(Change),
 ) -> Result<u64, CommandError> {
-    let mut begins_at_ms = 0;
     let mut changes = client.raw().follow(FollowRequest {
         start: Some(Start::SinceMs(since_ms)),
         until_now: true,
         ..request
     });
+
+    let mut begins_at_ms = 0;
     while let Some(message) = changes.next().await? {
         begins_at_ms = begins_at_ms.max(message.begins_at_ms);
         message.changes.into_iter().for_each(&mut found);
@@ -109,20 +142,27 @@ async fn read_since(
 }
 
 /// Formats names as arguments for a shell.
-fn shell_words<'n>(names: impl IntoIterator<Item = &'n bytes::Bytes>) -> String {
-    let word = |name: &bytes::Bytes| match output::shell_cell(name) {
-        text if text.as_bytes() != &name[..]
-            || text
-                .chars()
-                .all(|letter| letter.is_alphanumeric() || "._@-".contains(letter)) =>
-        {
-            text
-        }
-        text => format!("'{}'", text.replace('\'', r"'\''")),
-    };
-    names.into_iter().map(word).collect::<Vec<_>>().join(" ")
+fn shell_words<'n>(names: impl IntoIterator<Item = &'n Bytes>) -> String {
+    let words: Vec<String> = names.into_iter().map(shell_word).collect();
+    words.join(" ")
 }
 
+/// Formats a name as one argument for a shell, with quotation marks if it needs them.
+fn shell_word(name: &Bytes) -> String {
+    let text = output::shell_cell(name);
+    // `shell_cell` either leaves the name as it is, or quotes it as `$'…'`.
+    let is_quoted = text.as_bytes() != &name[..];
+    let is_plain = text
+        .chars()
+        .all(|letter| letter.is_alphanumeric() || "._@-".contains(letter));
+    if is_quoted || is_plain {
+        return text;
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+/// Says from when the history is complete. With 0, it reaches back far enough, and this says
+/// nothing.
 fn explain_beginning(begins_at_ms: u64) {
     if begins_at_ms != 0 {
         output::explain(format!(
@@ -133,73 +173,90 @@ fn explain_beginning(begins_at_ms: u64) {
 }
 
 /// Sorts changes by time, and those of one shard in the order of its log.
-fn order(change: &Change) -> (u64, u32, u64, u32) {
-    let address = change.address.unwrap_or_default();
-    (
-        change.at_ms,
-        address.shard_id,
-        address.index,
-        address.number,
-    )
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SortKey {
+    at_ms: u64,
+    shard_id: u32,
+    index: u64,
+    number: u32,
+}
+
+impl SortKey {
+    fn of(change: &Change) -> SortKey {
+        let address = change.address.unwrap_or_default();
+        SortKey {
+            at_ms: change.at_ms,
+            shard_id: address.shard_id,
+            index: address.index,
+            number: address.number,
+        }
+    }
 }
 
 fn row(change: &Change) -> Vec<String> {
-    let marked = |name: String, removed| {
-        if removed {
-            format!("{name} (removed)")
-        } else {
-            name
-        }
+    let request = match &change.request_id {
+        Some(request_id) => request_id.to_text(),
+        None => NONE.to_owned(),
     };
-    let keys = change.keys.iter().map(|key| {
-        marked(
-            cell(key.pair.as_ref().map_or(&[], |pair| &pair.key)),
-            key.removed,
-        )
-    });
-    let databases = change
-        .databases
-        .iter()
-        .map(|one| marked(database_name(one.database.as_ref()), one.removed));
-    let mut changed = databases
-        .chain(keys)
-        .take(NAMES_MAX)
-        .collect::<Vec<_>>()
-        .join(", ");
-    if let more @ 1.. = (change.keys.len() + change.databases.len()).saturating_sub(NAMES_MAX) {
-        changed.push_str(&format!(" and {more} more"));
-    }
-    let request = change
-        .request_id
-        .as_ref()
-        .map_or_else(|| NONE.to_owned(), RequestId::to_text);
     let transaction = change.transaction().unwrap_or_else(|| NONE.to_owned());
     vec![
         time_with_ms(change.at_ms),
         author(change),
         request,
         transaction,
-        changed,
+        changed_names(change),
     ]
+}
+
+/// Names the first few databases and keys of a change, and counts the others.
+fn changed_names(change: &Change) -> String {
+    let databases = change.databases.iter().map(changed_database_name);
+    let keys = change.keys.iter().map(changed_key_name);
+    let names: Vec<String> = databases.chain(keys).take(NAMES_MAX).collect();
+
+    let mut text = names.join(", ");
+    let unnamed_count = change.databases.len() + change.keys.len() - names.len();
+    if unnamed_count > 0 {
+        text.push_str(&format!(" and {unnamed_count} more"));
+    }
+    text
+}
+
+fn changed_database_name(changed: &ChangedDatabase) -> String {
+    let name = database_name(changed.database.as_ref());
+    if changed.removed {
+        format!("{name} (removed)")
+    } else {
+        name
+    }
+}
+
+fn changed_key_name(changed: &ChangedKey) -> String {
+    let name = match &changed.pair {
+        Some(pair) => cell(&pair.key),
+        None => String::new(),
+    };
+    if changed.removed {
+        format!("{name} (removed)")
+    } else {
+        name
+    }
 }
 
 /// Returns the procedure with its version, or the kind of request.
 fn author(change: &Change) -> String {
-    match (change.procedure.split_once('.'), change.cause()) {
-        (Some((library, function)), cause) => {
-            let how = match cause {
-                Cause::Schedule => " (schedule)",
-                Cause::Timer => " (timer)",
-                Cause::Message => " (message)",
-                _ => "",
-            };
-            output::on_one_line(&format!(
-                "{library}@{}.{function}{how}",
-                change.library_version
-            ))
-        }
-        (None, cause) => cause.name(),
-    }
+    let Some((library, function)) = change.procedure.split_once('.') else {
+        return change.cause().name();
+    };
+
+    let version = change.library_version;
+    let trigger = match change.cause() {
+        Cause::Schedule => " (schedule)",
+        Cause::Timer => " (timer)",
+        Cause::Message => " (message)",
+        _ => "",
+    };
+    output::on_one_line(&format!("{library}@{version}.{function}{trigger}"))
 }
 
 fn database_name(database: Option<&SqlDatabase>) -> String {

@@ -9,70 +9,92 @@ use serde_json::{Map, Value, json};
 use crate::arguments::Format;
 use crate::output::{self, cell, insert_bytes, time_with_ms};
 
-/// Prints nothing if there are no partners.
-pub(super) fn print(format: Format, partners: &Partners, are_restored: bool) -> io::Result<()> {
-    // This is a warning and no result, and the restore itself may still fail.
-    if !partners.problem.is_empty() && !matches!(format, Format::Json) {
-        output::explain(text(partners, are_restored));
+/// What a restore does with the partners.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Treatment {
+    /// They are restored too, because of `--with-partners`.
+    Restored,
+    Unchanged,
+}
+
+/// Prints the partners of a restore, or why the node could not find them. Prints nothing if it has
+/// found that there are none.
+pub(super) fn print(format: Format, partners: &Partners, treatment: Treatment) -> io::Result<()> {
+    let search_failed = !partners.problem.is_empty();
+    if !search_failed && partners.count == 0 {
         return Ok(());
     }
+
     match format {
-        _ if partners.count == 0 && partners.problem.is_empty() => Ok(()),
-        Format::Json => output::json(&object(partners, are_restored)),
-        Format::Table => output::line(text(partners, are_restored)),
+        Format::Json => output::json(&partners_object(partners, treatment)),
+        // This goes to standard error: it is a warning and no result, and the restore itself may
+        // still fail.
+        Format::Table if search_failed => {
+            output::explain(search_failure_text(&partners.problem));
+            Ok(())
+        }
+        Format::Table => output::line(partners_text(partners, treatment)),
     }
 }
 
 /// Returns the time of the partner's part in the first shared transaction.
 fn first_ms(partner: &Partner) -> u64 {
+    // The node sends the moment just before that part, which is one millisecond earlier.
     partner.moment.map_or(0, |moment| moment.at_ms + 1)
 }
 
-fn text(partners: &Partners, are_restored: bool) -> String {
-    if !partners.problem.is_empty() {
-        let problem = output::on_one_line(&partners.problem);
-        return format!(
-            "Other users may have shared transactions with the changes that are undone. They are \
-             not known: {problem}"
-        );
-    }
-    let mut lines = vec![format!(
-        "{} shared transactions with the changes that are undone:",
-        counted(partners.count, "user")
-    )];
-    lines.extend(partners.users.iter().map(|partner| {
+fn search_failure_text(problem: &str) -> String {
+    let problem = output::on_one_line(problem);
+    format!(
+        "Other users may have shared transactions with the changes that are undone. They are not \
+         known: {problem}"
+    )
+}
+
+/// Lists the partners, one on each line, and says what happens to them.
+fn partners_text(partners: &Partners, treatment: Treatment) -> String {
+    let users = counted(partners.count, "user");
+    let heading = format!("{users} shared transactions with the changes that are undone:");
+    let mut lines = vec![heading];
+
+    for partner in &partners.users {
+        let user = cell(&partner.user);
         let transactions = counted(partner.transaction_count, "transaction");
-        format!(
-            "  {}: {transactions} since {}",
-            cell(&partner.user),
-            time_with_ms(first_ms(partner))
-        )
-    }));
-    if let more @ 1.. = partners.count.saturating_sub(partners.users.len() as u64) {
-        lines.push(format!("  and {more} more"));
+        let since = time_with_ms(first_ms(partner));
+        lines.push(format!("  {user}: {transactions} since {since}"));
     }
-    lines.push(match are_restored {
-        true => "Each goes back to just before the first of them.".to_owned(),
-        false => "They keep their parts. --with-partners restores them, too.".to_owned(),
-    });
+
+    // The node counts all partners, but names only the first ones.
+    let unnamed_count = partners.count.saturating_sub(partners.users.len() as u64);
+    if unnamed_count > 0 {
+        lines.push(format!("  and {unnamed_count} more"));
+    }
+
+    let consequence = match treatment {
+        Treatment::Restored => "Each goes back to just before the first of them.",
+        Treatment::Unchanged => "They keep their parts. --with-partners restores them, too.",
+    };
+    lines.push(consequence.to_owned());
     lines.join("\n")
 }
 
-fn object(partners: &Partners, are_restored: bool) -> Value {
-    let partner = |partner: &Partner| {
-        let mut object = Map::new();
-        insert_bytes(&mut object, "user", &partner.user);
-        object.insert(
-            "transaction_count".to_owned(),
-            partner.transaction_count.into(),
-        );
-        object.insert("first_at_ms".to_owned(), first_ms(partner).into());
-        object
-    };
+fn partners_object(partners: &Partners, treatment: Treatment) -> Value {
+    let problem = (!partners.problem.is_empty()).then_some(&partners.problem);
     json!({
         "partner_count": partners.count,
-        "partners": partners.users.iter().map(partner).collect::<Value>(),
-        "with_partners": are_restored,
-        "problem": (!partners.problem.is_empty()).then_some(&partners.problem),
+        "partners": partners.users.iter().map(partner_object).collect::<Value>(),
+        "with_partners": treatment == Treatment::Restored,
+        "problem": problem,
     })
+}
+
+fn partner_object(partner: &Partner) -> Value {
+    let mut object = Map::new();
+    insert_bytes(&mut object, "user", &partner.user);
+    object.insert(
+        "transaction_count".to_owned(),
+        partner.transaction_count.into(),
+    );
+    object.insert("first_at_ms".to_owned(), first_ms(partner).into());
+    object.into()
 }

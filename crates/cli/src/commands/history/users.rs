@@ -1,214 +1,276 @@
 //! `cirrus restore-user` and `cirrus fork-user`.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use cirrus_client::Client;
 use cirrus_client::v1::{
     DatabaseDifference, KeyDifference, Moment, RestoreUsersRequest, RestoreUsersResponse,
-    UserDifference, UserToRestore,
+    TableDifference, UserDifference, UserToRestore,
 };
+use cirrus_client::{Client, ClientError};
 use cirrus_proto::counted;
 use serde_json::{Map, Value, json};
 
 use super::first_changes::find_moments;
-use super::{WHAT_A_USER_IS, database_name, partners, shell_words};
-use crate::arguments::{CopyOptions, ForkUserArgs, Format, Global, RestoreUserArgs};
+use super::partners::{self, Treatment};
+use super::{WHAT_A_USER_IS, database_name, shell_words};
+use crate::arguments::{ForkUserArgs, Format, Global, RestoreUserArgs};
 use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
 use crate::output::{self, argument_bytes, cell, insert_bytes, shell_cell, time_with_ms};
 
-pub(crate) async fn fork(global: &Global, args: ForkUserArgs) -> Outcome {
-    let user = argument_bytes(args.user);
-    let as_user = argument_bytes(args.new_user);
-    let user = UserToRestore {
-        as_user: name_of_copy(&user, as_user)?,
+pub(crate) async fn fork(global: &Global, arguments: ForkUserArgs) -> Outcome {
+    let user = argument_bytes(arguments.user);
+    let as_user = name_of_copy(&user, argument_bytes(arguments.new_user))?;
+    let copy = UserToRestore {
         user,
-        moment: args.at.map(Moment::at),
+        moment: arguments.at.map(Moment::at),
+        as_user,
     };
-    run(
-        global,
-        &global.client().await?,
-        vec![user],
-        args.options,
-        false,
-    )
-    .await
+
+    let request = RestoreUsersRequest {
+        users: vec![copy],
+        dry_run: arguments.options.dry_run,
+        replace: arguments.options.replace,
+        with_partners: false,
+    };
+    let client = global.client().await?;
+    run(global, &client, request).await
 }
 
-pub(crate) async fn restore(global: &Global, args: RestoreUserArgs) -> Outcome {
+pub(crate) async fn restore(global: &Global, arguments: RestoreUserArgs) -> Outcome {
     let client = global.client().await?;
-    let named = args
+    let named_users: BTreeSet<Bytes> = arguments
         .users
         .iter()
         .cloned()
         .map(argument_bytes)
-        .collect::<BTreeSet<_>>();
-    let moments = match args.at {
-        Some(at_ms) => named
+        .collect();
+    let moments = match arguments.at {
+        Some(at_ms) => named_users
             .into_iter()
             .map(|user| (user, Moment::at(at_ms)))
             .collect(),
-        None => find_moments(&client, &named, &args).await?,
+        None => find_moments(&client, &named_users, &arguments).await?,
     };
+    // The search has left out all users that it found, and has said why.
     if moments.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
-    let as_user = match (args.as_user, &moments[..]) {
-        (None, _) => Bytes::new(),
-        (Some(name), [(user, _)]) => name_of_copy(user, argument_bytes(name))?,
-        (Some(_), _) => {
-            return Err(CommandError::local(format!(
-                "--as needs one user, not {}",
-                moments.len()
-            )));
-        }
-    };
+
+    // With an empty name, each user is restored in place.
+    let mut as_user = Bytes::new();
+    if let Some(name) = arguments.as_user {
+        let [(user, _)] = &moments[..] else {
+            let problem = format!("--as needs one user, not {}", moments.len());
+            return Err(CommandError::local(problem));
+        };
+        as_user = name_of_copy(user, argument_bytes(name))?;
+    }
+
     let users = moments.into_iter().map(|(user, moment)| UserToRestore {
         user,
         moment: Some(moment),
         as_user: as_user.clone(),
     });
-    run(
-        global,
-        &client,
-        users.collect(),
-        args.options,
-        args.with_partners,
-    )
-    .await
-}
-
-/// An empty name or the user's own would change the user, although a copy was asked for.
-fn name_of_copy(user: &Bytes, name: Bytes) -> Result<Bytes, CommandError> {
-    match name.is_empty() || name == user {
-        true => Err(CommandError::local("the copy needs a name of its own")),
-        false => Ok(name),
-    }
-}
-
-async fn run(
-    global: &Global,
-    client: &Client,
-    users: Vec<UserToRestore>,
-    options: CopyOptions,
-    with_partners: bool,
-) -> Outcome {
-    let CopyOptions { dry_run, replace } = options;
-    let total = users.len();
-    let began_ms = now_ms();
-    let is_copy = users.iter().any(|user| !user.as_user.is_empty());
-    let mut finished = 0;
-    let mut changed = BTreeSet::new();
-    let mut printed = Ok(());
-    let mut has_partners = false;
-    let report = |message: RestoreUsersResponse| {
-        // A closed pipe must not stop the restore halfway.
-        if let Some(found) = message.partners {
-            has_partners = true;
-            printed = partners::print(global.output, &found, with_partners);
-        }
-        let Some(difference) = message.finished else {
-            return;
-        };
-        finished += 1;
-        changed.extend(
-            (difference.key_count > 0 || !difference.databases.is_empty())
-                .then(|| difference.user.clone()),
-        );
-        if printed.is_ok() {
-            printed = match global.output {
-                Format::Json => output::json(&object(&difference, dry_run)),
-                Format::Table => output::line(text(&difference, dry_run)),
-            };
-        }
-    };
     let request = RestoreUsersRequest {
-        users,
-        dry_run,
-        replace,
-        with_partners,
+        users: users.collect(),
+        dry_run: arguments.options.dry_run,
+        replace: arguments.options.replace,
+        with_partners: arguments.with_partners,
     };
-    if let Err(error) = client.admin().restore_users(request, report).await {
-        let how_far = match finished > 0 && !dry_run {
-            true if with_partners => format!(". Users who are done: {finished}"),
-            true => format!(". {finished} of {total} users are done"),
-            false => String::new(),
-        };
-        return Err(CommandError::from(error).map_message(|message| message + &how_far));
+    run(global, &client, request).await
+}
+
+/// Checks the name for a copy of a user, and returns it. An empty name or the user's own would
+/// change the user, although a copy was asked for.
+fn name_of_copy(user: &Bytes, name: Bytes) -> Result<Bytes, CommandError> {
+    if name.is_empty() || name == user {
+        return Err(CommandError::local("the copy needs a name of its own"));
     }
-    printed?;
-    if with_partners && !has_partners {
+    Ok(name)
+}
+
+/// Sends the request, and prints each user's difference as it arrives, and then a summary.
+async fn run(global: &Global, client: &Client, request: RestoreUsersRequest) -> Outcome {
+    let mut report = Report::new(global.output, &request);
+    let outcome = client
+        .admin()
+        .restore_users(request, |message| report.add(message))
+        .await;
+
+    if let Err(error) = outcome {
+        return Err(report.failure(error));
+    }
+    if let Some(error) = report.print_error {
+        return Err(error.into());
+    }
+    // Older nodes ignore `with_partners`.
+    if report.with_partners && !report.has_received_partners {
         return Err(CommandError::local(
             "the node has not looked for partners: that needs version 0.3",
         ));
     }
-    let users = counted(changed.len(), "user");
-    match global.output {
-        Format::Json => {}
-        Format::Table if dry_run => output::line(format!(
-            "This was a dry run: nothing has changed. {users} would change."
-        ))?,
-        Format::Table if is_copy => output::line("The copy is complete.")?,
-        Format::Table if changed.is_empty() => {
-            output::line(format!("Nothing had to change. {WHAT_A_USER_IS}"))?
-        }
-        Format::Table => output::line(format!(
-            "Restored {users}. To undo this: cirrus restore-user --at {} {}",
-            time_with_ms(began_ms),
-            shell_words(&changed)
-        ))?,
+
+    if global.output == Format::Table {
+        output::line(report.summary())?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn text(difference: &UserDifference, with_details: bool) -> String {
-    let UserDifference {
-        user,
-        key_count,
-        keys,
-        databases,
-    } = difference;
-    let mut lines = vec![format!(
-        "{}: {}, {}",
-        cell(user),
-        counted(*key_count, "key"),
-        counted(databases.len(), "database")
-    )];
-    if with_details {
-        let value = |value: &Option<Bytes>| {
-            value
-                .as_deref()
-                .map_or_else(|| "(none)".to_owned(), shell_cell)
+/// Prints the messages of a running restore, and remembers how far it is.
+struct Report {
+    format: Format,
+    dry_run: bool,
+    with_partners: bool,
+    is_copy: bool,
+    /// The number of users in the request, without their partners.
+    requested_count: usize,
+    began_ms: u64,
+    finished_count: usize,
+    /// The finished users whose data has changed, or would change in a dry run.
+    changed_users: BTreeSet<Bytes>,
+    has_received_partners: bool,
+    /// Why printing has failed. It is reported at the end, since a closed pipe must not stop the
+    /// restore halfway.
+    print_error: Option<io::Error>,
+}
+
+impl Report {
+    fn new(format: Format, request: &RestoreUsersRequest) -> Report {
+        Report {
+            format,
+            dry_run: request.dry_run,
+            with_partners: request.with_partners,
+            is_copy: request.users.iter().any(|user| !user.as_user.is_empty()),
+            requested_count: request.users.len(),
+            began_ms: now_ms(),
+            finished_count: 0,
+            changed_users: BTreeSet::new(),
+            has_received_partners: false,
+            print_error: None,
+        }
+    }
+
+    /// Prints and counts a message from the node.
+    fn add(&mut self, message: RestoreUsersResponse) {
+        if let Some(found) = message.partners {
+            let treatment = if self.with_partners {
+                Treatment::Restored
+            } else {
+                Treatment::Unchanged
+            };
+            self.has_received_partners = true;
+            self.print_error = partners::print(self.format, &found, treatment).err();
+        }
+
+        if let Some(difference) = message.finished {
+            self.finished_count += 1;
+            if difference.key_count > 0 || !difference.databases.is_empty() {
+                self.changed_users.insert(difference.user.clone());
+            }
+            if self.print_error.is_none() {
+                self.print_error = self.print_difference(&difference).err();
+            }
+        }
+    }
+
+    fn print_difference(&self, difference: &UserDifference) -> io::Result<()> {
+        match self.format {
+            Format::Json => output::json(&difference_object(difference, self.dry_run)),
+            Format::Table if self.dry_run => output::line(detailed_text(difference)),
+            Format::Table => output::line(counts_text(difference)),
+        }
+    }
+
+    /// Returns the error of a restore that has failed, with a note on how many users are done.
+    fn failure(&self, error: ClientError) -> CommandError {
+        let finished = self.finished_count;
+        if finished == 0 || self.dry_run {
+            return error.into();
+        }
+
+        // With partners, more users are restored than the request names.
+        let note = if self.with_partners {
+            format!("Users who are done: {finished}")
+        } else {
+            format!("{finished} of {} users are done", self.requested_count)
         };
-        lines.extend(keys.iter().map(|key| {
+        CommandError::from(error).map_message(|message| format!("{message}. {note}"))
+    }
+
+    /// Returns the last line of a restore that has succeeded.
+    fn summary(&self) -> String {
+        let users = counted(self.changed_users.len(), "user");
+        if self.dry_run {
+            format!("This was a dry run: nothing has changed. {users} would change.")
+        } else if self.is_copy {
+            "The copy is complete.".to_owned()
+        } else if self.changed_users.is_empty() {
+            format!("Nothing had to change. {WHAT_A_USER_IS}")
+        } else {
             format!(
-                "  {}: {} → {}",
-                shell_cell(&key.key),
-                value(&key.present),
-                value(&key.restored)
+                "Restored {users}. To undo this: cirrus restore-user --at {} {}",
+                time_with_ms(self.began_ms),
+                shell_words(&self.changed_users)
             )
-        }));
-        lines.extend(
-            (*key_count > keys.len() as u64)
-                .then(|| format!("  and {} more keys", key_count - keys.len() as u64)),
-        );
-        lines.extend(databases.iter().map(|one| {
-            format!(
-                "  {}: {}",
-                database_name(one.database.as_ref()),
-                database_text(one)
-            )
-        }));
+        }
+    }
+}
+
+/// Returns a line such as "ada: 2 keys, 1 database".
+fn counts_text(difference: &UserDifference) -> String {
+    format!(
+        "{}: {}, {}",
+        cell(&difference.user),
+        counted(difference.key_count, "key"),
+        counted(difference.databases.len(), "database")
+    )
+}
+
+/// Returns the counts, followed by a line for each key and database that differs.
+fn detailed_text(difference: &UserDifference) -> String {
+    let mut lines = vec![counts_text(difference)];
+
+    for key in &difference.keys {
+        let name = shell_cell(&key.key);
+        let present = value_text(key.present.as_deref());
+        let restored = value_text(key.restored.as_deref());
+        lines.push(format!("  {name}: {present} → {restored}"));
+    }
+
+    // The node counts all keys that differ, but lists only the first ones.
+    let listed_count = difference.keys.len() as u64;
+    if difference.key_count > listed_count {
+        let unlisted_count = difference.key_count - listed_count;
+        lines.push(format!("  and {unlisted_count} more keys"));
+    }
+
+    for database in &difference.databases {
+        let name = database_name(database.database.as_ref());
+        lines.push(format!("  {name}: {}", database_text(database)));
     }
     lines.join("\n")
 }
 
+fn value_text(value: Option<&[u8]>) -> String {
+    match value {
+        Some(bytes) => shell_cell(bytes),
+        None => "(none)".to_owned(),
+    }
+}
+
+/// Says what a restore does to a database.
 fn database_text(database: &DatabaseDifference) -> String {
-    let mut parts: Vec<String> = Vec::new();
-    parts.extend((!database.is_present).then(|| "is created".to_owned()));
-    parts.extend((!database.is_restored).then(|| "is removed".to_owned()));
+    let mut parts = Vec::new();
+    if !database.is_present {
+        parts.push("is created".to_owned());
+    }
+    if !database.is_restored {
+        parts.push("is removed".to_owned());
+    }
     for table in &database.tables {
         parts.push(format!(
             "table {} loses {} and gets {}",
@@ -217,10 +279,10 @@ fn database_text(database: &DatabaseDifference) -> String {
             table.rows_returning
         ));
     }
-    parts.extend(
-        (!database.problem.is_empty())
-            .then(|| format!("the rows were not compared: {}", database.problem)),
-    );
+    if !database.problem.is_empty() {
+        parts.push(format!("the rows were not compared: {}", database.problem));
+    }
+
     if parts.is_empty() {
         "has the same rows in other pages".to_owned()
     } else {
@@ -228,40 +290,48 @@ fn database_text(database: &DatabaseDifference) -> String {
     }
 }
 
-fn object(difference: &UserDifference, dry_run: bool) -> Value {
-    let key = |key: &KeyDifference| {
-        let mut object = Map::new();
-        insert_bytes(&mut object, "key", &key.key);
-        key.present
-            .iter()
-            .for_each(|value| insert_bytes(&mut object, "present", value));
-        key.restored
-            .iter()
-            .for_each(|value| insert_bytes(&mut object, "restored", value));
-        object
-    };
-    let database = |one: &DatabaseDifference| {
-        let tables = one.tables.iter().map(|table| {
-            json!({ "table": table.table, "rows_going": table.rows_going, "rows_returning": table.rows_returning })
-        });
-        let name = one.database.clone().unwrap_or_default();
-        json!({
-            "dbname": name.dbname,
-            "dbfile": name.dbfile,
-            "is_present": one.is_present,
-            "is_restored": one.is_restored,
-            "tables": tables.collect::<Value>(),
-            "problem": (!one.problem.is_empty()).then_some(&one.problem),
-        })
-    };
+fn difference_object(difference: &UserDifference, dry_run: bool) -> Value {
+    let keys: Value = difference.keys.iter().map(key_object).collect();
+    let databases: Value = difference.databases.iter().map(database_object).collect();
+
     let mut object = Map::new();
     insert_bytes(&mut object, "user", &difference.user);
     object.insert("key_count".to_owned(), difference.key_count.into());
-    object.insert("keys".to_owned(), difference.keys.iter().map(key).collect());
-    object.insert(
-        "databases".to_owned(),
-        difference.databases.iter().map(database).collect(),
-    );
+    object.insert("keys".to_owned(), keys);
+    object.insert("databases".to_owned(), databases);
     object.insert("dry_run".to_owned(), dry_run.into());
     object.into()
+}
+
+fn key_object(key: &KeyDifference) -> Value {
+    let mut object = Map::new();
+    insert_bytes(&mut object, "key", &key.key);
+    if let Some(value) = &key.present {
+        insert_bytes(&mut object, "present", value);
+    }
+    if let Some(value) = &key.restored {
+        insert_bytes(&mut object, "restored", value);
+    }
+    object.into()
+}
+
+fn database_object(difference: &DatabaseDifference) -> Value {
+    let name = difference.database.clone().unwrap_or_default();
+    let problem = (!difference.problem.is_empty()).then_some(&difference.problem);
+    json!({
+        "dbname": name.dbname,
+        "dbfile": name.dbfile,
+        "is_present": difference.is_present,
+        "is_restored": difference.is_restored,
+        "tables": difference.tables.iter().map(table_object).collect::<Value>(),
+        "problem": problem,
+    })
+}
+
+fn table_object(table: &TableDifference) -> Value {
+    json!({
+        "table": table.table,
+        "rows_going": table.rows_going,
+        "rows_returning": table.rows_returning,
+    })
 }
