@@ -11,18 +11,19 @@ use crate::failure::Outcome;
 use crate::output::{self, argument_bytes};
 
 /// Runs the command. Without a condition, deleting a missing key succeeds.
-pub(crate) async fn run(global: &Global, args: DeleteArgs) -> Outcome {
-    let condition = args.if_version.map(|version| WriteCondition {
+pub(crate) async fn run(global: &Global, arguments: DeleteArgs) -> Outcome {
+    let condition = arguments.if_version.map(|version| WriteCondition {
         kind: Some(write_condition::Kind::IfVersion(version)),
     });
-    let conditional = condition.is_some();
+    let is_conditional = condition.is_some();
     let request = DeleteRequest {
-        key: argument_bytes(args.key),
+        key: argument_bytes(arguments.key),
         condition,
         request_id: None,
     };
     let answer = global.client().await?.raw().send(request).await?;
-    let refused = conditional && !answer.deleted;
+
+    let refused = is_conditional && !answer.deleted;
     match global.output {
         Format::Json => {
             output::json(&json!({ "deleted": answer.deleted, "version": answer.version }))?

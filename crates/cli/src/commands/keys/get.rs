@@ -2,81 +2,78 @@
 
 use std::process::ExitCode;
 
-use cirrus_client::v1::{
-    GetRequest, GetResponse, HistoryGetRequest, KeyValuePair, Moment, ReadConsistency,
-};
+use bytes::Bytes;
+use cirrus_client::ClientError;
+use cirrus_client::v1::{GetRequest, GetResponse, HistoryGetRequest, Moment, ReadConsistency};
 use serde_json::{Map, Value};
 
 use crate::arguments::{Format, GetArgs, Global};
 use crate::failure::Outcome;
 use crate::output::{self, argument_bytes, insert_bytes};
 
-pub(crate) async fn run(global: &Global, args: GetArgs) -> Outcome {
-    let key = argument_bytes(args.key);
-    let answer = match args.at {
-        None => {
-            let request = GetRequest {
-                key: key.clone(),
-                consistency: ReadConsistency::from(args.consistency).into(),
-            };
-            global.client().await?.raw().send(request).await?
-        }
-        Some(at_ms) => {
-            let request = HistoryGetRequest {
-                key: key.clone(),
-                moment: Some(Moment::at(at_ms)),
-            };
-            let pair = global
-                .patient_client()
-                .await?
-                .raw()
-                .send(request)
-                .await?
-                .pair;
-            if let Some(Err(failure)) = pair
-                .as_ref()
-                .map(|pair| pair.value_type().check_is_string())
-            {
-                return Err(cirrus_client::ClientError::from(failure).into());
-            }
-            let found = |KeyValuePair {
-                             value,
-                             version,
-                             expires_at_ms,
-                             flags,
-                             ..
-                         }| GetResponse {
-                found: true,
-                value,
-                version,
-                expires_at_ms,
-                flags,
-            };
-            pair.map(found).unwrap_or_default()
-        }
+/// Runs the command. The exit status is 1 if the key has no value.
+pub(crate) async fn run(global: &Global, arguments: GetArgs) -> Outcome {
+    let key = argument_bytes(arguments.key);
+    let answer = match arguments.at {
+        Some(at_ms) => get_past(global, key.clone(), at_ms).await?,
+        None => get_present(global, key.clone(), arguments.consistency.into()).await?,
     };
+
     match global.output {
-        Format::Table if answer.found => output::bytes(&answer.value, !args.no_newline)?,
+        Format::Table if answer.found => output::bytes(&answer.value, !arguments.no_newline)?,
         Format::Table => {}
-        Format::Json => {
-            let mut object = Map::new();
-            insert_bytes(&mut object, "key", &key);
-            object.insert("found".to_owned(), Value::from(answer.found));
-            if answer.found {
-                insert_bytes(&mut object, "value", &answer.value);
-                object.insert("version".to_owned(), Value::from(answer.version));
-                object.insert(
-                    "expires_at_ms".to_owned(),
-                    Value::from(answer.expires_at_ms),
-                );
-                object.insert("flags".to_owned(), Value::from(answer.flags));
-            }
-            output::json(&Value::from(object))?;
-        }
+        Format::Json => output::json(&answer_object(&key, &answer))?,
     }
-    Ok(if answer.found {
-        ExitCode::SUCCESS
+    if answer.found {
+        Ok(ExitCode::SUCCESS)
     } else {
-        ExitCode::FAILURE
+        Ok(ExitCode::FAILURE)
+    }
+}
+
+async fn get_present(
+    global: &Global,
+    key: Bytes,
+    consistency: ReadConsistency,
+) -> Result<GetResponse, ClientError> {
+    let request = GetRequest {
+        key,
+        consistency: consistency.into(),
+    };
+    let client = global.client().await?;
+    client.raw().send(request).await
+}
+
+/// Reads a key's past value, and returns what a plain get would have answered then.
+async fn get_past(global: &Global, key: Bytes, at_ms: u64) -> Result<GetResponse, ClientError> {
+    let request = HistoryGetRequest {
+        key,
+        moment: Some(Moment::at(at_ms)),
+    };
+    let client = global.patient_client().await?;
+    let Some(pair) = client.raw().send(request).await?.pair else {
+        return Ok(GetResponse::default());
+    };
+
+    pair.value_type().check_is_string()?;
+    Ok(GetResponse {
+        found: true,
+        value: pair.value,
+        version: pair.version,
+        expires_at_ms: pair.expires_at_ms,
+        flags: pair.flags,
     })
+}
+
+fn answer_object(key: &[u8], answer: &GetResponse) -> Value {
+    let mut object = Map::new();
+    insert_bytes(&mut object, "key", key);
+    object.insert("found".to_owned(), answer.found.into());
+    if answer.found {
+        insert_bytes(&mut object, "value", &answer.value);
+        object.insert("version".to_owned(), answer.version.into());
+        object.insert("expires_at_ms".to_owned(), answer.expires_at_ms.into());
+        object.insert("flags".to_owned(), answer.flags.into());
+    }
+    object.into()
 }

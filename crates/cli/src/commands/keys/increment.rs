@@ -9,11 +9,11 @@ use crate::arguments::{Format, Global, IncrementArgs};
 use crate::failure::Outcome;
 use crate::output::{self, argument_bytes};
 
-pub(crate) async fn run(global: &Global, args: IncrementArgs) -> Outcome {
+pub(crate) async fn run(global: &Global, arguments: IncrementArgs) -> Outcome {
     let request = IncrementRequest {
-        key: argument_bytes(args.key),
-        delta: args.delta,
-        ttl_ms: args.ttl_ms,
+        key: argument_bytes(arguments.key),
+        delta: arguments.delta,
+        ttl_ms: arguments.ttl_ms,
         request_id: None,
     };
     let answer = global.client().await?.raw().send(request).await?;

@@ -15,21 +15,22 @@ use crate::arguments::{Format, Global, PutArgs};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes};
 
-pub(crate) async fn run(global: &Global, args: PutArgs) -> Outcome {
-    let condition = match (args.if_absent, args.if_version) {
-        (true, _) => Some(write_condition::Kind::IfAbsent(true)),
-        (false, Some(version)) => Some(write_condition::Kind::IfVersion(version)),
-        (false, None) => None,
+pub(crate) async fn run(global: &Global, arguments: PutArgs) -> Outcome {
+    let condition = if arguments.if_absent {
+        Some(write_condition::Kind::IfAbsent(true))
+    } else {
+        arguments.if_version.map(write_condition::Kind::IfVersion)
     };
     let request = PutRequest {
-        key: argument_bytes(args.key),
-        value: value(argument_bytes(args.value))?,
-        ttl_ms: args.ttl_ms,
-        flags: args.flags,
+        key: argument_bytes(arguments.key),
+        value: read_value(argument_bytes(arguments.value))?,
+        ttl_ms: arguments.ttl_ms,
+        flags: arguments.flags,
         condition: condition.map(|kind| WriteCondition { kind: Some(kind) }),
         request_id: None,
     };
     let answer = global.client().await?.raw().send(request).await?;
+
     match global.output {
         Format::Json => {
             output::json(&json!({ "applied": answer.applied, "version": answer.version }))?
@@ -49,25 +50,27 @@ pub(super) fn condition_failed(found_version: u64) -> CommandError {
     CommandError::from(ClientError::from(Failure::condition_failed(found_version))).into_answer()
 }
 
-/// Returns the value for an argument. `-` stands for standard input, and `@FILE` for the contents
-/// of a file.
-fn value(argument: Bytes) -> Result<Bytes, CommandError> {
+/// Returns the value for an argument. `-` stands for standard input, `@FILE` for the contents of a
+/// file, and `@@TEXT` for `@TEXT`.
+fn read_value(argument: Bytes) -> Result<Bytes, CommandError> {
     if argument == "-" {
         let mut value = Vec::new();
         std::io::stdin().lock().read_to_end(&mut value)?;
         return Ok(value.into());
     }
-    match argument.strip_prefix(b"@") {
-        None => Ok(argument),
-        Some(text) if text.starts_with(b"@") => Ok(argument.slice_ref(text)),
-        Some(path) => {
-            let path = Path::new(OsStr::from_bytes(path));
-            let read = std::fs::read(path);
-            read.map(Bytes::from).map_err(|error| {
-                let hint = "a value after @ is read from that file; write @@ for a text that \
-                            begins with @";
-                CommandError::local(format!("{}: {error} ({hint})", path.display()))
-            })
-        }
+    if argument.starts_with(b"@@") {
+        return Ok(argument.slice(1..));
     }
+    match argument.strip_prefix(b"@") {
+        Some(path) => read_file(Path::new(OsStr::from_bytes(path))),
+        None => Ok(argument),
+    }
+}
+
+fn read_file(path: &Path) -> Result<Bytes, CommandError> {
+    let contents = std::fs::read(path).map_err(|error| {
+        let hint = "a value after @ is read from that file; write @@ for a text that begins with @";
+        CommandError::local(format!("{}: {error} ({hint})", path.display()))
+    })?;
+    Ok(contents.into())
 }

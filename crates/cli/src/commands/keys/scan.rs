@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use cirrus_client::json::pair_to_json;
 use cirrus_client::raw::Pairs;
-use cirrus_client::v1::{KeyValuePair, ScanRequest};
+use cirrus_client::v1::{KeyValuePair, ScanRequest, ValueType};
 use futures::StreamExt as _;
 
 use crate::arguments::{Format, Global, ScanArgs};
@@ -16,70 +16,85 @@ use crate::output::{self, argument_bytes, shell_cell};
 /// using too much memory.
 const TABLE_ROWS: usize = 1000;
 
-pub(crate) async fn run(global: &Global, args: ScanArgs) -> Outcome {
-    let bytes =
-        |argument: Option<std::ffi::OsString>| argument.map(argument_bytes).unwrap_or_default();
+pub(crate) async fn run(global: &Global, arguments: ScanArgs) -> Outcome {
+    // An empty bound or prefix, and a limit of 0, restrict nothing.
     let request = ScanRequest {
-        start: bytes(args.start),
-        end: bytes(args.end),
-        prefix: bytes(args.prefix),
-        limit: args.limit.unwrap_or(0),
-        keys_only: args.keys_only,
+        start: arguments.start.map(argument_bytes).unwrap_or_default(),
+        end: arguments.end.map(argument_bytes).unwrap_or_default(),
+        prefix: arguments.prefix.map(argument_bytes).unwrap_or_default(),
+        limit: arguments.limit.unwrap_or(0),
+        keys_only: arguments.keys_only,
         ..Default::default()
     };
+
     let pairs = global.client().await?.raw().scan(request);
     match global.output {
-        Format::Table => print_tables(pairs, args.keys_only).await,
-        Format::Json => print_array(pairs, args.keys_only).await,
+        Format::Table => print_tables(pairs, arguments.keys_only).await,
+        Format::Json => print_array(pairs, arguments.keys_only).await,
     }
 }
 
+/// Prints the pairs in tables of up to [`TABLE_ROWS`] rows. Only the first table has a header.
 async fn print_tables(mut pairs: Pairs, keys_only: bool) -> Outcome {
-    let mut rows = Vec::new();
-    let mut printed = false;
-    loop {
-        let next = pairs.next().await.transpose();
-        let more = matches!(next, Ok(Some(_)));
-        if let Ok(Some(pair)) = &next {
-            rows.push(row(pair, keys_only));
-        }
-        if rows.len() == TABLE_ROWS || (!more && !rows.is_empty()) {
-            let header = if keys_only {
-                vec!["KEY", "VERSION"]
-            } else {
-                vec!["KEY", "VERSION", "VALUE"]
-            };
-            let mut table = output::table(if printed { vec![] } else { header });
-            table.add_rows(std::mem::take(&mut rows));
-            output::print_table(&table)?;
-            printed = true;
-        }
-        if next?.is_none() {
-            return Ok(ExitCode::SUCCESS);
-        }
+    let mut header = vec!["KEY", "VERSION"];
+    if !keys_only {
+        header.push("VALUE");
     }
+
+    let mut rows = Vec::new();
+    let outcome: Outcome = loop {
+        match pairs.next().await {
+            Some(Ok(pair)) => rows.push(row(&pair, keys_only)),
+            Some(Err(error)) => break Err(error.into()),
+            None => break Ok(ExitCode::SUCCESS),
+        }
+        if rows.len() == TABLE_ROWS {
+            print_rows(&header, std::mem::take(&mut rows))?;
+            header.clear();
+        }
+    };
+
+    // The pairs that have arrived are printed even if the scan has failed.
+    if !rows.is_empty() {
+        print_rows(&header, rows)?;
+    }
+    outcome
 }
 
+fn print_rows(header: &[&'static str], rows: Vec<Vec<String>>) -> io::Result<()> {
+    let mut table = output::table(header.iter().copied());
+    table.add_rows(rows);
+    output::print_table(&table)
+}
+
+/// Returns the cells for a pair. For a collection, the type takes the place of the value.
 fn row(pair: &KeyValuePair, keys_only: bool) -> Vec<String> {
-    let mut row = vec![shell_cell(&pair.key), pair.version.to_string()];
-    if !keys_only && pair.value_type() != cirrus_client::v1::ValueType::STRING {
-        row.push(format!("({})", pair.value_type().name()));
-    } else if !keys_only {
-        row.push(output::short(shell_cell(&pair.value), pair.value.len()));
+    let mut cells = vec![shell_cell(&pair.key), pair.version.to_string()];
+    if keys_only {
+        return cells;
     }
-    row
+
+    if pair.value_type() == ValueType::STRING {
+        cells.push(output::short(shell_cell(&pair.value), pair.value.len()));
+    } else {
+        cells.push(format!("({})", pair.value_type().name()));
+    }
+    cells
 }
 
 /// Prints the pairs as one JSON array, one element per line, as they arrive. After an error, the
 /// array is incomplete.
 async fn print_array(mut pairs: Pairs, keys_only: bool) -> Outcome {
     let mut stdout = io::BufWriter::new(io::stdout());
-    let mut separator = "[\n";
+    let mut is_empty = true;
     while let Some(pair) = pairs.next().await {
-        write!(stdout, "{separator}{}", pair_to_json(&pair?, keys_only))?;
-        separator = ",\n";
+        let element = pair_to_json(&pair?, keys_only);
+        let separator = if is_empty { "[\n" } else { ",\n" };
+        write!(stdout, "{separator}{element}")?;
+        is_empty = false;
     }
-    let end = if separator == "[\n" { "[]\n" } else { "\n]\n" };
+
+    let end = if is_empty { "[]\n" } else { "\n]\n" };
     stdout.write_all(end.as_bytes())?;
     stdout.flush()?;
     Ok(ExitCode::SUCCESS)
