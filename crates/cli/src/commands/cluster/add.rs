@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 
-use cirrus_client::v1::{AddNodeRequest, AddNodeResponse, InviteNodeRequest, NodeState};
+use cirrus_client::Client;
+use cirrus_client::v1::{AddNodeRequest, AddNodeResponse, InviteNodeRequest};
 
-use super::plan::Change;
+use super::plan::{Change, Goal};
 use crate::arguments::{AddArgs, Format, Global};
 use crate::failure::Outcome;
 use crate::output;
@@ -12,21 +13,15 @@ use crate::output;
 /// The distance between a node's default ports for gRPC and HTTP.
 const HTTP_PORT_OFFSET: u16 = 80;
 
-pub(super) async fn run(
-    global: &Global,
-    AddArgs {
-        address,
-        zone,
-        options,
-    }: AddArgs,
-) -> Outcome {
+pub(super) async fn run(global: &Global, arguments: AddArgs) -> Outcome {
     let client = global.client().await?;
     let request = AddNodeRequest {
-        address,
-        zone: zone.unwrap_or_default(),
-        dry_run: options.dry_run,
+        address: arguments.address,
+        zone: arguments.zone.unwrap_or_default(),
+        dry_run: arguments.options.dry_run,
     };
     let added = client.admin().add_node(request.clone()).await?;
+
     let has_joined = added.join.contains(&request.address);
     if has_joined && global.output == Format::Table {
         output::line(format!(
@@ -34,78 +29,104 @@ pub(super) async fn run(
             added.node_id, request.address
         ))?;
     }
-    let mut command = (!has_joined).then(|| command_line(&request, &added));
-    if let Some(command) = &mut command {
-        *command += &match global.target()?.credentials {
-            None if command.contains("--listen 0.0.0.0") || command.contains("--listen [::]") => {
-                " --insecure".to_owned()
-            }
-            None => String::new(),
-            Some(_) if options.dry_run => " --invitation INVITATION".to_owned(),
-            Some(_) => {
-                match client
-                    .admin()
-                    .invite_node(InviteNodeRequest {
-                        node_id: added.node_id,
-                        ttl_ms: 0,
-                    })
-                    .await
-                {
-                    Ok(invited) => format!(" --invitation {}", invited.invitation),
-                    Err(error) => {
-                        output::explain(format!(
-                            "The node needs a certificate, and there is no invitation for it: {}",
-                            error.message
-                        ));
-                        " --tls-dir DIR".to_owned()
-                    }
-                }
-            }
-        };
-    }
+
+    let command = if has_joined {
+        None
+    } else if global.target()?.credentials.is_some() {
+        Some(secure_command_line(&client, &request, &added).await)
+    } else {
+        Some(insecure_command_line(&request, &added))
+    };
     let change = Change {
         node_id: added.node_id,
-        goal: Some(NodeState::Active),
+        goal: Goal::Active,
         plan: added.plan.unwrap_or_default(),
         command,
     };
-    change.follow(global, &client, options).await
+    change.follow(global, &client, arguments.options).await
 }
 
-fn command_line(
-    AddNodeRequest { address, zone, .. }: &AddNodeRequest,
-    AddNodeResponse { node_id, join, .. }: &AddNodeResponse,
+/// Returns the command line for a node of a cluster with TLS. Unless this is a dry run, asks the
+/// cluster for an invitation, with which the node gets its certificate.
+async fn secure_command_line(
+    client: &Client,
+    request: &AddNodeRequest,
+    added: &AddNodeResponse,
 ) -> String {
+    let command = command_line(request, added);
+    if request.dry_run {
+        return format!("{command} --invitation INVITATION");
+    }
+
+    let invite = InviteNodeRequest {
+        node_id: added.node_id,
+        // The invitation gets the default lifetime.
+        ttl_ms: 0,
+    };
+    match client.admin().invite_node(invite).await {
+        Ok(invited) => format!("{command} --invitation {}", invited.invitation),
+        Err(error) => {
+            output::explain(format!(
+                "The node needs a certificate, and there is no invitation for it: {}",
+                error.message
+            ));
+            format!("{command} --tls-dir DIR")
+        }
+    }
+}
+
+/// Returns the command line for a node of a cluster without TLS. Such a node needs `--insecure` to
+/// listen on all addresses.
+fn insecure_command_line(request: &AddNodeRequest, added: &AddNodeResponse) -> String {
+    let command = command_line(request, added);
+    let listens_on_all = command.contains("--listen 0.0.0.0") || command.contains("--listen [::]");
+    if listens_on_all {
+        format!("{command} --insecure")
+    } else {
+        command
+    }
+}
+
+/// Returns the new node's command line, without the flags for security.
+fn command_line(request: &AddNodeRequest, added: &AddNodeResponse) -> String {
+    let address = &request.address;
+    let node_id = added.node_id;
     let (host, port) = address.rsplit_once(':').unwrap_or_default();
     // With port 0, the node chooses one.
-    let http_port = port
-        .parse::<u16>()
-        .ok()
-        .and_then(|port| port.checked_add(HTTP_PORT_OFFSET))
-        .unwrap_or(0);
-    let is_local = host == "localhost"
-        || address
-            .parse::<SocketAddr>()
-            .is_ok_and(|address| address.ip().is_loopback());
-    let (listen, data_dir) = match is_local {
-        true => (host, format!("cirrus-data-{node_id}")),
-        false => (
-            if host.starts_with('[') {
-                "[::]"
-            } else {
-                "0.0.0.0"
-            },
-            "/var/lib/cirrus".to_owned(),
-        ),
+    let http_port = http_port_for(port).unwrap_or(0);
+
+    // Local nodes share a machine, so each needs its own directory.
+    let is_local = host == "localhost" || is_loopback(address);
+    let data_dir = if is_local {
+        format!("cirrus-data-{node_id}")
+    } else {
+        "/var/lib/cirrus".to_owned()
     };
-    let zone = if zone.is_empty() {
+
+    let is_ipv6 = host.starts_with('[');
+    let all_addresses = if is_ipv6 { "[::]" } else { "0.0.0.0" };
+    let listen = if is_local { host } else { all_addresses };
+
+    let zone = if request.zone.is_empty() {
         String::new()
     } else {
-        format!(" --zone={zone}")
+        format!(" --zone={}", request.zone)
     };
     format!(
         "cirrus serve --node-id {node_id} --advertise {address} --listen {listen}:{port} \
          --http-listen {listen}:{http_port} --data-dir {data_dir}{zone} --join {}",
-        join.join(",")
+        added.join.join(",")
     )
+}
+
+/// Returns the port for HTTP that goes with a port for gRPC, if there is one.
+fn http_port_for(grpc_port: &str) -> Option<u16> {
+    let port: u16 = grpc_port.parse().ok()?;
+    port.checked_add(HTTP_PORT_OFFSET)
+}
+
+fn is_loopback(address: &str) -> bool {
+    address
+        .parse::<SocketAddr>()
+        .is_ok_and(|address| address.ip().is_loopback())
 }

@@ -14,10 +14,10 @@ use crate::failure::Outcome;
 use crate::output;
 use crate::retry::retry_while;
 
+/// Creates the cluster unless it exists, and waits up to `wait_ms` until its nodes are ready.
 pub(super) async fn run(global: &Global, founders: &[String], wait_ms: u64) -> Outcome {
     let began = Instant::now();
-    let created = Cell::new(false);
-    let may_pass = |error: &ClientError| {
+    let should_retry = |error: &ClientError| {
         error.is_unavailable() && began.elapsed() < Duration::from_millis(wait_ms)
     };
     let report = |error: &ClientError| {
@@ -25,19 +25,25 @@ pub(super) async fn run(global: &Global, founders: &[String], wait_ms: u64) -> O
             output::explain(format!("Waiting: {}", error.message));
         }
     };
-    let attempt = async || {
+
+    // An attempt may create the cluster, and then find it not ready. Later attempts only learn that
+    // it exists.
+    let was_created = Cell::new(false);
+    let attempt = async || -> Result<String, ClientError> {
         let client = global.client().await?;
-        let answer = client
-            .admin()
-            .init_cluster(InitClusterRequest {
-                founders: founders.to_vec(),
-            })
-            .await?;
-        created.set(created.get() || answer.created);
-        check_ready(&client).await.map(|()| answer.cluster_id)
+        let request = InitClusterRequest {
+            founders: founders.to_vec(),
+        };
+        let answer = client.admin().init_cluster(request).await?;
+        if answer.created {
+            was_created.set(true);
+        }
+        check_ready(&client).await?;
+        Ok(answer.cluster_id)
     };
-    let cluster_id = retry_while(may_pass, report, attempt).await?;
-    let created = created.get();
+    let cluster_id = retry_while(should_retry, report, attempt).await?;
+
+    let created = was_created.get();
     match global.output {
         Format::Json => output::json(&json!({ "cluster_id": cluster_id, "created": created }))?,
         Format::Table if created => output::line(format!("Created cluster {cluster_id}."))?,
@@ -49,12 +55,10 @@ pub(super) async fn run(global: &Global, founders: &[String], wait_ms: u64) -> O
 /// Checks that a node is ready. All shards then have leaders, and the cluster has stored its
 /// authority and its administrator.
 pub(in crate::commands) async fn check_ready(client: &Client) -> Result<(), ClientError> {
-    match client.admin().status().await?.not_ready.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::new(
-            Reason::NotReady,
-            "the cluster exists, and its nodes are not ready yet",
-        )
-        .into()),
+    let status = client.admin().status().await?;
+    if !status.not_ready.is_empty() {
+        let problem = "the cluster exists, and its nodes are not ready yet";
+        return Err(Failure::new(Reason::NotReady, problem).into());
     }
+    Ok(())
 }

@@ -9,13 +9,11 @@ mod verify;
 
 use std::process::ExitCode;
 
-use cirrus_client::v1::{
-    DrainNodeRequest, NodeState, PauseMovesRequest, RemoveNodeRequest, ShardStatus,
-};
+use cirrus_client::v1::{ClusterEvent, DrainNodeRequest, PauseMovesRequest, RemoveNodeRequest};
 use cirrus_proto::routing::slot;
 use serde_json::{Value, json};
 
-use self::plan::Change;
+use self::plan::{Change, Goal};
 use super::status;
 use crate::arguments::{ChangeOptions, ClusterCommand, Format, Global};
 use crate::failure::{CommandError, Outcome};
@@ -24,7 +22,8 @@ use crate::output;
 pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
     match command {
         ClusterCommand::Init { founders, wait } => init::run(global, &founders, wait).await,
-        ClusterCommand::Add(args) => add::run(global, args).await,
+        ClusterCommand::Add(arguments) => add::run(global, arguments).await,
+        // Cancelling a removal is the same as cancelling a drain: the node becomes active again.
         ClusterCommand::Drain {
             node,
             cancel,
@@ -37,17 +36,13 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
             accept_fewer_replicas,
             options,
         } => {
-            drain(
-                global,
-                DrainNodeRequest {
-                    node_id: node,
-                    dry_run: options.dry_run,
-                    accept_fewer_replicas,
-                    cancel,
-                },
-                options,
-            )
-            .await
+            let request = DrainNodeRequest {
+                node_id: node,
+                dry_run: options.dry_run,
+                accept_fewer_replicas,
+                cancel,
+            };
+            drain(global, request, options).await
         }
         ClusterCommand::Remove {
             node,
@@ -55,146 +50,133 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
             accept_fewer_replicas,
             options,
         } => {
-            remove(
-                global,
-                RemoveNodeRequest {
-                    node_id: node,
-                    accept_fewer_replicas,
-                    ..Default::default()
-                },
-                options,
-            )
-            .await
+            let request = RemoveNodeRequest {
+                node_id: node,
+                dry_run: options.dry_run,
+                accept_fewer_replicas,
+                ..Default::default()
+            };
+            remove(global, request, options).await
         }
         ClusterCommand::Replace {
             node,
             with,
             options,
         } => {
-            remove(
-                global,
-                RemoveNodeRequest {
-                    node_id: node,
-                    replacement_node_id: with,
-                    ..Default::default()
-                },
-                options,
-            )
-            .await
+            let request = RemoveNodeRequest {
+                node_id: node,
+                dry_run: options.dry_run,
+                replacement_node_id: with,
+                ..Default::default()
+            };
+            remove(global, request, options).await
         }
-        ClusterCommand::Split(args) => split::run(global, args).await,
+        ClusterCommand::Split(arguments) => split::run(global, arguments).await,
         ClusterCommand::Plan { wait } => plan::run(global, wait).await,
         ClusterCommand::Locate { key } => locate(global, key.as_encoded_bytes()).await,
         ClusterCommand::Events { limit } => events(global, limit).await,
-        ClusterCommand::Pause => pause(global, false).await,
-        ClusterCommand::Resume => pause(global, true).await,
+        ClusterCommand::Pause => pause_moves(global, PauseMovesRequest { resume: false }).await,
+        ClusterCommand::Resume => pause_moves(global, PauseMovesRequest { resume: true }).await,
         ClusterCommand::Lift { incident } => lift(global, &incident).await,
         ClusterCommand::Settings { command } => settings::run(global, command).await,
-        ClusterCommand::Verify(args) => verify::run(global, args).await,
+        ClusterCommand::Verify(arguments) => verify::run(global, arguments).await,
     }
 }
 
 async fn drain(global: &Global, request: DrainNodeRequest, options: ChangeOptions) -> Outcome {
     let client = global.client().await?;
-    let plan = client
-        .admin()
-        .drain_node(request)
-        .await?
-        .plan
-        .unwrap_or_default();
+    let answer = client.admin().drain_node(request).await?;
+
     let goal = if request.cancel {
-        NodeState::Active
+        Goal::Active
     } else {
-        NodeState::Drained
+        Goal::Drained
     };
-    Change {
+    let change = Change {
         node_id: request.node_id,
-        goal: Some(goal),
-        plan,
+        goal,
+        plan: answer.plan.unwrap_or_default(),
         command: None,
-    }
-    .follow(global, &client, options)
-    .await
+    };
+    change.follow(global, &client, options).await
 }
 
 async fn remove(global: &Global, request: RemoveNodeRequest, options: ChangeOptions) -> Outcome {
     let client = global.client().await?;
-    let plan = client
-        .admin()
-        .remove_node(RemoveNodeRequest {
-            dry_run: options.dry_run,
-            ..request
-        })
-        .await?
-        .plan
-        .unwrap_or_default();
-    Change {
-        node_id: request.node_id,
-        goal: None,
-        plan,
+    let node_id = request.node_id;
+    let answer = client.admin().remove_node(request).await?;
+
+    let change = Change {
+        node_id,
+        goal: Goal::Removed,
+        plan: answer.plan.unwrap_or_default(),
         command: None,
-    }
-    .follow(global, &client, options)
-    .await
+    };
+    change.follow(global, &client, options).await
 }
 
+/// Prints a key's slot and shard, and the nodes that hold it.
 async fn locate(global: &Global, key: &[u8]) -> Outcome {
     let shards = global.client().await?.admin().status().await?.shards;
     let slot = slot(key);
     let shard = shards
         .iter()
-        .find(|shard| shard.slots.iter().any(|slots| slots.has_key(key)));
-    let ShardStatus {
-        shard_id,
-        leader_node_id,
-        voters,
-        ..
-    } = shard
+        .find(|shard| shard.slots.iter().any(|slots| slots.has_key(key)))
         .ok_or_else(|| CommandError::local("the node does not know the cluster's shards yet"))?;
+
     if global.output == Format::Json {
-        output::json(
-            &json!({ "slot": slot, "shard_id": shard_id, "leader_node_id": leader_node_id, "voters": voters }),
-        )?;
-    } else {
-        let leader = if *leader_node_id == 0 {
-            "none".to_owned()
-        } else {
-            leader_node_id.to_string()
-        };
-        let row = [
-            slot.to_string(),
-            shard_id.to_string(),
-            leader,
-            status::node_ids(voters),
-        ];
-        output::print_table(output::table(["SLOT", "SHARD", "LEADER", "VOTERS"]).add_row(row))?;
+        output::json(&json!({
+            "slot": slot,
+            "shard_id": shard.shard_id,
+            "leader_node_id": shard.leader_node_id,
+            "voters": shard.voters,
+        }))?;
+        return Ok(ExitCode::SUCCESS);
     }
+
+    let leader = match shard.leader_node_id {
+        0 => "none".to_owned(),
+        node_id => node_id.to_string(),
+    };
+    let mut table = output::table(["SLOT", "SHARD", "LEADER", "VOTERS"]);
+    table.add_row([
+        slot.to_string(),
+        shard.shard_id.to_string(),
+        leader,
+        status::node_ids(&shard.voters),
+    ]);
+    output::print_table(&table)?;
     Ok(ExitCode::SUCCESS)
 }
 
+/// Prints the latest `limit` events.
 async fn events(global: &Global, limit: usize) -> Outcome {
     let events = global.client().await?.admin().list_events().await?.events;
-    let events = events[events.len().saturating_sub(limit)..].iter();
+    let latest = &events[events.len().saturating_sub(limit)..];
+
     if global.output == Format::Json {
-        let events = events.map(
-            |event| json!({ "number": event.number, "at_ms": event.at_ms, "text": event.text }),
-        );
-        output::json(&json!({ "events": events.collect::<Value>() }))?;
+        let objects: Value = latest.iter().map(event_object).collect();
+        output::json(&json!({ "events": objects }))?;
     } else {
-        let rows =
-            events.map(|event| [output::time(event.at_ms), output::on_one_line(&event.text)]);
-        output::print_table(output::table(["TIME", "EVENT"]).add_rows(rows))?;
+        let mut table = output::table(["TIME", "EVENT"]);
+        for event in latest {
+            table.add_row([output::time(event.at_ms), output::on_one_line(&event.text)]);
+        }
+        output::print_table(&table)?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn pause(global: &Global, resume: bool) -> Outcome {
-    global
-        .client()
-        .await?
-        .admin()
-        .pause_moves(PauseMovesRequest { resume })
-        .await?;
+fn event_object(event: &ClusterEvent) -> Value {
+    json!({ "number": event.number, "at_ms": event.at_ms, "text": event.text })
+}
+
+/// Pauses or resumes moves and splits.
+async fn pause_moves(global: &Global, request: PauseMovesRequest) -> Outcome {
+    let resume = request.resume;
+    let client = global.client().await?;
+    client.admin().pause_moves(request).await?;
+
     match global.output {
         Format::Json => output::json(&json!({ "paused": !resume }))?,
         Format::Table if resume => output::line("Replicas move again.")?,
@@ -206,13 +188,10 @@ async fn pause(global: &Global, resume: bool) -> Outcome {
 }
 
 async fn lift(global: &Global, incident: &str) -> Outcome {
-    let unreachable = global
-        .client()
-        .await?
-        .admin()
-        .lift_quarantine(incident)
-        .await?
-        .unreachable_node_ids;
+    let client = global.client().await?;
+    let answer = client.admin().lift_quarantine(incident).await?;
+    let unreachable = answer.unreachable_node_ids;
+
     match global.output {
         Format::Json => {
             output::json(&json!({ "lifted": incident, "unreachable_node_ids": unreachable }))?

@@ -4,8 +4,8 @@ use std::io;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use cirrus_client::Client;
 use cirrus_client::v1::{Move, NodeState, Plan, Split};
+use cirrus_client::{Client, ClientError};
 use cirrus_proto::counted;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
@@ -18,18 +18,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often to print the progress if there is no terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Prints the plan. If the command `waits`, it does so once nothing is left to move or to split.
 pub(super) async fn run(global: &Global, waits: bool) -> Outcome {
     let client = global.client().await?;
     if waits {
-        wait(global, &client, |plan| {
-            Ok(
-                (!plan.moves.is_empty() || !plan.splits.is_empty() || plan.incomplete)
-                    .then(|| remaining(plan)),
-            )
-        })
-        .await?;
+        wait(global, &client, |plan| Ok(pending_work(plan))).await?;
     }
-    let plan = client.admin().get_plan().await?.plan.unwrap_or_default();
+
+    let plan = current(&client).await?;
     match global.output {
         Format::Json => output::json(&object(&plan))?,
         Format::Table => print(&plan)?,
@@ -37,14 +33,37 @@ pub(super) async fn run(global: &Global, waits: bool) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Asks the cluster for its plan.
+pub(in crate::commands) async fn current(client: &Client) -> Result<Plan, ClientError> {
+    let answer = client.admin().get_plan().await?;
+    Ok(answer.plan.unwrap_or_default())
+}
+
+/// Returns what is left to move and to split, or `None` if nothing is.
+fn pending_work(plan: &Plan) -> Option<String> {
+    let is_empty = plan.moves.is_empty() && plan.splits.is_empty();
+    // An incomplete plan may lack some moves.
+    if is_empty && !plan.incomplete {
+        return None;
+    }
+    Some(remaining(plan))
+}
+
 /// A change to one node, which the cluster has accepted.
 pub(super) struct Change {
     pub(super) node_id: u64,
-    /// The node's state at the end. `None`: it is removed.
-    pub(super) goal: Option<NodeState>,
+    pub(super) goal: Goal,
     pub(super) plan: Plan,
     /// The command line, if the node has yet to be started.
     pub(super) command: Option<String>,
+}
+
+/// What a node is at the end of a change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Goal {
+    Active,
+    Drained,
+    Removed,
 }
 
 impl Change {
@@ -55,77 +74,108 @@ impl Change {
         client: &Client,
         options: ChangeOptions,
     ) -> Outcome {
-        let node_id = self.node_id;
-        if global.output == Format::Json {
-            output::json(
-                &json!({ "node_id": node_id, "command": self.command, "dry_run": options.dry_run, "plan": object(&self.plan) }),
-            )?;
-        } else {
-            if let Some(command) = &self.command {
-                output::line(format!(
-                    "Start node {node_id} with an empty data directory:\n\n  {command}\n"
-                ))?;
-            }
-            print(&self.plan)?;
-            if self.goal.is_none() {
-                output::line(format!(
-                    "In the end, node {node_id} is shut out for good, and its id cannot be used \
-                     again."
-                ))?;
-            }
+        match global.output {
+            Format::Json => output::json(&self.object(options))?,
+            Format::Table => self.print()?,
         }
+
         let mut obstacles = Vec::new();
         if options.waits() {
             if global.output == Format::Table && self.command.is_some() {
-                output::line(format!("Waiting for node {node_id} to start."))?;
+                output::line(format!("Waiting for node {} to start.", self.node_id))?;
             }
-            obstacles = wait(global, client, |plan| self.pending(plan))
-                .await?
-                .obstacles;
+            let last_plan = wait(global, client, |plan| self.pending(plan)).await?;
+            obstacles = last_plan.obstacles;
         }
-        let result = match self.goal {
-            Some(NodeState::Active) if !obstacles.is_empty() => {
-                format!(
-                    "Node {node_id} is active, but may not have its share of the data: {}.",
-                    obstacles.join("; ")
-                )
-            }
-            Some(NodeState::Active) => {
-                format!("Node {node_id} is active, and has its share of the data.")
-            }
-            Some(_) => format!("Node {node_id} is drained. It is safe to stop it."),
-            None => format!(
-                "Node {node_id} is removed. Stop it if it still runs, and delete its data \
-                 directory."
-            ),
-        };
-        conclude(global, options, &result)?;
+
+        conclude(global, options, &self.result_text(&obstacles))?;
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Returns what is left to do, or `None` if the change is complete.
+    fn object(&self, options: ChangeOptions) -> Value {
+        json!({
+            "node_id": self.node_id,
+            "command": self.command,
+            "dry_run": options.dry_run,
+            "plan": object(&self.plan),
+        })
+    }
+
+    fn print(&self) -> io::Result<()> {
+        let node_id = self.node_id;
+        if let Some(command) = &self.command {
+            output::line(format!(
+                "Start node {node_id} with an empty data directory:\n\n  {command}\n"
+            ))?;
+        }
+        print(&self.plan)?;
+        if self.goal == Goal::Removed {
+            output::line(format!(
+                "In the end, node {node_id} is shut out for good, and its id cannot be used again."
+            ))?;
+        }
+        Ok(())
+    }
+
+    /// Describes the complete change. `obstacles` are those of the last plan.
+    fn result_text(&self, obstacles: &[String]) -> String {
+        let node_id = self.node_id;
+        match self.goal {
+            Goal::Active if obstacles.is_empty() => {
+                format!("Node {node_id} is active, and has its share of the data.")
+            }
+            Goal::Active => format!(
+                "Node {node_id} is active, but may not have its share of the data: {}.",
+                obstacles.join("; ")
+            ),
+            Goal::Drained => format!("Node {node_id} is drained. It is safe to stop it."),
+            Goal::Removed => format!(
+                "Node {node_id} is removed. Stop it if it still runs, and delete its data \
+                 directory."
+            ),
+        }
+    }
+
+    /// Returns what is left to do, or `None` if the change is complete. Fails if the node's state
+    /// shows that the change was reversed.
     fn pending(&self, plan: &Plan) -> Result<Option<String>, CommandError> {
         let node_id = self.node_id;
-        let state = plan.get_nodes(self.node_id);
-        let joins = self.goal == Some(NodeState::Active);
-        let is_complete = match state {
-            None if joins => return Ok(Some(format!("waiting for node {node_id} to start"))),
-            // The answering node may be cut off, and may not know the latest changes.
-            _ if plan.incomplete => false,
-            None => true,
-            Some(state) if state.is_leaving() == joins => {
-                return Err(CommandError::local(format!(
-                    "node {node_id} is {} now: see `cirrus cluster events`",
-                    state.name()
-                )));
-            }
-            Some(_) if joins && plan.silent_node_ids.contains(&node_id) => {
+        let state = plan.get_nodes(node_id);
+        if state.is_none() && self.goal == Goal::Active {
+            return Ok(Some(format!("waiting for node {node_id} to start")));
+        }
+        // The answering node may be cut off, and may not know the latest changes.
+        if plan.incomplete {
+            return Ok(Some(remaining(plan)));
+        }
+        // The node was to leave, and is gone.
+        let Some(state) = state else {
+            return Ok(None);
+        };
+
+        let should_leave = self.goal != Goal::Active;
+        if state.is_leaving() != should_leave {
+            return Err(CommandError::local(format!(
+                "node {node_id} is {} now: see `cirrus cluster events`",
+                state.name()
+            )));
+        }
+
+        let is_complete = match self.goal {
+            // No moves are planned for a silent node, although it may lack its share.
+            Goal::Active if plan.silent_node_ids.contains(&node_id) => {
                 return Ok(Some(format!("waiting for node {node_id} to answer")));
             }
-            Some(_) if joins => plan.moves.iter().all(|next| next.to_node_id != node_id),
-            state => state == self.goal,
+            Goal::Active => plan.moves.iter().all(|step| step.to_node_id != node_id),
+            Goal::Drained => state == NodeState::Drained,
+            // The plan still lists the node.
+            Goal::Removed => false,
         };
-        Ok((!is_complete).then(|| remaining(plan)))
+        if is_complete {
+            Ok(None)
+        } else {
+            Ok(Some(remaining(plan)))
+        }
     }
 }
 
@@ -143,141 +193,163 @@ pub(super) fn conclude(global: &Global, options: ChangeOptions, result: &str) ->
     }
 }
 
-/// Shows what `pending` returns, until that is `None`. Returns the last plan.
+/// Asks for the plan again and again, and shows what `pending` says is left to do. Returns the
+/// first plan for which that is `None`.
 pub(in crate::commands) async fn wait(
     global: &Global,
     client: &Client,
     pending: impl Fn(&Plan) -> Result<Option<String>, CommandError>,
 ) -> Result<Plan, CommandError> {
     let spinner = ProgressBar::new_spinner();
-    let mut printed = Instant::now();
-    let mut printed_obstacles = Vec::new();
-    let unwatched = |message| {
-        format!("{message}. The cluster goes on by itself: `cirrus cluster plan --wait` follows it")
-    };
+    let mut printed_at = Instant::now();
+    let mut printed_obstacles: Vec<String> = Vec::new();
     loop {
-        let answer = client
-            .admin()
-            .get_plan()
-            .await
-            .map_err(|error| CommandError::from(error).map_message(unwatched))?;
-        let plan = answer.plan.unwrap_or_default();
-        let Some(progress) = pending(&plan)? else {
+        let plan = current(client).await.map_err(stopped_waiting)?;
+        let Some(mut progress) = pending(&plan)? else {
             return Ok(plan);
         };
-        let progress = [&[progress][..], &plan.obstacles].concat().join("; ");
-        let is_due = printed.elapsed() >= LINE_INTERVAL || plan.obstacles != printed_obstacles;
-        if spinner.is_hidden() && global.output == Format::Table && is_due {
-            printed = Instant::now();
+        for obstacle in &plan.obstacles {
+            progress.push_str(&format!("; {obstacle}"));
+        }
+
+        // Without a terminal, the spinner is hidden, and occasional lines show the progress.
+        let prints_lines = spinner.is_hidden() && global.output == Format::Table;
+        let has_new_obstacles = plan.obstacles != printed_obstacles;
+        if prints_lines && (has_new_obstacles || printed_at.elapsed() >= LINE_INTERVAL) {
+            printed_at = Instant::now();
             printed_obstacles = plan.obstacles;
             output::explain(&progress);
         }
+
         spinner.set_message(progress);
         spinner.tick();
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
+/// Adds to an error that it ends only the waiting, and not the change.
+fn stopped_waiting(error: ClientError) -> CommandError {
+    CommandError::from(error).map_message(|message| {
+        format!("{message}. The cluster goes on by itself: `cirrus cluster plan --wait` follows it")
+    })
+}
+
+/// Returns a text such as "2 moves with 1.5 GB to go, about 30s".
 pub(in crate::commands) fn remaining(plan: &Plan) -> String {
     let bytes = plan
         .moves
         .iter()
-        .map(|next| next.bytes)
+        .map(|step| step.bytes)
         .fold(0, u64::saturating_add);
-    let time = humantime::format_duration(Duration::from_secs(plan.seconds_left));
     let moves = format!(
         "{} with {}",
         counted(plan.moves.len(), "move"),
         output::size(bytes)
     );
     let splits = counted(plan.splits.len(), "split");
-    match (plan.splits.is_empty(), plan.moves.is_empty()) {
-        (true, _) => format!("{moves} to go, about {time}"),
-        (false, true) => format!("{splits} to go, about {time}"),
-        (false, false) => format!("{splits} and {moves} to go, about {time}"),
-    }
+
+    let work = if plan.splits.is_empty() {
+        moves
+    } else if plan.moves.is_empty() {
+        splits
+    } else {
+        format!("{splits} and {moves}")
+    };
+    let time = humantime::format_duration(Duration::from_secs(plan.seconds_left));
+    format!("{work} to go, about {time}")
 }
 
 pub(super) fn print(plan: &Plan) -> io::Result<()> {
-    let state = |running| if running { "running" } else { "planned" }.to_owned();
     if !plan.splits.is_empty() {
-        let row = |next: &Split| {
-            let slots = next.slots.unwrap_or_default().to_string();
-            let reason = output::on_one_line(&next.reason);
-            [
-                next.shard_id.to_string(),
-                next.new_shard_id.to_string(),
-                slots,
-                state(next.running),
-                reason,
-            ]
-        };
-        output::print_table(
-            output::table(["SHARD", "NEW SHARD", "ITS SLOTS", "STATE", "REASON"])
-                .add_rows(plan.splits.iter().map(row)),
-        )?;
+        let mut table = output::table(["SHARD", "NEW SHARD", "ITS SLOTS", "STATE", "REASON"]);
+        table.add_rows(plan.splits.iter().map(split_row));
+        output::print_table(&table)?;
         output::line("")?;
     }
     if !plan.moves.is_empty() {
-        let node = |id: u64| {
-            if id == 0 {
-                "-".to_owned()
-            } else {
-                id.to_string()
-            }
-        };
-        let row = |next: &Move| {
-            [
-                next.shard_id.to_string(),
-                node(next.from_node_id),
-                node(next.to_node_id),
-                output::size(next.bytes),
-                state(next.running),
-                output::on_one_line(&next.reason),
-            ]
-        };
-        output::print_table(
-            output::table(["SHARD", "FROM", "TO", "DATA", "STATE", "REASON"])
-                .add_rows(plan.moves.iter().map(row)),
-        )?;
+        let mut table = output::table(["SHARD", "FROM", "TO", "DATA", "STATE", "REASON"]);
+        table.add_rows(plan.moves.iter().map(move_row));
+        output::print_table(&table)?;
         output::line("")?;
     }
-    match plan.moves.is_empty() && plan.splits.is_empty() {
-        true => output::line("No moves are planned.")?,
-        false => output::line(format!("{}.", remaining(plan)))?,
+
+    if plan.moves.is_empty() && plan.splits.is_empty() {
+        output::line("No moves are planned.")?;
+    } else {
+        output::line(format!("{}.", remaining(plan)))?;
     }
+
     for (node_id, address) in &plan.expected_nodes {
         output::line(format!(
             "Node {node_id} is expected at {}, and has not joined yet.",
             output::on_one_line(address)
         ))?;
     }
-    plan.obstacles
-        .iter()
-        .try_for_each(|obstacle| output::line(format!("warning: {obstacle}")))
+    for obstacle in &plan.obstacles {
+        output::line(format!("warning: {obstacle}"))?;
+    }
+    Ok(())
+}
+
+fn split_row(split: &Split) -> [String; 5] {
+    let state = if split.running { "running" } else { "planned" };
+    [
+        split.shard_id.to_string(),
+        split.new_shard_id.to_string(),
+        split.slots.unwrap_or_default().to_string(),
+        state.to_owned(),
+        output::on_one_line(&split.reason),
+    ]
+}
+
+fn move_row(step: &Move) -> [String; 6] {
+    let state = if step.running { "running" } else { "planned" };
+    [
+        step.shard_id.to_string(),
+        node_cell(step.from_node_id),
+        node_cell(step.to_node_id),
+        output::size(step.bytes),
+        state.to_owned(),
+        output::on_one_line(&step.reason),
+    ]
+}
+
+/// Formats one end of a move. If a shard only gains or loses a replica, the other end is node 0.
+fn node_cell(node_id: u64) -> String {
+    if node_id == 0 {
+        "-".to_owned()
+    } else {
+        node_id.to_string()
+    }
 }
 
 pub(super) fn object(plan: &Plan) -> Value {
-    let moves = plan.moves.iter().map(|next| {
-        json!({
-            "shard_id": next.shard_id,
-            "from_node_id": next.from_node_id,
-            "to_node_id": next.to_node_id,
-            "bytes": next.bytes,
-            "running": next.running,
-            "reason": next.reason,
-        })
-    });
-    let splits = plan.splits.iter().map(|next| {
-        json!({
-            "shard_id": next.shard_id,
-            "new_shard_id": next.new_shard_id,
-            "slots": next.slots.map(|slots| json!({ "first": slots.first, "last": slots.last })),
-            "running": next.running,
-            "reason": next.reason,
-        })
-    });
-    let moves = moves.collect::<Value>();
-    let splits = splits.collect::<Value>();
-    json!({ "moves": moves, "splits": splits, "seconds_left": plan.seconds_left, "obstacles": plan.obstacles, "expected_nodes": plan.expected_nodes })
+    json!({
+        "moves": plan.moves.iter().map(move_object).collect::<Value>(),
+        "splits": plan.splits.iter().map(split_object).collect::<Value>(),
+        "seconds_left": plan.seconds_left,
+        "obstacles": plan.obstacles,
+        "expected_nodes": plan.expected_nodes,
+    })
+}
+
+fn move_object(step: &Move) -> Value {
+    json!({
+        "shard_id": step.shard_id,
+        "from_node_id": step.from_node_id,
+        "to_node_id": step.to_node_id,
+        "bytes": step.bytes,
+        "running": step.running,
+        "reason": step.reason,
+    })
+}
+
+fn split_object(split: &Split) -> Value {
+    json!({
+        "shard_id": split.shard_id,
+        "new_shard_id": split.new_shard_id,
+        "slots": split.slots.map(|slots| json!({ "first": slots.first, "last": slots.last })),
+        "running": split.running,
+        "reason": split.reason,
+    })
 }

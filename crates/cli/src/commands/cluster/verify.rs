@@ -11,20 +11,22 @@ use crate::output;
 
 /// Number of digits to show for each hash in a table.
 const HASH_DIGITS: usize = 16;
+const BYTES_PER_MIB: u64 = 1024 * 1024;
 
-pub(crate) async fn run(global: &Global, args: VerifyArgs) -> Outcome {
+pub(crate) async fn run(global: &Global, arguments: VerifyArgs) -> Outcome {
     // With 0, the node chooses the rate.
     let request = VerifyRequest {
-        shard_ids: args.shard,
-        bytes_per_second: args.rate_mib.unwrap_or(0) << 20,
+        shard_ids: arguments.shard,
+        bytes_per_second: arguments.rate_mib.unwrap_or(0) * BYTES_PER_MIB,
     };
+
+    let client = global.client().await?;
     let mut shards = Vec::new();
-    global
-        .client()
-        .await?
+    client
         .admin()
         .verify(request, |shard| shards.push(shard))
         .await?;
+
     match global.output {
         Format::Json => output::json(&object(&shards))?,
         Format::Table => print(&shards)?,
@@ -35,21 +37,15 @@ pub(crate) async fn run(global: &Global, args: VerifyArgs) -> Outcome {
 /// The exit status is 1 if replicas differ, since that is an answer. It is 2 if some could not be
 /// compared, since the answer is then unknown.
 fn verdict(shards: &[VerifyResponse]) -> Outcome {
-    let named = |outcome: VerifyOutcome| {
-        let shards = shards
-            .iter()
-            .filter(|shard| shard.outcome() == outcome)
-            .map(|shard| shard.shard_id.to_string());
-        shards.collect::<Vec<_>>().join(", ")
-    };
-    let different = named(VerifyOutcome::Different);
-    let incomplete = named(VerifyOutcome::Incomplete);
+    let different = list_shards(shards, VerifyOutcome::Different);
     if !different.is_empty() {
         let text = format!("the replicas of these shards differ: {different}");
         return Err(CommandError::local(text)
             .with("shards", different)
             .into_answer());
     }
+
+    let incomplete = list_shards(shards, VerifyOutcome::Incomplete);
     if !incomplete.is_empty() {
         let text = format!("not all replicas of these shards could be compared: {incomplete}");
         return Err(CommandError::local(text).with("shards", incomplete));
@@ -57,7 +53,17 @@ fn verdict(shards: &[VerifyResponse]) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-fn name(outcome: VerifyOutcome) -> &'static str {
+/// Lists the ids of the shards with an outcome, as in "2, 3".
+fn list_shards(shards: &[VerifyResponse], outcome: VerifyOutcome) -> String {
+    let ids: Vec<String> = shards
+        .iter()
+        .filter(|shard| shard.outcome() == outcome)
+        .map(|shard| shard.shard_id.to_string())
+        .collect();
+    ids.join(", ")
+}
+
+fn outcome_name(outcome: VerifyOutcome) -> &'static str {
     match outcome {
         VerifyOutcome::Identical => "identical",
         VerifyOutcome::Different => "different",
@@ -76,55 +82,64 @@ fn print(shards: &[VerifyResponse]) -> std::io::Result<()> {
     output::print_table(&table)
 }
 
+/// Returns a replica's cells. If it was not compared, it has no numbers, and the reason takes the
+/// place of its hash.
 fn row(shard: &VerifyResponse, replica: &VerifiedReplica) -> [String; 7] {
-    let compared = replica.problem.is_empty();
-    let number = |number: u64| {
-        if compared {
+    let was_compared = replica.problem.is_empty();
+    let number_cell = |number: u64| {
+        if was_compared {
             number.to_string()
         } else {
             "-".to_owned()
         }
     };
+    let hash_or_problem = if was_compared {
+        let hash = cirrus_proto::hex(&replica.hash);
+        hash.chars().take(HASH_DIGITS).collect()
+    } else {
+        replica.problem.clone()
+    };
+
     [
         shard.shard_id.to_string(),
-        name(shard.outcome()).to_owned(),
-        number(shard.log_index),
+        outcome_name(shard.outcome()).to_owned(),
+        number_cell(shard.log_index),
         replica.node_id.to_string(),
-        number(replica.keys),
-        number(replica.bytes),
-        if compared {
-            cirrus_proto::hex(&replica.hash)
-                .chars()
-                .take(HASH_DIGITS)
-                .collect()
-        } else {
-            replica.problem.clone()
-        },
+        number_cell(replica.keys),
+        number_cell(replica.bytes),
+        hash_or_problem,
     ]
 }
 
 fn object(shards: &[VerifyResponse]) -> Value {
-    let replica = |replica: &VerifiedReplica| match replica.problem.is_empty() {
-        true => json!({
-            "node_id": replica.node_id,
-            "hash": cirrus_proto::hex(&replica.hash),
-            "keys": replica.keys,
-            "bytes": replica.bytes,
-        }),
-        false => json!({ "node_id": replica.node_id, "problem": replica.problem }),
-    };
-    let shard = |shard: &VerifyResponse| {
-        json!({
-            "shard_id": shard.shard_id,
-            "outcome": name(shard.outcome()),
-            "log_index": shard.log_index,
-            "replicas": shard.replicas.iter().map(replica).collect::<Vec<_>>(),
-        })
-    };
     let identical = shards
         .iter()
         .all(|shard| shard.outcome() == VerifyOutcome::Identical);
-    json!({ "identical": identical, "shards": shards.iter().map(shard).collect::<Vec<_>>() })
+    json!({
+        "identical": identical,
+        "shards": shards.iter().map(shard_object).collect::<Value>(),
+    })
+}
+
+fn shard_object(shard: &VerifyResponse) -> Value {
+    json!({
+        "shard_id": shard.shard_id,
+        "outcome": outcome_name(shard.outcome()),
+        "log_index": shard.log_index,
+        "replicas": shard.replicas.iter().map(replica_object).collect::<Value>(),
+    })
+}
+
+fn replica_object(replica: &VerifiedReplica) -> Value {
+    if !replica.problem.is_empty() {
+        return json!({ "node_id": replica.node_id, "problem": replica.problem });
+    }
+    json!({
+        "node_id": replica.node_id,
+        "hash": cirrus_proto::hex(&replica.hash),
+        "keys": replica.keys,
+        "bytes": replica.bytes,
+    })
 }
 
 #[cfg(test)]
