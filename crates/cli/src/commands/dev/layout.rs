@@ -6,7 +6,13 @@ use std::path::PathBuf;
 use crate::arguments::DevArgs;
 use crate::scheduling::worker_threads;
 
-/// With more nodes, the ranges of ports would overlap.
+/// A node's port for gRPC is the base port plus its id. Its other ports are this much higher.
+const MEMCACHED_PORT_OFFSET: u16 = 40;
+const REDIS_PORT_OFFSET: u16 = 60;
+const HTTP_PORT_OFFSET: u16 = 80;
+const BYTES_PER_MIB: u64 = 1024 * 1024;
+/// Only clusters up to this size serve Redis and memcached. With more nodes, the ranges of ports
+/// would overlap.
 const NODES_WITH_ALL_PORTS_MAX: u16 = 20;
 
 /// One node of a local cluster.
@@ -30,45 +36,57 @@ pub(crate) struct NodePlan {
 }
 
 /// Returns the directory with the certificates of a secure cluster.
-pub(crate) fn certificates(args: &DevArgs) -> PathBuf {
-    args.data_dir.join("certs")
+pub(crate) fn certificates(arguments: &DevArgs) -> PathBuf {
+    arguments.data_dir.join("certs")
 }
 
 impl NodePlan {
     /// Plans the nodes, whose ids count up from 1. They share the machine's processors, and the
     /// limit on memory if there is one.
     pub(crate) fn all(
-        args: &DevArgs,
+        arguments: &DevArgs,
         processors: usize,
         memory_bytes: Option<u64>,
     ) -> Vec<NodePlan> {
-        let address = |port: u16| format!("127.0.0.1:{port}");
-        (1..=args.nodes)
-            .map(|number| {
-                let directory = args.data_dir.join(format!("node-{number}"));
-                NodePlan {
-                    node_id: u64::from(number),
-                    address: address(args.base_port + number),
-                    http_address: address(args.base_port + 80 + number),
-                    redis_address: (args.nodes <= NODES_WITH_ALL_PORTS_MAX)
-                        .then(|| address(args.base_port + 60 + number)),
-                    memcached_address: (args.nodes <= NODES_WITH_ALL_PORTS_MAX)
-                        .then(|| address(args.base_port + 40 + number)),
-                    log: directory.join("node.log"),
-                    directory,
-                    join: (1..=args.nodes)
-                        .map(|number| address(args.base_port + number))
-                        .collect(),
-                    tls_dir: args
-                        .secure
-                        .then(|| certificates(args).join(format!("node-{number}"))),
-                    encrypts: args.encrypt,
-                    shards: args.shards,
-                    worker_threads: worker_threads(processors / usize::from(args.nodes)),
-                    memory_mib: memory_bytes.map(|bytes| (bytes >> 20) / u64::from(args.nodes)),
-                }
-            })
-            .collect()
+        let address = |offset: u16| format!("127.0.0.1:{}", arguments.base_port + offset);
+        let join: Vec<String> = (1..=arguments.nodes).map(address).collect();
+        let has_all_ports = arguments.nodes <= NODES_WITH_ALL_PORTS_MAX;
+
+        let threads_per_node = worker_threads(processors / usize::from(arguments.nodes));
+        let memory_mib = memory_bytes.map(|bytes| bytes / BYTES_PER_MIB);
+        let memory_per_node_mib = memory_mib.map(|mib| mib / u64::from(arguments.nodes));
+
+        let mut plans = Vec::new();
+        for number in 1..=arguments.nodes {
+            let name = format!("node-{number}");
+            let directory = arguments.data_dir.join(&name);
+            plans.push(NodePlan {
+                node_id: u64::from(number),
+                address: address(number),
+                http_address: address(number + HTTP_PORT_OFFSET),
+                redis_address: has_all_ports.then(|| address(number + REDIS_PORT_OFFSET)),
+                memcached_address: has_all_ports.then(|| address(number + MEMCACHED_PORT_OFFSET)),
+                log: directory.join("node.log"),
+                directory,
+                join: join.clone(),
+                tls_dir: arguments
+                    .secure
+                    .then(|| certificates(arguments).join(&name)),
+                encrypts: arguments.encrypt,
+                shards: arguments.shards,
+                worker_threads: threads_per_node,
+                memory_mib: memory_per_node_mib,
+            });
+        }
+        plans
+    }
+
+    /// Returns all addresses on which the node listens.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = &String> {
+        [&self.address, &self.http_address]
+            .into_iter()
+            .chain(&self.redis_address)
+            .chain(&self.memcached_address)
     }
 
     /// Returns the command-line arguments for the node's process.

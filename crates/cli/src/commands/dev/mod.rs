@@ -13,19 +13,21 @@ mod start_node;
 
 use std::io::Write as _;
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use cirrus_client::Credentials;
 use cirrus_platform::ResourceLimits;
 use cirrus_proto::counted;
-use serde_json::json;
+use cirrus_proto::settings::too_many_shards;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use self::layout::NodePlan;
 use self::processes::{Exit, Processes};
+use self::readiness::ReadyCluster;
 use self::requests::StartRequest;
 use super::signals::StopSignals;
 use crate::arguments::{DevArgs, DevCommand, Format};
@@ -40,168 +42,244 @@ const LOG_LINES: usize = 10;
 /// before.
 const EXIT_WAIT: Duration = Duration::from_secs(3);
 
-pub(crate) async fn run(mut args: DevArgs, format: Format) -> Outcome {
-    let limit = Duration::from_millis(args.ready_timeout_ms);
-    if let Some(DevCommand::StartNode { node, data_dir }) = &args.command {
-        return start_node::run(*node, data_dir.as_deref(), limit, format).await;
+/// Starts a cluster, says how to use it once it is ready, and runs it until a signal arrives.
+pub(crate) async fn run(mut arguments: DevArgs, format: Format) -> Outcome {
+    if let Some(DevCommand::StartNode { node, data_dir }) = &arguments.command {
+        let ready_timeout = Duration::from_millis(arguments.ready_timeout_ms);
+        return start_node::run(*node, data_dir.as_deref(), ready_timeout, format).await;
     }
-    let credentials = prepare_security(&mut args)?;
-    let plans = NodePlan::all(
-        &args,
-        processors(),
-        ResourceLimits::of_this_process().memory_bytes,
-    );
-    check_ports(&plans)?;
-    if let Some(warning) = args
-        .shards
-        .and_then(|shards| cirrus_proto::settings::too_many_shards(shards, plans.len()))
-    {
-        output::explain(format!("warning: {warning}"));
-    }
+
+    let credentials = prepare_security(&mut arguments)?;
+    let plans = plan_nodes(&arguments)?;
+
     let mut signals = StopSignals::listen()?;
     let mut processes = Processes::default();
-    let pids = plans
-        .iter()
-        .map(|plan| processes.start(plan))
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(CommandError::local)?;
+    let mut pids = Vec::new();
+    for plan in &plans {
+        let pid = processes.start(plan).map_err(CommandError::local)?;
+        pids.push(pid);
+    }
 
-    let (starts, mut start_requests) = mpsc::channel(1);
-    let mut socket = None;
-    let unready = tokio::select! {
-        ready = timeout(limit, readiness::wait(&plans, &credentials)) => match ready {
-            Ok((shards, cluster_id)) => {
-                if !args.unlisted {
-                    socket = list(&args, &plans, cluster_id, &credentials, starts)
-                        .inspect_err(|problem| report(&format!("warning: other commands cannot find this cluster: {problem}")))
-                        .ok();
-                }
-                announce(&plans, &pids, shards, credentials.directory.as_deref(), socket.is_some(), format)?;
-                None
-            }
-            Err(_) => Some(CommandError::local(format!(
-                "the cluster is not ready after {} ms; the nodes' logs are in {}",
-                limit.as_millis(),
-                args.data_dir.display()
-            ))),
-        },
-        Some(exit) = processes.next_exit() => Some(CommandError::local(format!(
-            "{}; its log ends with\n{}",
-            describe(&exit),
-            log_end(&exit.plan.log)
-        ))),
+    let startup = tokio::select! {
+        startup = wait_until_ready(&arguments, &plans, &credentials) => startup,
+        Some(exit) = processes.next_exit() => Err(early_exit_error(&exit)),
         () = signals.next() => {
             processes.stop(signals.next()).await;
             return Ok(ExitCode::SUCCESS);
         }
     };
-    if let Some(error) = unready {
-        processes.stop(signals.next()).await;
-        return Err(error);
+    let ready = match startup {
+        Ok(ready) => ready,
+        Err(error) => {
+            processes.stop(signals.next()).await;
+            return Err(error);
+        }
+    };
+
+    let (starts, start_requests) = mpsc::channel(1);
+    let mut socket = None;
+    if !arguments.unlisted {
+        match publish(&arguments, &plans, ready.cluster_id, &credentials, starts) {
+            Ok(file) => socket = Some(file),
+            Err(problem) => report(&format!(
+                "warning: other commands cannot find this cluster: {problem}"
+            )),
+        }
     }
 
-    loop {
-        if processes.is_empty() && socket.is_none() {
-            return Err(CommandError::local("no node is left"));
-        }
-        tokio::select! {
-            () = signals.next() => {
-                drop(socket);
-                processes.stop(signals.next()).await;
-                return Ok(ExitCode::SUCCESS);
-            }
-            Some(exit) = processes.next_exit() => report(&match socket {
-                Some(_) => format!("{}; `cirrus dev start-node {}` starts it again", describe(&exit), exit.plan.node_id),
-                None => describe(&exit),
-            }),
-            // If the command that asked has gone, nobody needs the answer.
-            Some((node_id, reply)) = start_requests.recv() => drop(reply.send(start(&plans, &mut processes, node_id).await)),
-        }
+    let announcement = Announcement {
+        plans: &plans,
+        pids: &pids,
+        shard_count: ready.shard_count,
+        admin_directory: credentials.directory.as_deref(),
+        is_listed: socket.is_some(),
+    };
+    announcement.print(format)?;
+
+    supervise(&plans, processes, signals, socket, start_requests).await
+}
+
+/// Plans the nodes, checks that their ports are free, and warns if they get too many shards.
+fn plan_nodes(arguments: &DevArgs) -> Result<Vec<NodePlan>, CommandError> {
+    let memory_bytes = ResourceLimits::of_this_process().memory_bytes;
+    let plans = NodePlan::all(arguments, processors(), memory_bytes);
+    check_ports(&plans)?;
+
+    if let Some(shards) = arguments.shards
+        && let Some(warning) = too_many_shards(shards, plans.len())
+    {
+        output::explain(format!("warning: {warning}"));
+    }
+    Ok(plans)
+}
+
+/// Waits until the cluster is ready, for as long as `--ready-timeout-ms` allows.
+async fn wait_until_ready(
+    arguments: &DevArgs,
+    plans: &[NodePlan],
+    credentials: &Credentials,
+) -> Result<ReadyCluster, CommandError> {
+    let limit = Duration::from_millis(arguments.ready_timeout_ms);
+    match timeout(limit, readiness::wait(plans, credentials)).await {
+        Ok(ready) => Ok(ready),
+        Err(_) => Err(CommandError::local(format!(
+            "the cluster is not ready after {} ms; the nodes' logs are in {}",
+            arguments.ready_timeout_ms,
+            arguments.data_dir.display()
+        ))),
     }
 }
 
-/// Lets other commands find the cluster, for as long as the result is kept.
-fn list(
-    args: &DevArgs,
+/// Returns the error for a node that has ended before the cluster was ready.
+fn early_exit_error(exit: &Exit) -> CommandError {
+    CommandError::local(format!(
+        "{}; its log ends with\n{}",
+        describe(exit),
+        log_end(&exit.plan.log)
+    ))
+}
+
+/// Reports nodes that end, and starts them again on request. After a signal, stops the cluster.
+async fn supervise(
+    plans: &[NodePlan],
+    mut processes: Processes,
+    mut signals: StopSignals,
+    socket: Option<SocketFile>,
+    mut start_requests: mpsc::Receiver<StartRequest>,
+) -> Outcome {
+    // Requests to start a node arrive only through the socket.
+    let can_restart_nodes = socket.is_some();
+    loop {
+        if processes.is_empty() && !can_restart_nodes {
+            return Err(CommandError::local("no node is left"));
+        }
+        tokio::select! {
+            () = signals.next() => break,
+            Some(exit) = processes.next_exit() => {
+                let mut text = describe(&exit);
+                if can_restart_nodes {
+                    let node_id = exit.plan.node_id;
+                    text.push_str(&format!("; `cirrus dev start-node {node_id}` starts it again"));
+                }
+                report(&text);
+            }
+            Some(request) = start_requests.recv() => {
+                let started = restart(plans, &mut processes, request.node_id).await;
+                // If the command that asked has gone, nobody needs the answer.
+                let _ = request.reply.send(started);
+            }
+        }
+    }
+
+    // Other commands no longer find the cluster while it stops. A second signal kills the nodes.
+    drop(socket);
+    processes.stop(signals.next()).await;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Lets other commands find the cluster, until the returned file is dropped.
+fn publish(
+    arguments: &DevArgs,
     plans: &[NodePlan],
     cluster_id: String,
     credentials: &Credentials,
     starts: mpsc::Sender<StartRequest>,
 ) -> Result<SocketFile, String> {
+    let data_dir = arguments
+        .data_dir
+        .canonicalize()
+        .map_err(|error| output::at(&arguments.data_dir, error))?;
     let cluster = DevCluster {
         cluster_id,
         endpoints: plans.iter().map(|plan| plan.address.clone()).collect(),
         credentials: credentials.directory.clone(),
-        data_dir: args
-            .data_dir
-            .canonicalize()
-            .map_err(|error| output::at(&args.data_dir, error))?,
+        data_dir,
     };
+    // JSON cannot hold a path that is not UTF-8. Fail now, instead of on each connection.
     serde_json::to_string(&cluster).map_err(|error| output::at(&cluster.data_dir, error))?;
+
     let (listener, socket) = dev_socket::listen()?;
     tokio::spawn(requests::serve(listener, cluster, starts));
     Ok(socket)
 }
 
 /// Starts a node that has ended.
-async fn start(plans: &[NodePlan], processes: &mut Processes, node_id: u64) -> Started {
-    let plan = plans.iter().find(|plan| plan.node_id == node_id);
-    let plan = plan.ok_or_else(|| {
-        format!(
+async fn restart(plans: &[NodePlan], processes: &mut Processes, node_id: u64) -> Started {
+    let Some(plan) = plans.iter().find(|plan| plan.node_id == node_id) else {
+        return Err(format!(
             "there is no node {node_id}: `cirrus dev` runs nodes 1 to {}",
             plans.len()
-        )
-    })?;
-    while processes.is_running(node_id)
-        && let Ok(Some(exit)) = timeout(EXIT_WAIT, processes.next_exit()).await
-    {
+        ));
+    };
+
+    // The node may have been killed just now, so wait a little for its end. If it goes on running,
+    // starting it fails below.
+    while processes.is_running(node_id) {
+        let Ok(Some(exit)) = timeout(EXIT_WAIT, processes.next_exit()).await else {
+            break;
+        };
         report(&describe(&exit));
     }
+
     let pid = processes.start(plan)?;
     report(&format!("node {node_id} was started again (pid {pid})"));
-    Ok((
-        pid,
-        std::path::absolute(&plan.log).map_err(|error| output::at(&plan.log, error))?,
-    ))
+
+    // The command that asked may have another working directory.
+    let log = std::path::absolute(&plan.log).map_err(|error| output::at(&plan.log, error))?;
+    Ok((pid, log))
 }
 
-/// Creates the certificates of a new secure cluster. A cluster that is resumed stays as it was.
-/// Returns the administrator's credentials.
-fn prepare_security(args: &mut DevArgs) -> Result<Credentials, CommandError> {
-    let certificates = layout::certificates(args);
-    let first_node = args.data_dir.join("node-1");
-    args.encrypt |= first_node.join("keys").exists();
-    if args.secure && !certificates.exists() {
+/// Creates the certificates of a new secure cluster, and returns the administrator's credentials.
+///
+/// A cluster that is resumed stays as it was. So this also switches on `encrypt` and `secure` in
+/// the arguments if the data directory has keys or certificates.
+fn prepare_security(arguments: &mut DevArgs) -> Result<Credentials, CommandError> {
+    let first_node = arguments.data_dir.join("node-1");
+    if first_node.join("keys").exists() {
+        arguments.encrypt = true;
+    }
+
+    let certificates = layout::certificates(arguments);
+    if arguments.secure && !certificates.exists() {
         if first_node.join("data").exists() {
             return Err(CommandError::local(format!(
                 "{} has a cluster without TLS: name another --data-dir",
-                args.data_dir.display()
+                arguments.data_dir.display()
             )));
         }
-        super::security::certificates::create(&certificates, args.nodes.into(), None)?;
+        super::security::certificates::create(&certificates, arguments.nodes.into(), None)?;
     }
-    args.secure = certificates.exists();
-    Ok(match args.secure {
-        true => Credentials {
-            directory: Some(std::path::absolute(certificates.join("admin"))?),
+    arguments.secure = certificates.exists();
+
+    let admin_directory = if arguments.secure {
+        Some(std::path::absolute(certificates.join("admin"))?)
+    } else {
+        None
+    };
+    Ok(credentials_for(admin_directory))
+}
+
+/// Returns the credentials for a local cluster: only the administrator's certificate if the cluster
+/// is secure, and otherwise the environment's token or password.
+fn credentials_for(admin_directory: Option<PathBuf>) -> Credentials {
+    match admin_directory {
+        Some(directory) => Credentials {
+            directory: Some(directory),
             ..Credentials::default()
         },
-        false => Credentials {
+        // A directory from the environment would switch TLS on, which this cluster lacks.
+        None => Credentials {
             directory: None,
             ..Credentials::from_environment()
         },
-    })
+    }
 }
 
 /// Checks that all ports are free, since an error is easier to understand here than in a node's
 /// log.
 fn check_ports(plans: &[NodePlan]) -> Result<(), CommandError> {
     for plan in plans {
-        for address in [&plan.address, &plan.http_address]
-            .into_iter()
-            .chain(&plan.redis_address)
-            .chain(&plan.memcached_address)
-        {
+        for address in plan.addresses() {
             TcpListener::bind(address).map_err(|error| {
                 CommandError::local(format!(
                     "node {} cannot listen on {address}: {error}",
@@ -213,83 +291,109 @@ fn check_ports(plans: &[NodePlan]) -> Result<(), CommandError> {
     Ok(())
 }
 
-fn announce(
-    plans: &[NodePlan],
-    pids: &[u32],
-    shards: u32,
-    admin: Option<&Path>,
+/// What the user learns about a cluster that is ready.
+struct Announcement<'a> {
+    plans: &'a [NodePlan],
+    /// The process ids of the nodes, in the order of their plans.
+    pids: &'a [u32],
+    shard_count: u32,
+    /// The administrator's credentials, if the cluster is secure.
+    admin_directory: Option<&'a Path>,
+    /// Whether other commands find the cluster by themselves.
     is_listed: bool,
-    format: Format,
-) -> std::io::Result<()> {
-    let endpoints: Vec<&str> = plans.iter().map(|plan| plan.address.as_str()).collect();
-    let console = format!(
-        "{}://{}/",
-        if admin.is_some() { "https" } else { "http" },
-        plans[0].http_address
-    );
-    match format {
-        Format::Json => {
-            let nodes = plans.iter().zip(pids).map(|(plan, pid)| {
-                json!({
-                    "node_id": plan.node_id,
-                    "address": plan.address,
-                    "http_address": plan.http_address,
-                    "redis_address": plan.redis_address,
-                    "memcached_address": plan.memcached_address,
-                    "pid": pid,
-                    "log": plan.log,
-                })
-            });
-            let nodes: Vec<_> = nodes.collect();
-            output::json(
-                &json!({ "ready": true, "shards": shards, "endpoints": endpoints, "console": console, "credentials": admin, "nodes": nodes }),
-            )
+}
+
+impl Announcement<'_> {
+    fn print(&self, format: Format) -> std::io::Result<()> {
+        if format == Format::Json {
+            return output::json(&self.object());
         }
-        Format::Table => {
-            let mut table = output::table(["NODE", "ADDRESS", "HTTP", "PID", "LOG"]);
-            for (plan, pid) in plans.iter().zip(pids) {
-                let node_id = plan.node_id.to_string();
-                let log = plan.log.display().to_string();
-                table.add_row([
-                    &node_id,
-                    &plan.address,
-                    &plan.http_address,
-                    &pid.to_string(),
-                    &log,
-                ]);
-            }
-            output::print_table(&table)?;
-            let credentials = admin
-                .map(|admin| format!(" CIRRUS_CREDENTIALS={}", admin.display()))
-                .unwrap_or_default();
-            let who = if is_listed {
-                "Your `cirrus` commands find this cluster. Other programs need"
-            } else {
-                "To use it"
-            };
-            output::line(format!(
-                "\n{who}:\nexport CIRRUS_ENDPOINTS={}{credentials}\n",
-                endpoints.join(",")
-            ))?;
-            if let Some((redis, memcached)) = plans[0]
-                .redis_address
-                .as_ref()
-                .zip(plans[0].memcached_address.as_ref())
-            {
-                output::line(format!("Redis: {redis}, memcached: {memcached}"))?;
-            }
-            let login = if admin.is_some() {
-                " (sign in with a token from `cirrus token create`)"
-            } else {
-                ""
-            };
-            output::line(format!("Console: {console}{login}\n"))?;
-            output::line(format!(
-                "ready: {}, {}; Ctrl-C stops the cluster",
-                counted(plans.len(), "node"),
-                counted(shards, "shard")
-            ))
+
+        self.print_nodes()?;
+        self.print_usage()?;
+        output::line(format!(
+            "ready: {}, {}; Ctrl-C stops the cluster",
+            counted(self.plans.len(), "node"),
+            counted(self.shard_count, "shard")
+        ))
+    }
+
+    fn object(&self) -> Value {
+        let mut nodes = Vec::new();
+        for (plan, pid) in self.plans.iter().zip(self.pids) {
+            nodes.push(json!({
+                "node_id": plan.node_id,
+                "address": plan.address,
+                "http_address": plan.http_address,
+                "redis_address": plan.redis_address,
+                "memcached_address": plan.memcached_address,
+                "pid": pid,
+                "log": plan.log,
+            }));
         }
+        json!({
+            "ready": true,
+            "shards": self.shard_count,
+            "endpoints": self.endpoints(),
+            "console": self.console_url(),
+            "credentials": self.admin_directory,
+            "nodes": nodes,
+        })
+    }
+
+    fn print_nodes(&self) -> std::io::Result<()> {
+        let mut table = output::table(["NODE", "ADDRESS", "HTTP", "PID", "LOG"]);
+        for (plan, pid) in self.plans.iter().zip(self.pids) {
+            table.add_row([
+                plan.node_id.to_string(),
+                plan.address.clone(),
+                plan.http_address.clone(),
+                pid.to_string(),
+                plan.log.display().to_string(),
+            ]);
+        }
+        output::print_table(&table)
+    }
+
+    /// Says how programs and browsers reach the cluster.
+    fn print_usage(&self) -> std::io::Result<()> {
+        let introduction = if self.is_listed {
+            "Your `cirrus` commands find this cluster. Other programs need"
+        } else {
+            "To use it"
+        };
+        let mut variables = format!("CIRRUS_ENDPOINTS={}", self.endpoints().join(","));
+        if let Some(directory) = self.admin_directory {
+            variables.push_str(&format!(" CIRRUS_CREDENTIALS={}", directory.display()));
+        }
+        output::line(format!("\n{introduction}:\nexport {variables}\n"))?;
+
+        let first_node = &self.plans[0];
+        if let Some(redis) = &first_node.redis_address
+            && let Some(memcached) = &first_node.memcached_address
+        {
+            output::line(format!("Redis: {redis}, memcached: {memcached}"))?;
+        }
+
+        let login = if self.is_secure() {
+            " (sign in with a token from `cirrus token create`)"
+        } else {
+            ""
+        };
+        output::line(format!("Console: {}{login}\n", self.console_url()))
+    }
+
+    fn endpoints(&self) -> Vec<String> {
+        self.plans.iter().map(|plan| plan.address.clone()).collect()
+    }
+
+    fn console_url(&self) -> String {
+        let scheme = if self.is_secure() { "https" } else { "http" };
+        format!("{scheme}://{}/", self.plans[0].http_address)
+    }
+
+    fn is_secure(&self) -> bool {
+        self.admin_directory.is_some()
     }
 }
 
@@ -308,11 +412,13 @@ fn report(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
+/// Returns the last lines of a log, or why it cannot be read.
 fn log_end(log: &Path) -> String {
-    let text = std::fs::read(log).map_or_else(
-        |error| format!("{}: {error}", log.display()),
-        |bytes| String::from_utf8_lossy(&bytes).into_owned(),
-    );
+    let text = match std::fs::read(log) {
+        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+        Err(error) => output::at(log, error),
+    };
     let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
+    let first_shown = lines.len().saturating_sub(LOG_LINES);
+    lines[first_shown..].join("\n")
 }

@@ -38,25 +38,11 @@ impl Process {
             .create(true)
             .append(true)
             .open(&plan.log)?;
-        let mut child = Command::new(std::env::current_exe()?)
+
+        let mut command = Command::new(std::env::current_exe()?);
+        set_environment(&mut command, plan);
+        let mut child = command
             .args(plan.command_line())
-            // These variables are meant for a single node. Here, all nodes would inherit them, and
-            // advertise the same address.
-            .env_remove("CIRRUS_ADVERTISE")
-            .env_remove("CIRRUS_JOIN")
-            .env_remove("CIRRUS_HTTP_ADVERTISE")
-            .env(
-                "CIRRUS_REDIS_LISTEN",
-                plan.redis_address.as_deref().unwrap_or_default(),
-            )
-            .env(
-                "CIRRUS_MEMCACHED_LISTEN",
-                plan.memcached_address.as_deref().unwrap_or_default(),
-            )
-            .env(
-                "CIRRUS_MEMCACHED_ALLOW_FLUSH",
-                std::env::var_os("CIRRUS_MEMCACHED_ALLOW_FLUSH").unwrap_or("true".into()),
-            )
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -65,6 +51,7 @@ impl Process {
             .process_group(0)
             .kill_on_drop(true)
             .spawn()?;
+
         let pid = child
             .id()
             .ok_or_else(|| io::Error::other("it ended at once"))?;
@@ -74,6 +61,27 @@ impl Process {
             lifeline: child.stdin.take(),
             child,
         })
+    }
+}
+
+/// Adapts the environment that a node inherits from this process.
+fn set_environment(command: &mut Command, plan: &NodePlan) {
+    // These variables are meant for a single node. Here, all nodes would inherit them, and
+    // advertise the same address.
+    command
+        .env_remove("CIRRUS_ADVERTISE")
+        .env_remove("CIRRUS_JOIN")
+        .env_remove("CIRRUS_HTTP_ADVERTISE");
+
+    // A node without these ports gets empty addresses, which replace any inherited ones.
+    let redis_address = plan.redis_address.as_deref().unwrap_or_default();
+    let memcached_address = plan.memcached_address.as_deref().unwrap_or_default();
+    command
+        .env("CIRRUS_REDIS_LISTEN", redis_address)
+        .env("CIRRUS_MEMCACHED_LISTEN", memcached_address);
+
+    if std::env::var_os("CIRRUS_MEMCACHED_ALLOW_FLUSH").is_none() {
+        command.env("CIRRUS_MEMCACHED_ALLOW_FLUSH", "true");
     }
 }
 
@@ -87,13 +95,17 @@ pub(crate) struct Exit {
 impl Exit {
     /// Describes how the process ended.
     pub(crate) fn description(&self) -> String {
-        match &self.status {
-            Err(error) => format!("cannot be waited for: {error}"),
-            Ok(status) => match status.signal().map(Signal::try_from) {
-                Some(Ok(signal)) => format!("was ended by {signal}"),
-                Some(Err(_)) => format!("was ended by {status}"),
-                None => format!("ended with {status}"),
-            },
+        let status = match &self.status {
+            Ok(status) => status,
+            Err(error) => return format!("cannot be waited for: {error}"),
+        };
+        let Some(signal_number) = status.signal() else {
+            return format!("ended with {status}");
+        };
+        match Signal::try_from(signal_number) {
+            Ok(signal) => format!("was ended by {signal}"),
+            // The signal has no name, but the status shows its number.
+            Err(_) => format!("was ended by {status}"),
         }
     }
 }
@@ -112,6 +124,7 @@ impl Processes {
         if let Some(pid) = self.pids.get(&plan.node_id) {
             return Err(format!("node {} is running (pid {pid})", plan.node_id));
         }
+
         let Process {
             plan,
             pid,
@@ -120,7 +133,9 @@ impl Processes {
         } = Process::start(plan)
             .map_err(|error| format!("node {} did not start: {error}", plan.node_id))?;
         self.pids.insert(plan.node_id, pid);
+
         self.exits.spawn(async move {
+            // The lifeline must stay open for as long as the node is to run.
             let status = child.wait().await;
             drop(lifeline);
             Exit { plan, pid, status }
@@ -151,17 +166,20 @@ impl Processes {
     /// [`STOP_TIMEOUT`], or as soon as `hurry` is ready.
     pub(crate) async fn stop(mut self, hurry: impl Future<Output = ()>) {
         self.signal(Signal::SIGTERM);
-        let graceful = tokio::time::timeout(STOP_TIMEOUT, async {
-            while self.next_exit().await.is_some() {}
-        });
-        let ended = tokio::select! {
-            ended = graceful => ended.is_ok(),
+        let graceful_stop = tokio::time::timeout(STOP_TIMEOUT, self.wait_for_all());
+        let have_stopped = tokio::select! {
+            outcome = graceful_stop => outcome.is_ok(),
             () = hurry => false,
         };
-        if !ended {
+
+        if !have_stopped {
             self.signal(Signal::SIGKILL);
-            while self.next_exit().await.is_some() {}
+            self.wait_for_all().await;
         }
+    }
+
+    async fn wait_for_all(&mut self) {
+        while self.next_exit().await.is_some() {}
     }
 
     fn signal(&self, signal: Signal) {

@@ -15,15 +15,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Each shard must have this many voters, or one on each node if there are fewer nodes.
 const VOTERS: usize = 3;
 
+/// A cluster that is ready.
+pub(crate) struct ReadyCluster {
+    pub(crate) cluster_id: String,
+    /// The number of data shards.
+    pub(crate) shard_count: u32,
+}
+
 /// Waits until the cluster is ready, without a time limit. A progress line shows what is missing.
-/// Returns the number of data shards, and the cluster's id.
-pub(crate) async fn wait(nodes: &[NodePlan], credentials: &Credentials) -> (u32, String) {
+pub(crate) async fn wait(nodes: &[NodePlan], credentials: &Credentials) -> ReadyCluster {
     let progress = ProgressBar::new_spinner()
         .with_style(ProgressStyle::default_spinner())
         .with_message(format!("starting {}", counted(nodes.len(), "node")));
     progress.enable_steady_tick(Duration::from_millis(100));
+
     let ready = loop {
-        match look(nodes, credentials).await {
+        match check_cluster(nodes, credentials).await {
             Ok(ready) => break ready,
             Err(missing) => progress.set_message(missing),
         }
@@ -33,9 +40,36 @@ pub(crate) async fn wait(nodes: &[NodePlan], credentials: &Credentials) -> (u32,
     ready
 }
 
-/// Returns the number of data shards and the cluster's id if the cluster is ready. Otherwise, the
-/// error says what is missing.
-async fn look(nodes: &[NodePlan], credentials: &Credentials) -> Result<(u32, String), String> {
+/// Checks once that all nodes find the cluster ready. The error says what is missing.
+async fn check_cluster(
+    nodes: &[NodePlan],
+    credentials: &Credentials,
+) -> Result<ReadyCluster, String> {
+    let client = connect(nodes, credentials).await?;
+
+    let mut statuses = Vec::new();
+    for node in nodes {
+        match client.admin().status_of(&node.address).await {
+            Ok(status) => statuses.push(status),
+            // A resumed cluster may have removed a node, which will never be ready.
+            Err(error) if error.message.contains("was removed from the cluster") => {}
+            Err(_) => return Err(format!("node {} does not answer yet", node.node_id)),
+        }
+    }
+
+    let mut ready = None;
+    for status in &statuses {
+        let shard_count = check_status(status, statuses.len())
+            .map_err(|missing| format!("node {}: {missing}", status.answering_node_id))?;
+        ready = Some(ReadyCluster {
+            cluster_id: status.cluster_id.clone(),
+            shard_count,
+        });
+    }
+    ready.ok_or_else(|| "all nodes were removed from the cluster".to_owned())
+}
+
+async fn connect(nodes: &[NodePlan], credentials: &Credentials) -> Result<Client, String> {
     let config = ClientConfig {
         timeout: Duration::from_secs(1),
         connect_timeout: Duration::from_millis(500),
@@ -44,46 +78,34 @@ async fn look(nodes: &[NodePlan], credentials: &Credentials) -> Result<(u32, Str
     let config = config
         .with_credentials(credentials)
         .map_err(|error| error.message)?;
-    let client = Client::connect(config).await.map_err(|error| {
-        error
-            .failure
-            .map_or("no node answers yet".to_owned(), |failure| failure.message)
-    })?;
-    let mut members = Vec::new();
-    for node in nodes {
-        match client.admin().status_of(&node.address).await {
-            Ok(status) => members.push(status),
-            Err(error) if error.message.contains("was removed from the cluster") => {}
-            Err(_) => return Err(format!("node {} does not answer yet", node.node_id)),
-        }
-    }
-    let mut shards = 0;
-    for status in &members {
-        shards = missing(status, members.len())
-            .map_err(|missing| format!("node {}: {missing}", status.answering_node_id))?;
-    }
-    Ok((
-        shards,
-        members
-            .pop()
-            .ok_or("all nodes were removed from the cluster")?
-            .cluster_id,
-    ))
+
+    Client::connect(config)
+        .await
+        .map_err(|error| match error.failure {
+            Some(failure) => failure.message,
+            None => "no node answers yet".to_owned(),
+        })
 }
 
-fn missing(status: &StatusResponse, nodes: usize) -> Result<u32, String> {
+/// Checks that one node finds a cluster of `nodes` nodes ready, and returns the number of data
+/// shards. The error says what is missing.
+fn check_status(status: &StatusResponse, nodes: usize) -> Result<u32, String> {
     if status.nodes.len() < nodes {
         return Err(format!(
             "{} of {nodes} nodes are in the cluster",
             status.nodes.len()
         ));
     }
-    if status.shards.len() < 2 {
+
+    // One of the shards is the catalog.
+    let data_shard_count = status.shards.len().saturating_sub(1);
+    if data_shard_count == 0 {
         return Err("no shards yet".to_owned());
     }
     if let Some(shard) = status.shards.iter().find(|shard| shard.leader_node_id == 0) {
         return Err(format!("shard {} has no leader", shard.shard_id));
     }
+
     let voters = nodes.min(VOTERS);
     if let Some(shard) = status
         .shards
@@ -96,10 +118,11 @@ fn missing(status: &StatusResponse, nodes: usize) -> Result<u32, String> {
             shard.voters.len()
         ));
     }
+
     if !status.not_ready.is_empty() {
         return Err(status.not_ready.clone());
     }
-    Ok(status.shards.len() as u32 - 1)
+    Ok(data_shard_count as u32)
 }
 
 #[cfg(test)]
@@ -124,16 +147,19 @@ mod tests {
 
     #[test]
     fn a_cluster_is_ready_with_all_nodes_leaders_and_voters() {
-        assert_eq!(missing(&status(3, &[(1, 3), (2, 3), (3, 3)]), 3), Ok(2));
-        assert_eq!(missing(&status(1, &[(1, 1), (1, 1)]), 1), Ok(1));
-        assert_eq!(missing(&status(5, &[(1, 5), (2, 3)]), 5), Ok(1));
+        assert_eq!(
+            check_status(&status(3, &[(1, 3), (2, 3), (3, 3)]), 3),
+            Ok(2)
+        );
+        assert_eq!(check_status(&status(1, &[(1, 1), (1, 1)]), 1), Ok(1));
+        assert_eq!(check_status(&status(5, &[(1, 5), (2, 3)]), 5), Ok(1));
         for (status, nodes) in [
             (status(2, &[(1, 3), (2, 3)]), 3),
             (status(3, &[(1, 3)]), 3),
             (status(3, &[(1, 3), (0, 3)]), 3),
             (status(3, &[(1, 3), (2, 2)]), 3),
         ] {
-            assert!(missing(&status, nodes).is_err(), "{status:?}");
+            assert!(check_status(&status, nodes).is_err(), "{status:?}");
         }
     }
 }

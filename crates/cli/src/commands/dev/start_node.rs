@@ -4,43 +4,45 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use cirrus_client::{Client, ClientConfig, Credentials};
+use cirrus_client::v1::StatusResponse;
+use cirrus_client::{Client, ClientConfig, ClientError};
 use nix::sys::signal::kill;
 use nix::unistd::Pid;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::log_end;
+use super::{credentials_for, log_end};
 use crate::arguments::Format;
 use crate::dev_socket::{DevCluster, DevConnection};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
 
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Has a node started, and waits up to `ready_timeout` until it answers.
 pub(super) async fn run(
     node_id: u64,
     data_dir: Option<&Path>,
-    limit: Duration,
+    ready_timeout: Duration,
     format: Format,
 ) -> Outcome {
-    let dev = find(data_dir).map_err(CommandError::local)?;
+    let dev = find_dev(data_dir).map_err(CommandError::local)?;
     let cluster = dev.cluster.clone();
-    let (pid, log) = dev.start_node(node_id)?.map_err(CommandError::local)?;
-    let deadline = Instant::now() + limit;
+    let started = dev.start_node(node_id)?;
+    let (pid, log) = started.map_err(CommandError::local)?;
+
+    let deadline = Instant::now() + ready_timeout;
     while let Err(problem) = check_ready(&cluster, node_id).await {
-        let has_ended = kill(Pid::from_raw(pid as i32), None).is_err();
-        if has_ended || Instant::now() > deadline {
-            let state = if has_ended {
-                "has ended again".to_owned()
-            } else {
-                format!("is not ready: {problem}")
-            };
-            return Err(CommandError::local(format!(
-                "node {node_id} {state}; its log ends with\n{}",
-                log_end(&log)
-            )));
+        if has_ended(pid) {
+            return Err(start_error(node_id, "has ended again", &log));
         }
-        sleep(Duration::from_millis(50)).await;
+        if Instant::now() > deadline {
+            let state = format!("is not ready: {problem}");
+            return Err(start_error(node_id, &state, &log));
+        }
+        sleep(POLL_INTERVAL).await;
     }
+
     match format {
         Format::Table => output::line(format!("node {node_id} runs again (pid {pid})"))?,
         Format::Json => output::json(&json!({ "node_id": node_id, "pid": pid }))?,
@@ -48,7 +50,20 @@ pub(super) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-fn find(data_dir: Option<&Path>) -> Result<DevConnection, String> {
+fn has_ended(pid: u32) -> bool {
+    // Without a signal, this only checks that the process exists.
+    kill(Pid::from_raw(pid as i32), None).is_err()
+}
+
+fn start_error(node_id: u64, state: &str, log: &Path) -> CommandError {
+    let last_lines = log_end(log);
+    CommandError::local(format!(
+        "node {node_id} {state}; its log ends with\n{last_lines}"
+    ))
+}
+
+/// Connects to the `cirrus dev` that runs in a directory, or else to the only one that runs.
+fn find_dev(data_dir: Option<&Path>) -> Result<DevConnection, String> {
     let mut running = DevConnection::all()?;
     if let Some(directory) = data_dir {
         let directory = directory
@@ -56,6 +71,7 @@ fn find(data_dir: Option<&Path>) -> Result<DevConnection, String> {
             .map_err(|error| output::at(directory, error))?;
         running.retain(|dev| dev.cluster.data_dir == directory);
     }
+
     if running.len() > 1 {
         let directories: Vec<_> = running
             .iter()
@@ -71,45 +87,32 @@ fn find(data_dir: Option<&Path>) -> Result<DevConnection, String> {
         .ok_or_else(|| "found no running `cirrus dev`".to_owned())
 }
 
-/// Succeeds once the node answers. It need not have a leader, because the other nodes may still be
-/// down.
+/// Succeeds once the node answers as a member of the cluster. It need not have a leader, because
+/// the other nodes may still be down.
 async fn check_ready(cluster: &DevCluster, node_id: u64) -> Result<(), String> {
+    // The endpoints are those of nodes 1, 2, and so on.
     let address = cluster
         .endpoints
         .get(node_id as usize - 1)
         .ok_or("it has no address")?;
-    let credentials = match &cluster.credentials {
-        Some(admin) => Credentials {
-            directory: Some(admin.clone()),
-            ..Credentials::default()
-        },
-        None => Credentials {
-            directory: None,
-            ..Credentials::from_environment()
-        },
-    };
-    let timeout = Duration::from_secs(1);
-    let cluster_id = Some(cluster.cluster_id.clone());
-    let config = ClientConfig {
-        timeout,
-        cluster_id,
-        ..ClientConfig::new([address])
-    };
-    let client = Client::connect(
-        config
-            .with_credentials(&credentials)
-            .map_err(|error| error.message)?,
-    )
-    .await;
-    let status = client
-        .map_err(|error| error.message)?
-        .admin()
-        .status_of(address)
+    let status = status_of(cluster, address)
         .await
         .map_err(|error| error.message)?;
+
     if status.cluster_id == cluster.cluster_id {
         Ok(())
     } else {
         Err(status.not_ready)
     }
+}
+
+async fn status_of(cluster: &DevCluster, address: &str) -> Result<StatusResponse, ClientError> {
+    let credentials = credentials_for(cluster.credentials.clone());
+    let config = ClientConfig {
+        timeout: Duration::from_secs(1),
+        cluster_id: Some(cluster.cluster_id.clone()),
+        ..ClientConfig::new([address])
+    };
+    let client = Client::connect(config.with_credentials(&credentials)?).await?;
+    client.admin().status_of(address).await
 }
