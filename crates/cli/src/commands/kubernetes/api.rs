@@ -12,6 +12,10 @@ use crate::failure::CommandError;
 const ACCOUNT_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The content types of a server-side apply, and of a merge.
+const APPLY_PATCH: &str = "application/apply-patch+yaml";
+const MERGE_PATCH: &str = "application/merge-patch+json";
+
 pub(super) struct Api {
     client: reqwest::Client,
     origin: String,
@@ -33,6 +37,20 @@ impl ApiError {
             message: format!("{:#}", error.into()),
         }
     }
+
+    /// Creates the error for an answer that reports a failure. Its message is the one in the body
+    /// or, if there is none, the status.
+    fn from_answer(status: StatusCode, body: &[u8]) -> ApiError {
+        let object: Value = serde_json::from_slice(body).unwrap_or_default();
+        let message = match object["message"].as_str() {
+            Some(message) => message.to_owned(),
+            None => status.to_string(),
+        };
+        ApiError {
+            status: Some(status),
+            message,
+        }
+    }
 }
 
 impl From<ApiError> for CommandError {
@@ -41,48 +59,59 @@ impl From<ApiError> for CommandError {
     }
 }
 
-fn read(name: &str) -> Result<String, ApiError> {
+/// The body of a request.
+struct Body<'a> {
+    content_type: &'a str,
+    object: &'a Value,
+}
+
+fn read_account_file(name: &str) -> Result<String, ApiError> {
     let path = format!("{ACCOUNT_DIRECTORY}/{name}");
     std::fs::read_to_string(&path)
         .map_err(|error| ApiError::local(anyhow::anyhow!(error).context(path)))
 }
 
+fn environment_variable(name: &str) -> Result<String, ApiError> {
+    std::env::var(name)
+        .map_err(|_| ApiError::local(anyhow::anyhow!("{name} is not set: run this in a pod")))
+}
+
 impl Api {
+    /// Finds the API through the variables and files that Kubernetes gives each pod.
     pub(super) fn of_this_pod() -> Result<Api, ApiError> {
-        let variable = |name: &str| {
-            std::env::var(name).map_err(|_| {
-                ApiError::local(anyhow::anyhow!("{name} is not set: run this in a pod"))
-            })
-        };
-        let host = variable("KUBERNETES_SERVICE_HOST")?;
-        let port = variable("KUBERNETES_SERVICE_PORT")?;
-        let origin = if host.contains(':') {
+        let host = environment_variable("KUBERNETES_SERVICE_HOST")?;
+        let port = environment_variable("KUBERNETES_SERVICE_PORT")?;
+        let is_ipv6 = host.contains(':');
+        let origin = if is_ipv6 {
             format!("https://[{host}]:{port}")
         } else {
             format!("https://{host}:{port}")
         };
+
         cirrus_tls::install_provider();
-        let authorities =
-            Certificate::from_pem_bundle(read("ca.crt")?.as_bytes()).map_err(ApiError::local)?;
+        let pem = read_account_file("ca.crt")?;
+        let authorities = Certificate::from_pem_bundle(pem.as_bytes()).map_err(ApiError::local)?;
         let client = reqwest::Client::builder()
             .no_proxy()
             .tls_certs_only(authorities)
-            .timeout(TIMEOUT);
+            .timeout(TIMEOUT)
+            .build()
+            .map_err(ApiError::local)?;
+
+        let namespace = read_account_file("namespace")?.trim().to_owned();
         Ok(Api {
-            client: client.build().map_err(ApiError::local)?,
+            client,
             origin,
-            namespace: read("namespace")?.trim().to_owned(),
+            namespace,
         })
     }
 
     /// Returns an object of a kind such as "Secret", or `None` if it does not exist.
     pub(super) async fn get(&self, kind: &str, name: &str) -> Result<Option<Value>, ApiError> {
         match self.send(Method::GET, &self.url(kind, name), None).await {
-            Err(ApiError {
-                status: Some(StatusCode::NOT_FOUND),
-                ..
-            }) => Ok(None),
-            other => other.map(Some),
+            Ok(object) => Ok(Some(object)),
+            Err(error) if error.status == Some(StatusCode::NOT_FOUND) => Ok(None),
+            Err(error) => Err(error),
         }
     }
 
@@ -91,39 +120,38 @@ impl Api {
     /// A role can limit this server-side apply to one name, which it cannot do for a plain POST.
     /// Since each request has a new field manager, it conflicts with every earlier one.
     pub(super) async fn create(&self, object: &Value) -> Result<Value, ApiError> {
-        self.patch(
-            object,
-            &format!("?fieldManager=cirrus-{:x}", rand::random::<u64>()),
-            "apply-patch+yaml",
-        )
-        .await
+        let query = format!("?fieldManager=cirrus-{:x}", rand::random::<u64>());
+        self.patch(object, &query, APPLY_PATCH).await
     }
 
     /// Creates an object, or overwrites its fields.
     pub(super) async fn apply(&self, object: &Value) -> Result<Value, ApiError> {
-        self.patch(
-            object,
-            "?fieldManager=cirrus&force=true",
-            "apply-patch+yaml",
-        )
-        .await
+        let query = "?fieldManager=cirrus&force=true";
+        self.patch(object, query, APPLY_PATCH).await
     }
 
     /// Changes the given fields of an object, and removes those that are null. With a
     /// `resourceVersion`, fails if that is outdated.
     pub(super) async fn merge(&self, object: &Value) -> Result<Value, ApiError> {
-        self.patch(object, "", "merge-patch+json").await
+        self.patch(object, "", MERGE_PATCH).await
     }
 
-    async fn patch(&self, object: &Value, query: &str, format: &str) -> Result<Value, ApiError> {
-        let [kind, name] = [&object["kind"], &object["metadata"]["name"]]
-            .map(|text| text.as_str().unwrap_or_default());
-        self.send(
-            Method::PATCH,
-            &(self.url(kind, name) + query),
-            Some((format, object)),
-        )
-        .await
+    /// Sends an object to the URL for its kind and name, followed by `query`.
+    async fn patch(
+        &self,
+        object: &Value,
+        query: &str,
+        content_type: &str,
+    ) -> Result<Value, ApiError> {
+        let kind = object["kind"].as_str().unwrap_or_default();
+        let name = object["metadata"]["name"].as_str().unwrap_or_default();
+        let url = self.url(kind, name) + query;
+
+        let body = Body {
+            content_type,
+            object,
+        };
+        self.send(Method::PATCH, &url, Some(body)).await
     }
 
     fn url(&self, kind: &str, name: &str) -> String {
@@ -144,31 +172,23 @@ impl Api {
         &self,
         method: Method,
         url: &str,
-        body: Option<(&str, &Value)>,
+        body: Option<Body<'_>>,
     ) -> Result<Value, ApiError> {
-        // Kubernetes replaces the token before it expires.
-        let mut request = self
-            .client
-            .request(method, url)
-            .bearer_auth(read("token")?.trim());
-        if let Some((format, body)) = body {
+        // The token is read each time, since Kubernetes replaces it before it expires.
+        let token = read_account_file("token")?;
+        let mut request = self.client.request(method, url).bearer_auth(token.trim());
+        if let Some(body) = body {
             request = request
-                .header(CONTENT_TYPE, format!("application/{format}"))
-                .body(body.to_string());
+                .header(CONTENT_TYPE, body.content_type)
+                .body(body.object.to_string());
         }
+
         let answer = request.send().await.map_err(ApiError::local)?;
         let status = answer.status();
-        let body = answer.bytes().await.map_err(ApiError::local)?;
-        let object = serde_json::from_slice::<Value>(&body).map_err(ApiError::local);
-        if status.is_success() {
-            return object;
+        let bytes = answer.bytes().await.map_err(ApiError::local)?;
+        if !status.is_success() {
+            return Err(ApiError::from_answer(status, &bytes));
         }
-        let reason = object
-            .ok()
-            .and_then(|object| object["message"].as_str().map(str::to_owned));
-        Err(ApiError {
-            status: Some(status),
-            message: reason.unwrap_or_else(|| status.to_string()),
-        })
+        serde_json::from_slice(&bytes).map_err(ApiError::local)
     }
 }

@@ -32,15 +32,23 @@ pub(super) fn secret_name(stateful_set: &str) -> String {
 
 /// Returns the Secret with these files.
 pub(super) fn secret(stateful_set: &str, files: Value) -> Value {
-    json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": secret_name(stateful_set) }, "data": files })
+    json!({
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "metadata": { "name": secret_name(stateful_set) },
+        "data": files,
+    })
 }
 
 /// Returns the ConfigMap with the authorities in a directory.
 pub(super) fn config_map(stateful_set: &str, directory: &Path) -> io::Result<Value> {
-    let files = json!({ "ca.crt": std::fs::read_to_string(directory.join("ca.crt"))? });
-    Ok(
-        json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": format!("{stateful_set}-ca") }, "data": files }),
-    )
+    let authorities = std::fs::read_to_string(directory.join("ca.crt"))?;
+    Ok(json!({
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": { "name": format!("{stateful_set}-ca") },
+        "data": { "ca.crt": authorities },
+    }))
 }
 
 /// Returns the files of a directory as a Secret has them.
@@ -57,35 +65,48 @@ pub(super) fn encode(directory: &Path) -> io::Result<Value> {
     Ok(files.into())
 }
 
-/// Writes a Secret's files into a new directory. Kubernetes only accepts plain names for them.
+/// Writes a Secret's files into a new directory.
 pub(super) fn decode(secret: &Value) -> io::Result<TempDir> {
     let directory = TempDir::new()?;
-    for (name, contents) in secret["data"].as_object().into_iter().flatten() {
+    let Some(files) = secret["data"].as_object() else {
+        return Ok(directory);
+    };
+
+    for (name, encoded) in files {
         let contents = BASE64_STANDARD
-            .decode(contents.as_str().unwrap_or_default())
+            .decode(encoded.as_str().unwrap_or_default())
             .map_err(io::Error::other)?;
+        // Kubernetes only accepts plain names for the files, so none leads out of the directory.
         std::fs::write(directory.path().join(name), contents)?;
     }
     Ok(directory)
 }
 
-/// Whether a node answers at one of the endpoints, whatever it thinks of this command's
-/// credentials. A proxy that only accepts the connection does not count, so this trusts a made-up
-/// authority, and sees whether a handshake fails over the node's certificate.
+/// Returns whether a node answers at one of the endpoints, whether or not it would accept this
+/// command's credentials.
+///
+/// A successful connection proves nothing, since a proxy may accept it. So this tries a handshake
+/// while it trusts only a made-up authority. If that fails over a certificate, a node has sent one.
 pub(super) async fn any_node_runs(global: &Global) -> Result<bool, CommandError> {
+    let made_up_authority = first_certificates::new_authority(None)?;
     let directory = TempDir::new()?;
     let files = Files::at(directory.path());
-    files.trust(&first_certificates::new_authority(None)?.trusted())?;
+    files.trust(&made_up_authority.trusted())?;
     let connector = Tls::load(files)?.client_connector();
-    let tried = global
-        .target()?
-        .endpoints
+
+    let endpoints = &global.target()?.endpoints;
+    let handshakes = endpoints
         .iter()
         .map(|address| timeout(HANDSHAKE_TIMEOUT, connector.connect(address)));
-    let outcomes = futures::future::join_all(tried).await;
-    Ok(outcomes.iter().any(
-        |outcome| matches!(outcome, Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData),
-    ))
+    for outcome in futures::future::join_all(handshakes).await {
+        // A certificate that is not trusted is reported as invalid data.
+        if let Ok(Err(error)) = outcome
+            && error.kind() == io::ErrorKind::InvalidData
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns the error for a cluster that runs, but cannot be used with the Secret.
@@ -98,32 +119,25 @@ pub(super) fn refused(stateful_set: &str, problem: &str) -> CommandError {
     ))
 }
 
-/// Prints both objects with a new certificate, for after a rotation of the authority, or the loss
-/// of the Secret.
+/// Prints the Secret and the ConfigMap with a new certificate, for after a rotation of the
+/// authority, or the loss of the Secret.
 pub(super) async fn print(global: &Global, stateful_set: &str) -> Result<(), CommandError> {
     let key = NewKey::generate()?;
     let directory = TempDir::new()?;
-    let account = ADMINISTRATOR.to_owned();
-    let public_key = key.public.clone();
+
     let request = IssueCertificateRequest {
-        account,
-        public_key,
+        account: ADMINISTRATOR.to_owned(),
+        public_key: key.public.clone(),
         ttl_ms: UNATTENDED_LIFETIME_MS,
     };
-    Files::at(directory.path()).install(
-        &key,
-        &global
-            .client()
-            .await?
-            .admin()
-            .issue_certificate(request)
-            .await?,
-    )?;
+    let client = global.client().await?;
+    let certificate = client.admin().issue_certificate(request).await?;
+    Files::at(directory.path()).install(&key, &certificate)?;
+
     let items = [
         secret(stateful_set, encode(directory.path())?),
         config_map(stateful_set, directory.path())?,
     ];
-    Ok(output::json(
-        &json!({ "apiVersion": "v1", "kind": "List", "items": items }),
-    )?)
+    output::json(&json!({ "apiVersion": "v1", "kind": "List", "items": items }))?;
+    Ok(())
 }

@@ -17,77 +17,88 @@ use cirrus_client::{Client, ClientError};
 use cirrus_tls::{Certificate, Files, NewKey, Tls};
 
 use super::pod::Pod;
-use super::{credentials, persist};
+use super::{credentials, retry_forever};
 use crate::arguments::Global;
+use crate::commands::cluster::plan;
 use crate::failure::CommandError;
 use crate::{first_certificates, output};
 
 /// A node with data must not wait for the cluster, which may need it for a majority.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Gives the pod's volume a certificate, unless it belongs to a node that has one.
 pub(super) async fn run(global: &Global, pod: &Pod, data_dir: &Path) -> Result<(), CommandError> {
     let files = Files::at(data_dir.join("tls"));
-    let secret = global
-        .target()?
-        .credentials
-        .clone()
-        .ok_or_else(|| CommandError::local("--credentials is missing"))?;
+    let Some(secret) = global.target()?.credentials.clone() else {
+        return Err(CommandError::local("--credentials is missing"));
+    };
     let administrator = Tls::load(Files::at(&secret))?.certificate();
-    let expected = administrator.as_ref().and_then(Certificate::cluster_id);
-    match cirrus_server::directory_owner(data_dir)? {
-        // Either of the two may be the wrong one, so the node starts. Nodes of different clusters
-        // refuse each other.
-        Some((cluster_id, node_id)) if Some(cluster_id.as_str()) != expected => {
-            return Ok(output::line(format!(
+    let secret_cluster_id = administrator.as_ref().and_then(Certificate::cluster_id);
+
+    if let Some((cluster_id, node_id)) = cirrus_server::directory_owner(data_dir)? {
+        // Either the volume or the Secret may be the wrong one, so the node starts. Nodes of
+        // different clusters refuse each other.
+        if Some(cluster_id.as_str()) != secret_cluster_id {
+            output::line(format!(
                 "This volume has node {node_id} of cluster {cluster_id}, but the Secret is for \
                  another one. If the volume is left from an earlier cluster, delete its claim and \
                  this pod. Otherwise, renew the Secret with `cirrus kubernetes credentials`."
-            ))?);
+            ))?;
+            return Ok(());
         }
-        Some((_, node_id)) if was_removed(global, node_id).await => set_aside(data_dir, node_id)?,
-        Some((_, node_id)) if files.has_certificate() => {
-            return Ok(output::line(format!("This is node {node_id}."))?);
+
+        if was_removed(global, node_id).await {
+            set_aside(data_dir, node_id)?;
+        } else if files.has_certificate() {
+            output::line(format!("This is node {node_id}."))?;
+            return Ok(());
         }
-        _ => {}
     }
+
     // A certificate from an interrupted start may be that of a cluster which never came to be.
     remove_directory(files.path())?;
-    let node_id = persist(async || match Files::at(&secret).authority()? {
-        Some(authority) => {
-            first_certificates::write_node(&authority, pod.node_id(&[]), &files)?;
-            Ok(pod.node_id(&[]))
+    let attempt = async || install_certificate(global, pod, &secret, &files).await;
+    let node_id = retry_forever(attempt).await?;
+    output::line(format!("This is node {node_id}, with a new certificate."))?;
+    Ok(())
+}
+
+/// Makes one attempt to write a certificate for the pod's node into `files`. Returns the node's id.
+async fn install_certificate(
+    global: &Global,
+    pod: &Pod,
+    secret: &Path,
+    files: &Files,
+) -> Result<u64, CommandError> {
+    // While the Secret has the authority's key, the cluster is yet to be created, so it has not
+    // removed any nodes.
+    if let Some(authority) = Files::at(secret).authority()? {
+        let node_id = pod.node_id(&[]);
+        first_certificates::write_node(&authority, node_id, files)?;
+        return Ok(node_id);
+    }
+
+    match global.client().await {
+        Ok(client) => request_certificate(&client, pod, files).await,
+        Err(error) if credentials::any_node_runs(global).await? => {
+            Err(credentials::refused(&pod.stateful_set, &error.message))
         }
-        None => match global.client().await {
-            Ok(client) => join(&client, pod, &files).await,
-            Err(error) if credentials::any_node_runs(global).await? => {
-                Err(credentials::refused(&pod.stateful_set, &error.message))
-            }
-            Err(error) => Err(unreached(error, pod)),
-        },
-    });
-    Ok(output::line(format!(
-        "This is node {}, with a new certificate.",
-        node_id.await?
-    ))?)
+        Err(error) => Err(cluster_unreachable(error, pod)),
+    }
 }
 
 async fn removed_node_ids(client: &Client) -> Result<Vec<u64>, ClientError> {
-    Ok(client
-        .admin()
-        .get_plan()
-        .await?
-        .plan
-        .unwrap_or_default()
-        .removed_node_ids)
+    Ok(plan::current(client).await?.removed_node_ids)
 }
 
-/// Whether the cluster says so. A removed node that starts anyway does no harm: the others refuse
-/// it.
+/// Returns whether the cluster says that the node was removed, and false if it does not answer. A
+/// removed node that starts anyway does no harm: the others refuse it.
 async fn was_removed(global: &Global, node_id: u64) -> bool {
-    let asked = tokio::time::timeout(CHECK_TIMEOUT, async {
-        removed_node_ids(&global.client().await?).await
-    });
-    let problem = match asked.await {
+    let ask = async {
+        let client = global.client().await?;
+        removed_node_ids(&client).await
+    };
+    let problem = match tokio::time::timeout(CHECK_TIMEOUT, ask).await {
         Ok(Ok(removed)) => return removed.contains(&node_id),
         Ok(Err(error)) => error.message,
         Err(_) => "the cluster does not answer".to_owned(),
@@ -98,8 +109,8 @@ async fn was_removed(global: &Global, node_id: u64) -> bool {
     false
 }
 
-/// Keeps the last removed node's files, since a node that a recovery has given up may have writes
-/// that no other has.
+/// Moves a removed node's data directory out of the way, in place of any earlier one. It is not
+/// deleted, since a node that a recovery has given up may have writes that no other has.
 fn set_aside(data_dir: &Path, node_id: u64) -> io::Result<()> {
     let aside = data_dir.with_extension("removed");
     remove_directory(&aside)?;
@@ -118,32 +129,32 @@ fn remove_directory(path: &Path) -> io::Result<()> {
     }
 }
 
-async fn join(client: &Client, pod: &Pod, files: &Files) -> Result<u64, CommandError> {
+/// Gets a certificate for the pod's node from the cluster, and writes it into `files`. Returns the
+/// node's id.
+async fn request_certificate(
+    client: &Client,
+    pod: &Pod,
+    files: &Files,
+) -> Result<u64, CommandError> {
     let node_id = pod.node_id(&removed_node_ids(client).await?);
     let key = NewKey::generate()?;
-    let invitation = client
-        .admin()
-        .invite_node(InviteNodeRequest { node_id, ttl_ms: 0 })
-        .await?
-        .invitation;
+
+    // With 0, the invitation gets the default lifetime.
+    let invite = InviteNodeRequest { node_id, ttl_ms: 0 };
+    let invitation = client.admin().invite_node(invite).await?.invitation;
+
     let request = EnrollRequest {
         invitation,
         public_key: key.public.clone(),
         hosts: first_certificates::local_hosts(),
     };
-    files.install(
-        &key,
-        &client
-            .raw()
-            .send(request)
-            .await?
-            .certificate
-            .unwrap_or_default(),
-    )?;
+    let enrolled = client.raw().send(request).await?;
+    files.install(&key, &enrolled.certificate.unwrap_or_default())?;
     Ok(node_id)
 }
 
-fn unreached(error: ClientError, pod: &Pod) -> CommandError {
+/// Returns the error for a new volume whose cluster does not answer.
+fn cluster_unreachable(error: ClientError, pod: &Pod) -> CommandError {
     let secret = credentials::secret_name(&pod.stateful_set);
     CommandError::from(error).map_message(|message| {
         format!(

@@ -35,34 +35,32 @@ use crate::retry::retry_while;
 
 pub(super) async fn run(global: &Global, command: KubernetesCommand) -> Outcome {
     match command {
-        KubernetesCommand::Credentials { name } => credentials::print(global, &name).await,
+        KubernetesCommand::Credentials { name } => credentials::print(global, &name).await?,
         KubernetesCommand::Setup {
             name,
             founders,
             backups,
-        } => setup::run(global, &name, &founders, &backups).await,
+        } => setup::run(global, &name, &founders, &backups).await?,
         KubernetesCommand::Enroll { pod, data_dir } => {
-            enroll::run(global, &Pod::named(&pod)?, &data_dir).await
+            enroll::run(global, &Pod::named(&pod)?, &data_dir).await?
         }
         KubernetesCommand::PreStop { pod, log } => {
-            pre_stop::run(global, &Pod::named(&pod)?, &log).await
+            pre_stop::run(global, &Pod::named(&pod)?, &log).await?
         }
         KubernetesCommand::PreUpgrade {
             name,
             replicas,
             config,
-        } => pre_upgrade::run(global, &name, replicas, config.as_deref()).await,
-    }?;
+        } => pre_upgrade::run(global, &name, replicas, config.as_deref()).await?,
+    }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Repeats a step until it succeeds, and says why it has not. If the command failed instead,
 /// Kubernetes would pause for up to five minutes.
-async fn persist<T>(attempt: impl AsyncFn() -> Result<T, CommandError>) -> Result<T, CommandError> {
-    retry_while(
-        |_| true,
-        |error| output::explain(format!("Waiting: {}", error.message())),
-        attempt,
-    )
-    .await
+async fn retry_forever<T>(
+    attempt: impl AsyncFn() -> Result<T, CommandError>,
+) -> Result<T, CommandError> {
+    let report = |error: &CommandError| output::explain(format!("Waiting: {}", error.message()));
+    retry_while(|_| true, report, attempt).await
 }

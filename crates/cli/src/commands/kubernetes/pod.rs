@@ -17,24 +17,30 @@ pub(super) struct Pod {
 impl Pod {
     /// Reads a name such as `cirrus-3`.
     pub(super) fn named(name: &str) -> Result<Pod, CommandError> {
-        let parts = name
-            .rsplit_once('-')
-            .and_then(|(stateful_set, ordinal)| Some((stateful_set, ordinal.parse().ok()?)));
-        match parts {
-            Some((stateful_set, ordinal)) if ordinal < PODS_MAX => Ok(Pod {
-                stateful_set: stateful_set.to_owned(),
-                ordinal,
-            }),
-            _ => Err(CommandError::local(format!(
+        Pod::parse(name).ok_or_else(|| {
+            CommandError::local(format!(
                 "pod: {name:?} does not end with an ordinal from -0 to -{}",
                 PODS_MAX - 1
-            ))),
+            ))
+        })
+    }
+
+    fn parse(name: &str) -> Option<Pod> {
+        let (stateful_set, digits) = name.rsplit_once('-')?;
+        let ordinal: u64 = digits.parse().ok()?;
+        if ordinal >= PODS_MAX {
+            return None;
         }
+        Some(Pod {
+            stateful_set: stateful_set.to_owned(),
+            ordinal,
+        })
     }
 
     /// Returns the pod that has an address such as `cirrus-3.cirrus-nodes.shop.svc:7100`.
     pub(super) fn at(address: &str) -> Option<Pod> {
-        Pod::named(address.split(['.', ':']).next()?).ok()
+        let name = address.split(['.', ':']).next()?;
+        Pod::parse(name)
     }
 
     pub(super) fn name(&self) -> String {

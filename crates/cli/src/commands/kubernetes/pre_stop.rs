@@ -5,12 +5,12 @@
 //! is down, and removes pods unasked.
 
 use std::fs::File;
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cirrus_client::Client;
-use cirrus_client::v1::{DrainNodeRequest, RemoveNodeRequest, StatusScope};
+use cirrus_client::v1::{DrainNodeRequest, RemoveNodeRequest, StatusResponse, StatusScope};
+use cirrus_client::{Client, ClientError};
 use cirrus_proto::Reason;
 use reqwest::StatusCode;
 
@@ -18,7 +18,7 @@ use super::api::{Api, ApiError};
 use super::pod::Pod;
 use super::stop_lock::StopLock;
 use crate::arguments::Global;
-use crate::commands::cluster::plan::remaining;
+use crate::commands::cluster::plan;
 use crate::commands::upgrade::obstacles_to_stopping;
 use crate::failure::CommandError;
 use crate::output;
@@ -49,6 +49,7 @@ pub(super) async fn run(global: &Global, pod: &Pod, log: &Path) -> Result<(), Co
         is_removing: false,
         unready_since: None,
     };
+
     let mut logged = String::new();
     while let Some(obstacle) = stop.obstacle(global).await {
         if obstacle != logged {
@@ -60,14 +61,33 @@ pub(super) async fn run(global: &Global, pod: &Pod, log: &Path) -> Result<(), Co
     Ok(())
 }
 
-/// Never fails, since Kubernetes would then stop the pod at once.
+/// Appends a line to the log, or else prints it. Never fails, since Kubernetes would then stop the
+/// pod at once.
 fn report(log: &Path, text: &str) {
-    if let Err(error) = File::options()
-        .append(true)
-        .open(log)
-        .and_then(|mut file| file.write_all(format!("{text}\n").as_bytes()))
-    {
+    if let Err(error) = append_line(log, text) {
         output::explain(format!("{text} ({})", output::at(log, error)));
+    }
+}
+
+fn append_line(path: &Path, text: &str) -> io::Result<()> {
+    let mut file = File::options().append(true).open(path)?;
+    file.write_all(format!("{text}\n").as_bytes())
+}
+
+/// The node in this pod.
+struct LocalNode {
+    client: Client,
+    status: StatusResponse,
+}
+
+impl LocalNode {
+    async fn connect(global: &Global) -> Result<LocalNode, ClientError> {
+        let client = global.client().await?;
+        let status = client
+            .admin()
+            .status_in(DEFAULT_ENDPOINT, StatusScope::Node)
+            .await?;
+        Ok(LocalNode { client, status })
     }
 }
 
@@ -75,6 +95,7 @@ impl Stop<'_> {
     /// Takes the next step. Returns why the node must go on, or `None` if it may stop.
     async fn obstacle(&mut self, global: &Global) -> Option<String> {
         match self.replicas().await {
+            // All pods go, so there is no cluster to keep available.
             Ok(0) => return None,
             Ok(replicas) => self.is_surplus = self.pod.ordinal >= replicas,
             // Without an answer, a shrinking StatefulSet looks like a restart, after which several
@@ -86,88 +107,119 @@ impl Stop<'_> {
                 ));
             }
         }
-        let own = async {
-            let client = global.client().await?;
-            client
-                .admin()
-                .status_in(DEFAULT_ENDPOINT, StatusScope::Node)
-                .await
-                .map(|status| (client, status))
-        };
-        match own.await {
-            Ok((client, status)) if status.not_ready.is_empty() => {
-                self.unready_since = None;
-                let obstacles = self.prepare(&client, status.answering_node_id).await;
-                let obstacles = obstacles.unwrap_or_else(|error| vec![error.message().to_owned()]);
-                (!obstacles.is_empty()).then(|| obstacles.join("; "))
-            }
+
+        let node = match LocalNode::connect(global).await {
+            Ok(node) if node.status.not_ready.is_empty() => node,
             // The node refuses its own certificate once it is removed.
-            Err(error) if error.reason() == Some(Reason::WrongCluster) => None,
-            _ => (self
-                .unready_since
-                .get_or_insert_with(Instant::now)
-                .elapsed()
-                < UNREADY_MAX)
-                .then(|| "it is not ready, which may pass".to_owned()),
+            Err(error) if error.reason() == Some(Reason::WrongCluster) => return None,
+            _ => return self.obstacle_while_unready(),
+        };
+        self.unready_since = None;
+
+        let node_id = node.status.answering_node_id;
+        match self.prepare(&node.client, node_id).await {
+            Ok(obstacles) if obstacles.is_empty() => None,
+            Ok(obstacles) => Some(obstacles.join("; ")),
+            Err(error) => Some(error.message().to_owned()),
         }
     }
 
-    /// Returns how many pods there will be. If the StatefulSet or the pod's rights are gone, the
-    /// chart is being uninstalled.
+    /// Notes that the node is not ready. That holds it back, but only for [`UNREADY_MAX`].
+    fn obstacle_while_unready(&mut self) -> Option<String> {
+        let unready_since = self.unready_since.get_or_insert_with(Instant::now);
+        if unready_since.elapsed() < UNREADY_MAX {
+            Some("it is not ready, which may pass".to_owned())
+        } else {
+            None
+        }
+    }
+
+    /// Returns how many pods there will be. That is 0 if the StatefulSet or the pod's rights are
+    /// gone, since the chart is then being uninstalled.
     async fn replicas(&self) -> Result<u64, ApiError> {
-        match self.api.get("StatefulSet", &self.pod.stateful_set).await {
-            Ok(Some(set)) if set["metadata"]["deletionTimestamp"].is_null() => {
-                Ok(set["spec"]["replicas"].as_u64().unwrap_or(1))
-            }
-            Ok(_)
-            | Err(ApiError {
-                status: Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN),
-                ..
-            }) => Ok(0),
-            Err(error) => Err(error),
+        let stateful_set = match self.api.get("StatefulSet", &self.pod.stateful_set).await {
+            Ok(Some(stateful_set)) => stateful_set,
+            Ok(None) => return Ok(0),
+            Err(error) if lacks_rights(&error) => return Ok(0),
+            Err(error) => return Err(error),
+        };
+
+        let is_being_deleted = !stateful_set["metadata"]["deletionTimestamp"].is_null();
+        if is_being_deleted {
+            return Ok(0);
         }
+        // The default of Kubernetes is one pod.
+        Ok(stateful_set["spec"]["replicas"].as_u64().unwrap_or(1))
     }
 
+    /// Works towards the end of a node that is ready: its removal if the pod is surplus, and
+    /// otherwise its restart. Returns what is still in the way.
     async fn prepare(
         &mut self,
         client: &Client,
         node_id: u64,
     ) -> Result<Vec<String>, CommandError> {
+        self.update_removal(client, node_id).await?;
+        if self.is_removing {
+            obstacles_to_removal(client, node_id).await
+        } else {
+            self.claim_restart(client, node_id).await
+        }
+    }
+
+    /// Begins to remove the node of a surplus pod. Cancels that if the StatefulSet has grown again.
+    async fn update_removal(&mut self, client: &Client, node_id: u64) -> Result<(), ClientError> {
         if self.is_surplus && !self.is_removing {
-            client
-                .admin()
-                .remove_node(RemoveNodeRequest {
-                    node_id,
-                    ..Default::default()
-                })
-                .await?;
+            let removal = RemoveNodeRequest {
+                node_id,
+                ..Default::default()
+            };
+            client.admin().remove_node(removal).await?;
         } else if !self.is_surplus && self.is_removing {
-            client
-                .admin()
-                .drain_node(DrainNodeRequest {
-                    node_id,
-                    cancel: true,
-                    ..Default::default()
-                })
-                .await?;
+            let cancellation = DrainNodeRequest {
+                node_id,
+                cancel: true,
+                ..Default::default()
+            };
+            client.admin().drain_node(cancellation).await?;
         }
         self.is_removing = self.is_surplus;
-        if !self.is_removing {
-            let lock = StopLock::find_free(&self.api, self.pod).await?;
-            let obstacles = obstacles_to_stopping(client, node_id).await?;
-            if obstacles.is_empty() {
-                lock.take(&self.api).await?;
-            }
-            return Ok(obstacles);
-        }
-        let plan = client.admin().get_plan().await?.plan.unwrap_or_default();
-        Ok(match plan.removed_node_ids.contains(&node_id) {
-            true => Vec::new(),
-            false => [
-                vec![format!("it is being removed, with {}", remaining(&plan))],
-                plan.obstacles,
-            ]
-            .concat(),
-        })
+        Ok(())
     }
+
+    /// Returns the obstacles to a restart. If there are none, takes the lock for it.
+    async fn claim_restart(
+        &self,
+        client: &Client,
+        node_id: u64,
+    ) -> Result<Vec<String>, CommandError> {
+        // The lock is read before the cluster is checked, so that taking it fails if another pod
+        // was allowed to stop in between.
+        let lock = StopLock::find_free(&self.api, self.pod).await?;
+        let obstacles = obstacles_to_stopping(client, node_id).await?;
+        if obstacles.is_empty() {
+            lock.take(&self.api).await?;
+        }
+        Ok(obstacles)
+    }
+}
+
+fn lacks_rights(error: &ApiError) -> bool {
+    matches!(
+        error.status,
+        Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
+    )
+}
+
+/// Returns what is left of a node's removal, which is nothing once it is complete.
+async fn obstacles_to_removal(client: &Client, node_id: u64) -> Result<Vec<String>, CommandError> {
+    let plan = plan::current(client).await?;
+    if plan.removed_node_ids.contains(&node_id) {
+        return Ok(Vec::new());
+    }
+
+    let progress = format!("it is being removed, with {}", plan::remaining(&plan));
+    let mut obstacles = vec![progress];
+    obstacles.extend(plan.obstacles);
+    Ok(obstacles)
 }

@@ -6,7 +6,9 @@
 
 use std::path::Path;
 
-use cirrus_client::v1::{DrainNodeRequest, NodeState, NodeStatus, Plan, RemoveNodeRequest};
+use cirrus_client::v1::{
+    DrainNodeRequest, NodeState, NodeStatus, Plan, RemoveNodeRequest, StatusResponse,
+};
 use cirrus_client::{Client, ClientError};
 use cirrus_platform::ResourceLimits;
 use cirrus_proto::counted;
@@ -22,12 +24,49 @@ use crate::failure::CommandError;
 use crate::output;
 use crate::target::DEFAULT_ENDPOINT;
 
+/// Checks that this version can run the cluster with the new configuration, and drains the nodes
+/// whose pods go if the StatefulSet shrinks to `replicas` pods.
 pub(super) async fn run(
     global: &Global,
     name: &str,
     replicas: u64,
     config: Option<&Path>,
 ) -> Result<(), CommandError> {
+    check_config(config)?;
+
+    let Cluster { client, status } = match Cluster::connect(global).await {
+        Ok(cluster) => cluster,
+        Err(error) => {
+            if credentials::any_node_runs(global).await? {
+                return Err(credentials::refused(name, &error.message));
+            }
+            return allow_unchecked(&error.message);
+        }
+    };
+    if status.nodes.is_empty() {
+        return allow_unchecked(&status.not_ready);
+    }
+    if let Some(problem) = unsupported_level(status.feature_level) {
+        return Err(CommandError::local(problem));
+    }
+
+    let is_surplus = |node: &NodeStatus| {
+        Pod::at(&node.address)
+            .is_some_and(|pod| pod.stateful_set == name && pod.ordinal >= replicas)
+    };
+    let (surplus, others): (Vec<_>, Vec<_>) = status.nodes.into_iter().partition(is_surplus);
+    if !surplus.is_empty() {
+        let staying = others.iter().filter(|node| !node.state().is_leaving());
+        check_enough(&client, staying.count()).await?;
+        drain_or_remove(global, &client, &surplus).await?;
+    }
+
+    output::line("The upgrade can begin.")?;
+    Ok(())
+}
+
+/// Checks that a node of this version would accept the configuration.
+fn check_config(config: Option<&Path>) -> Result<(), CommandError> {
     // These flags stand in for those that each pod adds.
     let flags = Flags {
         node_id: Some(1),
@@ -36,60 +75,39 @@ pub(super) async fn run(
     };
     ServerConfig::from_layers(config, [], &flags, ResourceLimits::default())
         .map_err(|error| CommandError::local(error.to_string()))?;
-
-    let asked = async {
-        let client = global.client().await?;
-        Ok::<_, ClientError>((client.admin().status().await?, client))
-    };
-    let (status, client) = match asked.await {
-        Ok((status, client)) if !status.nodes.is_empty() => (status, client),
-        Err(error) if credentials::any_node_runs(global).await? => {
-            return Err(credentials::refused(name, &error.message));
-        }
-        // The upgrade may be what repairs the cluster. Each pod still checks for itself before it
-        // stops.
-        other => {
-            let problem = other.map_or_else(|error| error.message, |(status, _)| status.not_ready);
-            return Ok(output::line(format!(
-                "The cluster was not checked, since it does not run: {problem}"
-            ))?);
-        }
-    };
-    if let Some(problem) = unsupported_level(status.feature_level) {
-        return Err(CommandError::local(problem));
-    }
-    let is_surplus = |node: &NodeStatus| {
-        Pod::at(&node.address)
-            .is_some_and(|pod| pod.stateful_set == name && pod.ordinal >= replicas)
-    };
-    let (surplus, staying): (Vec<_>, Vec<_>) = status.nodes.into_iter().partition(is_surplus);
-    if !surplus.is_empty() {
-        check_enough(
-            &client,
-            staying
-                .iter()
-                .filter(|node| !node.state().is_leaving())
-                .count(),
-        )
-        .await?;
-        drain(global, &client, &surplus).await?;
-    }
-    Ok(output::line("The upgrade can begin.")?)
+    Ok(())
 }
 
-/// The cluster itself would only refuse the node that is one too many, after it has begun to drain
-/// the others.
-async fn check_enough(client: &Client, staying: usize) -> Result<(), CommandError> {
-    let settings = client
-        .admin()
-        .get_settings()
-        .await?
-        .versions
-        .pop()
-        .unwrap_or_default();
+/// A cluster that answers.
+struct Cluster {
+    client: Client,
+    status: StatusResponse,
+}
+
+impl Cluster {
+    async fn connect(global: &Global) -> Result<Cluster, ClientError> {
+        let client = global.client().await?;
+        let status = client.admin().status().await?;
+        Ok(Cluster { client, status })
+    }
+}
+
+/// Lets the upgrade of a cluster that does not run go ahead, since it may be what repairs the
+/// cluster. Each pod still checks for itself before it stops.
+fn allow_unchecked(problem: &str) -> Result<(), CommandError> {
+    output::line(format!(
+        "The cluster was not checked, since it does not run: {problem}"
+    ))?;
+    Ok(())
+}
+
+/// Checks that enough nodes stay for the replication factor. The cluster itself would only refuse
+/// the node that is one too many, after it has begun to drain the others.
+async fn check_enough(client: &Client, staying_count: usize) -> Result<(), CommandError> {
+    let settings = settings::current(client).await?;
     let factor = settings::value(&settings, &REPLICATION_FACTOR).unwrap_or_default();
-    if (staying as u64) < factor {
-        let staying = counted(staying, "active node");
+    if (staying_count as u64) < factor {
+        let staying = counted(staying_count, "active node");
         return Err(CommandError::local(format!(
             "replicas: {staying} would be too few for {factor} replicas of each shard"
         )));
@@ -97,43 +115,54 @@ async fn check_enough(client: &Client, staying: usize) -> Result<(), CommandErro
     Ok(())
 }
 
-async fn drain(global: &Global, client: &Client, nodes: &[NodeStatus]) -> Result<(), CommandError> {
-    for &NodeStatus {
-        node_id, reachable, ..
-    } in nodes
-    {
-        match reachable {
-            true => client
-                .admin()
-                .drain_node(DrainNodeRequest {
-                    node_id,
-                    ..Default::default()
-                })
-                .await
-                .map(drop)?,
-            false => client
-                .admin()
-                .remove_node(RemoveNodeRequest {
-                    node_id,
-                    ..Default::default()
-                })
-                .await
-                .map(drop)?,
+/// Moves all replicas off the nodes, and waits for that.
+async fn drain_or_remove(
+    global: &Global,
+    client: &Client,
+    nodes: &[NodeStatus],
+) -> Result<(), CommandError> {
+    for node in nodes {
+        // A node that runs is removed by its pod when that ends. A node that is down may not be.
+        if node.reachable {
+            let request = DrainNodeRequest {
+                node_id: node.node_id,
+                ..Default::default()
+            };
+            client.admin().drain_node(request).await?;
+        } else {
+            let request = RemoveNodeRequest {
+                node_id: node.node_id,
+                ..Default::default()
+            };
+            client.admin().remove_node(request).await?;
         }
     }
-    let pending = |plan: &Plan| {
-        let mut states = nodes
-            .iter()
-            .filter_map(|node| Some((node.node_id, plan.get_nodes(node.node_id)?)));
-        match states.find(|(_, state)| *state != NodeState::Drained) {
-            Some((node_id, state)) if !state.is_leaving() && !plan.incomplete => {
-                Err(CommandError::local(format!(
-                    "node {node_id} is {} again: see `cirrus cluster events`",
-                    state.name()
-                )))
-            }
-            found => Ok(found.map(|_| plan::remaining(plan))),
+
+    plan::wait(global, client, |plan| pending(plan, nodes)).await?;
+    Ok(())
+}
+
+/// Returns what is left to do, or `None` if each node is drained or removed. Fails if the first
+/// node that is neither has stopped leaving.
+fn pending(plan: &Plan, nodes: &[NodeStatus]) -> Result<Option<String>, CommandError> {
+    for node in nodes {
+        // The plan does not list a removed node.
+        let Some(state) = plan.get_nodes(node.node_id) else {
+            continue;
+        };
+        if state == NodeState::Drained {
+            continue;
         }
-    };
-    plan::wait(global, client, pending).await.map(drop)
+
+        // In an incomplete plan, the state may be outdated.
+        if !state.is_leaving() && !plan.incomplete {
+            return Err(CommandError::local(format!(
+                "node {} is {} again: see `cirrus cluster events`",
+                node.node_id,
+                state.name()
+            )));
+        }
+        return Ok(Some(plan::remaining(plan)));
+    }
+    Ok(None)
 }

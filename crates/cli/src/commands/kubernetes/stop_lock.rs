@@ -18,44 +18,63 @@ pub(super) struct StopLock {
 }
 
 impl StopLock {
+    /// Checks that the lock is free, and prepares to take it.
+    ///
     /// # Errors
     /// If another pod holds it, or Kubernetes does not answer.
     pub(super) async fn find_free(api: &Api, pod: &Pod) -> Result<StopLock, CommandError> {
         let name = format!("{}-stop", pod.stateful_set);
-        let lease = api.get("Lease", &name).await?;
-        let lease =
-            lease.ok_or_else(|| CommandError::local(format!("the Lease {name} is missing")))?;
+        let Some(lease) = api.get("Lease", &name).await? else {
+            return Err(CommandError::local(format!("the Lease {name} is missing")));
+        };
         let holder = lease["spec"]["holderIdentity"].as_str().unwrap_or_default();
-        if let Some((other, _)) = holder
-            .split_once('/')
-            .filter(|(other, _)| *other != pod.name())
-            && identity_if_terminating(api, other).await?.as_deref() == Some(holder)
-        {
-            return Err(CommandError::local(format!("{other} stops first")));
-        }
-        let metadata =
-            json!({ "name": name, "resourceVersion": lease["metadata"]["resourceVersion"] });
-        let spec = json!({ "holderIdentity": identity_if_terminating(api, &pod.name()).await? });
-        Ok(StopLock {
-            claim: json!({ "kind": "Lease", "metadata": metadata, "spec": spec }),
-        })
+        check_released(api, pod, holder).await?;
+
+        // With the version in it, the claim fails if another pod takes the lock first.
+        let version = &lease["metadata"]["resourceVersion"];
+        let identity = identity_if_terminating(api, &pod.name()).await?;
+        let claim = json!({
+            "kind": "Lease",
+            "metadata": { "name": name, "resourceVersion": version },
+            "spec": { "holderIdentity": identity },
+        });
+        Ok(StopLock { claim })
     }
 
+    /// Takes the lock. Fails if the Lease has changed since it was found free.
     pub(super) async fn take(self, api: &Api) -> Result<(), CommandError> {
-        Ok(api.merge(&self.claim).await.map(drop)?)
+        api.merge(&self.claim).await?;
+        Ok(())
     }
 }
 
-/// Returns a text that tells a pod from its successors, which have the same name.
+/// Fails if `holder`, the identity in the Lease, is that of another pod that is still terminating.
+async fn check_released(api: &Api, pod: &Pod, holder: &str) -> Result<(), CommandError> {
+    let Some((holder_name, _uid)) = holder.split_once('/') else {
+        return Ok(());
+    };
+    if holder_name == pod.name() {
+        return Ok(());
+    }
+
+    let identity = identity_if_terminating(api, holder_name).await?;
+    if identity.as_deref() == Some(holder) {
+        return Err(CommandError::local(format!("{holder_name} stops first")));
+    }
+    Ok(())
+}
+
+/// Returns a pod's identity, `NAME/UID`, if it exists and is terminating. The uid tells the pod
+/// from its successors, which have the same name.
 async fn identity_if_terminating(api: &Api, name: &str) -> Result<Option<String>, CommandError> {
-    let pod = api
-        .get("Pod", name)
-        .await?
-        .filter(|pod| !pod["metadata"]["deletionTimestamp"].is_null());
-    Ok(pod.map(|pod| {
-        format!(
-            "{name}/{}",
-            pod["metadata"]["uid"].as_str().unwrap_or_default()
-        )
-    }))
+    let Some(pod) = api.get("Pod", name).await? else {
+        return Ok(None);
+    };
+    let is_terminating = !pod["metadata"]["deletionTimestamp"].is_null();
+    if !is_terminating {
+        return Ok(None);
+    }
+
+    let uid = pod["metadata"]["uid"].as_str().unwrap_or_default();
+    Ok(Some(format!("{name}/{uid}")))
 }
