@@ -23,13 +23,13 @@ pub(crate) use cluster::{
     AddArgs, ChangeOptions, ClusterCommand, SettingsCommand, SplitArgs, UpgradeCommand, VerifyArgs,
 };
 pub(crate) use history::{
-    BackupCommand, CopyOptions, ForkUserArgs, HistoryArgs, RestoreArgs, RestoreUserArgs, WatchArgs,
+    BackupCommand, ForkUserArgs, HistoryArgs, RestoreArgs, RestoreUserArgs, WatchArgs,
 };
 pub(crate) use import::{ImportCommand, ImportOptions, KeyOptions, Notation};
 pub(crate) use kubernetes::{BackupOptions, KubernetesCommand};
 
 pub(crate) use procedures::{
-    Author, CallArguments, DeployArguments, LibraryName, LogsArgs, ProcedureCommand,
+    Author, CallArguments, DeployArguments, LibraryName, LogsArgs, PinnedLibrary, ProcedureCommand,
     ScheduleArguments, TestArguments, TimerArguments, TimerVerb,
 };
 pub(crate) use security::{
@@ -44,7 +44,8 @@ pub(crate) use sql::{
 
 /// A strongly consistent key-value service: its nodes and its client.
 #[derive(Debug, Parser)]
-#[command(name = "cirrus", version = version::line(), propagate_version = true, arg_required_else_help = true)]
+#[command(name = "cirrus", version = version::line())]
+#[command(propagate_version = true, arg_required_else_help = true)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: Global,
@@ -107,23 +108,19 @@ impl Global {
     /// Returns the cluster to which requests go. It is looked for at the first call, since many
     /// commands need none.
     pub(crate) fn target(&self) -> Result<&Target, ClientError> {
-        let found = self.target.get_or_init(|| {
-            let endpoints = self.endpoints.clone();
-            let cluster_id = self.cluster.clone();
-            Target {
-                endpoints,
-                cluster_id,
+        let target = self.target.get_or_init(|| {
+            let from_flags = Target {
+                endpoints: self.endpoints.clone(),
+                cluster_id: self.cluster.clone(),
                 credentials: self.credentials.clone(),
-            }
-            .complete()
+            };
+            from_flags.complete()
         });
-        let unclear = |problem| {
-            Failure::invalid_field(
-                "endpoints",
-                format!("{problem}; set --endpoints or CIRRUS_ENDPOINTS"),
-            )
-        };
-        found.as_ref().map_err(|problem| unclear(problem).into())
+
+        target.as_ref().map_err(|problem| {
+            let message = format!("{problem}; set --endpoints or CIRRUS_ENDPOINTS");
+            Failure::invalid_field("endpoints", message).into()
+        })
     }
 
     pub(crate) fn credentials(&self) -> Result<Credentials, ClientError> {
@@ -154,22 +151,25 @@ impl Global {
         let timeout = Duration::from_millis(self.timeout_ms);
         let defaults =
             ClientConfig::new(&target.endpoints).with_credentials(&self.credentials()?)?;
-        Client::connect(ClientConfig {
+        let config = ClientConfig {
             timeout,
             cluster_id: target.cluster_id.clone(),
             attempt_timeout: defaults.attempt_timeout.min(timeout),
             connect_timeout: defaults.connect_timeout.min(timeout),
             ..defaults
-        })
-        .await
-        .map_err(|mut error| match target.endpoints.as_slice() {
-            [only] if only == DEFAULT_ENDPOINT && error.failure.is_none() => {
-                let hint = "start a cluster with `cirrus dev`, or name one in CIRRUS_ENDPOINTS";
-                error.message = format!("{} ({hint})", error.message);
-                error
-            }
-            _ => error,
-        })
+        };
+
+        let mut error = match Client::connect(config).await {
+            Ok(client) => return Ok(client),
+            Err(error) => error,
+        };
+
+        // If no node has answered at the default address, the user may not have a cluster yet.
+        if target.endpoints == [DEFAULT_ENDPOINT] && error.failure.is_none() {
+            let hint = "start a cluster with `cirrus dev`, or name one in CIRRUS_ENDPOINTS";
+            error.message = format!("{} ({hint})", error.message);
+        }
+        Err(error)
     }
 }
 
@@ -303,7 +303,8 @@ pub(crate) struct GetArgs {
     pub(crate) consistency: Consistency,
     /// Print the value that the key had at this time, such as '10 minutes ago'. This needs an
     /// archive.
-    #[arg(long, value_name = "TIME", value_parser = crate::moments::parse, conflicts_with = "consistency")]
+    #[arg(long, value_name = "TIME", conflicts_with = "consistency")]
+    #[arg(value_parser = crate::moments::parse)]
     pub(crate) at: Option<u64>,
     /// Print no newline after the value.
     #[arg(short = 'n', long)]

@@ -1,6 +1,8 @@
 //! Reads one of Redis's collections, from Redis or from Cirrus, as the commands that build it
 //! again. The commands lack their key.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use cirrus_client::v1::{RedisExecuteRequest, RedisUnit};
@@ -20,16 +22,12 @@ pub(crate) const BYTES_TARGET: usize = 256 << 10;
 const PAGE_ELEMENTS: usize = 8192;
 const LIST_ATTEMPTS: usize = 5;
 
-/// Returns a whole command in RESP.
+/// Inserts the key after a command's name, and returns the whole command in RESP.
 pub(crate) fn with_key(key: &Bytes, words: &[Bytes]) -> Bytes {
-    let (name, rest) = words.split_at(words.len().min(
-        if words[0] == "XGROUP" || words[0] == "XINFO" {
-            2
-        } else {
-            1
-        },
-    ));
-    request::to_bytes(&[name, std::slice::from_ref(key), rest].concat())
+    let has_subcommand = words[0] == "XGROUP" || words[0] == "XINFO";
+    let name_words = if has_subcommand { 2 } else { 1 };
+    let (name, arguments) = words.split_at(words.len().min(name_words));
+    request::to_bytes(&[name, std::slice::from_ref(key), arguments].concat())
 }
 
 /// Runs commands in a cluster, as one unit. Returns the first error, or else the last reply.
@@ -47,25 +45,20 @@ pub(crate) async fn execute(
         units,
         ..Default::default()
     };
-    let replies = client
-        .raw()
-        .send(request)
-        .await?
-        .results
-        .pop()
-        .unwrap_or_default()
-        .replies;
-    let decisive = replies
-        .iter()
-        .find(|reply| reply.starts_with(b"-"))
-        .or(replies.last())
-        .and_then(Reply::decode);
-    Ok(decisive
-        .ok_or_else(|| cirrus_client::Failure::internal("a node's reply is no RESP"))?
-        .0)
+    let mut response = client.raw().send(request).await?;
+    let replies = response.results.pop().unwrap_or_default().replies;
+
+    // In RESP, an error begins with a minus sign.
+    let first_error = replies.iter().find(|reply| reply.starts_with(b"-"));
+    let decisive = first_error.or(replies.last());
+    match decisive.and_then(Reply::decode) {
+        Some((reply, _length)) => Ok(reply),
+        None => Err(cirrus_client::Failure::internal("a node's reply is no RESP").into()),
+    }
 }
 
-/// `ask` answers a command in RESP2. A key that has vanished gives no commands.
+/// Returns the commands that build a collection again. `ask` answers a command in RESP2. A key that
+/// has vanished gives no commands.
 pub(crate) async fn dump(
     key: &Bytes,
     value_type: &str,
@@ -81,6 +74,7 @@ pub(crate) async fn dump(
         "list" => dump.list().await?,
         "hash" => dump.scan("HSCAN", "HSET", &[0, 1]).await?,
         "set" => dump.scan("SSCAN", "SADD", &[0]).await?,
+        // ZSCAN returns each member before its score, but ZADD takes the score first.
         "zset" => dump.scan("ZSCAN", "ZADD", &[1, 0]).await?,
         "stream" => dump.stream().await?,
         other => bail!("Cirrus has no type {other}"),
@@ -88,44 +82,66 @@ pub(crate) async fn dump(
     Ok(dump.commands)
 }
 
-/// Fills in each `?` of a command.
+/// Splits a command into words, and replaces each `?` with the next value.
 fn words(template: &str, values: &[Bytes]) -> Words {
-    let mut values = values.iter().cloned();
-    template
-        .split(' ')
-        .filter_map(|word| {
-            if word == "?" {
-                values.next()
-            } else {
-                Some(word.to_owned().into())
-            }
-        })
-        .collect()
+    let mut values = values.iter();
+    let mut words = Words::new();
+    for word in template.split(' ') {
+        if word != "?" {
+            words.push(word.to_owned().into());
+        } else if let Some(value) = values.next() {
+            words.push(value.clone());
+        }
+    }
+    words
 }
 
 fn strings(reply: &Reply) -> Words {
     reply.elements().iter().filter_map(Reply::word).collect()
 }
 
+/// Returns the value of a field from a reply in which names and values alternate.
 fn field(record: &Reply, name: &'static str) -> Option<Bytes> {
-    record
-        .elements()
-        .chunks_exact(2)
-        .find(|pair| pair[0] == name.into())?[1]
-        .word()
+    let mut pairs = record.elements().chunks_exact(2);
+    let pair = pairs.find(|pair| pair[0] == name.into())?;
+    pair[1].word()
+}
+
+/// Returns a key that sorts the ids of a stream, such as `10-2`, by their two numbers. Of two
+/// numbers, the one with fewer digits is the smaller.
+fn id_sort_key(id: &[u8]) -> Vec<(usize, Vec<u8>)> {
+    id.split(|byte| *byte == b'-')
+        .map(|digits| (digits.len(), digits.to_vec()))
+        .collect()
+}
+
+struct StreamEntry {
+    id: Bytes,
+    /// Names and values, alternating.
+    fields: Words,
+}
+
+/// The consumer groups of a stream.
+#[derive(Default)]
+struct Groups {
+    /// The commands that create the groups and their consumers, and claim the pending entries.
+    commands: Vec<Words>,
+    pending_ids: BTreeSet<Bytes>,
 }
 
 struct Dump<'k, A> {
     key: &'k Bytes,
     ask: A,
     commands: Vec<Words>,
+    /// The size of the elements in the last command.
     last_bytes: usize,
 }
 
 impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
-    /// Returns `None` if the reply would be too large.
+    /// Runs a command on the key. Returns `None` if the reply would be too large.
     async fn try_ask(&mut self, template: &str, values: &[Bytes]) -> Result<Option<Reply>> {
-        match (self.ask)(with_key(self.key, &words(template, values))).await? {
+        let command = with_key(self.key, &words(template, values));
+        match (self.ask)(command).await? {
             Reply::Error(text) if text.starts_with("ERR RESULT_TOO_LARGE") => Ok(None),
             Reply::Error(text) => bail!(text),
             reply => Ok(Some(reply)),
@@ -138,7 +154,8 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
             .with_context(|| format!("the reply to {template} is too large"))
     }
 
-    /// Asks for fewer elements until they fit into a reply.
+    /// Asks for a page of `count` elements, and halves `count` until they fit into a reply.
+    /// `template` returns the command for a number of elements.
     async fn page(
         &mut self,
         count: &mut usize,
@@ -153,16 +170,21 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
         self.ask(&template(1), &[]).await
     }
 
+    /// Appends an element to the last command, or begins a new command if that is full.
     fn add(&mut self, command: &'static str, element: Words) {
-        let is_full = self.last_bytes >= BYTES_TARGET;
-        let mut last = self
-            .commands
-            .pop_if(|last| last.len() < WORDS_TARGET && !is_full)
-            .unwrap_or_else(|| vec![command.into()]);
-        self.last_bytes = if last.len() == 1 { 0 } else { self.last_bytes }
-            + element.iter().map(Bytes::len).sum::<usize>();
-        last.extend(element);
-        self.commands.push(last);
+        let element_bytes: usize = element.iter().map(Bytes::len).sum();
+        match self.commands.last_mut() {
+            Some(last) if last.len() < WORDS_TARGET && self.last_bytes < BYTES_TARGET => {
+                last.extend(element);
+                self.last_bytes += element_bytes;
+            }
+            _ => {
+                let mut next = vec![Bytes::from(command)];
+                next.extend(element);
+                self.commands.push(next);
+                self.last_bytes = element_bytes;
+            }
+        }
     }
 
     async fn list(&mut self) -> Result<()> {
@@ -170,29 +192,21 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
             Some(whole) => strings(&whole),
             None => self.large_list().await?,
         };
-        elements
-            .into_iter()
-            .for_each(|element| self.add("RPUSH", vec![element]));
+        for element in elements {
+            self.add("RPUSH", vec![element]);
+        }
         Ok(())
     }
 
-    /// Any change shifts the indexes, so the list must keep its version meanwhile.
+    /// Reads a list that does not fit into one reply. Any change shifts the indexes, so the list
+    /// must keep its version meanwhile.
     async fn large_list(&mut self) -> Result<Words> {
         for _ in 0..LIST_ATTEMPTS {
-            let version = self.ask("WATCH", &[]).await?;
-            let mut elements = Words::new();
-            let mut count = PAGE_ELEMENTS;
-            while let page @ [_, ..] = &strings(
-                &self
-                    .page(&mut count, |count| {
-                        format!("LRANGE {} {}", elements.len(), elements.len() + count - 1)
-                    })
-                    .await?,
-            )[..]
-            {
-                elements.extend_from_slice(page);
-            }
-            if self.ask("WATCH", &[]).await? == version {
+            // Unlike Redis, a node answers WATCH with a token for the key's version.
+            let version_before = self.ask("WATCH", &[]).await?;
+            let elements = self.list_in_pages().await?;
+            let version_after = self.ask("WATCH", &[]).await?;
+            if version_after == version_before {
                 return Ok(elements);
             }
         }
@@ -202,135 +216,185 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
         )
     }
 
-    /// `order` says how an element's words in the reply become those of the command.
-    async fn scan(&mut self, scan: &str, command: &'static str, order: &[usize]) -> Result<()> {
-        let mut cursor = Some(Bytes::from("0"));
-        while let Some(current) = cursor {
-            let step = self
-                .ask(&format!("{scan} ? COUNT {PAGE_ELEMENTS}"), &[current])
-                .await?;
-            let [next, found] = step.elements() else {
-                bail!("the reply to {scan} is malformed")
-            };
-            for element in strings(found).chunks_exact(order.len()) {
-                self.add(
-                    command,
-                    order.iter().map(|at| element[*at].clone()).collect(),
-                );
+    async fn list_in_pages(&mut self) -> Result<Words> {
+        let mut elements = Words::new();
+        let mut count = PAGE_ELEMENTS;
+        loop {
+            let start = elements.len();
+            let template = |count: usize| format!("LRANGE {start} {}", start + count - 1);
+            let page = strings(&self.page(&mut count, template).await?);
+            if page.is_empty() {
+                return Ok(elements);
             }
-            cursor = next.word().filter(|next| next != "0");
+            elements.extend(page);
         }
-        Ok(())
     }
 
-    /// The groups are read before the entries, so that what happens meanwhile is delivered again
-    /// rather than never.
+    /// Reads a collection with a cursor. For each word that `command` takes for an element, `order`
+    /// has its index among the element's words in the reply to `scan`.
+    async fn scan(&mut self, scan: &str, command: &'static str, order: &[usize]) -> Result<()> {
+        let template = format!("{scan} ? COUNT {PAGE_ELEMENTS}");
+
+        // A scan begins and ends with the cursor 0.
+        let mut cursor = Bytes::from("0");
+        loop {
+            let reply = self.ask(&template, &[cursor]).await?;
+            let [next_cursor, elements] = reply.elements() else {
+                bail!("the reply to {scan} is malformed")
+            };
+
+            for element in strings(elements).chunks_exact(order.len()) {
+                let reordered = order.iter().map(|&index| element[index].clone()).collect();
+                self.add(command, reordered);
+            }
+
+            match next_cursor.word() {
+                Some(next) if next != "0" => cursor = next,
+                _ => return Ok(()),
+            }
+        }
+    }
+
+    /// Reads a stream with its consumer groups.
     async fn stream(&mut self) -> Result<()> {
         if self.ask("EXISTS", &[]).await? == Reply::Integer(0) {
             return Ok(());
         }
-        let mut groups = Vec::new();
-        let mut start = "-".to_owned();
-        let mut count = PAGE_ELEMENTS;
+
+        // The groups are read before the entries, so that what happens meanwhile is delivered again
+        // rather than never.
+        let mut groups = Groups::default();
         for group in self.ask("XINFO GROUPS", &[]).await?.elements() {
             self.group(group, &mut groups).await?;
         }
+        let mut entries = self.stream_entries().await?;
+        let set_id = self.set_id_command().await?;
+
+        // An entry can be pending although it was deleted. It must exist while it is claimed, so a
+        // placeholder is added before, and deleted afterwards.
+        let mut deleted_ids = groups.pending_ids;
+        for entry in &entries {
+            deleted_ids.remove(&entry.id);
+        }
+        for id in &deleted_ids {
+            entries.push(StreamEntry {
+                id: id.clone(),
+                fields: words("deleted 1", &[]),
+            });
+        }
+        // XADD accepts only increasing ids.
+        entries.sort_by_cached_key(|entry| id_sort_key(&entry.id));
+
         // Nothing else creates a stream that has no entries.
-        self.commands.extend(
-            ["XGROUP CREATE new 0 MKSTREAM", "XGROUP DESTROY new"]
-                .map(|command| words(command, &[])),
-        );
+        for command in ["XGROUP CREATE new 0 MKSTREAM", "XGROUP DESTROY new"] {
+            self.commands.push(words(command, &[]));
+        }
+        for entry in entries {
+            let mut add = words("XADD ?", &[entry.id]);
+            add.extend(entry.fields);
+            self.commands.push(add);
+        }
+        self.commands.extend(groups.commands);
+        for id in deleted_ids {
+            self.commands.push(words("XDEL ?", &[id]));
+        }
+        self.commands.push(set_id);
+        Ok(())
+    }
+
+    async fn stream_entries(&mut self) -> Result<Vec<StreamEntry>> {
+        let mut entries = Vec::new();
+        let mut count = PAGE_ELEMENTS;
+        // In a range, `-` is the lowest id, `+` is the highest, and `(` excludes the id after it.
+        let mut start = "-".to_owned();
         loop {
-            let page = self
-                .page(&mut count, |count| {
-                    format!("XRANGE {start} + COUNT {count}")
-                })
-                .await?;
+            let template = |count: usize| format!("XRANGE {start} + COUNT {count}");
+            let page = self.page(&mut count, template).await?;
+
             for entry in page.elements() {
                 let [Reply::Bulk(id), fields] = entry.elements() else {
                     bail!("the reply to XRANGE is malformed")
                 };
-                self.commands
-                    .push([vec!["XADD".into(), id.clone()], strings(fields)].concat());
+                entries.push(StreamEntry {
+                    id: id.clone(),
+                    fields: strings(fields),
+                });
                 start = format!("({}", id.escape_ascii());
             }
+
             if page.elements().len() < count {
-                break;
+                return Ok(entries);
             }
         }
-        // An entry can be pending although it was deleted. It must exist while it is claimed.
-        let mut deleted = std::collections::BTreeSet::from_iter(
-            groups
-                .iter()
-                .filter(|words| words[0] == "XCLAIM")
-                .map(|claim| claim[4].clone()),
-        );
-        self.commands
-            .iter()
-            .for_each(|add| _ = deleted.remove(&add[1]));
-        self.commands.extend(
-            deleted
-                .iter()
-                .map(|id| words("XADD ? deleted 1", std::slice::from_ref(id))),
-        );
-        self.commands[2..].sort_by_cached_key(|add| {
-            Vec::from_iter(
-                add[1]
-                    .split(|byte| *byte == b'-')
-                    .map(|digits| (digits.len(), digits.to_vec())),
-            )
-        });
-        self.commands.extend(
-            groups
-                .into_iter()
-                .chain(deleted.into_iter().map(|id| words("XDEL ?", &[id]))),
-        );
-        let info = self.ask("XINFO STREAM", &[]).await?;
-        let known = Vec::from_iter(
-            ["last-generated-id", "entries-added", "max-deleted-entry-id"]
-                .iter()
-                .filter_map(|name| field(&info, name)),
-        );
-        self.commands.push(words(
-            if known.len() == 3 {
-                "XSETID ? ENTRIESADDED ? MAXDELETEDID ?"
-            } else {
-                "XSETID ?"
-            },
-            &known,
-        ));
-        Ok(())
     }
 
-    async fn group(&mut self, group: &Reply, commands: &mut Vec<Words>) -> Result<()> {
-        let state = ["name", "last-delivered-id", "entries-read"]
-            .map(|name| field(group, name).unwrap_or("-1".into()));
-        let name = &state[..1];
-        let mut start = "-".to_owned();
-        commands.push(words("XGROUP CREATE ? ? ENTRIESREAD ?", &state));
-        for consumer in self.ask("XINFO CONSUMERS ?", name).await?.elements() {
-            commands.push(words(
-                "XGROUP CREATECONSUMER ? ?",
-                &[name, field(consumer, "name").as_slice()].concat(),
-            ));
+    /// Returns the command that restores a stream's last id and, if the server has them, its
+    /// counters. Redis has those from version 7 on.
+    async fn set_id_command(&mut self) -> Result<Words> {
+        let info = self.ask("XINFO STREAM", &[]).await?;
+        let names = ["last-generated-id", "entries-added", "max-deleted-entry-id"];
+        let values: Words = names.iter().filter_map(|name| field(&info, name)).collect();
+
+        let template = if values.len() == names.len() {
+            "XSETID ? ENTRIESADDED ? MAXDELETEDID ?"
+        } else {
+            "XSETID ?"
+        };
+        Ok(words(template, &values))
+    }
+
+    /// Adds a group to `groups`, with its consumers and their pending entries. `info` is its part
+    /// of the reply to XINFO GROUPS.
+    async fn group(&mut self, info: &Reply, groups: &mut Groups) -> Result<()> {
+        // The number of entries read may be unknown, which ENTRIESREAD takes as -1.
+        let [name, last_delivered_id, entries_read] = ["name", "last-delivered-id", "entries-read"]
+            .map(|field_name| field(info, field_name).unwrap_or("-1".into()));
+        groups.commands.push(words(
+            "XGROUP CREATE ? ? ENTRIESREAD ?",
+            &[name.clone(), last_delivered_id, entries_read],
+        ));
+
+        let consumers = self
+            .ask("XINFO CONSUMERS ?", std::slice::from_ref(&name))
+            .await?;
+        for consumer in consumers.elements() {
+            let mut values = vec![name.clone()];
+            if let Some(consumer_name) = field(consumer, "name") {
+                values.push(consumer_name);
+            }
+            let create = words("XGROUP CREATECONSUMER ? ?", &values);
+            groups.commands.push(create);
         }
-        while let page @ [_, ..] = self
-            .ask(&format!("XPENDING ? {start} + {PAGE_ELEMENTS}"), name)
-            .await?
-            .elements()
-        {
-            for pending in page {
-                let Ok([id, consumer, idle_ms, count]) = <[Bytes; 4]>::try_from(strings(pending))
+
+        self.pending_entries(&name, groups).await
+    }
+
+    /// Adds the entries that a group has delivered, and that are not acknowledged, to `groups`.
+    async fn pending_entries(&mut self, group_name: &Bytes, groups: &mut Groups) -> Result<()> {
+        // In a range, `-` is the lowest id, `+` is the highest, and `(` excludes the id after it.
+        let mut start = "-".to_owned();
+        loop {
+            let template = format!("XPENDING ? {start} + {PAGE_ELEMENTS}");
+            let page = self
+                .ask(&template, std::slice::from_ref(group_name))
+                .await?;
+            if page.elements().is_empty() {
+                return Ok(());
+            }
+
+            for pending in page.elements() {
+                let Ok([id, consumer, idle_ms, deliveries]) =
+                    <[Bytes; 4]>::try_from(strings(pending))
                 else {
                     bail!("the reply to XPENDING is malformed")
                 };
                 start = format!("({}", id.escape_ascii());
-                commands.push(words(
+                groups.pending_ids.insert(id.clone());
+                groups.commands.push(words(
                     "XCLAIM ? ? 0 ? IDLE ? RETRYCOUNT ? FORCE JUSTID",
-                    &[name[0].clone(), consumer, id, idle_ms, count],
+                    &[group_name.clone(), consumer, id, idle_ms, deliveries],
                 ));
             }
         }
-        Ok(())
     }
 }

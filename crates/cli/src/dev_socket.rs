@@ -49,42 +49,29 @@ impl DevConnection {
         let Some(directory) = directory().filter(|directory| directory.exists()) else {
             return Ok(Vec::new());
         };
-        let listed = check_private(&directory)
-            .and_then(|()| fs::read_dir(&directory)?.collect::<io::Result<Vec<_>>>());
-        let mut found = Vec::new();
-        for socket in listed
-            .map_err(|error| at(&directory, error))?
-            .iter()
-            .map(fs::DirEntry::path)
-        {
-            if socket
-                .extension()
-                .is_none_or(|extension| extension != "sock")
-            {
-                continue;
-            }
+        let sockets = list_sockets(&directory).map_err(|error| at(&directory, error))?;
+
+        let mut connections = Vec::new();
+        for socket in sockets {
             match DevConnection::open(&socket) {
-                Ok(connection) => found.push(connection),
-                // Its process was killed. If the file cannot be removed, the next command skips it
-                // again.
-                Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
-                    drop(fs::remove_file(&socket))
-                }
-                // Its process is ending.
-                Err(error)
-                    if matches!(
-                        error.kind(),
-                        ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset
-                    ) => {}
-                Err(error) => {
-                    return Err(at(
-                        &socket,
-                        format!("`cirrus dev` does not answer: {error}"),
-                    ));
-                }
+                Ok(connection) => connections.push(connection),
+                Err(error) => match error.kind() {
+                    // Its process was killed. If the file cannot be removed, the next command skips
+                    // it again.
+                    ErrorKind::ConnectionRefused => {
+                        let _ = fs::remove_file(&socket);
+                    }
+                    // Its process is ending.
+                    ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => {
+                    }
+                    _ => {
+                        let problem = format!("`cirrus dev` does not answer: {error}");
+                        return Err(at(&socket, problem));
+                    }
+                },
             }
         }
-        Ok(found)
+        Ok(connections)
     }
 
     fn open(socket: &Path) -> io::Result<DevConnection> {
@@ -102,6 +89,19 @@ impl DevConnection {
         writeln!(self.stream.get_mut(), "{node_id}")?;
         receive(&mut self.stream)
     }
+}
+
+fn list_sockets(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    check_private(directory)?;
+
+    let mut sockets = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.extension().unwrap_or_default() == "sock" {
+            sockets.push(path);
+        }
+    }
+    Ok(sockets)
 }
 
 fn receive<T: DeserializeOwned>(stream: &mut BufReader<UnixStream>) -> io::Result<T> {
@@ -123,41 +123,49 @@ impl Drop for SocketFile {
 /// Makes this process one that other commands find.
 pub(crate) fn listen() -> Result<(UnixListener, SocketFile), String> {
     let directory = directory().ok_or("neither XDG_STATE_HOME nor HOME is set")?;
-    let listen = || {
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&directory)?;
-        check_private(&directory)?;
-        // It gets its name only once it listens. Before that, another command would take it for
-        // dead.
-        let new = directory.join(format!("{:08x}", rand::random::<u32>()));
-        let listener = UnixListener::bind(&new)?;
-        let socket = new.with_extension("sock");
-        fs::rename(&new, &socket)?;
-        io::Result::Ok((listener, SocketFile(socket)))
-    };
-    listen().map_err(|error| at(&directory, error))
+    listen_in(&directory).map_err(|error| at(&directory, error))
 }
 
+fn listen_in(directory: &Path) -> io::Result<(UnixListener, SocketFile)> {
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)?;
+    check_private(directory)?;
+
+    // The socket gets its extension only once it listens. Before that, another command would take
+    // it for dead.
+    let temporary_path = directory.join(format!("{:08x}", rand::random::<u32>()));
+    let listener = UnixListener::bind(&temporary_path)?;
+    let socket = temporary_path.with_extension("sock");
+    fs::rename(&temporary_path, &socket)?;
+    Ok((listener, SocketFile(socket)))
+}
+
+/// Returns the directory of this user's sockets, if the environment names one.
 fn directory() -> Option<PathBuf> {
-    let set = |name| {
-        std::env::var_os(name)
-            .map(PathBuf::from)
-            .filter(|path| path.is_absolute())
+    let state_home = match absolute_path_in("XDG_STATE_HOME") {
+        Some(state_home) => state_home,
+        None => absolute_path_in("HOME")?.join(".local/state"),
     };
-    Some(
-        set("XDG_STATE_HOME")
-            .or_else(|| Some(set("HOME")?.join(".local/state")))?
-            .join("cirrus/dev"),
-    )
+    Some(state_home.join("cirrus/dev"))
 }
 
-/// Whoever can put a socket into the directory can receive this user's commands and credentials.
+/// Returns the value of an environment variable, if it is an absolute path.
+fn absolute_path_in(variable: &str) -> Option<PathBuf> {
+    let path = PathBuf::from(std::env::var_os(variable)?);
+    path.is_absolute().then_some(path)
+}
+
+/// Fails unless only this user has access to the directory. Whoever can put a socket into it can
+/// receive this user's commands and credentials.
 fn check_private(directory: &Path) -> io::Result<()> {
-    let found = fs::metadata(directory)?;
-    let own = fs::metadata("/proc/self")?;
-    if found.uid() != own.uid() || found.mode() & 0o077 != 0 {
+    let metadata = fs::metadata(directory)?;
+    // This entry belongs to the user as whom the process runs.
+    let user_id = fs::metadata("/proc/self")?.uid();
+
+    let others_have_access = metadata.mode() & 0o077 != 0;
+    if metadata.uid() != user_id || others_have_access {
         return Err(io::Error::other("must belong to you, and have mode 0700"));
     }
     Ok(())

@@ -107,12 +107,12 @@ enum Written {
 
 impl From<Text> for Written {
     fn from(Text(bytes): Text) -> Written {
-        String::from_utf8(bytes.to_vec()).map_or_else(
-            |_| Written::Encoded {
+        match String::from_utf8(bytes.to_vec()) {
+            Ok(text) => Written::Plain(text),
+            Err(_) => Written::Encoded {
                 base64: BASE64_STANDARD.encode(bytes),
             },
-            Written::Plain,
-        )
+        }
     }
 }
 

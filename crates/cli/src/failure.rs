@@ -36,7 +36,7 @@ const LOCAL: &str = "LOCAL";
 
 /// The exit code for errors. Negative answers, for example that a condition did not hold, have exit
 /// code 1.
-const EXIT_ERROR: u8 = 2;
+pub(crate) const EXIT_ERROR: u8 = 2;
 
 impl CommandError {
     pub(crate) fn local(message: impl Into<String>) -> Self {
@@ -55,10 +55,10 @@ impl CommandError {
         &self.message
     }
 
-    /// Replaces the message with the result of `more`, which adds details to it.
-    pub(crate) fn map_message(self, more: impl FnOnce(String) -> String) -> Self {
+    /// Replaces the message with the result of `add_details`.
+    pub(crate) fn map_message(self, add_details: impl FnOnce(String) -> String) -> Self {
         CommandError {
-            message: more(self.message),
+            message: add_details(self.message),
             ..self
         }
     }
@@ -125,7 +125,9 @@ impl CommandError {
         let mut text = match (self.reason.as_str(), self.procedure_reason()) {
             (LOCAL, _) => format!("{label} {}", self.message),
             (reason, None) => format!("{label} {reason}: {}", self.message),
-            (reason, Some(own)) => format!("{label} {reason}: {own}: {}", self.message),
+            (reason, Some(procedure_reason)) => {
+                format!("{label} {reason}: {procedure_reason}: {}", self.message)
+            }
         };
         if self.outcome_unknown {
             text.push_str(" (the request may have taken effect)");
@@ -148,6 +150,7 @@ impl CommandError {
         if let Some(reason) = self.procedure_reason() {
             error["procedure_reason"] = Value::from(reason);
         }
+
         let mut object = Map::from_iter([("error".to_owned(), error)]);
         object.extend(self.beside.clone());
         Value::from(object)

@@ -23,10 +23,8 @@ pub(crate) const ADMIN_DIRECTORY: &str = "admin";
 
 /// Creates the authority of a new cluster, whose id is random unless it is given.
 pub(crate) fn new_authority(cluster_id: Option<String>) -> io::Result<Authority> {
-    Authority::create(
-        &cluster_id.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>())),
-        now_ms(),
-    )
+    let cluster_id = cluster_id.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
+    Authority::create(&cluster_id, now_ms())
 }
 
 /// Writes a node's certificate, and the authority's key, without which the node creates no cluster.
@@ -47,16 +45,11 @@ pub(crate) fn write_administrator(
     lifetime_ms: u64,
     files: &Files,
 ) -> io::Result<()> {
-    write(
-        authority,
-        Holder::Account {
-            name: ADMINISTRATOR.to_owned(),
-            epoch: FIRST_EPOCH,
-        },
-        &[],
-        lifetime_ms,
-        files,
-    )
+    let holder = Holder::Account {
+        name: ADMINISTRATOR.to_owned(),
+        epoch: FIRST_EPOCH,
+    };
+    write(authority, holder, &[], lifetime_ms, files)
 }
 
 /// Returns the names in a node's first certificate. The node adds its others.
@@ -64,6 +57,7 @@ pub(crate) fn local_hosts() -> Vec<String> {
     ["127.0.0.1", "localhost"].map(str::to_owned).to_vec()
 }
 
+/// Generates a key, issues a certificate for it, and writes both.
 fn write(
     authority: &Authority,
     holder: Holder,
@@ -72,14 +66,12 @@ fn write(
     files: &Files,
 ) -> io::Result<()> {
     let key = NewKey::generate()?;
-    files.install(
-        &key,
-        &authority.issue(&Order {
-            holder,
-            public_key: &key.public,
-            hosts,
-            now_ms: now_ms(),
-            lifetime_ms,
-        })?,
-    )
+    let certificate = authority.issue(&Order {
+        holder,
+        public_key: &key.public,
+        hosts,
+        now_ms: now_ms(),
+        lifetime_ms,
+    })?;
+    files.install(&key, &certificate)
 }

@@ -36,23 +36,28 @@ pub(crate) fn runtime(longest: Duration) -> std::io::Result<Runtime> {
     polling(Arc::new(Mutex::new(Waiting::new(longest))))
 }
 
+/// Creates a runtime that asks `waiting` whether to poll, each time that its thread has no work.
 fn polling(waiting: Arc<Mutex<Waiting>>) -> std::io::Result<Runtime> {
-    let once_more = Arc::new(Notify::new());
-    let mut builder = Builder::new_current_thread();
-    builder.enable_all();
-    builder.on_thread_park({
+    let poll_again = Arc::new(Notify::new());
+    let before_sleep = {
         let waiting = waiting.clone();
-        let once_more = once_more.clone();
+        let poll_again = poll_again.clone();
         move || {
-            if waiting.lock().polls(Instant::now()) {
+            if waiting.lock().should_poll(Instant::now()) {
                 std::thread::yield_now();
-                once_more.notify_one();
+                // With a task to run, tokio checks for events without sleeping.
+                poll_again.notify_one();
             }
         }
-    });
-    builder.on_thread_unpark(move || waiting.lock().looked(Instant::now()));
-    let runtime = builder.build()?;
-    runtime.spawn(keep_busy(once_more));
+    };
+    let after_check = move || waiting.lock().record_check(Instant::now());
+
+    let runtime = Builder::new_current_thread()
+        .enable_all()
+        .on_thread_park(before_sleep)
+        .on_thread_unpark(after_check)
+        .build()?;
+    runtime.spawn(keep_busy(poll_again));
     Ok(runtime)
 }
 
@@ -66,13 +71,14 @@ async fn keep_busy(woken: Arc<Notify>) {
 
 /// A thread's record of its waits.
 struct Waiting {
+    /// The limit of the window.
     longest: Duration,
     /// How long the thread polls before it sleeps.
     window: Duration,
     /// When the current wait began. Between waits, when the last one began.
-    since: Option<Instant>,
+    began_at: Option<Instant>,
     /// When the thread last checked for events, with or without sleeping.
-    looked_at: Option<Instant>,
+    checked_at: Option<Instant>,
 }
 
 impl Waiting {
@@ -80,32 +86,38 @@ impl Waiting {
         Waiting {
             longest,
             window: Duration::ZERO,
-            since: None,
-            looked_at: None,
+            began_at: None,
+            checked_at: None,
         }
     }
 
     /// Decides what the thread does when it has no work: returns true if it should poll, and false
     /// if it should sleep.
-    fn polls(&mut self, now: Instant) -> bool {
-        let since = match (self.since, self.looked_at) {
-            (Some(since), Some(looked_at)) if now.duration_since(looked_at) <= ROUND_MAX => since,
-            (Some(since), Some(looked_at)) => {
-                // There was work since the last check, so a new wait begins.
-                self.learn(looked_at.duration_since(since));
-                now
+    fn should_poll(&mut self, now: Instant) -> bool {
+        let mut wait_began_at = now;
+        if let Some(began_at) = self.began_at
+            && let Some(checked_at) = self.checked_at
+        {
+            let has_worked = now.duration_since(checked_at) > ROUND_MAX;
+            if has_worked {
+                // The previous wait ended with the last check, and a new one begins now.
+                self.adapt_window(checked_at.duration_since(began_at));
+            } else {
+                wait_began_at = began_at;
             }
-            _ => now,
-        };
-        self.since = Some(since);
-        now.duration_since(since) < self.window
+        }
+
+        self.began_at = Some(wait_began_at);
+        now.duration_since(wait_began_at) < self.window
     }
 
-    fn looked(&mut self, now: Instant) {
-        self.looked_at = Some(now);
+    fn record_check(&mut self, now: Instant) {
+        self.checked_at = Some(now);
     }
 
-    fn learn(&mut self, waited: Duration) {
+    /// Shrinks the window after a wait that no window could have covered, and grows it after one
+    /// that a longer window would have covered.
+    fn adapt_window(&mut self, waited: Duration) {
         if waited > self.longest {
             self.window = if self.window > WINDOW_MIN {
                 self.window / 2
@@ -131,11 +143,11 @@ mod tests {
         let mut waiting = Waiting::new(LONGEST);
         let mut now = Instant::now();
         let windows = waits_us.iter().map(|&wait_us| {
-            waiting.polls(now);
+            waiting.should_poll(now);
             now += Duration::from_micros(wait_us);
-            waiting.looked(now);
+            waiting.record_check(now);
             now += Duration::from_micros(10);
-            waiting.polls(now);
+            waiting.should_poll(now);
             waiting.window.as_micros()
         });
         windows.collect()
@@ -168,12 +180,12 @@ mod tests {
         let start = Instant::now();
         for after_us in [0, 2, 4] {
             let now = start + Duration::from_micros(after_us);
-            assert!(waiting.polls(now), "after {after_us} us");
-            waiting.looked(now + Duration::from_micros(1));
+            assert!(waiting.should_poll(now), "after {after_us} us");
+            waiting.record_check(now + Duration::from_micros(1));
         }
-        waiting.looked(start + Duration::from_micros(99));
+        waiting.record_check(start + Duration::from_micros(99));
         assert!(
-            !waiting.polls(start + Duration::from_micros(101)),
+            !waiting.should_poll(start + Duration::from_micros(101)),
             "its time is over"
         );
         assert_eq!(
@@ -188,9 +200,9 @@ mod tests {
         let mut waiting = Waiting::new(Duration::ZERO);
         let mut now = Instant::now();
         for wait_us in [0, 1, 100] {
-            assert!(!waiting.polls(now));
+            assert!(!waiting.should_poll(now));
             now += Duration::from_micros(wait_us);
-            waiting.looked(now);
+            waiting.record_check(now);
             now += Duration::from_micros(10);
         }
     }
@@ -213,9 +225,9 @@ mod tests {
                     Instant::now() < deadline,
                     "{looks} looks for events, and then none"
                 );
-                let looked_at = waiting.lock().looked_at;
-                looks += u32::from(looked_at > last);
-                last = looked_at;
+                let checked_at = waiting.lock().checked_at;
+                looks += u32::from(checked_at > last);
+                last = checked_at;
                 std::thread::yield_now();
             }
             sender.send(looks).unwrap();

@@ -14,12 +14,12 @@ pub(crate) fn parse(argument: &[u8]) -> Result<Option<Value>, String> {
         Ok(value) => return Ok(Some(value)),
         Err(error) => error,
     };
-    if matches!(
-        argument.trim_ascii_start().first(),
-        Some(b'[' | b'{' | b'"')
-    ) {
+
+    let first_byte = argument.trim_ascii_start().first();
+    if matches!(first_byte, Some(b'[' | b'{' | b'"')) {
         return Err(format!("it begins like JSON, but is none: {error}"));
     }
+
     // A number that is too large for a double is still valid JSON. Report it instead of passing it
     // on as text.
     match serde_json::from_slice::<IgnoredAny>(argument) {

@@ -39,12 +39,12 @@ pub use crate::commands::import::fuzz::{fuzz_lines, fuzz_tokyo_cabinet};
 
 /// Runs the command that the process's arguments name.
 pub fn run() -> ExitCode {
-    if std::env::args_os()
-        .skip(1)
-        .eq([cirrus_server::TEST_WORKER_ARGUMENT])
-    {
+    // A node runs the tests of a library in a child process, which is this program again.
+    let arguments = std::env::args_os().skip(1);
+    if arguments.eq([cirrus_server::TEST_WORKER_ARGUMENT]) {
         library_tests::worker::run();
     }
+
     let cli = help::parse();
     let format = cli.global.output;
     match commands::run(cli) {

@@ -24,6 +24,21 @@ pub(crate) struct LibraryDirectory {
     path: PathBuf,
 }
 
+/// A file with Lua source.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SourceFile {
+    /// The file's name without its extension.
+    stem: String,
+    path: PathBuf,
+}
+
+impl SourceFile {
+    /// Whether this is a numbered version of a library, such as `stock@4.lua`.
+    fn is_numbered_version(&self) -> bool {
+        self.stem.contains('@')
+    }
+}
+
 impl LibraryDirectory {
     pub(crate) fn new(path: impl Into<PathBuf>) -> Self {
         LibraryDirectory { path: path.into() }
@@ -44,19 +59,21 @@ impl LibraryDirectory {
     /// Returns the libraries' names. Fails if a file's name is not allowed for a library, or if two
     /// files belong to the same library.
     pub(crate) fn libraries(&self) -> Result<Vec<String>, CommandError> {
-        let mut found = BTreeMap::new();
-        for (stem, file) in self.sources()? {
-            if is_test(&stem) || stem.contains('@') {
+        let mut paths_by_name = BTreeMap::<String, PathBuf>::new();
+        for file in self.sources()? {
+            if is_test(&file.stem) || file.is_numbered_version() {
                 continue;
             }
-            check_library_name(&stem)
-                .map_err(|failure| CommandError::local(at(&file, failure.message)))?;
-            if let Some(other) = found.insert(stem, file.clone()) {
+
+            check_library_name(&file.stem)
+                .map_err(|failure| CommandError::local(at(&file.path, failure.message)))?;
+            if let Some(other) = paths_by_name.get(&file.stem) {
                 let problem = format!("{} is the same library", other.display());
-                return Err(CommandError::local(at(&file, problem)));
+                return Err(CommandError::local(at(&file.path, problem)));
             }
+            paths_by_name.insert(file.stem, file.path);
         }
-        Ok(found.into_keys().collect())
+        Ok(paths_by_name.into_keys().collect())
     }
 
     /// Returns the files of the libraries and tests, sorted by name. Fails for the same reasons as
@@ -71,8 +88,8 @@ impl LibraryDirectory {
         Ok(self
             .sources()?
             .into_iter()
-            .filter(|(stem, _)| !stem.contains('@'))
-            .map(|(_, file)| file)
+            .filter(|file| !file.is_numbered_version())
+            .map(|file| file.path)
             .collect())
     }
 
@@ -81,33 +98,45 @@ impl LibraryDirectory {
         Ok(self
             .sources()?
             .into_iter()
-            .filter(|(stem, _)| is_test(stem))
-            .map(|(_, file)| file)
+            .filter(|file| is_test(&file.stem))
+            .map(|file| file.path)
             .collect())
     }
 
-    /// Returns each source's name without its extension, and its path.
-    fn sources(&self) -> Result<Vec<(String, PathBuf)>, CommandError> {
+    /// Returns all files with Lua source, sorted by name.
+    fn sources(&self) -> Result<Vec<SourceFile>, CommandError> {
         let failed = |error: io::Error| CommandError::local(at(&self.path, error));
+
         let mut sources = Vec::new();
         for entry in std::fs::read_dir(&self.path).map_err(failed)? {
-            let file = entry.map_err(failed)?.path();
+            let listed_path = entry.map_err(failed)?.path();
             // Write the path as the user would, without a leading "./".
-            let file = file.strip_prefix(".").unwrap_or(&file).to_owned();
-            let is_source = file
-                .extension()
-                .is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known));
-            if is_source && file.is_file() {
-                let stem = file
-                    .file_stem()
-                    .unwrap_or_default()
-                    .to_string_lossy()
-                    .into_owned();
-                sources.push((stem, file));
+            let path = listed_path.strip_prefix(".").unwrap_or(&listed_path);
+
+            let extension = path.extension().unwrap_or_default();
+            let is_source = EXTENSIONS.iter().any(|known| extension == *known);
+            if is_source && path.is_file() {
+                let stem = path.file_stem().unwrap_or_default();
+                sources.push(SourceFile {
+                    stem: stem.to_string_lossy().into_owned(),
+                    path: path.to_owned(),
+                });
             }
         }
+
         sources.sort();
         Ok(sources)
+    }
+
+    /// Returns the failure for a missing file, which says how to get it from a cluster.
+    fn not_found(&self, stem: String) -> Failure {
+        let directory = self.path.display();
+        let file = self.path.join(format!("{stem}.lua"));
+        let problem = format!(
+            "there is no {stem}.lua in {directory} (from a cluster: cirrus proc show {stem} > {})",
+            file.display()
+        );
+        Failure::new(Reason::LibraryNotFound, problem).with("library", stem)
     }
 }
 
@@ -118,33 +147,27 @@ pub(crate) fn is_test(stem: &str) -> bool {
 
 impl LibrarySources for LibraryDirectory {
     fn source(&self, name: &str, version: Option<u64>) -> Result<Bytes, Failure> {
-        let wanted = version.map_or(name.to_owned(), |version| format!("{name}@{version}"));
+        let stem = match version {
+            Some(version) => format!("{name}@{version}"),
+            None => name.to_owned(),
+        };
+
         let mut found = None;
         for extension in EXTENSIONS {
-            let file = self.path.join(format!("{wanted}.{extension}"));
-            match std::fs::read(&file) {
-                Ok(_) if found.is_some() => {
-                    let problem = format!(
-                        "both {wanted}.lua and {wanted}.luau are in {}",
-                        self.path.display()
-                    );
-                    return Err(Failure::new(Reason::LibraryInvalid, problem));
-                }
-                Ok(source) => found = Some(Bytes::from(source)),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            let file = self.path.join(format!("{stem}.{extension}"));
+            let source = match std::fs::read(&file) {
+                Ok(source) => source,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(Failure::internal(at(&file, error))),
+            };
+            if found.is_some() {
+                let directory = self.path.display();
+                let problem = format!("both {stem}.lua and {stem}.luau are in {directory}");
+                return Err(Failure::new(Reason::LibraryInvalid, problem));
             }
+            found = Some(Bytes::from(source));
         }
-        found.ok_or_else(|| {
-            let directory = self.path.display();
-            let file = self.path.join(format!("{wanted}.lua"));
-            let problem = format!(
-                "there is no {wanted}.lua in {directory} (from a cluster: cirrus proc show \
-                 {wanted} > {})",
-                file.display()
-            );
-            Failure::new(Reason::LibraryNotFound, problem).with("library", wanted)
-        })
+        found.ok_or_else(|| self.not_found(stem))
     }
 }
 

@@ -30,24 +30,24 @@ fn parse_at(text: &str, now_ms: u64) -> Result<u64, String> {
         return Ok(now_ms);
     }
     if let Some(duration) = text.strip_suffix("ago") {
-        return Ok(now_ms.saturating_sub(
-            parse_duration(duration).map_err(|problem| format!("{problem}; {FORMS}"))?,
-        ));
+        let ago_ms = parse_duration(duration).map_err(|problem| format!("{problem}; {FORMS}"))?;
+        return Ok(now_ms.saturating_sub(ago_ms));
     }
-    match (
-        text.parse::<u64>(),
-        chrono::DateTime::parse_from_rfc3339(text),
-    ) {
-        (Ok(unix_ms), _) if unix_ms >= UNIX_MS_MIN => Ok(unix_ms),
-        (_, Ok(time)) => {
-            u64::try_from(time.timestamp_millis()).map_err(|_| "is before 1970".to_owned())
-        }
-        // Guessing the zone could restore the wrong hour.
-        _ if chrono::DateTime::parse_from_rfc3339(&format!("{text}Z")).is_ok() => {
-            Err("has no time zone: add Z for UTC, or an offset such as +01:00".to_owned())
-        }
-        _ => Err(format!("is not a time: {FORMS}")),
+    if let Ok(unix_ms) = text.parse::<u64>()
+        && unix_ms >= UNIX_MS_MIN
+    {
+        return Ok(unix_ms);
     }
+    if let Ok(time) = chrono::DateTime::parse_from_rfc3339(text) {
+        return u64::try_from(time.timestamp_millis()).map_err(|_| "is before 1970".to_owned());
+    }
+
+    // Guessing the zone could restore the wrong hour.
+    let lacks_only_zone = chrono::DateTime::parse_from_rfc3339(&format!("{text}Z")).is_ok();
+    if lacks_only_zone {
+        return Err("has no time zone: add Z for UTC, or an offset such as +01:00".to_owned());
+    }
+    Err(format!("is not a time: {FORMS}"))
 }
 
 #[cfg(test)]

@@ -66,15 +66,12 @@ pub(crate) fn print_table(table: &Table) -> io::Result<()> {
 
 /// Formats a table, without the spaces at the beginning and the end of its lines.
 pub(crate) fn table_text(table: &Table) -> String {
-    let lines: Vec<String> = table
-        .lines()
-        .map(|line| {
-            line.strip_prefix(' ')
-                .unwrap_or(&line)
-                .trim_end()
-                .to_owned()
-        })
-        .collect();
+    let mut lines = Vec::new();
+    for line in table.lines() {
+        // Only the first space is the cell's padding. Further ones belong to its text.
+        let unpadded = line.strip_prefix(' ').unwrap_or(&line);
+        lines.push(unpadded.trim_end().to_owned());
+    }
     lines.join("\n")
 }
 
@@ -85,7 +82,7 @@ pub(crate) fn explain(text: impl AsRef<str>) {
 
 /// Whether to print colours: only if the stream is a terminal, and NO_COLOR is not set.
 pub(crate) fn is_coloured(stream: &impl IsTerminal) -> bool {
-    stream.is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|set| set.is_empty())
+    stream.is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
 /// Replaces line breaks and all characters that a terminal would interpret.
@@ -120,41 +117,45 @@ pub(crate) fn short(text: String, byte_count: usize) -> String {
 /// Formats bytes for a table. Plain text is printed as it is, and anything else as `$'\xff\n'`,
 /// which bash and zsh can read.
 pub(crate) fn shell_cell(bytes: &[u8]) -> String {
-    let plain = escaped(bytes, "");
-    match plain.as_bytes() == bytes && !plain.starts_with("$'") {
-        true => plain,
-        false => format!("$'{}'", escaped(bytes, "\\'")),
+    let text = escaped(bytes, "");
+    let needs_escapes = text.as_bytes() != bytes;
+    let looks_quoted = text.starts_with("$'");
+    if needs_escapes || looks_quoted {
+        format!("$'{}'", escaped(bytes, "\\'"))
+    } else {
+        text
     }
 }
 
-/// Escapes control characters, bytes that are not UTF-8, and the characters in `letters`.
-fn escaped(bytes: &[u8], letters: &str) -> String {
+/// Escapes control characters, bytes that are not UTF-8, and the characters in `special`.
+fn escaped(bytes: &[u8], special: &str) -> String {
     let mut text = String::with_capacity(bytes.len());
-    let push_byte = |text: &mut String, byte: u8| text.push_str(&format!("\\x{byte:02x}"));
     for chunk in bytes.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            match letter {
+        for character in chunk.valid().chars() {
+            match character {
                 '\n' => text.push_str("\\n"),
                 '\r' => text.push_str("\\r"),
                 '\t' => text.push_str("\\t"),
-                letter if letter.is_control() => {
-                    letter
-                        .encode_utf8(&mut [0; 4])
-                        .bytes()
-                        .for_each(|byte| push_byte(&mut text, byte));
+                _ if character.is_control() => {
+                    push_hex_escapes(&mut text, character.encode_utf8(&mut [0; 4]).as_bytes());
                 }
-                letter if letters.contains(letter) => text.extend(['\\', letter]),
-                letter => text.push(letter),
+                _ if special.contains(character) => text.extend(['\\', character]),
+                _ => text.push(character),
             }
         }
-        chunk
-            .invalid()
-            .iter()
-            .for_each(|&byte| push_byte(&mut text, byte));
+        push_hex_escapes(&mut text, chunk.invalid());
     }
     text
 }
 
+/// Appends each byte in the form `\xff`.
+fn push_hex_escapes(text: &mut String, bytes: &[u8]) {
+    for byte in bytes {
+        text.push_str(&format!("\\x{byte:02x}"));
+    }
+}
+
+/// Cuts text to the length of a cell. `byte_count` is the size of the value that the text shows.
 fn shortened(text: String, byte_count: usize) -> String {
     match text.char_indices().nth(CELL_CHARACTERS) {
         None => text,

@@ -23,32 +23,21 @@ pub(crate) fn read(libraries: &Path) -> Result<Vec<SqlPutSchemaRequest>, Command
     if !schemas.is_dir() {
         return Ok(Vec::new());
     }
+
+    // A dbname may have a folder of migrations, a file of DDL, or both.
     let mut requests = BTreeMap::<String, SqlPutSchemaRequest>::new();
-    for folder in entries(&schemas, |path| path.is_dir())? {
-        let request =
-            Some(migrations_folder(&folder)?).filter(|request| !request.migrations.is_empty());
-        requests.extend(request.map(|request| {
-            (
-                folder
-                    .file_name()
-                    .unwrap_or_default()
-                    .to_string_lossy()
-                    .into_owned(),
-                request,
-            )
-        }));
+    for folder in entries(&schemas, Path::is_dir)? {
+        let request = migrations_folder(&folder)?;
+        if !request.migrations.is_empty() {
+            requests.insert(folder_name(&folder), request);
+        }
     }
     for file in entries(&schemas, is_sql_file)? {
-        requests
-            .entry(
-                file.file_stem()
-                    .unwrap_or_default()
-                    .to_string_lossy()
-                    .into_owned(),
-            )
-            .or_default()
-            .ddl = text(&file)?;
+        let dbname = file.file_stem().unwrap_or_default().to_string_lossy();
+        let ddl = text(&file)?;
+        requests.entry(dbname.into_owned()).or_default().ddl = ddl;
     }
+
     Ok(requests
         .into_iter()
         .map(|(dbname, request)| SqlPutSchemaRequest { dbname, ..request })
@@ -59,35 +48,72 @@ pub(crate) fn read(libraries: &Path) -> Result<Vec<SqlPutSchemaRequest>, Command
 /// foreign keys.
 pub(crate) fn migrations_folder(folder: &Path) -> Result<SqlPutSchemaRequest, CommandError> {
     let generated = generated_files(folder)?;
-    let mut request = SqlPutSchemaRequest::default();
-    for (number, (name, generated_at_ms, path)) in (1..).zip(generated.clone()) {
-        request.migrations.push(SqlMigration {
+    let is_from_orm = !generated.is_empty();
+
+    let mut migrations = Vec::new();
+    for (number, file) in (1..).zip(generated) {
+        migrations.push(SqlMigration {
             number,
-            sql: text(&path)?,
+            sql: text(&file.path)?,
             on_new: false,
-            name,
-            generated_at_ms,
+            name: file.name,
+            generated_at_ms: file.generated_at_ms,
         });
-        request.foreign_keys = Some(true);
     }
-    for path in entries(folder, |path| {
-        generated.is_empty() && is_sql_file(path) && !path.to_string_lossy().ends_with(".down.sql")
-    })? {
-        let on_new = path.to_string_lossy().ends_with(".new.sql");
-        request.migrations.push(SqlMigration {
+
+    // In the folder of an ORM, only the files above count.
+    let is_handwritten = |path: &Path| !is_from_orm && is_up_migration(path);
+    for path in entries(folder, is_handwritten)? {
+        migrations.push(SqlMigration {
             number: number(&path)?,
             sql: text(&path)?,
-            on_new,
+            on_new: path.to_string_lossy().ends_with(".new.sql"),
             ..Default::default()
         });
     }
-    request.migrations.sort_by_key(|migration| migration.number);
-    Ok(request)
+
+    migrations.sort_by_key(|migration| migration.number);
+    Ok(SqlPutSchemaRequest {
+        migrations,
+        foreign_keys: is_from_orm.then_some(true),
+        ..Default::default()
+    })
 }
 
-/// Returns names, times and files. Drizzle Kit lists them in a journal. Prisma, and Drizzle Kit
-/// from version 1 on, have a folder for each.
-fn generated_files(folder: &Path) -> Result<Vec<(String, u64, PathBuf)>, CommandError> {
+/// The file of a migration that an ORM has generated.
+struct GeneratedFile {
+    name: String,
+    /// 0 if the ORM does not record it.
+    generated_at_ms: u64,
+    path: PathBuf,
+}
+
+/// Returns the migrations that an ORM has generated, in its order. Drizzle Kit lists them in a
+/// journal. Prisma, and Drizzle Kit from version 1 on, have a folder for each.
+fn generated_files(folder: &Path) -> Result<Vec<GeneratedFile>, CommandError> {
+    let journal_path = folder.join("meta/_journal.json");
+    if journal_path.is_file() {
+        return files_in_journal(folder, &journal_path);
+    }
+
+    let mut files = Vec::new();
+    for subfolder in entries(folder, Path::is_dir)? {
+        let path = subfolder.join("migration.sql");
+        if path.is_file() {
+            files.push(GeneratedFile {
+                name: folder_name(&subfolder),
+                generated_at_ms: 0,
+                path,
+            });
+        }
+    }
+    Ok(files)
+}
+
+fn files_in_journal(
+    folder: &Path,
+    journal_path: &Path,
+) -> Result<Vec<GeneratedFile>, CommandError> {
     #[derive(serde::Deserialize)]
     struct Journal {
         entries: Vec<Entry>,
@@ -98,61 +124,33 @@ fn generated_files(folder: &Path) -> Result<Vec<(String, u64, PathBuf)>, Command
         #[serde(default)]
         when: u64,
     }
-    let path = folder.join("meta/_journal.json");
-    if path.is_file() {
-        let journal: Journal = serde_json::from_str(&text(&path)?)
-            .map_err(|error| CommandError::local(at(&path, error)))?;
-        return Ok(journal
-            .entries
-            .iter()
-            .map(|entry| {
-                (
-                    entry.tag.clone(),
-                    entry.when,
-                    folder.join(format!("{}.sql", entry.tag)),
-                )
-            })
-            .collect());
-    }
-    Ok(entries(folder, Path::is_dir)?
-        .into_iter()
-        .map(|one| {
-            (
-                one.file_name()
-                    .unwrap_or_default()
-                    .to_string_lossy()
-                    .into_owned(),
-                0,
-                one.join("migration.sql"),
-            )
-        })
-        .filter(|(.., file)| file.is_file())
-        .collect())
+
+    let journal: Journal = serde_json::from_str(&text(journal_path)?)
+        .map_err(|error| CommandError::local(at(journal_path, error)))?;
+    let files = journal.entries.into_iter().map(|entry| GeneratedFile {
+        path: folder.join(format!("{}.sql", entry.tag)),
+        name: entry.tag,
+        generated_at_ms: entry.when,
+    });
+    Ok(files.collect())
 }
 
 /// Returns the schemas for a test file, from the directory that contains the file.
 pub(crate) fn beside(test_file: &Path) -> Result<SchemasByDbname, CommandError> {
     let directory = test_file.parent().unwrap_or(Path::new(""));
+
     let mut schemas = BTreeMap::new();
-    for SqlPutSchemaRequest {
-        dbname,
-        ddl,
-        migrations,
-        foreign_keys,
-        ..
-    } in read(directory)?
-    {
-        let schema = declare(SqlSchema {
-            ddl,
-            migrations,
-            foreign_keys: foreign_keys == Some(true),
+    for request in read(directory)? {
+        let dbname = request.dbname;
+        let definition = SqlSchema {
+            ddl: request.ddl,
+            migrations: request.migrations,
+            foreign_keys: request.foreign_keys == Some(true),
             ..Default::default()
-        })
-        .map_err(|failure| {
-            CommandError::local(at(
-                &directory.join("schemas").join(format!("{dbname}.sql")),
-                failure.message,
-            ))
+        };
+        let schema = declare(definition).map_err(|failure| {
+            let file = directory.join("schemas").join(format!("{dbname}.sql"));
+            CommandError::local(at(&file, failure.message))
         })?;
         schemas.insert(dbname, schema);
     }
@@ -160,45 +158,48 @@ pub(crate) fn beside(test_file: &Path) -> Result<SchemasByDbname, CommandError> 
 }
 
 /// Compiles a schema for tests, whose databases are all new.
-pub(crate) fn declare(
-    SqlSchema {
-        ddl,
-        migrations,
-        foreign_keys,
-        ..
-    }: SqlSchema,
-) -> Result<Arc<Schema>, Failure> {
+pub(crate) fn declare(definition: SqlSchema) -> Result<Arc<Schema>, Failure> {
+    const FIRST_VERSION: u64 = 1;
+
     let request = SqlPutSchemaRequest {
-        ddl,
-        migrations,
-        foreign_keys: Some(foreign_keys),
+        ddl: definition.ddl,
+        migrations: definition.migrations,
+        foreign_keys: Some(definition.foreign_keys),
         ..Default::default()
     };
-    Schema::load(
-        cirrus_sql::next_version(None, &request, 1, &SqlLimits::DEFAULT)?,
-        &SqlLimits::DEFAULT,
-    )
-    .map(Arc::new)
+    let stored = cirrus_sql::next_version(None, &request, FIRST_VERSION, &SqlLimits::DEFAULT)?;
+    Schema::load(stored, &SqlLimits::DEFAULT).map(Arc::new)
+}
+
+fn folder_name(folder: &Path) -> String {
+    let name = folder.file_name().unwrap_or_default();
+    name.to_string_lossy().into_owned()
+}
+
+/// Whether this is a migration, and not the `.down.sql` file that would undo one.
+fn is_up_migration(path: &Path) -> bool {
+    is_sql_file(path) && !path.to_string_lossy().ends_with(".down.sql")
 }
 
 fn is_sql_file(path: &Path) -> bool {
     path.is_file() && path.extension().is_some_and(|extension| extension == "sql")
 }
 
-/// Returns some entries of a directory, sorted by name.
+/// Returns the entries of a directory that `is_wanted` accepts, sorted by name.
 fn entries(
     directory: &Path,
     is_wanted: impl Fn(&Path) -> bool,
 ) -> Result<Vec<PathBuf>, CommandError> {
     let failed = |error: std::io::Error| CommandError::local(at(directory, error));
-    let entries = std::fs::read_dir(directory).map_err(failed)?;
-    let mut files = entries
-        .map(|entry| Ok(entry?.path()))
-        .collect::<std::io::Result<Vec<_>>>()
-        .map_err(failed)?;
-    files.retain(|file| is_wanted(file));
-    files.sort();
-    Ok(files)
+
+    let mut paths = Vec::new();
+    for entry in std::fs::read_dir(directory).map_err(failed)? {
+        paths.push(entry.map_err(failed)?.path());
+    }
+
+    paths.retain(|path| is_wanted(path));
+    paths.sort();
+    Ok(paths)
 }
 
 /// Returns the number at the beginning of a migration's file name.

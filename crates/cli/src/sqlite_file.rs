@@ -16,8 +16,8 @@ use rusqlite::{Connection, ErrorCode, MAIN_DB, OpenFlags};
 
 use crate::output::at;
 
-/// The suffixes of the database's own file, and of its logs.
-const SUFFIXES: [&str; 3] = ["", "-wal", "-journal"];
+/// The suffixes of a database's logs.
+const LOG_SUFFIXES: [&str; 2] = ["-wal", "-journal"];
 
 /// The position of a byte in the file's header, and its value in WAL mode.
 const READ_VERSION_AT: usize = 19;
@@ -41,8 +41,7 @@ pub(crate) fn read(path: &Path, bytes_max: u64) -> Result<Bytes, String> {
 /// Fails if a log lies beside this path. SQLite would apply it to a new file there, although it
 /// belongs to another database.
 pub(crate) fn check_no_log(path: &Path) -> Result<(), String> {
-    let mut logs = SUFFIXES[1..].iter().map(|suffix| beside(path, suffix));
-    match logs.find(|log| fs::metadata(log).is_ok_and(|log| log.len() > 0)) {
+    match find_log(path) {
         Some(log) => Err(at(
             &log,
             "belongs to another database, and SQLite would apply it to the new file",
@@ -51,44 +50,65 @@ pub(crate) fn check_no_log(path: &Path) -> Result<(), String> {
     }
 }
 
+/// Returns the path of a log beside the database that is not empty.
+fn find_log(path: &Path) -> Option<PathBuf> {
+    let has_contents = |log: &PathBuf| fs::metadata(log).is_ok_and(|metadata| metadata.len() > 0);
+    LOG_SUFFIXES
+        .iter()
+        .map(|suffix| beside(path, suffix))
+        .find(has_contents)
+}
+
 fn read_database(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
     // A dry run checks the file as a node does, which is possible only if this comes before any
     // other use of SQLite.
     cirrus_sql::initialize()?;
+
+    // Something like a pipe has no logs, and can be read only once.
     if !fs::metadata(path)?.is_file() {
         return contents(path, bytes_max)?.context("has vanished");
     }
+
     // The logs are beside the file to which a link leads.
     let path = &fs::canonicalize(path)?;
+    if can_read_in_place(path)? {
+        let error = match cirrus_guarded_stack::run(|| read_under_lock(path, bytes_max)) {
+            Ok(file) => return Ok(file),
+            Err(error) => error,
+        };
+        let sqlite_error = error.downcast_ref::<rusqlite::Error>();
+        match sqlite_error.and_then(rusqlite::Error::sqlite_error_code) {
+            None => return Err(error),
+            Some(ErrorCode::DatabaseBusy) => bail!("another program keeps the database locked"),
+            // The database needs a recovery, which writes, or it is damaged.
+            Some(_) => {}
+        }
+    }
+    cirrus_guarded_stack::run(|| read_copy(path, bytes_max))
+}
+
+/// Whether SQLite can open the original without creating files, and without hiding damage.
+fn can_read_in_place(path: &Path) -> Result<bool> {
     let mut header = Vec::new();
     fs::File::open(path)?
         .take(READ_VERSION_AT as u64 + 1)
         .read_to_end(&mut header)?;
+    let is_too_short = header.len() <= READ_VERSION_AT;
+
     // Even a reader creates the two files of WAL mode if they are missing. No program shares the
     // database in that case.
-    let is_shareable = header.get(READ_VERSION_AT) != Some(&WAL_MODE)
-        && !beside(path, "-wal").try_exists()?
-        || beside(path, "-wal").try_exists()? && beside(path, "-shm").try_exists()?;
-    // SQLite fills a last page that is cut short with zeros, and says nothing. Without its help,
-    // the cluster refuses such a file.
-    if header.len() > READ_VERSION_AT
-        && is_shareable
-        && (is_whole(path, &header)? || check_no_log(path).is_err())
-    {
-        match cirrus_guarded_stack::run(|| read_under_lock(path, bytes_max)) {
-            Err(error) => match error
-                .downcast_ref()
-                .and_then(rusqlite::Error::sqlite_error_code)
-            {
-                None => return Err(error),
-                Some(ErrorCode::DatabaseBusy) => bail!("another program keeps the database locked"),
-                // The database needs a recovery, which writes, or it is damaged.
-                Some(_) => {}
-            },
-            read => return read,
-        }
+    let would_create_files = if beside(path, "-wal").try_exists()? {
+        !beside(path, "-shm").try_exists()?
+    } else {
+        header.get(READ_VERSION_AT) == Some(&WAL_MODE)
+    };
+    if is_too_short || would_create_files {
+        return Ok(false);
     }
-    cirrus_guarded_stack::run(|| read_copy(path, bytes_max))
+
+    // SQLite fills a last page that is cut short with zeros, and says nothing. Without its help,
+    // the cluster refuses such a file. But only SQLite can apply a log.
+    Ok(is_whole(path, &header)? || find_log(path).is_some())
 }
 
 /// Whether a file consists of whole pages.
@@ -100,75 +120,107 @@ fn is_whole(path: &Path, header: &[u8]) -> Result<bool> {
 
 /// Reads the database as one of SQLite's readers, which sees a snapshot even while others write.
 fn read_under_lock(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
-    let encoded: String = path
-        .as_os_str()
-        .as_bytes()
+    // Every byte is escaped, so that none has a special meaning in the URI.
+    let path_bytes = path.as_os_str().as_bytes();
+    let escaped_path: String = path_bytes
         .iter()
         .map(|byte| format!("%{byte:02x}"))
         .collect();
+    let uri = format!("file:{escaped_path}?readonly_shm=1");
+
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
-    snapshot(
-        &Connection::open_with_flags(format!("file:{encoded}?readonly_shm=1"), flags)?,
-        bytes_max,
-    )
+    let database = Connection::open_with_flags(uri, flags)?;
+    snapshot(&database, bytes_max)
+}
+
+/// The contents of a database's files. Each is `None` if the file does not exist.
+#[derive(PartialEq)]
+struct DatabaseFiles {
+    database: Option<Vec<u8>>,
+    wal: Option<Vec<u8>>,
+    journal: Option<Vec<u8>>,
+}
+
+impl DatabaseFiles {
+    fn read(path: &Path, bytes_max: u64) -> Result<DatabaseFiles> {
+        Ok(DatabaseFiles {
+            database: contents(path, bytes_max)?,
+            wal: contents(&beside(path, "-wal"), bytes_max * LOG_FACTOR_MAX)?,
+            journal: contents(&beside(path, "-journal"), bytes_max * LOG_FACTOR_MAX)?,
+        })
+    }
+
+    fn logs_are_empty(&self) -> bool {
+        self.wal.as_ref().is_none_or(Vec::is_empty)
+            && self.journal.as_ref().is_none_or(Vec::is_empty)
+    }
+
+    /// Fails if SQLite would discard the WAL file without a word, and with it whatever it was meant
+    /// to contain.
+    fn check_wal(&self) -> Result<()> {
+        let Some(wal) = &self.wal else {
+            return Ok(());
+        };
+
+        let has_database = self.database.as_ref().is_some_and(|file| !file.is_empty());
+        ensure!(has_database, "is empty, but has a -wal file");
+        ensure!(
+            wal.is_empty() || wal.starts_with(&WAL_MAGIC),
+            "the -wal file beside it is damaged, and the database is incomplete without it"
+        );
+        Ok(())
+    }
+
+    /// Writes the database to `path`, and its logs beside it.
+    fn write(self, path: &Path) -> io::Result<()> {
+        if let Some(database) = self.database {
+            fs::write(path, database)?;
+        }
+        if let Some(wal) = self.wal {
+            fs::write(beside(path, "-wal"), wal)?;
+        }
+        if let Some(journal) = self.journal {
+            fs::write(beside(path, "-journal"), journal)?;
+        }
+        Ok(())
+    }
 }
 
 /// Lets SQLite recover a private copy of the database and its logs.
 fn read_copy(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
-    let files = || {
-        let file = |suffix: &str| {
-            contents(
-                &beside(path, suffix),
-                if suffix.is_empty() {
-                    bytes_max
-                } else {
-                    bytes_max * LOG_FACTOR_MAX
-                },
-            )
-        };
-        SUFFIXES.into_iter().map(file).collect::<Result<Vec<_>>>()
-    };
-    let mut found = files()?;
+    // No lock is held, so the files are read twice to notice a writer.
+    let files = DatabaseFiles::read(path, bytes_max)?;
     ensure!(
-        found == files()?,
+        files == DatabaseFiles::read(path, bytes_max)?,
         "another program is writing the database: stop it, or import a copy from VACUUM INTO"
     );
-    if found[1..].iter().flatten().all(Vec::is_empty) {
-        return found.swap_remove(0).context("has vanished");
+    if files.logs_are_empty() {
+        return files.database.context("has vanished");
     }
-    // SQLite would discard these logs without a word, and with them whatever they were meant to
-    // contain.
-    ensure!(
-        found[0].as_ref().is_some_and(|file| !file.is_empty()) || found[1].is_none(),
-        "is empty, but has a -wal file"
-    );
-    let is_wal = |wal: &Vec<u8>| wal.is_empty() || wal.starts_with(&WAL_MAGIC);
-    ensure!(
-        found[1].iter().all(is_wal),
-        "the -wal file beside it is damaged, and the database is incomplete without it"
-    );
+    files.check_wal()?;
+
     let folder = tempfile::tempdir().context("a temporary directory")?;
     let copy = folder.path().join("database");
-    for (suffix, file) in SUFFIXES.into_iter().zip(found) {
-        if let Some(file) = file {
-            fs::write(beside(&copy, suffix), file).context("a temporary copy")?;
-        }
-    }
+    files.write(&copy).context("a temporary copy")?;
     snapshot(&Connection::open(copy)?, bytes_max)
 }
 
+/// Returns the contents of an open database as a single file.
 fn snapshot(database: &Connection, bytes_max: u64) -> Result<Vec<u8>> {
-    let reading = database.unchecked_transaction()?;
-    let pragma =
-        |name| reading.pragma_query_value(None, name, |row| row.get::<_, u32>(0).map(u64::from));
-    let bytes = pragma("page_count")? * pragma("page_size")?;
+    const ALL_PAGES: i32 = -1;
+
+    let transaction = database.unchecked_transaction()?;
+    let page_count: u32 = transaction.pragma_query_value(None, "page_count", |row| row.get(0))?;
+    let page_bytes: u32 = transaction.pragma_query_value(None, "page_size", |row| row.get(0))?;
+    let bytes = u64::from(page_count) * u64::from(page_bytes);
     ensure!(
         bytes <= bytes_max,
         "has {bytes} bytes, above the limit of {bytes_max}"
     );
+
     // Serializing the database itself would turn pages that cannot be read into zeros.
     let mut copy = Connection::open_in_memory()?;
-    let step = Backup::new(&reading, &mut copy)?.step(-1)?;
+    let step = Backup::new(&transaction, &mut copy)?.step(ALL_PAGES)?;
     ensure!(
         step == StepResult::Done,
         "another program keeps the database locked"
@@ -176,11 +228,14 @@ fn snapshot(database: &Connection, bytes_max: u64) -> Result<Vec<u8>> {
     Ok(copy.serialize(MAIN_DB)?.to_vec())
 }
 
-/// Returns `None` if there is no such file.
+/// Reads a file of at most `bytes_max`. Returns `None` if there is no such file.
 fn contents(path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>> {
+    // One byte more than the limit shows whether the file is too large.
     let mut contents = Vec::new();
-    match fs::File::open(path).and_then(|file| file.take(bytes_max + 1).read_to_end(&mut contents))
-    {
+    let read_bytes =
+        fs::File::open(path).and_then(|file| file.take(bytes_max + 1).read_to_end(&mut contents));
+
+    match read_bytes {
         Ok(bytes) if bytes as u64 > bytes_max => {
             bail!("{} is above the limit of {bytes_max} bytes", path.display())
         }

@@ -27,28 +27,21 @@ impl Target {
         if !self.endpoints.is_empty() {
             return Ok(self);
         }
-        let running = DevConnection::all()?
-            .into_iter()
-            .map(|dev| dev.cluster)
-            .collect();
-        self.choose(running, || {
-            let address = DEFAULT_ENDPOINT.parse();
-            address.is_ok_and(|address| {
-                TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok()
-            })
-        })
+
+        let connections = DevConnection::all()?;
+        let running = connections.into_iter().map(|dev| dev.cluster).collect();
+        self.choose(running, default_endpoint_listens)
     }
 
+    /// Chooses between the `running` clusters of `cirrus dev` and the default address.
     fn choose(
         self,
         mut running: Vec<DevCluster>,
         default_listens: impl FnOnce() -> bool,
     ) -> Result<Target, String> {
-        running.retain(|dev| {
-            self.cluster_id
-                .as_ref()
-                .is_none_or(|id| *id == dev.cluster_id)
-        });
+        if let Some(cluster_id) = &self.cluster_id {
+            running.retain(|dev| dev.cluster_id == *cluster_id);
+        }
         let Some(dev) = running.first() else {
             let credentials = self.credentials.or_else(local_administrator);
             return Ok(Target {
@@ -57,19 +50,16 @@ impl Target {
                 ..self
             });
         };
-        let describe = |dev: &DevCluster| {
-            format!(
-                "{} (`cirrus dev` in {})",
-                dev.endpoints.join(","),
-                dev.data_dir.display()
-            )
-        };
+
+        // A node at the default address is a further choice, unless the user has named a cluster,
+        // or that node belongs to one of these clusters.
         let mut choices: Vec<String> = running.iter().map(describe).collect();
-        let has_default = running
+        let dev_has_default = running
             .iter()
             .flat_map(|dev| &dev.endpoints)
             .any(|endpoint| endpoint == DEFAULT_ENDPOINT);
-        if self.cluster_id.is_none() && !has_default && default_listens() {
+        let default_may_compete = self.cluster_id.is_none() && !dev_has_default;
+        if default_may_compete && default_listens() {
             choices.push(DEFAULT_ENDPOINT.to_owned());
         }
         if choices.len() > 1 {
@@ -78,6 +68,7 @@ impl Target {
                 choices.join(" and ")
             ));
         }
+
         Ok(Target {
             endpoints: dev.endpoints.clone(),
             // If a node has ended, another cluster's node may have taken its port.
@@ -85,6 +76,21 @@ impl Target {
             credentials: self.credentials.or_else(|| dev.credentials.clone()),
         })
     }
+}
+
+fn default_endpoint_listens() -> bool {
+    let Ok(address) = DEFAULT_ENDPOINT.parse() else {
+        return false;
+    };
+    TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok()
+}
+
+fn describe(dev: &DevCluster) -> String {
+    format!(
+        "{} (`cirrus dev` in {})",
+        dev.endpoints.join(","),
+        dev.data_dir.display()
+    )
 }
 
 /// Returns the credentials that `serve --auto-tls` has created, if this command has that node's

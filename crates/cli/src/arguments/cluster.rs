@@ -14,7 +14,8 @@ pub(crate) enum ClusterCommand {
         #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,…")]
         founders: Vec<String>,
         /// How long to wait for the nodes.
-        #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = crate::moments::parse_duration)]
+        #[arg(long, value_name = "DURATION", default_value = "1m")]
+        #[arg(value_parser = crate::moments::parse_duration)]
         wait: u64,
     },
     /// Print the command line for a new node, and wait until it has joined and received its share
@@ -100,7 +101,8 @@ pub(crate) enum ClusterCommand {
 #[command(group(ArgGroup::new("what").required(true)))]
 pub(crate) struct SplitArgs {
     /// The id of a data shard. The catalog (0) cannot be split.
-    #[arg(group = "what", value_parser = clap::value_parser!(u32).range(1..=i64::from(cirrus_proto::SHARDS_MAX)))]
+    #[arg(group = "what")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(cirrus_proto::SHARDS_MAX)))]
     pub(crate) shard: Option<u32>,
     /// The number of data shards at the end. The shards with the most slots are split first.
     #[arg(long, group = "what", value_name = "SHARDS")]

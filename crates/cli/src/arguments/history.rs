@@ -59,7 +59,8 @@ pub(crate) enum BackupCommand {
     #[command(group(ArgGroup::new("when").required(true)))]
     Schedule {
         /// The time between two backups, such as 6h or 1d.
-        #[arg(long, value_name = "DURATION", group = "when", value_parser = moments::parse_duration)]
+        #[arg(long, value_name = "DURATION", group = "when")]
+        #[arg(value_parser = moments::parse_duration)]
         every: Option<u64>,
         /// Prune after each backup: a number of backups, such as 7, a time, such as 30d, or `all`.
         /// [default: as before; at first, all]
@@ -109,7 +110,8 @@ pub(crate) struct HistoryArgs {
     #[arg(long, value_name = "TIME", value_parser = moments::parse, default_value = "1 day ago")]
     pub(crate) since: u64,
     /// Show at most this many changes, the latest ones.
-    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 1000)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) limit: u32,
 }
 
@@ -128,7 +130,8 @@ pub(crate) struct RestoreUserArgs {
     pub(crate) before: Option<RequestId>,
     /// Return each user to just before these procedures first changed that user. Without USER: all
     /// users whom they changed.
-    #[arg(long, value_name = "LIBRARY[@VERSION][.FUNCTION]", group = "moment", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "LIBRARY[@VERSION][.FUNCTION]", group = "moment")]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) changed_by: Option<String>,
     /// How far back --before and --changed-by search. [default: the upload of the version, or else
     /// 1 day ago]

@@ -89,7 +89,8 @@ pub(crate) enum ProcedureCommand {
         concurrency: Option<u32>,
         /// Maximum CPU time of the library's calls on one node, in percent of one core; 0: no
         /// limit.
-        #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(..=10_000))]
+        #[arg(long, value_name = "PERCENT")]
+        #[arg(value_parser = clap::value_parser!(u32).range(..=10_000))]
         cpu_percent: Option<u32>,
         /// Remove both limits.
         #[arg(long, conflicts_with_all = ["concurrency", "cpu_percent"])]
@@ -352,11 +353,13 @@ impl From<Level> for LogLevel {
 }
 
 fn interval(text: &str) -> Result<Duration, String> {
+    const NANOS_PER_MS: u32 = 1_000_000;
+
     let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    match duration.subsec_nanos() % 1_000_000 {
-        0 => Ok(duration),
-        _ => Err("must be whole milliseconds".to_owned()),
+    if !duration.subsec_nanos().is_multiple_of(NANOS_PER_MS) {
+        return Err("must be whole milliseconds".to_owned());
     }
+    Ok(duration)
 }
 
 /// The person who changes libraries or schedules.

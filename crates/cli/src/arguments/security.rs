@@ -122,9 +122,13 @@ pub(crate) enum RoleCommand {
     Library { library: String, roles: Vec<String> },
 }
 
-const RULES: &str = "A rule is: allow|deny ACTION[,ACTION…] [prefix=P] [user=U] [dbname=D] [procedure=LIBRARY[.FUNCTION]]
-Actions on data: read, write, call. Administration: upload, schema, cluster, backup, access, audit. Or: all.
-read and write include SQL, unless you add 'deny sql' or 'deny ddl'. Redis's scripts need 'allow call procedure=redis.eval'.
+const RULES: &str = "\
+A rule is: allow|deny ACTION[,ACTION…] [prefix=P] [user=U] [dbname=D] \
+[procedure=LIBRARY[.FUNCTION]]
+Actions on data: read, write, call. \
+Administration: upload, schema, cluster, backup, access, audit. Or: all.
+read and write include SQL, unless you add 'deny sql' or 'deny ddl'. \
+Redis's scripts need 'allow call procedure=redis.eval'.
 user=$self stands for the caller's name. Deny beats allow, and no rule means no.";
 
 #[derive(Debug, Subcommand)]
@@ -167,7 +171,8 @@ pub(crate) struct TokenArgs {
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_ttl)]
     pub(crate) ttl: u64,
     /// Let it reach only this user's keys and databases.
-    #[arg(long, value_name = "USER", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "USER")]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) only_user: Option<String>,
     /// Let it only read, and call read-only procedures.
     #[arg(long)]
@@ -260,11 +265,14 @@ pub(crate) enum KeyCommand {
     },
 }
 
-/// The API reads 0 as its default, which is not what somebody who types it wants.
+/// Converts a lifetime to milliseconds. Refuses 0: the API reads it as its default, which is not
+/// what somebody who types it wants.
 fn parse_ttl(text: &str) -> Result<u64, String> {
-    Some(parse_duration(text)?)
-        .filter(|ms| *ms > 0)
-        .ok_or_else(|| "must be above 0".to_owned())
+    let ttl_ms = parse_duration(text)?;
+    if ttl_ms == 0 {
+        return Err("must be above 0".to_owned());
+    }
+    Ok(ttl_ms)
 }
 
 fn parse_user(text: &str) -> Result<String, String> {
@@ -275,32 +283,33 @@ fn parse_user(text: &str) -> Result<String, String> {
     }
 }
 
+/// Converts a size above 0 to bytes. In a quota, 0 would mean that there is no limit.
 fn parse_size(text: &str) -> Result<u64, String> {
-    const UNITS: [(&str, u64); 10] = [
-        ("", 1),
-        ("b", 1),
-        ("kb", 1000),
-        ("mb", 1_000_000),
-        ("gb", 1_000_000_000),
-        ("tb", 1_000_000_000_000),
-        ("kib", 1 << 10),
-        ("mib", 1 << 20),
-        ("gib", 1 << 30),
-        ("tib", 1 << 40),
-    ];
-    let (number, unit) = text.split_at(
-        text.find(|letter: char| !letter.is_ascii_digit())
-            .unwrap_or(text.len()),
-    );
-    let unit = UNITS
-        .iter()
-        .find(|(name, _)| name.eq_ignore_ascii_case(unit.trim()));
-    let bytes = number
-        .parse::<u64>()
-        .ok()
-        .zip(unit)
-        .and_then(|(number, (_, unit))| number.checked_mul(*unit));
-    bytes
-        .filter(|bytes| *bytes > 0)
-        .ok_or_else(|| "write a whole number above 0 and a unit, such as 500MB or 2GiB".to_owned())
+    match size_in_bytes(text) {
+        Some(bytes) if bytes > 0 => Ok(bytes),
+        _ => Err("write a whole number above 0 and a unit, such as 500MB or 2GiB".to_owned()),
+    }
+}
+
+/// Returns `None` if the text is not a number with a known unit, or if the size overflows.
+fn size_in_bytes(text: &str) -> Option<u64> {
+    let unit_start = text
+        .find(|letter: char| !letter.is_ascii_digit())
+        .unwrap_or(text.len());
+    let (digits, unit) = text.split_at(unit_start);
+
+    let number: u64 = digits.parse().ok()?;
+    let unit_bytes: u64 = match unit.trim().to_ascii_lowercase().as_str() {
+        "" | "b" => 1,
+        "kb" => 1000,
+        "mb" => 1_000_000,
+        "gb" => 1_000_000_000,
+        "tb" => 1_000_000_000_000,
+        "kib" => 1 << 10,
+        "mib" => 1 << 20,
+        "gib" => 1 << 30,
+        "tib" => 1 << 40,
+        _ => return None,
+    };
+    number.checked_mul(unit_bytes)
 }

@@ -99,7 +99,8 @@ pub(crate) struct QueryArguments {
     #[arg(long, value_enum, default_value_t = Consistency::Linearizable)]
     pub(crate) consistency: Consistency,
     /// Query the database as it was at this time, such as '10 minutes ago'. This needs an archive.
-    #[arg(long, value_name = "TIME", value_parser = crate::moments::parse, conflicts_with = "consistency")]
+    #[arg(long, value_name = "TIME", conflicts_with = "consistency")]
+    #[arg(value_parser = crate::moments::parse)]
     pub(crate) at: Option<u64>,
     /// Print the result again whenever it changes, until Ctrl-C.
     #[arg(long, conflicts_with_all = ["consistency", "at"])]
@@ -115,11 +116,11 @@ pub(crate) struct QueryArguments {
 
 impl QueryArguments {
     pub(crate) fn database(&self) -> Result<SqlDatabase, String> {
-        Ok(DatabaseArguments {
+        let arguments = DatabaseArguments {
             name: self.name.parse()?,
             dbfile: self.dbfile,
-        }
-        .into())
+        };
+        Ok(arguments.into())
     }
 }
 
@@ -151,7 +152,8 @@ pub(crate) enum SchemaCommand {
     Migrate {
         dbname: String,
         /// Maximum number of databases to upgrade per second.
-        #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+        #[arg(long, value_name = "N", default_value_t = 100)]
+        #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
         rate: u32,
     },
 }
@@ -172,7 +174,8 @@ pub(crate) struct SetSchemaArguments {
     pub(crate) migrations_on_new: Vec<PathBuf>,
     /// Whether all databases enforce foreign keys. Default: on for the folder of an ORM, and
     /// otherwise as before.
-    #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    #[arg(long, value_name = "on|off")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
     pub(crate) foreign_keys: Option<bool>,
     /// Allow changes to earlier migrations, for the databases on which they have failed.

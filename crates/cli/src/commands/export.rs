@@ -8,8 +8,8 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use cirrus_client::json::{pair_to_json, to_json};
 use cirrus_client::v1::{
-    KeyValuePair, MissedTicks, ScanRequest, SqlDatabase, SqlDatabaseInfo, SqlExportRequest,
-    SqlListRequest, ValueType,
+    KeyValuePair, Library, MissedTicks, ScanRequest, Schedule, SqlDatabase, SqlDatabaseInfo,
+    SqlExportRequest, SqlListRequest, SqlSchema, ValueType,
 };
 use cirrus_client::{Client, ClientError, Reason};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -25,6 +25,7 @@ use crate::output;
 
 const DATABASES_AT_ONCE: usize = 4;
 const KEYS_AT_ONCE: usize = 8;
+const LINES_PER_PROGRESS_UPDATE: u64 = 256;
 
 struct Export {
     client: Client,
@@ -34,6 +35,7 @@ struct Export {
 }
 
 pub(super) async fn run(global: &Global) -> Outcome {
+    // On a terminal, a spinner would mix with the exported lines.
     let is_piped = !io::IsTerminal::is_terminal(&io::stdout());
     let spinner = if is_piped {
         ProgressBar::new_spinner()
@@ -46,6 +48,7 @@ pub(super) async fn run(global: &Global) -> Outcome {
         lines: 0,
         spinner,
     };
+
     let cluster_id = export.client.admin().status().await?.cluster_id;
     export.write(&Line::Begin {
         format: FORMAT,
@@ -59,6 +62,7 @@ pub(super) async fn run(global: &Global) -> Outcome {
     // Schedules come last, so that they do not run on half of the data.
     export.schedules().await?;
     export.write(&Line::End {})?;
+
     export.out.flush()?;
     Ok(ExitCode::SUCCESS)
 }
@@ -67,31 +71,20 @@ impl Export {
     fn write(&mut self, line: &impl Serialize) -> io::Result<()> {
         serde_json::to_writer(&mut self.out, line)?;
         self.lines += 1;
-        if self.lines.is_multiple_of(256) {
+        if self.lines.is_multiple_of(LINES_PER_PROGRESS_UPDATE) {
             self.spinner.set_message(format!("{} lines", self.lines));
         }
         self.out.write_all(b"\n")
     }
 
     async fn schemas(&mut self) -> Result<(), CommandError> {
-        let listed = self.client.admin().list_schemas_with_dbfiles().await?;
-        for listed in listed.schemas {
-            let schema = self.client.admin().get_schema(listed.dbname).await?;
-            let migrations = schema.migrations.into_iter().map(|one| Migration {
-                number: one.number,
-                sql: one.sql,
-                on_new: one.on_new,
-                name: one.name,
-                generated_at_ms: Some(one.generated_at_ms).filter(|ms| *ms > 0),
-            });
-            self.write(&Line::Schema {
-                dbname: schema.dbname,
-                ddl: schema.ddl,
-                migrations: migrations.collect(),
-                foreign_keys: schema.foreign_keys,
-            })?;
+        let listing = self.client.admin().list_schemas_with_dbfiles().await?;
+        for summary in listing.schemas {
+            let schema = self.client.admin().get_schema(summary.dbname).await?;
+            self.write(&schema_line(schema))?;
         }
-        if let Some(range) = listed.sphivedb_dbfiles {
+
+        if let Some(range) = listing.sphivedb_dbfiles {
             self.write(&Line::Sphivedb {
                 first_dbfile: range.first,
                 last_dbfile: range.last,
@@ -100,19 +93,20 @@ impl Export {
         Ok(())
     }
 
+    /// Writes all versions of all libraries, and then each library's activation and limits.
     async fn libraries(&mut self) -> Result<(), CommandError> {
         let mut versions = Vec::new();
-        let mut states = Vec::new();
+        let mut library_lines = Vec::new();
         for library in self.client.admin().list_libraries().await? {
-            let listed = self
+            let listing = self
                 .client
                 .admin()
                 .list_library_versions(library.name.clone())
                 .await?;
-            let activation = listed.activation.unwrap_or_default();
-            let limits = listed.limits.unwrap_or_default();
-            versions.extend(listed.versions);
-            states.push(Line::Library {
+            let activation = listing.activation.unwrap_or_default();
+            let limits = listing.limits.unwrap_or_default();
+            versions.extend(listing.versions);
+            library_lines.push(Line::Library {
                 name: library.name,
                 active_version: activation.active_version,
                 canary_version: activation.canary_version,
@@ -121,39 +115,18 @@ impl Export {
                 cpu_percent: limits.cpu_percent,
             });
         }
-        // A version was uploaded after those that it requires.
+
+        // An import needs each version after those that it requires, which were uploaded earlier.
         versions.sort_by_key(|library| (library.uploaded_at_ms, library.version));
-        for library in versions {
-            let source = Text(
-                self.client
-                    .admin()
-                    .get_library(library.name.clone(), library.version)
-                    .await?
-                    .source,
-            );
-            let unnamed = library
-                .requires
-                .into_iter()
-                .filter(|required| required.written == required.name);
-            let pins = unnamed
-                .map(|required| Pin {
-                    name: required.name,
-                    version: required.version,
-                })
-                .collect();
-            let version = library
-                .version
-                .try_into()
-                .map_err(|_| CommandError::local("a library's version is too high"))?;
-            self.write(&Line::LibraryVersion {
-                name: library.name,
-                version,
-                source,
-                uploaded_by: library.uploaded_by,
-                pins,
-            })?;
+        for version in versions {
+            let line = version_line(&self.client, version).await?;
+            self.write(&line)?;
         }
-        Ok(states.iter().try_for_each(|state| self.write(state))?)
+
+        for line in &library_lines {
+            self.write(line)?;
+        }
+        Ok(())
     }
 
     async fn keys(&mut self) -> Result<(), CommandError> {
@@ -161,7 +134,7 @@ impl Export {
         let mut lines = client
             .raw()
             .scan(ScanRequest::default())
-            .map(|pair| async { key(&client, pair?).await })
+            .map(|pair| async { key_line(&client, pair?).await })
             .buffered(KEYS_AT_ONCE);
         while let Some(line) = lines.try_next().await? {
             self.write(&line)?;
@@ -175,11 +148,14 @@ impl Export {
         loop {
             let page = client.admin().list_databases(request.clone()).await?;
             let mut lines = stream::iter(page.databases)
-                .map(|info| database(&client, info))
+                .map(|info| database_line(&client, info))
                 .buffered(DATABASES_AT_ONCE);
-            while let Some(line) = lines.try_next().await? {
-                line.iter().try_for_each(|line| self.write(line))?;
+            while let Some(outcome) = lines.next().await {
+                if let Some(line) = outcome? {
+                    self.write(&line)?;
+                }
             }
+
             request.page_token = page.next_page_token;
             if request.page_token.is_empty() {
                 return Ok(());
@@ -188,58 +164,115 @@ impl Export {
     }
 
     async fn schedules(&mut self) -> Result<(), CommandError> {
-        for schedule in self
-            .client
-            .admin()
-            .list_schedules()
-            .await?
-            .schedules
-            .into_iter()
-            .flat_map(|status| status.schedule)
-        {
-            self.write(&Line::Schedule {
-                catch_up: schedule.missed_ticks() == MissedTicks::CatchUp,
-                name: schedule.name,
-                procedure: schedule.procedure,
-                keys: [schedule.key]
-                    .into_iter()
-                    .chain(schedule.more_keys)
-                    .map(Text)
-                    .collect(),
-                args: schedule.args.into_iter().map(Text).collect(),
-                values: schedule.values.iter().map(to_json).collect(),
-                every_ms: schedule.every_ms,
-                created_by: schedule.created_by,
-            })?;
+        let listing = self.client.admin().list_schedules().await?;
+        for status in listing.schedules {
+            if let Some(schedule) = status.schedule {
+                self.write(&schedule_line(schedule))?;
+            }
         }
         Ok(())
     }
 }
 
-async fn key(client: &Client, pair: KeyValuePair) -> Result<serde_json::Value, CommandError> {
+fn schema_line(schema: SqlSchema) -> Line {
+    let mut migrations = Vec::new();
+    for migration in schema.migrations {
+        let has_time = migration.generated_at_ms > 0;
+        migrations.push(Migration {
+            number: migration.number,
+            sql: migration.sql,
+            on_new: migration.on_new,
+            name: migration.name,
+            generated_at_ms: has_time.then_some(migration.generated_at_ms),
+        });
+    }
+
+    Line::Schema {
+        dbname: schema.dbname,
+        ddl: schema.ddl,
+        migrations,
+        foreign_keys: schema.foreign_keys,
+    }
+}
+
+/// Fetches the source of a library's version.
+async fn version_line(client: &Client, library: Library) -> Result<Line, CommandError> {
+    let answer = client
+        .admin()
+        .get_library(library.name.clone(), library.version)
+        .await?;
+
+    // A requirement that names its version in the source needs no pin.
+    let pins = library
+        .requires
+        .into_iter()
+        .filter(|required| required.written == required.name)
+        .map(|required| Pin {
+            name: required.name,
+            version: required.version,
+        })
+        .collect();
+    let version = u32::try_from(library.version)
+        .map_err(|_| CommandError::local("a library's version is too high"))?;
+
+    Ok(Line::LibraryVersion {
+        name: library.name,
+        version,
+        source: Text(answer.source),
+        uploaded_by: library.uploaded_by,
+        pins,
+    })
+}
+
+fn schedule_line(schedule: Schedule) -> Line {
+    let catch_up = schedule.missed_ticks() == MissedTicks::CatchUp;
+    let mut keys = vec![Text(schedule.key)];
+    keys.extend(schedule.more_keys.into_iter().map(Text));
+
+    Line::Schedule {
+        name: schedule.name,
+        procedure: schedule.procedure,
+        keys,
+        args: schedule.args.into_iter().map(Text).collect(),
+        values: schedule.values.iter().map(to_json).collect(),
+        every_ms: schedule.every_ms,
+        catch_up,
+        created_by: schedule.created_by,
+    }
+}
+
+/// Returns the line of a key. A collection's elements are fetched, since a scan lacks them.
+async fn key_line(client: &Client, pair: KeyValuePair) -> Result<serde_json::Value, CommandError> {
     if pair.value_type() == ValueType::STRING {
         let mut line = pair_to_json(&pair, false);
         line["type"] = "key".into();
         return Ok(line);
     }
+
     let ask = async |command| Ok(collection_dump::execute(client, &pair.key, command).await?);
-    let commands = collection_dump::dump(&pair.key, pair.value_type().name(), ask).await;
-    let commands = commands.map_err(|error| {
-        CommandError::local(format!("key {}: {error}", output::cell(&pair.key)))
-    })?;
-    let commands = commands
+    let dump = collection_dump::dump(&pair.key, pair.value_type().name(), ask)
+        .await
+        .map_err(|error| {
+            CommandError::local(format!("key {}: {error}", output::cell(&pair.key)))
+        })?;
+
+    let commands = dump
         .into_iter()
         .map(|words| words.into_iter().map(Text).collect())
         .collect();
-    Ok(serde_json::json!(Line::Collection {
+    let line = Line::Collection {
         key: Text(pair.key),
         expires_at_ms: pair.expires_at_ms,
-        commands
-    }))
+        commands,
+    };
+    Ok(serde_json::json!(line))
 }
 
-/// Returns `None` if the database was removed after it was listed.
-async fn database(client: &Client, info: SqlDatabaseInfo) -> Result<Option<Line>, CommandError> {
+/// Fetches a database's file. Returns `None` if the database was removed after it was listed.
+async fn database_line(
+    client: &Client,
+    info: SqlDatabaseInfo,
+) -> Result<Option<Line>, CommandError> {
     let database = info.database.unwrap_or_default();
     match file_and_migration(client, &database, Some(info.migration)).await {
         Ok((file, migration)) => Ok(Some(Line::Database {
@@ -255,6 +288,7 @@ async fn database(client: &Client, info: SqlDatabaseInfo) -> Result<Option<Line>
     }
 }
 
+/// Returns the number of the last migration that a database has had.
 async fn last_migration(client: &Client, database: &SqlDatabase) -> Result<u64, ClientError> {
     let refusal = match client.admin().describe_database(database.clone()).await {
         Ok(description) => return Ok(description.info.unwrap_or_default().migration),
@@ -299,11 +333,13 @@ pub(super) async fn file_and_migration(
             ..Default::default()
         };
         let file = client.admin().export_database(request).await?;
+
         // If the database was upgraded meanwhile, the number may not belong to the file, and an
         // import would repeat a migration.
-        let now = last_migration(client, database).await?;
-        if std::mem::replace(&mut migration, now) == now {
+        let migration_afterwards = last_migration(client, database).await?;
+        if migration_afterwards == migration {
             return Ok((file, migration));
         }
+        migration = migration_afterwards;
     }
 }

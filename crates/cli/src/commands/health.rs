@@ -10,16 +10,25 @@ use crate::arguments::{Format, Global};
 use crate::failure::Outcome;
 use crate::output;
 
+struct Health {
+    is_healthy: bool,
+    reason: String,
+}
+
 pub(super) async fn run(global: &Global, address: &str, live: bool) -> Outcome {
-    let path = if live { "livez" } else { "readyz" };
-    let answer = ask(
-        &format!("http://{}/{path}", reachable(address)),
-        Duration::from_millis(global.timeout_ms),
-    )
-    .await;
-    // Docker knows only the exit codes 0 and 1, so a node that does not answer is no error.
-    let (is_healthy, reason) =
-        answer.unwrap_or_else(|error| (false, format!("no answer: {:#}", anyhow::anyhow!(error))));
+    let probe = if live { "livez" } else { "readyz" };
+    let url = format!("http://{}/{probe}", reachable(address));
+    let timeout = Duration::from_millis(global.timeout_ms);
+
+    let Health { is_healthy, reason } = match ask(&url, timeout).await {
+        Ok(health) => health,
+        // Docker knows only the exit codes 0 and 1, so a node that does not answer is no error.
+        Err(error) => Health {
+            is_healthy: false,
+            reason: format!("no answer: {:#}", anyhow::anyhow!(error)),
+        },
+    };
+
     match global.output {
         Format::Json => output::json(&json!({ "healthy": is_healthy, "reason": reason.trim() }))?,
         Format::Table => output::line(output::on_one_line(reason.trim()))?,
@@ -31,15 +40,20 @@ pub(super) async fn run(global: &Global, address: &str, live: bool) -> Outcome {
     })
 }
 
-async fn ask(url: &str, timeout: Duration) -> reqwest::Result<(bool, String)> {
+async fn ask(url: &str, timeout: Duration) -> reqwest::Result<Health> {
+    // The client sets up TLS even for plain HTTP. That needs a provider, but no certificates.
     cirrus_tls::install_provider();
     let client = reqwest::Client::builder()
         .no_proxy()
         .tls_certs_only([])
         .timeout(timeout)
         .build()?;
+
     let answer = client.get(url).send().await?;
-    Ok((answer.status().is_success(), answer.text().await?))
+    Ok(Health {
+        is_healthy: answer.status().is_success(),
+        reason: answer.text().await?,
+    })
 }
 
 /// Replaces an address that stands for all of the machine's with the loopback address.

@@ -25,56 +25,60 @@ use std::process::ExitCode;
 
 use tokio::runtime::Builder;
 
-use crate::arguments::{Cli, Command, Format};
+use crate::arguments::{Cli, Command, Format, Global};
 use crate::failure::Outcome;
 
 /// Runs a command on a runtime with as many threads as the command needs.
 pub(crate) fn run(cli: Cli) -> Outcome {
     let Cli { global, command } = cli;
     match command {
-        Command::Serve(args) => serve::run(&args),
-        Command::Dev(args) => on_one_thread(dev::run(args, global.output)),
+        Command::Serve(arguments) => serve::run(&arguments),
+        Command::Dev(arguments) => on_one_thread(dev::run(arguments, global.output)),
         Command::Cluster(command) => on_one_thread(cluster::run(&global, command)),
         Command::Upgrade(command) => on_one_thread(upgrade::run(&global, command)),
         Command::Status { watch, check } => on_one_thread(status::run(&global, watch, check)),
         Command::Health { address, live } => on_one_thread(health::run(&global, &address, live)),
         Command::Kubernetes(command) => on_one_thread(kubernetes::run(&global, command)),
         Command::Backup(command) => on_one_thread(backup::run(&global, command)),
-        Command::Restore(args) => on_one_thread(backup::restore::run(&global, args)),
-        Command::History(args) => on_one_thread(history::run(&global, args)),
-        Command::RestoreUser(args) => on_one_thread(history::users::restore(&global, args)),
-        Command::ForkUser(args) => on_one_thread(history::users::fork(&global, args)),
+        Command::Restore(arguments) => on_one_thread(backup::restore::run(&global, arguments)),
+        Command::History(arguments) => on_one_thread(history::run(&global, arguments)),
+        Command::RestoreUser(arguments) => {
+            on_one_thread(history::users::restore(&global, arguments))
+        }
+        Command::ForkUser(arguments) => on_one_thread(history::users::fork(&global, arguments)),
         Command::Doctor { directory } => doctor::run(global.output, &directory),
         Command::Recover {
             lost,
             accept_data_loss,
         } => on_one_thread(recover::run(&global, lost, accept_data_loss)),
-        Command::Watch(args) => on_one_thread(history::watch::run(&global, args)),
+        Command::Watch(arguments) => on_one_thread(history::watch::run(&global, arguments)),
         Command::Export => on_one_thread(export::run(&global)),
-        Command::Get(args) => on_one_thread(keys::get::run(&global, args)),
-        Command::Put(args) => on_one_thread(keys::put::run(&global, args)),
-        Command::Delete(args) => on_one_thread(keys::delete::run(&global, args)),
-        Command::Incr(args) => on_one_thread(keys::increment::run(&global, args)),
-        Command::Scan(args) => on_one_thread(keys::scan::run(&global, args)),
+        Command::Get(arguments) => on_one_thread(keys::get::run(&global, arguments)),
+        Command::Put(arguments) => on_one_thread(keys::put::run(&global, arguments)),
+        Command::Delete(arguments) => on_one_thread(keys::delete::run(&global, arguments)),
+        Command::Incr(arguments) => on_one_thread(keys::increment::run(&global, arguments)),
+        Command::Scan(arguments) => on_one_thread(keys::scan::run(&global, arguments)),
         Command::Import(command) => on_one_thread(import::run(&global, command)),
         Command::Proc(command) => on_one_thread(procedures::run(&global, command)),
         Command::Sql(command) => on_one_thread(sql::run(&global, command)),
         Command::Security(command) => on_one_thread(security::run(&global, command)),
-        Command::Bench(args) => {
-            let runtime = Builder::new_multi_thread().enable_all().build()?;
-            runtime.block_on(cirrus_bench::run(
-                args,
-                global.target()?.endpoints.clone(),
-                global.credentials()?,
-                global.output == Format::Json,
-            ))?;
-            Ok(ExitCode::SUCCESS)
-        }
+        Command::Bench(arguments) => bench(&global, arguments),
         Command::Config => manual::config(),
         Command::Completions { shell } => manual::completions(shell),
         Command::ManPages { directory } => manual::pages(&directory),
         Command::Version => version::print(global.output),
     }
+}
+
+fn bench(global: &Global, arguments: cirrus_bench::BenchArgs) -> Outcome {
+    let runtime = Builder::new_multi_thread().enable_all().build()?;
+    let endpoints = global.target()?.endpoints.clone();
+    let credentials = global.credentials()?;
+    let as_json = global.output == Format::Json;
+
+    let benchmark = cirrus_bench::run(arguments, endpoints, credentials, as_json);
+    runtime.block_on(benchmark)?;
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Runs a command for which one thread is enough. Without further threads, it starts faster.

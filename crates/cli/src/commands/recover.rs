@@ -18,6 +18,13 @@ use crate::output::{self, cell, time_with_ms};
 /// A recovery waits for several elections.
 const TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
+/// Whether the cluster was asked to recover, or only to say what a recovery would lose.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Preview,
+    Recovery,
+}
+
 pub(super) async fn run(
     global: &Global,
     lost_node_ids: Vec<u64>,
@@ -33,54 +40,72 @@ pub(super) async fn run(
         .admin()
         .recover_cluster(request)
         .await?;
+
+    let mode = if accept_data_loss {
+        Mode::Recovery
+    } else {
+        Mode::Preview
+    };
     match global.output {
-        Format::Json => output::json(&object(&answer, accept_data_loss))?,
-        Format::Table if answer.shards.is_empty() => {
-            output::line(match (answer.was_interrupted, accept_data_loss) {
-                (false, _) => "Every shard has a majority: there is nothing to recover.".to_owned(),
-                (true, false) => format!(
-                    "A recovery was interrupted. To finish it: {}",
-                    command(&answer)
-                ),
-                (true, true) => conclusion(&answer, true),
-            })?
-        }
-        Format::Table => {
-            let header = [
-                "SHARD",
-                "SURVIVES ON NODE",
-                "ITS LAST CHANGE",
-                "THE ARCHIVE HAS MORE",
-            ];
-            output::print_table(
-                output::table(header)
-                    .add_rows(answer.shards.iter().map(|shard| row(shard, &answer))),
-            )?;
-            output::line(format!("\n{}", conclusion(&answer, accept_data_loss)))?;
-        }
+        Format::Json => output::json(&object(&answer, mode))?,
+        Format::Table => print(&answer, mode)?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
+fn print(answer: &RecoverResponse, mode: Mode) -> std::io::Result<()> {
+    // The answer lists only the shards that have no majority.
+    if answer.shards.is_empty() {
+        if !answer.was_interrupted {
+            return output::line("Every shard has a majority: there is nothing to recover.");
+        }
+        return match mode {
+            Mode::Preview => output::line(format!(
+                "A recovery was interrupted. To finish it: {}",
+                recovery_command(answer)
+            )),
+            Mode::Recovery => output::line(conclusion(answer, mode)),
+        };
+    }
+
+    let mut table = output::table([
+        "SHARD",
+        "SURVIVES ON NODE",
+        "ITS LAST CHANGE",
+        "THE ARCHIVE HAS MORE",
+    ]);
+    table.add_rows(answer.shards.iter().map(|shard| row(shard, answer)));
+    output::print_table(&table)?;
+    output::line(format!("\n{}", conclusion(answer, mode)))
+}
+
 fn row(shard: &ShardRecovery, answer: &RecoverResponse) -> [String; 4] {
-    let or_none = |number: u64, text: String| if number == 0 { "none".to_owned() } else { text };
+    let survivor = match shard.node_id {
+        0 => "none".to_owned(),
+        node_id => node_id.to_string(),
+    };
+    let last_change = match shard.last_change_at_ms {
+        0 => "none".to_owned(),
+        at_ms => time_with_ms(at_ms),
+    };
+    let archive_has_more = if shard.archive_is_ahead {
+        "yes"
+    } else if answer.archive_problem.is_empty() {
+        "no"
+    } else {
+        "unknown"
+    };
+
     [
         shard.shard_id.to_string(),
-        or_none(shard.node_id, shard.node_id.to_string()),
-        or_none(
-            shard.last_change_at_ms,
-            time_with_ms(shard.last_change_at_ms),
-        ),
-        match (shard.archive_is_ahead, answer.archive_problem.is_empty()) {
-            (true, _) => "yes",
-            (false, true) => "no",
-            (false, false) => "unknown",
-        }
-        .to_owned(),
+        survivor,
+        last_change,
+        archive_has_more.to_owned(),
     ]
 }
 
-fn lost(answer: &RecoverResponse) -> String {
+/// Returns the ids of the lost nodes, separated by commas.
+fn lost_nodes(answer: &RecoverResponse) -> String {
     answer
         .lost_node_ids
         .iter()
@@ -90,17 +115,25 @@ fn lost(answer: &RecoverResponse) -> String {
 }
 
 /// Returns the command that goes on with the survivors.
-fn command(answer: &RecoverResponse) -> String {
-    let named = if answer.lost_node_ids.is_empty() {
-        String::new()
-    } else {
-        format!(" --lost {}", lost(answer))
-    };
-    format!("cirrus recover{named} --accept-data-loss")
+fn recovery_command(answer: &RecoverResponse) -> String {
+    if answer.lost_node_ids.is_empty() {
+        return "cirrus recover --accept-data-loss".to_owned();
+    }
+    let lost_nodes = lost_nodes(answer);
+    format!("cirrus recover --lost {lost_nodes} --accept-data-loss")
 }
 
-fn conclusion(answer: &RecoverResponse, is_done: bool) -> String {
-    let lost = lost(answer);
+/// Says what is or would be lost, and what to do next.
+fn conclusion(answer: &RecoverResponse, mode: Mode) -> String {
+    let mut lines = warnings(answer);
+    match mode {
+        Mode::Preview => lines.extend(advice_before_recovery(answer)),
+        Mode::Recovery => lines.extend(advice_after_recovery(answer)),
+    }
+    lines.join("\n")
+}
+
+fn warnings(answer: &RecoverResponse) -> Vec<String> {
     let mut lines = Vec::new();
     if !answer.archive_problem.is_empty() {
         lines.push(format!(
@@ -124,41 +157,18 @@ fn conclusion(answer: &RecoverResponse, is_done: bool) -> String {
                 .to_owned(),
         );
     }
-    if is_done {
-        lines.push(
-            "Every shard has taken a write again. Writes after the survivors' last changes may be \
-             lost."
-                .to_owned(),
-        );
-        lines.extend(answer.torn.iter().flat_map(torn_lines));
-        let named = if lost.is_empty() {
-            String::new()
-        } else {
-            format!(" ({lost})")
-        };
-        lines.push(format!(
-            "The lost nodes{named} are removed for good: never start them again. `cirrus cluster \
-             add` adds new ones."
-        ));
-        if !answer.archive_url.is_empty() {
-            let url = &answer.archive_url;
-            lines.push(format!(
-                "The cluster no longer writes to {url}. Begin an archive at a new place: `cirrus \
-                 backup create URL`."
-            ));
-        }
-        return lines.join("\n");
-    }
-    lines.push(
+    lines
+}
+
+fn advice_before_recovery(answer: &RecoverResponse) -> Vec<String> {
+    let mut lines = vec![
         "These shards have no majority. If the missing nodes can be started again, do that: it \
          loses nothing."
             .to_owned(),
-    );
-    lines.push(
         "A recovery can lose one side of a transaction across shards, and lists these afterwards. \
          A restore keeps them whole."
             .to_owned(),
-    );
+    ];
     if answer.shards.iter().any(|shard| shard.archive_is_ahead) {
         lines.push(format!(
             "The archive has changes that the survivors lack: consider `cirrus restore {}` into a \
@@ -166,23 +176,58 @@ fn conclusion(answer: &RecoverResponse, is_done: bool) -> String {
             answer.archive_url
         ));
     }
-    lines.push(match answer.shards.iter().any(|shard| shard.node_id == 0) {
-        true => "Some shards have no surviving replica, so the cluster cannot be recovered. \
-                 Restore a backup."
-            .to_owned(),
-        false if lost.is_empty() => format!(
+
+    let lacks_survivor = answer.shards.iter().any(|shard| shard.node_id == 0);
+    let next_step = if lacks_survivor {
+        "Some shards have no surviving replica, so the cluster cannot be recovered. Restore a \
+         backup."
+            .to_owned()
+    } else if answer.lost_node_ids.is_empty() {
+        format!(
             "All nodes answer. To finish an interrupted recovery: {}",
-            command(answer)
-        ),
-        false => format!(
+            recovery_command(answer)
+        )
+    } else {
+        format!(
             "Otherwise, make sure that they never start again. Acknowledged writes after the \
              last changes above may then be lost:\n\n    {}",
-            command(answer)
-        ),
-    });
-    lines.join("\n")
+            recovery_command(answer)
+        )
+    };
+    lines.push(next_step);
+    lines
 }
 
+fn advice_after_recovery(answer: &RecoverResponse) -> Vec<String> {
+    let mut lines = vec![
+        "Every shard has taken a write again. Writes after the survivors' last changes may be lost."
+            .to_owned(),
+    ];
+    if let Some(torn) = &answer.torn {
+        lines.extend(torn_lines(torn));
+    }
+
+    let node_list = if answer.lost_node_ids.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", lost_nodes(answer))
+    };
+    lines.push(format!(
+        "The lost nodes{node_list} are removed for good: never start them again. `cirrus cluster \
+         add` adds new ones."
+    ));
+
+    if !answer.archive_url.is_empty() {
+        let url = &answer.archive_url;
+        lines.push(format!(
+            "The cluster no longer writes to {url}. Begin an archive at a new place: `cirrus \
+             backup create URL`."
+        ));
+    }
+    lines
+}
+
+/// Lists the transactions across shards of which the recovery has lost a part.
 fn torn_lines(torn: &TornTransactions) -> Vec<String> {
     let mut lines = Vec::new();
     if torn.count > 0 {
@@ -193,25 +238,13 @@ fn torn_lines(torn: &TornTransactions) -> Vec<String> {
     } else if torn.problem.is_empty() {
         lines.push("No transaction across shards has lost a part.".to_owned());
     }
-    lines.extend(torn.transactions.iter().map(|one| {
-        let request = one
-            .request_id
-            .as_ref()
-            .map_or_else(|| "-".to_owned(), RequestId::to_text);
-        let by = if one.procedure.is_empty() {
-            "-".to_owned()
-        } else {
-            output::on_one_line(&one.procedure)
-        };
-        let id = transaction_text(one.transaction_id);
-        let time = time_with_ms(one.committed_at_ms);
-        let kept = names(&one.kept_users).join(", ");
-        let lost = names(&one.lost_users).join(", ");
-        format!("  {id}  {time}  {by}  {request}  kept for: {kept}  lost for: {lost}")
-    }));
-    if let more @ 1.. = torn.count.saturating_sub(torn.transactions.len() as u64) {
-        lines.push(format!("  and {more} later ones"));
+
+    lines.extend(torn.transactions.iter().map(transaction_line));
+    let unlisted = torn.count.saturating_sub(torn.transactions.len() as u64);
+    if unlisted > 0 {
+        lines.push(format!("  and {unlisted} later ones"));
     }
+
     if !torn.problem.is_empty() {
         let problem = output::on_one_line(&torn.problem);
         lines.push(format!(
@@ -221,29 +254,57 @@ fn torn_lines(torn: &TornTransactions) -> Vec<String> {
     lines
 }
 
+fn transaction_line(transaction: &TornTransaction) -> String {
+    let id = transaction_text(transaction.transaction_id);
+    let time = time_with_ms(transaction.committed_at_ms);
+    let procedure = if transaction.procedure.is_empty() {
+        "-".to_owned()
+    } else {
+        output::on_one_line(&transaction.procedure)
+    };
+    let request = match &transaction.request_id {
+        Some(request_id) => request_id.to_text(),
+        None => "-".to_owned(),
+    };
+    let kept = names(&transaction.kept_users).join(", ");
+    let lost = names(&transaction.lost_users).join(", ");
+
+    format!("  {id}  {time}  {procedure}  {request}  kept for: {kept}  lost for: {lost}")
+}
+
 fn names(users: &[Bytes]) -> Vec<String> {
     users.iter().map(|user| cell(user)).collect()
 }
 
 fn torn_object(torn: &TornTransactions) -> Value {
-    let transaction = |one: &TornTransaction| {
-        json!({
-            "transaction_id": transaction_text(one.transaction_id),
-            "committed_at_ms": one.committed_at_ms,
-            "procedure": (!one.procedure.is_empty()).then_some(&one.procedure),
-            "request_id": one.request_id.as_ref().map(RequestId::to_text),
-            "kept_users": names(&one.kept_users),
-            "lost_users": names(&one.lost_users),
-        })
-    };
+    let transactions: Value = torn.transactions.iter().map(transaction_object).collect();
     json!({
         "count": torn.count,
-        "transactions": torn.transactions.iter().map(transaction).collect::<Value>(),
-        "problem": (!torn.problem.is_empty()).then_some(&torn.problem),
+        "transactions": transactions,
+        "problem": null_if_empty(&torn.problem),
     })
 }
 
-fn object(answer: &RecoverResponse, is_done: bool) -> Value {
+fn transaction_object(transaction: &TornTransaction) -> Value {
+    json!({
+        "transaction_id": transaction_text(transaction.transaction_id),
+        "committed_at_ms": transaction.committed_at_ms,
+        "procedure": null_if_empty(&transaction.procedure),
+        "request_id": transaction.request_id.as_ref().map(RequestId::to_text),
+        "kept_users": names(&transaction.kept_users),
+        "lost_users": names(&transaction.lost_users),
+    })
+}
+
+fn null_if_empty(text: &str) -> Value {
+    if text.is_empty() {
+        Value::Null
+    } else {
+        Value::from(text)
+    }
+}
+
+fn object(answer: &RecoverResponse, mode: Mode) -> Value {
     let shard = |shard: &ShardRecovery| {
         json!({
             "shard_id": shard.shard_id,
@@ -252,8 +313,10 @@ fn object(answer: &RecoverResponse, is_done: bool) -> Value {
             "archive_is_ahead": shard.archive_is_ahead,
         })
     };
+    let needed_recovery = answer.was_interrupted || !answer.shards.is_empty();
+
     json!({
-        "recovered": is_done && (answer.was_interrupted || !answer.shards.is_empty()),
+        "recovered": mode == Mode::Recovery && needed_recovery,
         "was_interrupted": answer.was_interrupted,
         "catalog_is_behind": answer.catalog_is_behind,
         "rights_are_behind": answer.rights_are_behind,

@@ -1,6 +1,7 @@
 //! `cirrus serve`: runs a node.
 
 use std::io::Read as _;
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -16,39 +17,40 @@ use crate::first_certificates::{self, ADMIN_DIRECTORY, UNATTENDED_LIFETIME_MS};
 use crate::scheduling::{processors, set_policy, worker_threads};
 use crate::{idle_polling, output};
 
-pub(crate) fn run(args: &ServeArgs) -> Outcome {
-    let config = config(args)?;
-    if args.auto_tls && !config.insecure {
+pub(crate) fn run(arguments: &ServeArgs) -> Outcome {
+    let config = config(arguments)?;
+    if arguments.auto_tls && !config.insecure {
         create_certificates(&config)?;
     }
     // Set the policy before any other thread is started, since threads inherit it.
     set_policy(config.scheduling)?;
-    runtime(&config)?.block_on(serve(config, args.exit_with_parent))
+    runtime(&config)?.block_on(serve(config, arguments.exit_with_parent))
 }
 
 /// Returns the node's configuration, from the configuration file, the environment variables and the
 /// flags.
-fn config(args: &ServeArgs) -> Result<ServerConfig, CommandError> {
+fn config(arguments: &ServeArgs) -> Result<ServerConfig, CommandError> {
+    // A switch that is not given becomes `None`, so that it overrides no other source.
     let flags = Flags {
-        node_id: args.node_id,
-        listen: args.listen.clone(),
-        http_listen: args.http_listen.clone(),
-        advertise: args.advertise.clone(),
-        data_dir: args.data_dir.clone(),
-        join: args.join.clone(),
-        expect: args.expect,
-        tls_dir: args.tls_dir.clone(),
-        key_dir: args.key_dir.clone(),
-        invitation: args.invitation.clone(),
-        insecure: args.insecure.then_some(true),
-        shards: args.shards,
-        zone: args.zone.clone(),
-        preserve_downgrade: args.preserve_downgrade.then_some(true),
-        memory_mib: args.memory_mib,
-        worker_threads: args.worker_threads,
-        scheduling: args.scheduling.map(Into::into),
+        node_id: arguments.node_id,
+        listen: arguments.listen.clone(),
+        http_listen: arguments.http_listen.clone(),
+        advertise: arguments.advertise.clone(),
+        data_dir: arguments.data_dir.clone(),
+        join: arguments.join.clone(),
+        expect: arguments.expect,
+        tls_dir: arguments.tls_dir.clone(),
+        key_dir: arguments.key_dir.clone(),
+        invitation: arguments.invitation.clone(),
+        insecure: arguments.insecure.then_some(true),
+        shards: arguments.shards,
+        zone: arguments.zone.clone(),
+        preserve_downgrade: arguments.preserve_downgrade.then_some(true),
+        memory_mib: arguments.memory_mib,
+        worker_threads: arguments.worker_threads,
+        scheduling: arguments.scheduling.map(Into::into),
     };
-    ServerConfig::load(args.config.as_deref(), &flags)
+    ServerConfig::load(arguments.config.as_deref(), &flags)
         .map_err(|error| CommandError::local(error.to_string()))
 }
 
@@ -56,7 +58,9 @@ fn config(args: &ServeArgs) -> Result<ServerConfig, CommandError> {
 /// since logs are kept in other places.
 fn create_certificates(config: &ServerConfig) -> Result<(), CommandError> {
     let files = config.tls_files();
-    if files.has_certificate() || cirrus_server::directory_owner(&config.data_dir)?.is_some() {
+    let is_set_up =
+        files.has_certificate() || cirrus_server::directory_owner(&config.data_dir)?.is_some();
+    if is_set_up {
         return Ok(());
     }
     if !config.join.is_empty() {
@@ -64,6 +68,7 @@ fn create_certificates(config: &ServerConfig) -> Result<(), CommandError> {
             "--auto-tls is for one node, but `join` is set: use `cirrus cert init`",
         ));
     }
+
     let authority = first_certificates::new_authority(None)?;
     let admin = config.data_dir.join(ADMIN_DIRECTORY);
     first_certificates::write_administrator(&authority, UNATTENDED_LIFETIME_MS, &Files::at(&admin))
@@ -74,9 +79,15 @@ fn create_certificates(config: &ServerConfig) -> Result<(), CommandError> {
                  {directory}"
             ))
         })?;
+    // The node's certificate comes last, since the next start takes it to mean that all is set up.
     first_certificates::write_node(&authority, config.node_id.unwrap_or(1), &files)?;
-    let admin = std::path::absolute(admin)?;
-    Ok(output::line(format!(
+
+    output::line(how_to_connect(&std::path::absolute(admin)?))?;
+    Ok(())
+}
+
+fn how_to_connect(admin_directory: &Path) -> String {
+    format!(
         "This is a new cluster of one node. It only accepts clients with TLS and credentials. \
          The administrator's are in {admin}.\n\
          If the node runs in a container named NAME, use the command line in there:\n\n  docker \
@@ -84,14 +95,15 @@ fn create_certificates(config: &ServerConfig) -> Result<(), CommandError> {
          or copy the credentials, and connect to its port:\n\n  docker cp NAME:{admin} \
          cirrus-admin\n  CIRRUS_CREDENTIALS=cirrus-admin cirrus get greeting\n\n\
          This is only printed once.",
-        admin = admin.display()
-    ))?)
+        admin = admin_directory.display()
+    )
 }
 
 /// Creates the runtime for a node. For a single thread, there is a simpler runtime, which never has
 /// to wake other threads or steal their work.
 fn runtime(config: &ServerConfig) -> std::io::Result<Runtime> {
     let threads = match config.worker_threads {
+        // The setting 0 leaves the choice to the node.
         0 => worker_threads(processors()),
         threads => threads,
     };
@@ -106,16 +118,22 @@ fn runtime(config: &ServerConfig) -> std::io::Result<Runtime> {
 
 async fn serve(config: ServerConfig, exit_with_parent: bool) -> Outcome {
     let mut signals = StopSignals::listen()?;
-    let parent = exit_with_parent.then(parent_end).transpose()?;
+    let parent_ended = if exit_with_parent {
+        Some(parent_end()?)
+    } else {
+        None
+    };
     let stop = async move {
-        match parent {
+        match parent_ended {
             None => signals.next().await,
-            Some(parent) => tokio::select! {
+            Some(parent_ended) => tokio::select! {
                 () = signals.next() => {}
-                _ = parent => {}
+                _ = parent_ended => {}
             },
         }
     };
+
+    // The build script generates the list of the console's files.
     let console: cirrus_server::ConsoleFiles = include!(concat!(env!("OUT_DIR"), "/console.rs"));
     cirrus_server::run(config, console, stop)
         .await
@@ -128,15 +146,15 @@ async fn serve(config: ServerConfig, exit_with_parent: bool) -> Outcome {
 /// that happens. The reader has its own thread outside the runtime, since a read that never returns
 /// would keep the runtime from shutting down.
 fn parent_end() -> std::io::Result<oneshot::Receiver<()>> {
-    let (gone, parent) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     std::thread::Builder::new()
         .name("parent-watch".to_owned())
         .spawn(move || {
-            let mut rest = [0; 64];
+            let mut discarded = [0; 64];
             let mut stdin = std::io::stdin();
-            while stdin.read(&mut rest).is_ok_and(|count| count > 0) {}
+            while stdin.read(&mut discarded).is_ok_and(|count| count > 0) {}
             // The receiver is gone if the process is already stopping.
-            let _ = gone.send(());
+            let _ = sender.send(());
         })?;
-    Ok(parent)
+    Ok(receiver)
 }

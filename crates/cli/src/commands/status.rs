@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use cirrus_client::v1::{NodeStatus, ShardStatus, StatusResponse, StatusScope};
+use cirrus_client::v1::{NodeDetails, NodeStatus, ShardStatus, StatusResponse, StatusScope};
 use cirrus_client::{Client, ClientError};
 use cirrus_proto::status::to_json;
 
@@ -14,37 +14,45 @@ use crate::output::{self, size};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[2J";
+const SECONDS_PER_DAY: u64 = 86_400;
 
 pub(crate) async fn run(global: &Global, watch: bool, check: bool) -> Outcome {
     let client = global.client().await?;
+    if watch {
+        return print_repeatedly(global, &client).await;
+    }
+
+    let status = ask(global, &client).await?;
+    print(global.output, &status)?;
+
+    let is_well = status.warnings.is_empty() && status.not_ready.is_empty();
+    Ok(if check && !is_well {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    })
+}
+
+/// Prints the status again and again, and goes on if no node answers.
+async fn print_repeatedly(global: &Global, client: &Client) -> Outcome {
     loop {
-        let answer = ask(global, &client).await;
-        if watch && global.output == Format::Table {
-            output::bytes(
-                if io::stdout().is_terminal() {
-                    CLEAR_SCREEN
-                } else {
-                    b"\n"
-                },
-                false,
-            )?;
-        }
-        let is_well = answer
-            .as_ref()
-            .is_ok_and(|status| status.warnings.is_empty() && status.not_ready.is_empty());
-        match (answer, global.output) {
-            (Ok(status), Format::Json) => output::json(&to_json(&status))?,
-            (Ok(status), Format::Table) => print(&status)?,
-            (Err(error), format) if watch => _ = CommandError::from(error).report(format),
-            (Err(error), _) => return Err(error.into()),
-        }
-        if !watch {
-            return Ok(if check && !is_well {
-                ExitCode::FAILURE
+        let answer = ask(global, client).await;
+
+        if global.output == Format::Table {
+            let separator = if io::stdout().is_terminal() {
+                CLEAR_SCREEN
             } else {
-                ExitCode::SUCCESS
-            });
+                b"\n"
+            };
+            output::bytes(separator, false)?;
         }
+        match answer {
+            Ok(status) => print(global.output, &status)?,
+            Err(error) => {
+                CommandError::from(error).report(global.output);
+            }
+        }
+
         tokio::time::sleep(WATCH_INTERVAL).await;
     }
 }
@@ -52,36 +60,51 @@ pub(crate) async fn run(global: &Global, watch: bool, check: bool) -> Outcome {
 /// Asks the given nodes in order, and returns the first answer. People name a node to learn how
 /// that node sees the cluster.
 async fn ask(global: &Global, client: &Client) -> Result<StatusResponse, ClientError> {
-    for endpoint in global
-        .target()?
-        .endpoints
-        .iter()
-        .chain(&client.raw().addresses())
-    {
-        if let Ok(status) = client
+    let named = &global.target()?.endpoints;
+    let discovered = client.raw().addresses();
+    for endpoint in named.iter().chain(&discovered) {
+        let answer = client
             .admin()
             .status_in(endpoint, StatusScope::Cluster)
-            .await
-        {
-            return Ok(status);
+            .await;
+        if answer.is_ok() {
+            return answer;
         }
     }
+
+    // No node has answered. This request is retried, and its error is the one to report.
     client.admin().status().await
 }
 
-fn print(status: &StatusResponse) -> io::Result<()> {
+fn print(format: Format, status: &StatusResponse) -> io::Result<()> {
+    if format == Format::Json {
+        return output::json(&to_json(status));
+    }
+
+    output::line(headline(status))?;
+    print_nodes(&status.nodes)?;
+    output::line("")?;
+    print_shards(&status.shards)?;
+    print_contention(&status.shards)?;
+    print_warnings(status)
+}
+
+fn headline(status: &StatusResponse) -> String {
     if status.cluster_id.is_empty() {
-        output::line(format!(
+        format!(
             "node {} does not belong to a cluster yet",
             status.answering_node_id
-        ))?;
+        )
     } else {
-        output::line(format!(
+        format!(
             "cluster {}, feature level {}, as node {} (version {}) sees it\n",
             status.cluster_id, status.feature_level, status.answering_node_id, status.version
-        ))?;
+        )
     }
-    let mut nodes = output::table([
+}
+
+fn print_nodes(nodes: &[NodeStatus]) -> io::Result<()> {
+    let mut table = output::table([
         "NODE",
         "ADDRESS",
         "HTTP",
@@ -96,30 +119,43 @@ fn print(status: &StatusResponse) -> io::Result<()> {
         "FREE",
         "CLOCK",
     ]);
-    nodes.add_rows(status.nodes.iter().map(node_row));
-    output::print_table(&nodes)?;
-    output::line("")?;
-    let mut shards = output::table([
+    table.add_rows(nodes.iter().map(node_row));
+    output::print_table(&table)
+}
+
+fn print_shards(shards: &[ShardStatus]) -> io::Result<()> {
+    let mut table = output::table([
         "SHARD", "SLOTS", "LEADER", "TERM", "VOTERS", "LEARNERS", "ROLE", "APPLIED", "LAST", "DATA",
     ]);
-    for shard in &status.shards {
-        shards.add_row(shard_row(shard));
+    table.add_rows(shards.iter().map(shard_row));
+    output::print_table(&table)
+}
+
+/// Prints the shards that have locks or hot users, if there are any.
+fn print_contention(shards: &[ShardStatus]) -> io::Result<()> {
+    let rows: Vec<_> = shards.iter().filter_map(contention_row).collect();
+    if rows.is_empty() {
+        return Ok(());
     }
-    output::print_table(&shards)?;
-    let contended: Vec<_> = status.shards.iter().filter_map(contention_row).collect();
-    if !contended.is_empty() {
-        let mut locks = output::table(["SHARD", "LOCKS", "OLDEST", "HOT USERS (WAITS)"]);
-        locks.add_rows(contended);
-        output::line("")?;
-        output::print_table(&locks)?;
-    }
+
+    let mut table = output::table(["SHARD", "LOCKS", "OLDEST", "HOT USERS (WAITS)"]);
+    table.add_rows(rows);
+    output::line("")?;
+    output::print_table(&table)
+}
+
+fn print_warnings(status: &StatusResponse) -> io::Result<()> {
     let label = if output::is_coloured(&io::stdout()) {
         "\x1b[1;33mwarning:\x1b[0m"
     } else {
         "warning:"
     };
+
     if !status.warnings.is_empty() {
         output::line("")?;
+        for warning in &status.warnings {
+            output::line(format!("{label} {}", output::on_one_line(warning)))?;
+        }
     } else if !status.not_ready.is_empty() {
         // A node of version 0.1 reports no warnings.
         output::line(format!(
@@ -127,116 +163,121 @@ fn print(status: &StatusResponse) -> io::Result<()> {
             status.answering_node_id, status.not_ready
         ))?;
     }
-    status
-        .warnings
-        .iter()
-        .try_for_each(|warning| output::line(format!("{label} {}", output::on_one_line(warning))))
+    Ok(())
 }
 
 fn node_row(node: &NodeStatus) -> [String; 13] {
-    let details = node.details.clone().unwrap_or_default();
-    let if_known = |text: String| {
-        if node.details.is_some() {
-            text
+    // Without a node's details, its measurements are unknown, and a count of 0 may only mean that.
+    let is_known = node.details.is_some();
+    let if_known = |text: String| if is_known { text } else { String::new() };
+    let count = |count: u32| {
+        if is_known || count > 0 {
+            count.to_string()
         } else {
             String::new()
         }
     };
-    let count = |count: u32| {
-        if count > 0 {
-            count.to_string()
-        } else {
-            if_known("0".to_owned())
-        }
-    };
-    let free = match (
-        details.disk_total_bytes,
-        details.disk_full_in_seconds / 86_400,
-    ) {
-        (0, _) => String::new(),
-        (_, days @ 1..=365) => format!("{} ({days} d)", size(details.disk_free_bytes)),
-        _ => size(details.disk_free_bytes),
-    };
-    [
+
+    let details = node.details.clone().unwrap_or_default();
+    let reachable = if node.reachable { "yes" } else { "no" };
+    let cells = [
         node.node_id.to_string(),
         node.address.clone(),
         node.http_address.clone(),
-        if node.reachable { "yes" } else { "no" }.to_owned(),
+        reachable.to_owned(),
         node.state().name().to_owned(),
         node.zone.clone(),
-        details.version,
+        details.version.clone(),
         count(node.replicas),
         count(node.leaders),
         if_known(node.lag_entries.to_string()),
         if_known(size(node.state_bytes)),
-        free,
+        free_space(&details),
         if_known(format!("{:+} ms", node.clock_ahead_ms)),
-    ]
-    .map(|cell| {
-        if cell.is_empty() {
-            "-".to_owned()
-        } else {
-            output::on_one_line(&cell)
-        }
-    })
+    ];
+    cells.map(|cell| dash_if_empty(output::on_one_line(&cell)))
+}
+
+/// Formats the free space of a node's disk, with the days until it is full if that is within a
+/// year. Returns an empty text if the disk's size is unknown.
+fn free_space(details: &NodeDetails) -> String {
+    if details.disk_total_bytes == 0 {
+        return String::new();
+    }
+
+    let free = size(details.disk_free_bytes);
+    let full_in_days = details.disk_full_in_seconds / SECONDS_PER_DAY;
+    if (1..=365).contains(&full_in_days) {
+        format!("{free} ({full_in_days} d)")
+    } else {
+        free
+    }
+}
+
+fn dash_if_empty(cell: String) -> String {
+    if cell.is_empty() {
+        "-".to_owned()
+    } else {
+        cell
+    }
 }
 
 fn shard_row(shard: &ShardStatus) -> [String; 10] {
-    let slots: Vec<_> = shard.slots.iter().map(ToString::to_string).collect();
+    let slot_ranges: Vec<_> = shard.slots.iter().map(ToString::to_string).collect();
+    let slots = if slot_ranges.is_empty() {
+        "catalog".to_owned()
+    } else {
+        slot_ranges.join(",")
+    };
+    let leader = match shard.leader_node_id {
+        0 => "none".to_owned(),
+        node_id => node_id.to_string(),
+    };
+    let role = match shard.role.as_str() {
+        "none" => "-",
+        role => role,
+    };
+    let state_bytes = shard
+        .state_disk_bytes
+        .saturating_add(shard.state_memory_bytes);
+
     [
         shard.shard_id.to_string(),
-        if slots.is_empty() {
-            "catalog".to_owned()
-        } else {
-            slots.join(",")
-        },
-        if shard.leader_node_id == 0 {
-            "none".to_owned()
-        } else {
-            shard.leader_node_id.to_string()
-        },
+        slots,
+        leader,
         shard.term.to_string(),
         node_ids(&shard.voters),
         node_ids(&shard.learners),
-        if shard.role == "none" {
-            "-"
-        } else {
-            &shard.role
-        }
-        .to_owned(),
+        role.to_owned(),
         shard.applied_index.to_string(),
         shard.last_log_index.to_string(),
-        size(
-            shard
-                .state_disk_bytes
-                .saturating_add(shard.state_memory_bytes),
-        ),
+        size(state_bytes),
     ]
 }
 
 /// Returns `None` if the shard has neither locks nor hot users.
 fn contention_row(shard: &ShardStatus) -> Option<[String; 4]> {
-    let hot: Vec<_> = shard
+    if shard.locks == 0 && shard.hot_users.is_empty() {
+        return None;
+    }
+
+    let oldest_lock = if shard.locks == 0 {
+        "-".to_owned()
+    } else {
+        format!("{} ms", shard.oldest_lock_ms)
+    };
+    let hot_users: Vec<_> = shard
         .hot_users
         .iter()
         .map(|hot| format!("{} ({})", hot.user.escape_ascii(), hot.waits))
         .collect();
-    (shard.locks > 0 || !hot.is_empty()).then(|| {
-        [
-            shard.shard_id.to_string(),
-            shard.locks.to_string(),
-            if shard.locks == 0 {
-                "-".to_owned()
-            } else {
-                format!("{} ms", shard.oldest_lock_ms)
-            },
-            if hot.is_empty() {
-                "-".to_owned()
-            } else {
-                hot.join(", ")
-            },
-        ]
-    })
+
+    Some([
+        shard.shard_id.to_string(),
+        shard.locks.to_string(),
+        oldest_lock,
+        dash_if_empty(hot_users.join(", ")),
+    ])
 }
 
 pub(super) fn node_ids(ids: &[u64]) -> String {

@@ -4,7 +4,9 @@
 use std::process::ExitCode;
 
 use cirrus_client::Client;
-use cirrus_client::v1::{NodeState, NodeStatus, StatusResponse, StatusScope};
+use cirrus_client::v1::{
+    NodeDetails, NodeState, NodeStatus, ShardStatus, StatusResponse, StatusScope,
+};
 use cirrus_proto::feature_level;
 use futures::future::join_all;
 use serde_json::{Value, json};
@@ -17,80 +19,98 @@ use crate::version::VERSION;
 /// A voter that lacks more entries than this would hold up writes if another voter stopped.
 const LAG_ENTRIES_MAX: u64 = 1000;
 
+/// With fewer voters, a shard has no majority while one of them restarts.
+const VOTERS_MIN: usize = 3;
+
 /// The cluster's nodes, with their answers.
-struct Nodes(Vec<(NodeStatus, Option<StatusResponse>)>);
+struct Nodes {
+    nodes: Vec<Node>,
+}
+
+struct Node {
+    /// The node's entry in the cluster's status, with the details from its own answer.
+    status: NodeStatus,
+    /// The node's own view of the cluster; `None` if it does not answer.
+    answer: Option<StatusResponse>,
+}
 
 pub(crate) async fn run(global: &Global, command: UpgradeCommand) -> Outcome {
     let client = global.client().await?;
-    let (object, text, code) = match command {
-        UpgradeCommand::Check => {
-            let nodes = Nodes::ask(&client).await?;
-            let problems = nodes.problems();
-            let way_back = match (
-                nodes.feature_level() < feature_level::MAX,
-                nodes.preserves_downgrade(),
-            ) {
-                (true, true) => {
-                    " Keep --preserve-downgrade at every start, until you run `cirrus upgrade \
-                     finalize`."
-                }
-                (true, false) => {
-                    " Add --preserve-downgrade, or the old version cannot return once the last \
-                     node is upgraded."
-                }
-                (false, _) => "",
-            };
-            let (text, code) = match problems.is_empty() {
-                true => (
-                    format!("You can restart one node with version {VERSION} now.{way_back}"),
-                    ExitCode::SUCCESS,
-                ),
-                false => (
-                    format!("Do not restart a node now:\n- {}", problems.join("\n- ")),
-                    ExitCode::FAILURE,
-                ),
-            };
-            (
-                json!({ "version": VERSION, "problems": problems }),
-                text,
-                code,
-            )
-        }
+    let nodes = Nodes::ask(&client).await?;
+    match command {
+        UpgradeCommand::Check => check(global.output, &nodes),
         UpgradeCommand::Status => {
-            let nodes = Nodes::ask(&client).await?;
-            (nodes.object(), nodes.text(), ExitCode::SUCCESS)
-        }
-        UpgradeCommand::Finalize => {
-            // A node of the previous version would not understand the request.
-            if let Some(step) = Nodes::ask(&client).await?.missing_upgrade() {
-                return Err(CommandError::local(format!(
-                    "the upgrade cannot be finalized yet. {step}"
-                )));
+            match global.output {
+                Format::Json => output::json(&nodes.object())?,
+                Format::Table => output::line(nodes.text())?,
             }
-            let level = client.admin().finalize_upgrade().await?.feature_level;
-            (
-                json!({ "feature_level": level }),
-                format!("The cluster is at feature level {level}."),
-                ExitCode::SUCCESS,
-            )
+            Ok(ExitCode::SUCCESS)
         }
-    };
-    match global.output {
-        Format::Json => output::json(&object)?,
-        Format::Table => output::line(text)?,
+        UpgradeCommand::Finalize => finalize(global.output, &client, &nodes).await,
     }
-    Ok(code)
+}
+
+/// Says whether a node can be restarted with this program now. The exit status is 1 if not.
+fn check(format: Format, nodes: &Nodes) -> Outcome {
+    let problems = nodes.problems();
+    match format {
+        Format::Json => output::json(&json!({ "version": VERSION, "problems": problems }))?,
+        Format::Table if problems.is_empty() => output::line(format!(
+            "You can restart one node with version {VERSION} now.{}",
+            downgrade_advice(nodes)
+        ))?,
+        Format::Table => output::line(format!(
+            "Do not restart a node now:\n- {}",
+            problems.join("\n- ")
+        ))?,
+    }
+
+    Ok(if problems.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
+}
+
+/// Returns the sentence that says how to keep the way back to the old version open. It is empty if
+/// the upgrade does not raise the feature level.
+fn downgrade_advice(nodes: &Nodes) -> &'static str {
+    if nodes.feature_level() >= feature_level::MAX {
+        ""
+    } else if nodes.preserves_downgrade() {
+        " Keep --preserve-downgrade at every start, until you run `cirrus upgrade finalize`."
+    } else {
+        " Add --preserve-downgrade, or the old version cannot return once the last node is \
+         upgraded."
+    }
+}
+
+async fn finalize(format: Format, client: &Client, nodes: &Nodes) -> Outcome {
+    // A node of the previous version would not understand the request.
+    if let Some(step) = nodes.missing_upgrade() {
+        return Err(CommandError::local(format!(
+            "the upgrade cannot be finalized yet. {step}"
+        )));
+    }
+
+    let level = client.admin().finalize_upgrade().await?.feature_level;
+    match format {
+        Format::Json => output::json(&json!({ "feature_level": level }))?,
+        Format::Table => output::line(format!("The cluster is at feature level {level}."))?,
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Returns why this program cannot run in a cluster with this feature level, if it cannot.
 pub(super) fn unsupported_level(level: u32) -> Option<String> {
-    let earlier = feature_level::MAX - 1;
-    let supported = feature_level::MAX;
-    (!(earlier..=supported).contains(&level)).then(|| {
-        format!(
-            "the cluster is at feature level {level}; this version needs {earlier} or {supported}"
-        )
-    })
+    let previous = feature_level::MAX - 1;
+    let newest = feature_level::MAX;
+    if level == previous || level == newest {
+        return None;
+    }
+    Some(format!(
+        "the cluster is at feature level {level}; this version needs {previous} or {newest}"
+    ))
 }
 
 /// Returns what `cirrus upgrade check` has against a restart of this node, as far as waiting can
@@ -103,6 +123,7 @@ pub(super) async fn obstacles_to_stopping(
 }
 
 impl Nodes {
+    /// Asks every node of the cluster for its own status.
     async fn ask(client: &Client) -> Result<Nodes, CommandError> {
         let status = client.admin().status().await?;
         if status.nodes.is_empty() {
@@ -111,28 +132,22 @@ impl Nodes {
                 status.answering_node_id, status.not_ready
             )));
         }
-        let asked = status.nodes.into_iter().map(async |node| {
-            let answer = client
-                .admin()
-                .status_in(&node.address, StatusScope::Node)
-                .await
-                .ok();
-            let answer = answer.filter(|answer| answer.answering_node_id == node.node_id);
-            (
-                NodeStatus {
-                    details: answer.as_ref().map(StatusResponse::own_details),
-                    ..node
-                },
-                answer,
-            )
-        });
-        Ok(Nodes(join_all(asked).await))
+
+        let requests = status.nodes.into_iter().map(|node| Node::ask(client, node));
+        let nodes = join_all(requests).await;
+        Ok(Nodes { nodes })
     }
 
     fn answers(&self) -> impl Iterator<Item = &StatusResponse> {
-        self.0.iter().flat_map(|(_, answer)| answer)
+        self.nodes.iter().filter_map(|node| node.answer.as_ref())
     }
 
+    /// Returns the details of the nodes that answer.
+    fn details(&self) -> impl Iterator<Item = &NodeDetails> {
+        self.nodes.iter().filter_map(Node::details)
+    }
+
+    /// Returns the highest feature level that a node reports; 0 if none answers.
     fn feature_level(&self) -> u32 {
         self.answers()
             .map(|answer| answer.feature_level)
@@ -141,21 +156,22 @@ impl Nodes {
     }
 
     fn preserves_downgrade(&self) -> bool {
-        self.0
-            .iter()
-            .flat_map(|(node, _)| &node.details)
-            .any(|details| details.preserve_downgrade)
+        self.details().any(|details| details.preserve_downgrade)
     }
 
     /// Returns the reasons not to restart a node with this program now.
     fn problems(&self) -> Vec<String> {
-        let mut problems = Vec::from_iter(unsupported_level(self.feature_level()));
+        let mut problems = Vec::new();
+        if let Some(problem) = unsupported_level(self.feature_level()) {
+            problems.push(problem);
+        }
         problems.extend(self.problems_of_nodes(None));
-        let mut led = self
+
+        let mut leaders = self
             .answers()
             .flat_map(|answer| &answer.shards)
             .filter(|shard| shard.role == "leader");
-        if let Some(shard) = led.find(|shard| shard.voters.len() < 3) {
+        if let Some(shard) = leaders.find(|shard| shard.voters.len() < VOTERS_MIN) {
             problems.push(format!(
                 "shard {} has fewer than three voters, and would stop until the node is back",
                 shard.shard_id
@@ -164,134 +180,185 @@ impl Nodes {
         problems
     }
 
-    /// Returns what is wrong with the nodes, except for one that is about to stop.
+    /// Returns what is wrong with the nodes, except for drained ones and one that is about to stop.
     fn problems_of_nodes(&self, stopping_id: Option<u64>) -> Vec<String> {
         let mut problems = Vec::new();
-        let counts = |node: &NodeStatus| {
-            node.state() != NodeState::Drained && Some(node.node_id) != stopping_id
-        };
-        for (node, answer) in self.0.iter().filter(|(node, _)| counts(node)) {
-            let problem = match answer {
-                None => "does not answer".to_owned(),
-                Some(answer) if !answer.not_ready.is_empty() => {
-                    format!("is not ready: {}", answer.not_ready)
-                }
-                Some(_) if node.disk_low => "has a disk that is nearly full".to_owned(),
-                Some(answer) if self.lags(answer) => "is still catching up".to_owned(),
-                Some(answer) => match self.unreached_by(answer) {
-                    Some(other_id) => format!("does not reach node {other_id}"),
-                    None => continue,
-                },
-            };
-            problems.push(format!("node {} {problem}", node.node_id));
+        for node in &self.nodes {
+            let node_id = node.status.node_id;
+            if node.status.state() == NodeState::Drained || Some(node_id) == stopping_id {
+                continue;
+            }
+            if let Some(problem) = self.first_problem_of(node) {
+                problems.push(format!("node {node_id} {problem}"));
+            }
         }
         problems
+    }
+
+    fn first_problem_of(&self, node: &Node) -> Option<String> {
+        let Some(answer) = &node.answer else {
+            return Some("does not answer".to_owned());
+        };
+        if !answer.not_ready.is_empty() {
+            return Some(format!("is not ready: {}", answer.not_ready));
+        }
+        if node.status.disk_low {
+            return Some("has a disk that is nearly full".to_owned());
+        }
+        if self.lags(answer) {
+            return Some("is still catching up".to_owned());
+        }
+        let other_id = self.unreached_by(answer)?;
+        Some(format!("does not reach node {other_id}"))
     }
 
     /// Returns a running node to which the answering one has no link. Without a third node, these
     /// two could not form a majority.
     fn unreached_by(&self, answer: &StatusResponse) -> Option<u64> {
-        let mut running = self.answers().map(|other| other.answering_node_id);
-        running.find(|id| {
-            answer
-                .node(*id)
-                .is_some_and(|node| !node.reachable && node.state() != NodeState::Drained)
-        })
+        for running in self.answers() {
+            let node_id = running.answering_node_id;
+            let Some(node) = answer.node(node_id) else {
+                continue;
+            };
+            if !node.reachable && node.state() != NodeState::Drained {
+                return Some(node_id);
+            }
+        }
+        None
     }
 
+    /// Whether the answering node is far behind in a shard in which it votes.
     fn lags(&self, answer: &StatusResponse) -> bool {
-        let mut voting = answer
+        answer
             .shards
             .iter()
-            .filter(|shard| shard.voters.contains(&answer.answering_node_id));
-        voting.any(|own| {
-            let mut others = self
-                .answers()
-                .filter_map(|other| other.shards.get(own.shard_id as usize));
-            others.any(|other| {
-                other.applied_index.saturating_sub(own.applied_index) > LAG_ENTRIES_MAX
-            })
-        })
+            .filter(|replica| replica.voters.contains(&answer.answering_node_id))
+            .any(|replica| self.lag_entries(replica) > LAG_ENTRIES_MAX)
     }
 
-    /// Names the next node that keeps the feature level from rising.
+    /// Returns how many more entries the shard's most advanced replica has applied than this one.
+    fn lag_entries(&self, replica: &ShardStatus) -> u64 {
+        let highest_applied_index = self
+            .answers()
+            .filter_map(|answer| answer.shards.get(replica.shard_id as usize))
+            .map(|other| other.applied_index)
+            .max()
+            .unwrap_or(0);
+        highest_applied_index.saturating_sub(replica.applied_index)
+    }
+
+    /// Says what to do about the next node that keeps the feature level from rising. A node that
+    /// does not answer comes first, since no other one may be restarted meanwhile.
     fn missing_upgrade(&self) -> Option<String> {
-        let lacking = |(node, _): &(NodeStatus, _)| match &node.details {
-            None => Some((
-                0,
-                format!(
-                    "Node {} does not answer: start it, or an empty node with its id.",
-                    node.node_id
-                ),
-            )),
-            Some(details) if details.feature_level_max < feature_level::MAX => Some((
-                1,
-                format!(
-                    "Run `cirrus upgrade check`, and restart node {} with version {VERSION}.",
-                    node.node_id
-                ),
-            )),
-            Some(_) => None,
-        };
-        self.0
-            .iter()
-            .filter_map(lacking)
-            .min_by_key(|(rank, _)| *rank)
-            .map(|(_, step)| step)
+        if let Some(node) = self.nodes.iter().find(|node| node.details().is_none()) {
+            return Some(format!(
+                "Node {} does not answer: start it, or an empty node with its id.",
+                node.status.node_id
+            ));
+        }
+
+        let outdated = self.nodes.iter().find(|node| node.is_outdated())?;
+        Some(format!(
+            "Run `cirrus upgrade check`, and restart node {} with version {VERSION}.",
+            outdated.status.node_id
+        ))
     }
 
     fn next_step(&self) -> String {
-        let details = || self.0.iter().flat_map(|(node, _)| &node.details);
-        let step = match self.feature_level() >= feature_level::MAX {
-            true if details().any(|details| details.version != VERSION) => {
-                "Not all nodes run this program's version."
-            }
-            true => "The upgrade is complete.",
-            false if self.preserves_downgrade() => {
-                "The old version can still return. To give that up and switch on the new features: \
-                 `cirrus upgrade finalize`."
-            }
-            false => "The level rises within seconds.",
+        if let Some(step) = self.missing_upgrade() {
+            return step;
+        }
+
+        let level_has_risen = self.feature_level() >= feature_level::MAX;
+        let versions_differ = self.details().any(|details| details.version != VERSION);
+        let step = if level_has_risen && versions_differ {
+            "Not all nodes run this program's version."
+        } else if level_has_risen {
+            "The upgrade is complete."
+        } else if self.preserves_downgrade() {
+            "The old version can still return. To give that up and switch on the new features: \
+             `cirrus upgrade finalize`."
+        } else {
+            "The level rises within seconds."
         };
-        self.missing_upgrade().unwrap_or(step.to_owned())
+        step.to_owned()
     }
 
     fn text(&self) -> String {
-        let row = |(node, _): &(NodeStatus, _)| match &node.details {
-            None => vec![node.node_id.to_string(), "unknown".to_owned()],
-            Some(details) => vec![
-                node.node_id.to_string(),
-                details.version.clone(),
-                details.feature_level_max.to_string(),
-                if details.preserve_downgrade {
-                    "yes"
-                } else {
-                    "no"
-                }
-                .to_owned(),
-            ],
-        };
-        let table = output::table_text(
-            output::table(["NODE", "VERSION", "HIGHEST LEVEL", "PRESERVES DOWNGRADE"])
-                .add_rows(self.0.iter().map(row)),
-        );
+        let mut table = output::table(["NODE", "VERSION", "HIGHEST LEVEL", "PRESERVES DOWNGRADE"]);
+        table.add_rows(self.nodes.iter().map(Node::row));
         format!(
-            "{table}\nThe cluster is at feature level {}. {}",
+            "{}\nThe cluster is at feature level {}. {}",
+            output::table_text(&table),
             self.feature_level(),
             self.next_step()
         )
     }
 
     fn object(&self) -> Value {
-        let nodes = self.0.iter().map(|(NodeStatus { node_id, details, .. }, _)| {
-            json!({
-                "node_id": node_id,
-                "version": details.as_ref().map(|details| &details.version),
-                "feature_level_max": details.as_ref().map(|details| details.feature_level_max),
-                "preserve_downgrade": details.as_ref().map(|details| details.preserve_downgrade),
-            })
-        });
-        json!({ "feature_level": self.feature_level(), "next_step": self.next_step(), "nodes": nodes.collect::<Value>() })
+        let nodes: Value = self.nodes.iter().map(Node::object).collect();
+        json!({
+            "feature_level": self.feature_level(),
+            "next_step": self.next_step(),
+            "nodes": nodes,
+        })
+    }
+}
+
+impl Node {
+    async fn ask(client: &Client, mut status: NodeStatus) -> Node {
+        let response = client
+            .admin()
+            .status_in(&status.address, StatusScope::Node)
+            .await;
+        // Another node may have taken the address, and its answer says nothing about this one.
+        let answer = match response {
+            Ok(answer) if answer.answering_node_id == status.node_id => Some(answer),
+            _ => None,
+        };
+
+        status.details = answer.as_ref().map(StatusResponse::own_details);
+        Node { status, answer }
+    }
+
+    /// Returns `None` if the node does not answer.
+    fn details(&self) -> Option<&NodeDetails> {
+        self.status.details.as_ref()
+    }
+
+    /// Whether the node is known to run a program that lacks the newest feature level.
+    fn is_outdated(&self) -> bool {
+        self.details()
+            .is_some_and(|details| details.feature_level_max < feature_level::MAX)
+    }
+
+    fn row(&self) -> Vec<String> {
+        let node_id = self.status.node_id.to_string();
+        let Some(details) = self.details() else {
+            return vec![node_id, "unknown".to_owned()];
+        };
+
+        let preserves_downgrade = if details.preserve_downgrade {
+            "yes"
+        } else {
+            "no"
+        };
+        vec![
+            node_id,
+            details.version.clone(),
+            details.feature_level_max.to_string(),
+            preserves_downgrade.to_owned(),
+        ]
+    }
+
+    fn object(&self) -> Value {
+        let details = self.details();
+        json!({
+            "node_id": self.status.node_id,
+            "version": details.map(|details| &details.version),
+            "feature_level_max": details.map(|details| details.feature_level_max),
+            "preserve_downgrade": details.map(|details| details.preserve_downgrade),
+        })
     }
 }
 
@@ -314,7 +381,13 @@ mod tests {
             nodes: (1..=3).map(|id| node(from, id)).collect(),
             ..Default::default()
         };
-        let nodes = Nodes((1..=3).map(|id| (node(1, id), Some(answer(id)))).collect());
+        let asked = |id| Node {
+            status: node(1, id),
+            answer: Some(answer(id)),
+        };
+        let nodes = Nodes {
+            nodes: (1..=3).map(asked).collect(),
+        };
         assert_eq!(nodes.problems(), ["node 2 does not reach node 3"]);
     }
 }

@@ -62,17 +62,27 @@ const EXAMPLES: &str = include_str!("examples.txt");
 /// The commands whose examples are the first that a newcomer sees.
 const FIRST_STEPS: [&str; 3] = ["dev", "put", "get"];
 
+/// Maximum number of a command's subcommands of which its help shows an example.
+const SUBCOMMAND_EXAMPLES_MAX: usize = 3;
+
 /// Parses the process's arguments, or prints the help or an error and exits.
 pub(crate) fn parse() -> Cli {
+    let error = match Cli::try_parse() {
+        Ok(cli) => return cli,
+        Err(error) => error,
+    };
+    let shows_help = matches!(
+        error.kind(),
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
+    );
+    if !shows_help {
+        error.exit();
+    }
+
     // The groups and examples are only added when they are shown, so that other commands start
-    // faster.
-    Cli::try_parse().unwrap_or_else(|error| match error.kind() {
-        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            Cli::from_arg_matches(&with_groups(with_examples()).get_matches())
-                .unwrap_or_else(|error| error.exit())
-        }
-        _ => error.exit(),
-    })
+    // faster. Parsing the arguments again prints the help, now with them.
+    let matches = with_groups(with_examples()).get_matches();
+    Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
 /// Returns the definition of the command line, with examples below each command.
@@ -80,91 +90,114 @@ pub(crate) fn with_examples() -> Command {
     add_examples(Cli::command(), &EXAMPLES.lines().collect::<Vec<_>>(), 0)
 }
 
-/// Gives a command its own examples, and one for each of its first subcommands. `depth` is the
-/// number of words in its name.
+/// Adds examples to the help of a command, and of all commands below it. `examples` are those that
+/// begin with its name, and `depth` is the number of words in that name.
 fn add_examples(mut command: Command, examples: &[&str], depth: usize) -> Command {
-    let names: Vec<String> = command
+    let subcommands: Vec<String> = command
         .get_subcommands()
-        .map(|child| child.get_name().to_owned())
+        .map(|subcommand| subcommand.get_name().to_owned())
         .collect();
-    let of = |name: &str| -> Vec<&str> {
-        examples
-            .iter()
-            .copied()
-            .filter(|example| example.split(' ').nth(depth) == Some(name))
-            .collect()
+    for name in &subcommands {
+        let its_examples = examples_of(name, examples, depth);
+        command = command.mut_subcommand(name, |subcommand| {
+            add_examples(subcommand, &its_examples, depth + 1)
+        });
+    }
+
+    let shown = if depth == 0 {
+        first_steps(examples)
+    } else {
+        choose_examples(examples, &subcommands, depth)
     };
-    let mut shown = Vec::new();
-    let mut children = Vec::new();
-    for example in examples {
-        match example
-            .split(' ')
-            .nth(depth)
-            .filter(|word| names.iter().any(|name| name == word))
-        {
-            None => shown.push(*example),
-            Some(child) if children.len() < 3 && !children.contains(&child) => {
-                children.push(child);
-                shown.push(*example);
-            }
-            Some(_) => {}
-        }
-    }
-    if depth == 0 {
-        shown = FIRST_STEPS
-            .iter()
-            .filter_map(|name| of(name).first().copied())
-            .collect();
-    }
-    for name in &names {
-        command = command.mut_subcommand(name, |child| add_examples(child, &of(name), depth + 1));
-    }
     if shown.is_empty() {
         return command;
     }
-    let earlier = command
-        .get_after_help()
-        .map(|text| format!("{text}\n\n"))
-        .unwrap_or_default();
-    let lines: String = shown
+
+    let mut after_help = match command.get_after_help() {
+        Some(text) => format!("{text}\n\n"),
+        None => String::new(),
+    };
+    after_help += &heading("Examples");
+    for example in shown {
+        after_help += &format!("\n  cirrus {example}");
+    }
+    command.after_help(after_help)
+}
+
+/// Returns the examples that have `name` as their word at index `depth`.
+fn examples_of<'e>(name: &str, examples: &[&'e str], depth: usize) -> Vec<&'e str> {
+    examples
         .iter()
-        .flat_map(|example| ["\n  cirrus ", *example])
-        .collect();
-    command.after_help(format!("{earlier}{}{lines}", heading("Examples")))
+        .copied()
+        .filter(|example| example.split(' ').nth(depth) == Some(name))
+        .collect()
+}
+
+/// Returns the examples for `cirrus --help` itself.
+fn first_steps<'e>(examples: &[&'e str]) -> Vec<&'e str> {
+    FIRST_STEPS
+        .iter()
+        .filter_map(|name| examples_of(name, examples, 0).first().copied())
+        .collect()
+}
+
+/// Returns all examples of a command itself, and one for each of its first subcommands. `depth` is
+/// the number of words in its name.
+fn choose_examples<'e>(examples: &[&'e str], subcommands: &[String], depth: usize) -> Vec<&'e str> {
+    let mut chosen = Vec::new();
+    let mut covered_subcommands = Vec::new();
+    for &example in examples {
+        let next_word = example.split(' ').nth(depth).unwrap_or_default();
+        let is_of_subcommand = subcommands.iter().any(|name| name == next_word);
+        if is_of_subcommand {
+            let has_enough = covered_subcommands.len() >= SUBCOMMAND_EXAMPLES_MAX;
+            if has_enough || covered_subcommands.contains(&next_word) {
+                continue;
+            }
+            covered_subcommands.push(next_word);
+        }
+        chosen.push(example);
+    }
+    chosen
 }
 
 /// Replaces the flat list of commands. Clap has no groups of commands, so it lays each group out as
 /// a list of its own.
 fn with_groups(command: Command) -> Command {
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
+    for (title, names) in GROUPS {
+        template += &format!("{}\n{}\n\n", heading(title), render_group(&command, names));
+    }
+    template += &heading("Global options");
+    template += "\n{options}{after-help}\n\n";
+    template += "`cirrus COMMAND --help` explains a command, with examples.";
+    command.help_template(template)
+}
+
+/// Lays out the subcommands with these names as a list, with their descriptions.
+fn render_group(command: &Command, names: &[&'static str]) -> String {
+    let mut group = Command::new("group")
+        .disable_help_subcommand(true)
+        .help_template("{subcommands}");
+    for &name in names {
+        if let Some(about) = command.find_subcommand(name).and_then(Command::get_about) {
+            group = group.subcommand(Command::new(name).about(about.clone()));
+        }
+    }
+
+    // An entry without a text and with the longest name aligns all groups alike. Its line is
+    // removed again.
     let width = command
         .get_subcommands()
-        .map(|child| child.get_name().len())
+        .map(|subcommand| subcommand.get_name().len())
         .max()
         .unwrap_or(0);
-    for (title, names) in GROUPS {
-        let entries = names
-            .iter()
-            .filter_map(|name| Some((*name, command.find_subcommand(name)?.get_about()?)));
-        // An entry without a text and with the longest name aligns all groups alike. Its line is
-        // removed again.
-        let ruler = &"________________________________"[..width];
-        let list = Command::new("group")
-            .disable_help_subcommand(true)
-            .help_template("{subcommands}")
-            .subcommands(entries.map(|(name, about)| Command::new(name).about(about.clone())))
-            .subcommand(Command::new(ruler))
-            .render_help()
-            .ansi()
-            .to_string();
-        let lines: Vec<&str> = list.lines().filter(|line| !line.contains(ruler)).collect();
-        template += &format!("{}\n{}\n\n", heading(title), lines.join("\n"));
-    }
-    template += &format!(
-        "{}\n{{options}}{{after-help}}\n\n",
-        heading("Global options")
-    );
-    command.help_template(template + "`cirrus COMMAND --help` explains a command, with examples.")
+    let ruler = &"________________________________"[..width];
+    group = group.subcommand(Command::new(ruler));
+
+    let list = group.render_help().ansi().to_string();
+    let lines: Vec<&str> = list.lines().filter(|line| !line.contains(ruler)).collect();
+    lines.join("\n")
 }
 
 fn heading(title: &str) -> String {

@@ -1,6 +1,7 @@
 //! Formats test reports for programs.
 
-use cirrus_lua_tools::testing::{TestCall, TestFailure, TestReport};
+use cirrus_lua::Step;
+use cirrus_lua_tools::testing::{Frame, TestCall, TestFailure, TestReport, TestWrite};
 use serde_json::{Map, Value, json};
 
 use super::text::source_line;
@@ -40,11 +41,7 @@ fn test(file: &FileReport, test: &TestReport) -> Value {
 }
 
 fn failure(file: &FileReport, failure: &TestFailure) -> Value {
-    let stack: Vec<Value> = failure
-        .stack
-        .iter()
-        .map(|frame| json!({ "source": frame.source, "line": frame.line, "function": frame.function }))
-        .collect();
+    let stack: Vec<Value> = failure.stack.iter().map(frame).collect();
     json!({
         "message": failure.message,
         "line": failure.line,
@@ -56,36 +53,22 @@ fn failure(file: &FileReport, failure: &TestFailure) -> Value {
     })
 }
 
+fn frame(frame: &Frame) -> Value {
+    json!({ "source": frame.source, "line": frame.line, "function": frame.function })
+}
+
 fn call(call: &TestCall) -> Value {
-    let error = call.outcome.as_ref().err().map(|failure| {
-        json!({ "reason": failure.reason.as_str(), "message": failure.message, "metadata": failure.metadata })
-    });
-    let steps = call.steps.iter().map(|step| {
-        let mut object = Map::new();
-        object.insert("operation".to_owned(), Value::from(step.operation.as_str()));
-        insert_bytes(&mut object, "key", &step.key);
-        object.insert("at_us".to_owned(), Value::from(step.at.as_micros() as u64));
-        object.insert(
-            "took_us".to_owned(),
-            Value::from(step.took.as_micros() as u64),
-        );
-        object.insert("text".to_owned(), Value::from(step.text.as_str()));
-        Value::from(object)
-    });
-    let steps: Vec<Value> = steps.collect();
-    let effects = call.writes.iter().map(|write| {
-        let mut object = Map::new();
-        insert_bytes(&mut object, "key", &write.key);
-        object.insert("deleted".to_owned(), Value::from(write.value.is_none()));
-        insert_bytes(
-            &mut object,
-            "value",
-            write.value.as_deref().unwrap_or_default(),
-        );
-        object.insert("expires_at_ms".to_owned(), Value::from(write.expires_at_ms));
-        Value::from(object)
-    });
-    let effects: Vec<Value> = effects.collect();
+    let error = match &call.outcome {
+        Ok(_) => Value::Null,
+        Err(failure) => json!({
+            "reason": failure.reason.as_str(),
+            "message": failure.message,
+            "metadata": failure.metadata,
+        }),
+    };
+    let steps: Vec<Value> = call.steps.iter().map(step).collect();
+    let effects: Vec<Value> = call.writes.iter().map(effect).collect();
+
     json!({
         "procedure": call.procedure,
         "arguments": call.arguments,
@@ -94,4 +77,28 @@ fn call(call: &TestCall) -> Value {
         "steps": steps,
         "effects": effects,
     })
+}
+
+fn step(step: &Step) -> Value {
+    let at_us = step.at.as_micros() as u64;
+    let took_us = step.took.as_micros() as u64;
+
+    let mut object = Map::new();
+    object.insert("operation".to_owned(), Value::from(step.operation.as_str()));
+    insert_bytes(&mut object, "key", &step.key);
+    object.insert("at_us".to_owned(), Value::from(at_us));
+    object.insert("took_us".to_owned(), Value::from(took_us));
+    object.insert("text".to_owned(), Value::from(step.text.as_str()));
+    Value::from(object)
+}
+
+fn effect(write: &TestWrite) -> Value {
+    let value = write.value.as_deref().unwrap_or_default();
+
+    let mut object = Map::new();
+    insert_bytes(&mut object, "key", &write.key);
+    object.insert("deleted".to_owned(), Value::from(write.value.is_none()));
+    insert_bytes(&mut object, "value", value);
+    object.insert("expires_at_ms".to_owned(), Value::from(write.expires_at_ms));
+    Value::from(object)
 }

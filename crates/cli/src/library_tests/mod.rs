@@ -55,78 +55,97 @@ pub(crate) enum Progress {
     None,
 }
 
-/// Runs test files. `sources` returns the libraries for each file. `say` prints the progress.
+/// Runs test files. `sources` returns the libraries for each file. `print` prints the progress.
 pub(crate) fn run<'s>(
     files: &[PathBuf],
     sources: impl Fn(&Path) -> &'s dyn LibrarySources,
     options: TestOptions<'_>,
-    say: &mut dyn FnMut(String) -> std::io::Result<()>,
+    print: &mut dyn FnMut(String) -> std::io::Result<()>,
 ) -> Result<TestRun, CommandError> {
     let began = Instant::now();
-    let mut run = TestRun {
+    let mut reports = Vec::new();
+    for path in files {
+        reports.push(run_file(path, sources(path), options, print)?);
+    }
+
+    Ok(TestRun {
         seed: options.seed,
-        files: Vec::new(),
+        files: reports,
+        took: began.elapsed(),
+    })
+}
+
+fn run_file(
+    path: &Path,
+    libraries: &dyn LibrarySources,
+    options: TestOptions<'_>,
+    print: &mut dyn FnMut(String) -> std::io::Result<()>,
+) -> Result<FileReport, CommandError> {
+    let source = std::fs::read(path).map_err(|error| CommandError::local(at(path, error)))?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let test_file = TestFile {
+        name: &name,
+        source: &source,
+    };
+    let settings = settings(path, options.seed)?;
+    let linker = Linker::new(libraries, &settings.limits);
+
+    let mut report = FileReport {
+        path: path.to_owned(),
+        source: String::from_utf8_lossy(&source).into_owned(),
+        tests: Vec::new(),
+        failure: None,
         took: Duration::ZERO,
     };
-    for path in files {
-        let source = std::fs::read(path).map_err(|error| CommandError::local(at(path, error)))?;
-        let name = path
-            .file_name()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned();
-        let schemas = schema_directory::beside(path)?;
-        let make_databases: MakeDatabases =
-            Arc::new(move || databases_in_memory(Arc::clone(&schemas)));
-        let settings = TestSettings {
-            seed: options.seed,
-            databases: Some(make_databases),
-            ..TestSettings::default()
-        };
-        let linker = Linker::new(sources(path), &settings.limits);
-        let mut file = FileReport {
-            path: path.clone(),
-            source: String::from_utf8_lossy(&source).into_owned(),
-            tests: Vec::new(),
-            failure: None,
-            took: Duration::ZERO,
-        };
-        let file_began = Instant::now();
-        let mut told = Ok(());
-        let ran = run_tests(
-            TestFile {
-                name: &name,
-                source: &source,
-            },
-            &linker,
-            &settings,
-            &|test| test.contains(options.filter),
-            &mut |report| {
-                let title = (file.tests.is_empty() && options.progress == Progress::Every)
-                    .then(|| path.display().to_string());
-                for text in title
-                    .into_iter()
-                    .chain(text::progress(&file, &report, options))
-                {
-                    if told.is_ok() {
-                        told = say(text);
-                    }
-                }
-                file.tests.push(report);
-            },
-        );
-        told?;
-        if let Err(failure) = ran {
-            if options.progress != Progress::None {
-                say(text::file_failure(&file, &failure, options.coloured))?;
-            }
-            file.failure = Some(failure);
+    let began = Instant::now();
+
+    // The callback cannot fail, so the first error in printing waits until the tests have ended.
+    let mut printed = Ok(());
+    let is_wanted = |test_name: &str| test_name.contains(options.filter);
+    let outcome = run_tests(test_file, &linker, &settings, &is_wanted, &mut |test| {
+        if printed.is_ok() {
+            printed = print_progress(&report, &test, options, print);
         }
-        file.took = file_began.elapsed();
-        run.files.push(file);
+        report.tests.push(test);
+    });
+    printed?;
+
+    if let Err(failure) = outcome {
+        if options.progress != Progress::None {
+            print(text::file_failure(&report, &failure, options.coloured))?;
+        }
+        report.failure = Some(failure);
     }
-    run.took = began.elapsed();
-    Ok(run)
+    report.took = began.elapsed();
+    Ok(report)
+}
+
+/// Returns the settings for a test file. Its databases have the schemas that lie beside it.
+fn settings(test_file: &Path, seed: u64) -> Result<TestSettings, CommandError> {
+    let schemas = schema_directory::beside(test_file)?;
+    let make_databases: MakeDatabases = Arc::new(move || databases_in_memory(Arc::clone(&schemas)));
+    Ok(TestSettings {
+        seed,
+        databases: Some(make_databases),
+        ..TestSettings::default()
+    })
+}
+
+/// Prints the outcome of a test that has just ended, and is not in `file` yet.
+fn print_progress(
+    file: &FileReport,
+    test: &TestReport,
+    options: TestOptions<'_>,
+    print: &mut dyn FnMut(String) -> std::io::Result<()>,
+) -> std::io::Result<()> {
+    let is_first_test = file.tests.is_empty();
+    if is_first_test && options.progress == Progress::Every {
+        print(file.path.display().to_string())?;
+    }
+    if let Some(text) = text::progress(file, test, options) {
+        print(text)?;
+    }
+    Ok(())
 }
 
 impl TestRun {
@@ -136,12 +155,9 @@ impl TestRun {
 
     /// Returns the number of tests that failed and files that could not be run.
     pub(crate) fn failed(&self) -> usize {
-        let files = self
-            .files
-            .iter()
-            .filter(|file| file.failure.is_some())
-            .count();
-        self.tests().filter(|test| test.failure.is_some()).count() + files
+        let failed_tests = self.tests().filter(|test| test.failure.is_some());
+        let failed_files = self.files.iter().filter(|file| file.failure.is_some());
+        failed_tests.count() + failed_files.count()
     }
 
     fn tests(&self) -> impl Iterator<Item = &TestReport> {

@@ -3,7 +3,8 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use cirrus_lua_tools::testing::{TestCall, TestFailure, TestReport};
+use cirrus_lua::Step;
+use cirrus_lua_tools::testing::{TestCall, TestFailure, TestReport, TestWrite};
 
 use super::{FileReport, Progress, TestOptions, TestRun};
 use crate::output::{self, cell};
@@ -29,37 +30,33 @@ pub(super) fn progress(
     test: &TestReport,
     options: TestOptions<'_>,
 ) -> Option<String> {
-    let TestOptions {
-        progress,
-        coloured,
-        show_output,
-        ..
-    } = options;
-    if progress == Progress::None || (progress == Progress::FailuresOnly && test.failure.is_none())
-    {
+    let is_shown = match options.progress {
+        Progress::Every => true,
+        Progress::FailuresOnly => test.failure.is_some(),
+        Progress::None => false,
+    };
+    if !is_shown {
         return None;
     }
-    let took = painted(&milliseconds(test.took), FAINT, coloured);
-    Some(match &test.failure {
-        None => {
-            let ok = painted("ok", GREEN, coloured);
-            let mut text = format!("  {ok}    {}  {took}", test.name);
-            if show_output {
-                push_output(&mut text, test);
-            }
-            text
-        }
-        Some(failure) => {
-            let failed = painted("FAIL", RED, coloured);
-            let mut text = format!("  {failed}  {}  {took}", test.name);
-            push_failure(&mut text, file, failure);
-            if let Some(call) = &test.last_call {
-                push_call(&mut text, call);
-            }
+
+    let took = painted(&milliseconds(test.took), FAINT, options.coloured);
+    let Some(failure) = &test.failure else {
+        let ok = painted("ok", GREEN, options.coloured);
+        let mut text = format!("  {ok}    {}  {took}", test.name);
+        if options.show_output {
             push_output(&mut text, test);
-            text
         }
-    })
+        return Some(text);
+    };
+
+    let failed = painted("FAIL", RED, options.coloured);
+    let mut text = format!("  {failed}  {}  {took}", test.name);
+    push_failure(&mut text, file, failure);
+    if let Some(call) = &test.last_call {
+        push_call(&mut text, call);
+    }
+    push_output(&mut text, test);
+    Some(text)
 }
 
 pub(super) fn file_failure(file: &FileReport, failure: &TestFailure, coloured: bool) -> String {
@@ -88,25 +85,20 @@ fn push_failure(text: &mut String, file: &FileReport, failure: &TestFailure) {
     if let Some(line) = source_line(file, failure) {
         push!(text, "    {line}");
     }
+
     if let (Some(expected), Some(actual)) = (&failure.expected, &failure.actual) {
-        push!(
-            text,
-            "  expected  {}",
-            expected.replace('\n', "\n            ")
-        );
-        push!(
-            text,
-            "  actual    {}",
-            actual.replace('\n', "\n            ")
-        );
+        // A value's further lines begin below its first one.
+        let aligned = |value: &str| value.replace('\n', "\n            ");
+        push!(text, "  expected  {}", aligned(expected));
+        push!(text, "  actual    {}", aligned(actual));
     }
-    let name = file.path.file_name().unwrap_or_default().to_string_lossy();
-    let is_shown = |line: Option<u32>, source: &str| line == failure.line && source == name;
-    for frame in failure
-        .stack
-        .iter()
-        .filter(|frame| !is_shown(Some(frame.line), &frame.source))
-    {
+
+    let file_name = file.path.file_name().unwrap_or_default().to_string_lossy();
+    for frame in &failure.stack {
+        let is_shown_above = Some(frame.line) == failure.line && frame.source == file_name;
+        if is_shown_above {
+            continue;
+        }
         match &frame.function {
             Some(function) => push!(text, "  at {}:{} in {function}", frame.source, frame.line),
             None => push!(text, "  at {}:{}", frame.source, frame.line),
@@ -116,12 +108,10 @@ fn push_failure(text: &mut String, file: &FileReport, failure: &TestFailure) {
 
 /// Returns the source line at which the test failed.
 pub(super) fn source_line<'f>(file: &'f FileReport, failure: &TestFailure) -> Option<&'f str> {
-    let line = file
-        .source
-        .lines()
-        .nth(failure.line?.checked_sub(1)? as usize)?
-        .trim();
-    Some(line).filter(|line| !line.is_empty())
+    // Lines are counted from 1.
+    let index = failure.line?.checked_sub(1)?;
+    let line = file.source.lines().nth(index as usize)?.trim();
+    if line.is_empty() { None } else { Some(line) }
 }
 
 fn push_call(text: &mut String, call: &TestCall) {
@@ -131,40 +121,46 @@ fn push_call(text: &mut String, call: &TestCall) {
         Ok(result) => push!(text, "the last call, {name}, returned {result}"),
         Err(failure) => push!(text, "the last call, {name}, failed: {failure}"),
     }
+
     if !call.steps.is_empty() {
-        let mut table = output::table(["  AT US", "TOOK US", "OPERATION", "KEY", "TEXT"]);
-        for step in call.steps.iter().take(STEPS_SHOWN) {
-            let at = format!("  {}", step.at.as_micros());
-            let took = step.took.as_micros().to_string();
-            table.add_row([
-                at,
-                took,
-                step.operation.clone(),
-                cell(&step.key),
-                cell(step.text.as_bytes()),
-            ]);
-        }
-        push!(text, "{}", output::table_text(&table));
-        if call.steps.len() > STEPS_SHOWN {
-            push!(text, "  … and {} more", call.steps.len() - STEPS_SHOWN);
-        }
+        push_steps(text, &call.steps);
     }
     for write in &call.writes {
-        let key = cell(&write.key);
-        match &write.value {
-            None => push!(text, "  removed {key}"),
-            Some(value) if write.expires_at_ms == 0 => {
-                push!(text, "  wrote {key} = {}", cell(value))
-            }
-            Some(value) => {
-                push!(
-                    text,
-                    "  wrote {key} = {}, expires {}",
-                    cell(value),
-                    output::time(write.expires_at_ms)
-                );
-            }
-        }
+        push_write(text, write);
+    }
+}
+
+fn push_steps(text: &mut String, steps: &[Step]) {
+    let mut table = output::table(["  AT US", "TOOK US", "OPERATION", "KEY", "TEXT"]);
+    for step in steps.iter().take(STEPS_SHOWN) {
+        table.add_row([
+            format!("  {}", step.at.as_micros()),
+            step.took.as_micros().to_string(),
+            step.operation.clone(),
+            cell(&step.key),
+            cell(step.text.as_bytes()),
+        ]);
+    }
+
+    push!(text, "{}", output::table_text(&table));
+    if steps.len() > STEPS_SHOWN {
+        push!(text, "  … and {} more", steps.len() - STEPS_SHOWN);
+    }
+}
+
+fn push_write(text: &mut String, write: &TestWrite) {
+    let key = cell(&write.key);
+    let Some(value) = &write.value else {
+        push!(text, "  removed {key}");
+        return;
+    };
+
+    let never_expires = write.expires_at_ms == 0;
+    if never_expires {
+        push!(text, "  wrote {key} = {}", cell(value));
+    } else {
+        let expires = output::time(write.expires_at_ms);
+        push!(text, "  wrote {key} = {}, expires {expires}", cell(value));
     }
 }
 
@@ -180,35 +176,33 @@ fn push_output(text: &mut String, test: &TestReport) {
 
 pub(super) fn summary(run: &TestRun, coloured: bool) -> String {
     let mut table = output::table(["FILE", "PASSED", "FAILED", "MS"]);
-    for file in run
-        .files
-        .iter()
-        .filter(|file| !file.tests.is_empty() || file.failure.is_some())
-    {
-        let failed = file
-            .tests
-            .iter()
-            .filter(|test| test.failure.is_some())
-            .count();
-        let passed = file.tests.len() - failed;
-        let failed = if file.failure.is_some() {
-            "cannot run".to_owned()
-        } else {
-            failed.to_string()
-        };
-        table.add_row([
-            file.path.display().to_string(),
-            passed.to_string(),
-            failed,
-            file.took.as_millis().to_string(),
-        ]);
+    for file in &run.files {
+        if !file.tests.is_empty() || file.failure.is_some() {
+            table.add_row(summary_row(file));
+        }
     }
+
     let colour = if run.failed() == 0 { GREEN } else { RED };
-    format!(
-        "\n{}\n{}",
-        output::table_text(&table),
-        painted(&run.total(), colour, coloured)
-    )
+    let total = painted(&run.total(), colour, coloured);
+    format!("\n{}\n{total}", output::table_text(&table))
+}
+
+fn summary_row(file: &FileReport) -> [String; 4] {
+    let failed_tests = file.tests.iter().filter(|test| test.failure.is_some());
+    let failed = failed_tests.count();
+    let passed = file.tests.len() - failed;
+    let failed_cell = if file.failure.is_some() {
+        "cannot run".to_owned()
+    } else {
+        failed.to_string()
+    };
+
+    [
+        file.path.display().to_string(),
+        passed.to_string(),
+        failed_cell,
+        file.took.as_millis().to_string(),
+    ]
 }
 
 fn milliseconds(duration: Duration) -> String {

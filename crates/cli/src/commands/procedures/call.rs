@@ -8,13 +8,14 @@ use cirrus_client::json::{from_json, to_json};
 use cirrus_client::v1::lua_value::Kind;
 use cirrus_client::v1::{
     self, CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, LuaValue,
-    ReadConsistency, SqlDatabase, Timer, TimerId,
+    ReadConsistency, Timer, TimerId,
 };
 use cirrus_client::{ClientError, Failure, Reason};
 use cirrus_proto::counted;
 use comfy_table::Table;
 use serde_json::{Map, Value, json};
 
+use super::timers;
 use crate::arguments::{CallArguments, Format, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::json_arguments;
@@ -23,46 +24,55 @@ use crate::output::{self, argument_bytes, cell, insert_bytes};
 /// Calls a procedure. With text output, only the result goes to standard output; the details of a
 /// dry run or trace go to standard error.
 pub(super) async fn run(global: &Global, arguments: CallArguments) -> Outcome {
-    let dry_run = arguments.dry_run;
-    let traced = arguments.trace;
-    let answer = global
-        .client()
-        .await?
+    let wants_steps = arguments.dry_run || arguments.trace;
+    let is_traced = arguments.trace;
+    let client = global.client().await?;
+    let request = request(arguments)?;
+    let answer = client
         .raw()
-        .send(request(arguments)?)
+        .send(request)
         .await
-        .map_err(explained)?;
+        .map_err(with_text_result_hint)?;
+
+    // A traced call has its failure in the response, so that its steps can be shown, too.
     if let Some(failure) = &answer.failure {
-        let error = CommandError::from(explained(Failure::from(failure.clone()).into()));
-        return Err(match global.output {
-            Format::Json => error.beside(details(&answer, traced)),
-            Format::Table => {
-                explain(&answer);
-                error
-            }
-        });
+        let error = call_error(failure);
+        if global.output == Format::Json {
+            return Err(error.beside(details(&answer, is_traced)));
+        }
+        explain(&answer);
+        return Err(error);
     }
-    let failure = answer
+
+    let dry_run_failure = answer
         .dry_run
         .as_ref()
-        .and_then(|dry_run| dry_run.failure.clone());
-    match global.output {
-        Format::Json => output::json(&object(&answer, dry_run || traced))?,
-        Format::Table => {
-            if failure.is_none() {
-                print(&answer)?;
-            }
-            if dry_run || traced {
-                explain(&answer);
-            }
-        }
-    }
-    match failure {
-        None => Ok(ExitCode::SUCCESS),
+        .and_then(|dry_run| dry_run.failure.as_ref());
+    if global.output == Format::Json {
+        output::json(&object(&answer, wants_steps))?;
         // The JSON object already contains the failure.
-        Some(_) if global.output == Format::Json => Ok(ExitCode::FAILURE),
-        Some(failure) => Err(explained(Failure::from(failure).into()).into()),
+        return Ok(match dry_run_failure {
+            Some(_) => ExitCode::FAILURE,
+            None => ExitCode::SUCCESS,
+        });
     }
+
+    if dry_run_failure.is_none() {
+        print(&answer)?;
+    }
+    if wants_steps {
+        explain(&answer);
+    }
+    match dry_run_failure {
+        Some(failure) => Err(call_error(failure)),
+        None => Ok(ExitCode::SUCCESS),
+    }
+}
+
+/// Converts a failure that is part of a response.
+fn call_error(failure: &v1::Failure) -> CommandError {
+    let error = ClientError::from(Failure::from(failure.clone()));
+    with_text_result_hint(error).into()
 }
 
 /// Prints a string as it is, and any other result as JSON.
@@ -77,14 +87,11 @@ fn print(answer: &CallResponse) -> io::Result<()> {
 }
 
 /// If the call failed only because of `--text-result`, explains this in the error's message.
-fn explained(mut error: ClientError) -> ClientError {
-    let returned = match &error.failure {
-        Some(failure) if failure.reason == Reason::ProcedureReturnedNothing => {
-            failure.metadata.get("returned")
-        }
-        _ => None,
-    };
-    if let Some(returned) = returned {
+fn with_text_result_hint(mut error: ClientError) -> ClientError {
+    if let Some(failure) = &error.failure
+        && failure.reason == Reason::ProcedureReturnedNothing
+        && let Some(returned) = failure.metadata.get("returned")
+    {
         error.message = format!(
             "the procedure returned {returned}; with --text-result that counts as a failure, and \
              nothing was written"
@@ -94,167 +101,148 @@ fn explained(mut error: ClientError) -> ClientError {
 }
 
 fn request(arguments: CallArguments) -> Result<CallRequest, CommandError> {
-    let CallArguments {
-        procedure,
-        keys,
-        json,
-        text_result,
-        consistency,
-        dry_run,
-        trace,
-        args,
-    } = arguments;
-    let mut keys = keys.into_iter().map(argument_bytes);
-    let key = keys.next().unwrap_or_default();
-    let args = args.into_iter().map(argument_bytes);
+    let mut keys = arguments.keys.into_iter().map(argument_bytes);
+    let first_key = keys.next().unwrap_or_default();
+    let consistency = arguments
+        .consistency
+        .map_or(ReadConsistency::Unspecified, ReadConsistency::from);
     let mut request = CallRequest {
-        procedure,
-        key,
+        procedure: arguments.procedure,
+        key: first_key,
         more_keys: keys.collect(),
-        typed_result: !text_result,
-        consistency: consistency
-            .map_or(ReadConsistency::Unspecified, ReadConsistency::from)
-            .into(),
-        dry_run,
-        trace,
-        failure_in_response: trace,
+        typed_result: !arguments.text_result,
+        consistency: consistency.into(),
+        dry_run: arguments.dry_run,
+        trace: arguments.trace,
+        // An error would not carry the steps of a call that fails.
+        failure_in_response: arguments.trace,
         ..Default::default()
     };
-    match json {
-        true => request.values = typed(args)?,
-        false => request.args = args.collect(),
+
+    let call_arguments = arguments.args.into_iter().map(argument_bytes);
+    if arguments.json {
+        request.values = typed(call_arguments)?;
+    } else {
+        request.args = call_arguments.collect();
     }
     Ok(request)
 }
 
 /// Parses each argument as JSON. An argument that is not JSON is used as a string.
-pub(super) fn typed(args: impl Iterator<Item = Bytes>) -> Result<Vec<LuaValue>, CommandError> {
-    let typed = args.enumerate().map(|(index, text)| {
-        let value = match json_arguments::parse(&text) {
-            Ok(Some(value)) => from_json(&value),
-            Ok(None) => Ok(text.into()),
-            Err(problem) => Err(problem),
+pub(super) fn typed(arguments: impl Iterator<Item = Bytes>) -> Result<Vec<LuaValue>, CommandError> {
+    let mut values = Vec::new();
+    for (index, argument) in arguments.enumerate() {
+        let invalid =
+            |problem: String| CommandError::local(format!("argument {}: {problem}", index + 1));
+        let value = match json_arguments::parse(&argument).map_err(invalid)? {
+            Some(json) => from_json(&json).map_err(invalid)?,
+            None => LuaValue::from(argument),
         };
-        value.map_err(|problem| CommandError::local(format!("argument {}: {problem}", index + 1)))
-    });
-    typed.collect()
+        values.push(value);
+    }
+    Ok(values)
 }
 
+/// Prints a call's steps, a dry run's effects, and the resources used, to standard error.
 fn explain(answer: &CallResponse) {
     if !answer.steps.is_empty() {
-        output::explain(output::table_text(&steps(&answer.steps)));
+        output::explain(output::table_text(&steps_table(&answer.steps)));
     }
-    match &answer.dry_run {
-        Some(dry_run) if *dry_run == DryRun::default() => {
+
+    if let Some(dry_run) = &answer.dry_run {
+        if *dry_run == DryRun::default() {
             output::explain("it would write nothing");
+        } else if dry_run.failure.is_none() {
+            output::explain(output::table_text(&effects_table(dry_run)));
         }
-        Some(dry_run) if dry_run.failure.is_none() => {
-            output::explain(output::table_text(&effects(dry_run)))
-        }
-        _ => {}
     }
+
     let version = answer.library_version;
     let cpu_us = answer.cpu_us;
-    let memory_bytes = answer.memory_bytes;
-    let memory = counted(memory_bytes, "byte");
+    let memory = counted(answer.memory_bytes, "byte");
     output::explain(format!(
         "version {version}, {cpu_us} us of CPU time, {memory} of memory"
     ));
 }
 
-fn steps(steps: &[CallStep]) -> Table {
+fn steps_table(steps: &[CallStep]) -> Table {
     let mut table = output::table(["AT US", "TOOK US", "OPERATION", "KEY", "TEXT"]);
-    for CallStep {
-        operation,
-        key,
-        at_us,
-        took_us,
-        text,
-    } in steps
-    {
-        let at = at_us.to_string();
-        let took = took_us.to_string();
+    for step in steps {
         table.add_row([
-            at,
-            took,
-            operation.clone(),
-            cell(key),
-            cell(text.as_bytes()),
+            step.at_us.to_string(),
+            step.took_us.to_string(),
+            step.operation.clone(),
+            cell(&step.key),
+            cell(step.text.as_bytes()),
         ]);
     }
     table
 }
 
-fn effects(dry_run: &DryRun) -> Table {
+fn effects_table(dry_run: &DryRun) -> Table {
     let mut table = output::table(["WOULD", "KEY", "VALUE", "EXPIRES"]);
-    for CallEffect {
-        key,
-        deleted,
-        value,
-        expires_at_ms,
-    } in &dry_run.effects
-    {
-        let verb = if *deleted { "delete" } else { "put" };
-        let expires = if *expires_at_ms == 0 {
-            String::new()
-        } else {
-            output::time(*expires_at_ms)
-        };
-        table.add_row([verb.to_owned(), cell(key), cell(value), expires]);
-    }
-    for DatabaseEffect {
-        database,
-        pages,
-        bytes,
-    } in &dry_run.databases
-    {
-        let SqlDatabase {
-            dbfile,
-            user,
-            dbname,
-        } = database.clone().unwrap_or_default();
-        let dbfile = if dbfile == 0 {
-            String::new()
-        } else {
-            format!(" in dbfile {dbfile}")
-        };
-        let named = format!("{}/{dbname}{dbfile}", cell(&user));
-        let changes = format!("{}, {}", counted(*pages, "page"), counted(*bytes, "byte"));
-        table.add_row(["change database".to_owned(), named, changes, String::new()]);
-    }
-    let name = |id: &TimerId| format!("{}/{}", cell(&id.user), cell(&id.name));
-    for Timer {
-        id,
-        procedure,
-        key,
-        at_ms,
-        ..
-    } in &dry_run.timers
-    {
-        table.add_row(match id.as_ref().filter(|id| id.receiver.is_empty()) {
-            Some(id) => [
-                "set timer".to_owned(),
-                name(id),
-                format!("{procedure} at {}", output::time(*at_ms)),
-                String::new(),
-            ],
-            None => [
-                "send message".to_owned(),
-                cell(key),
-                procedure.clone(),
-                String::new(),
-            ],
-        });
-    }
-    for id in &dry_run.cancelled_timers {
-        table.add_row([
-            "cancel timer".to_owned(),
-            name(id),
-            String::new(),
-            String::new(),
-        ]);
-    }
+    table.add_rows(dry_run.effects.iter().map(write_row));
+    table.add_rows(dry_run.databases.iter().map(database_row));
+    table.add_rows(dry_run.timers.iter().map(timer_row));
+    table.add_rows(dry_run.cancelled_timers.iter().map(cancelled_timer_row));
     table
+}
+
+fn write_row(effect: &CallEffect) -> [String; 4] {
+    let verb = if effect.deleted { "delete" } else { "put" };
+    let expires = match effect.expires_at_ms {
+        0 => String::new(),
+        at_ms => output::time(at_ms),
+    };
+    [
+        verb.to_owned(),
+        cell(&effect.key),
+        cell(&effect.value),
+        expires,
+    ]
+}
+
+fn database_row(effect: &DatabaseEffect) -> [String; 4] {
+    let database = effect.database.clone().unwrap_or_default();
+    let mut name = format!("{}/{}", cell(&database.user), database.dbname);
+    if database.dbfile != 0 {
+        name += &format!(" in dbfile {}", database.dbfile);
+    }
+
+    let pages = counted(effect.pages, "page");
+    let bytes = counted(effect.bytes, "byte");
+    let changes = format!("{pages}, {bytes}");
+    ["change database".to_owned(), name, changes, String::new()]
+}
+
+fn timer_row(timer: &Timer) -> [String; 4] {
+    match &timer.id {
+        Some(id) if !timers::is_message(id) => [
+            "set timer".to_owned(),
+            timer_name(id),
+            format!("{} at {}", timer.procedure, output::time(timer.at_ms)),
+            String::new(),
+        ],
+        _ => [
+            "send message".to_owned(),
+            cell(&timer.key),
+            timer.procedure.clone(),
+            String::new(),
+        ],
+    }
+}
+
+fn cancelled_timer_row(id: &TimerId) -> [String; 4] {
+    [
+        "cancel timer".to_owned(),
+        timer_name(id),
+        String::new(),
+        String::new(),
+    ]
+}
+
+fn timer_name(id: &TimerId) -> String {
+    format!("{}/{}", cell(&id.user), cell(&id.name))
 }
 
 /// Returns the library version that ran, the CPU time and memory that the call used, and the call's
@@ -268,18 +256,20 @@ fn details(answer: &CallResponse, with_steps: bool) -> Map<String, Value> {
     object.insert("cpu_us".to_owned(), Value::from(answer.cpu_us));
     object.insert("memory_bytes".to_owned(), Value::from(answer.memory_bytes));
     if with_steps {
-        let steps = answer.steps.iter().map(|step| {
-            let mut object = Map::new();
-            object.insert("operation".to_owned(), Value::from(step.operation.as_str()));
-            insert_bytes(&mut object, "key", &step.key);
-            object.insert("at_us".to_owned(), Value::from(step.at_us));
-            object.insert("took_us".to_owned(), Value::from(step.took_us));
-            object.insert("text".to_owned(), Value::from(step.text.as_str()));
-            Value::from(object)
-        });
+        let steps = answer.steps.iter().map(step_object);
         object.insert("steps".to_owned(), steps.collect());
     }
     object
+}
+
+fn step_object(step: &CallStep) -> Value {
+    let mut object = Map::new();
+    object.insert("operation".to_owned(), Value::from(step.operation.as_str()));
+    insert_bytes(&mut object, "key", &step.key);
+    object.insert("at_us".to_owned(), Value::from(step.at_us));
+    object.insert("took_us".to_owned(), Value::from(step.took_us));
+    object.insert("text".to_owned(), Value::from(step.text.as_str()));
+    Value::from(object)
 }
 
 fn object(answer: &CallResponse, with_steps: bool) -> Value {
@@ -290,59 +280,55 @@ fn object(answer: &CallResponse, with_steps: bool) -> Value {
         }
         None => insert_bytes(&mut object, "result", &answer.result),
     }
+
     object.extend(details(answer, with_steps));
     if let Some(dry_run) = &answer.dry_run {
-        let effects = dry_run.effects.iter().map(|effect| {
-            let mut object = Map::new();
-            insert_bytes(&mut object, "key", &effect.key);
-            object.insert("deleted".to_owned(), Value::from(effect.deleted));
-            insert_bytes(&mut object, "value", &effect.value);
-            object.insert(
-                "expires_at_ms".to_owned(),
-                Value::from(effect.expires_at_ms),
-            );
-            Value::from(object)
-        });
-        object.insert("effects".to_owned(), effects.collect());
-        let databases = dry_run.databases.iter().map(
-            |DatabaseEffect {
-                 database,
-                 pages,
-                 bytes,
-             }| {
-                let SqlDatabase {
-                    dbfile,
-                    user,
-                    dbname,
-                } = database.clone().unwrap_or_default();
-                let mut object = Map::new();
-                object.insert("dbfile".to_owned(), Value::from(dbfile));
-                insert_bytes(&mut object, "user", &user);
-                object.insert("dbname".to_owned(), Value::from(dbname));
-                object.insert("pages".to_owned(), Value::from(*pages));
-                object.insert("bytes".to_owned(), Value::from(*bytes));
-                Value::from(object)
-            },
-        );
-        object.insert("databases".to_owned(), databases.collect());
-        object.insert(
-            "timers".to_owned(),
-            dry_run.timers.iter().map(super::timers::object).collect(),
-        );
-        let cancelled = dry_run
-            .cancelled_timers
-            .iter()
-            .map(|TimerId { user, name, .. }| {
-                let mut object = Map::new();
-                insert_bytes(&mut object, "user", user);
-                insert_bytes(&mut object, "name", name);
-                Value::from(object)
-            });
-        object.insert("cancelled_timers".to_owned(), cancelled.collect());
-        if let Some(failure) = &dry_run.failure {
-            object.insert("error".to_owned(), failure_object(failure));
-        }
+        object.extend(dry_run_fields(dry_run));
     }
+    Value::from(object)
+}
+
+fn dry_run_fields(dry_run: &DryRun) -> Map<String, Value> {
+    let effects = dry_run.effects.iter().map(write_object);
+    let databases = dry_run.databases.iter().map(database_object);
+    let set_timers = dry_run.timers.iter().map(timers::object);
+    let cancelled_timers = dry_run.cancelled_timers.iter().map(timer_id_object);
+
+    let mut fields = Map::new();
+    fields.insert("effects".to_owned(), effects.collect());
+    fields.insert("databases".to_owned(), databases.collect());
+    fields.insert("timers".to_owned(), set_timers.collect());
+    fields.insert("cancelled_timers".to_owned(), cancelled_timers.collect());
+    if let Some(failure) = &dry_run.failure {
+        fields.insert("error".to_owned(), failure_object(failure));
+    }
+    fields
+}
+
+fn write_object(effect: &CallEffect) -> Value {
+    let mut object = Map::new();
+    insert_bytes(&mut object, "key", &effect.key);
+    object.insert("deleted".to_owned(), effect.deleted.into());
+    insert_bytes(&mut object, "value", &effect.value);
+    object.insert("expires_at_ms".to_owned(), effect.expires_at_ms.into());
+    Value::from(object)
+}
+
+fn database_object(effect: &DatabaseEffect) -> Value {
+    let database = effect.database.clone().unwrap_or_default();
+    let mut object = Map::new();
+    object.insert("dbfile".to_owned(), Value::from(database.dbfile));
+    insert_bytes(&mut object, "user", &database.user);
+    object.insert("dbname".to_owned(), Value::from(database.dbname));
+    object.insert("pages".to_owned(), Value::from(effect.pages));
+    object.insert("bytes".to_owned(), Value::from(effect.bytes));
+    Value::from(object)
+}
+
+fn timer_id_object(id: &TimerId) -> Value {
+    let mut object = Map::new();
+    insert_bytes(&mut object, "user", &id.user);
+    insert_bytes(&mut object, "name", &id.name);
     Value::from(object)
 }
 

@@ -43,7 +43,7 @@ pub(super) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Describes the limits in words.
+/// Describes the limits in words. A limit of 0 is none.
 pub(super) fn sentence(limits: &LibraryLimits) -> String {
     let calls = |count| format!("at most {} at once", counted(count, "call"));
     match (limits.concurrency, limits.cpu_percent) {

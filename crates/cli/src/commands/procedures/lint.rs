@@ -15,74 +15,75 @@ use crate::library_directory::{LibraryDirectory, is_test};
 use crate::output;
 
 /// Reads a library. Returns its name (the file name without the extension) and its source.
-pub(super) fn read(file: &Path) -> Result<(String, Vec<u8>), CommandError> {
-    let name = file
-        .file_stem()
-        .and_then(|stem| stem.to_str())
-        .ok_or_else(|| {
-            CommandError::local(format!(
-                "{}: a library is named by its file",
-                file.display()
-            ))
-        })?;
-    let source = std::fs::read(file)
-        .map_err(|error| CommandError::local(format!("{}: {error}", file.display())))?;
-    Ok((name.to_owned(), source))
+pub(super) struct NamedSource {
+    pub(super) name: String,
+    pub(super) source: Vec<u8>,
+}
+
+struct LintedFile {
+    path: String,
+    warnings: Vec<Warning>,
+}
+
+/// Reads a library. Its name is the file's name without the extension.
+pub(super) fn read(file: &Path) -> Result<NamedSource, CommandError> {
+    let Some(name) = file.file_stem().and_then(|stem| stem.to_str()) else {
+        let problem = output::at(file, "a library is named by its file");
+        return Err(CommandError::local(problem));
+    };
+    let source =
+        std::fs::read(file).map_err(|error| CommandError::local(output::at(file, error)))?;
+    Ok(NamedSource {
+        name: name.to_owned(),
+        source,
+    })
 }
 
 /// Lints files, and prints the warnings. The exit status is 1 if there are any.
 pub(super) fn run(format: Format, paths: &[PathBuf]) -> Outcome {
     let mut files = Vec::new();
     for path in paths {
-        match path.is_dir() {
-            true => files.extend(LibraryDirectory::new(path).files()?),
-            false => files.push(path.clone()),
+        if path.is_dir() {
+            files.extend(LibraryDirectory::new(path).files()?);
+        } else {
+            files.push(path.clone());
         }
     }
+
     let mut linted = Vec::new();
     for file in &files {
-        let (name, source) = read(file)?;
-        linted.push((file.display().to_string(), warnings(&name, &source)));
+        let NamedSource { name, source } = read(file)?;
+        linted.push(LintedFile {
+            path: file.display().to_string(),
+            warnings: warnings(&name, &source),
+        });
     }
+
     match format {
         Format::Table => {
-            for (file, warnings) in &linted {
-                for Warning {
-                    line,
-                    column,
-                    code,
-                    message,
-                } in warnings
-                {
-                    let location = location(file, *line, column.unwrap_or(0));
-                    output::line(format!("{location}: {code}: {message}"))?;
+            for file in &linted {
+                for warning in &file.warnings {
+                    output::line(warning_text(&file.path, warning))?;
                 }
             }
         }
         Format::Json => {
-            let files = linted.iter().map(|(file, warnings)| {
-                let warnings = warnings.iter();
-                let warnings = warnings
-                    .map(|found| {
-                        object(
-                            found.line,
-                            found.column.unwrap_or(0),
-                            found.code,
-                            &found.message,
-                        )
-                    })
-                    .collect::<Vec<_>>();
-                json!({ "file": file, "warnings": warnings })
-            });
-            output::json(&json!({ "files": files.collect::<Vec<_>>() }))?;
+            let objects: Value = linted.iter().map(file_object).collect();
+            output::json(&json!({ "files": objects }))?;
         }
     }
-    let clean = linted.iter().all(|(_, warnings)| warnings.is_empty());
-    Ok(if clean {
+
+    let is_clean = linted.iter().all(|file| file.warnings.is_empty());
+    Ok(if is_clean {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     })
+}
+
+fn file_object(file: &LintedFile) -> Value {
+    let warnings: Value = file.warnings.iter().map(warning_object).collect();
+    json!({ "file": file.path, "warnings": warnings })
 }
 
 /// Lints a source, and returns the warnings. If the syntax is valid but an upload would refuse the
@@ -91,52 +92,68 @@ fn warnings(name: &str, source: &[u8]) -> Vec<Warning> {
     if is_test(name) {
         return cirrus_lua_tools::lint_test(source);
     }
+
     let mut warnings = cirrus_lua_tools::lint(source);
-    if warnings
+    let has_syntax_error = warnings
         .iter()
-        .any(|warning| warning.code == "syntax-error")
-    {
-        return warnings;
+        .any(|warning| warning.code == "syntax-error");
+    if !has_syntax_error && let Some(refusal) = upload_refusal(name, source) {
+        warnings.insert(0, refusal);
     }
-    // An upload also needs the sources of required libraries, which only a server has. Ignore
-    // failures that occur because these are missing.
-    let resolve = |name: &str, _: Option<u64>| -> Result<Vec<LibrarySource>, Failure> {
+    warnings
+}
+
+/// Returns a warning with the reason for which an upload would refuse the source, if it would.
+fn upload_refusal(name: &str, source: &[u8]) -> Option<Warning> {
+    let find_nothing = |name: &str, _: Option<u64>| -> Result<Vec<LibrarySource>, Failure> {
         Err(Failure::new(
             Reason::LibraryNotFound,
             format!("{name} is looked for at the upload"),
         ))
     };
-    if let Err(failure) = inspect(
-        name,
-        source,
-        &Limits::DEFAULT,
-        &cirrus_lua_tyrant::EXTENSION,
-        &resolve,
-    ) && !failure.metadata.contains_key("required")
-    {
-        let line = failure
-            .metadata
-            .get("line")
-            .and_then(|line| line.parse().ok());
-        let message = match line {
-            Some(line) => failure
-                .message
-                .trim_start_matches(&format!("{name}:{line}: "))
-                .to_owned(),
-            None => failure.message,
-        };
-        let refused = Warning {
-            line: line.unwrap_or(1),
-            column: None,
-            code: "refused",
-            message,
-        };
-        warnings.insert(0, refused);
+    let extension = &cirrus_lua_tyrant::EXTENSION;
+    let Err(failure) = inspect(name, source, &Limits::DEFAULT, extension, &find_nothing) else {
+        return None;
+    };
+
+    // An upload also needs the sources of required libraries, which only a server has. Ignore
+    // failures that occur because these are missing.
+    if failure.metadata.contains_key("required") {
+        return None;
     }
-    warnings
+
+    // A warning has its position apart from its message.
+    let line: Option<u32> = failure
+        .metadata
+        .get("line")
+        .and_then(|line| line.parse().ok());
+    let message = match line {
+        Some(line) => failure
+            .message
+            .trim_start_matches(&format!("{name}:{line}: "))
+            .to_owned(),
+        None => failure.message,
+    };
+    Some(Warning {
+        line: line.unwrap_or(1),
+        column: None,
+        code: "refused",
+        message,
+    })
 }
 
-/// Formats a position as compilers do.
+/// Formats a warning about the source with this name, as compilers do.
+pub(super) fn warning_text(name: &str, warning: &Warning) -> String {
+    let location = location(name, warning.line, warning.column.unwrap_or(0));
+    format!("{location}: {}: {}", warning.code, warning.message)
+}
+
+pub(super) fn warning_object(warning: &Warning) -> Value {
+    let column = warning.column.unwrap_or(0);
+    object(warning.line, column, warning.code, &warning.message)
+}
+
+/// Formats a position as compilers do. The column is 0 if it is unknown.
 pub(super) fn location(name: &str, line: u32, column: u32) -> String {
     match column {
         0 => format!("{name}:{line}"),
@@ -144,6 +161,7 @@ pub(super) fn location(name: &str, line: u32, column: u32) -> String {
     }
 }
 
+/// Returns a warning as JSON. The column is 0 if it is unknown.
 pub(super) fn object(line: u32, column: u32, code: &str, message: &str) -> Value {
     let column = if column == 0 {
         Value::Null

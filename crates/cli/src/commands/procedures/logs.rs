@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use cirrus_client::admin::LogEvent;
-use cirrus_client::v1::{FollowLogsRequest, FollowedNode, LogLevel, LogLine};
+use cirrus_client::v1::{FollowLogsRequest, LogLevel, LogLine};
 use cirrus_proto::counted;
 use futures::StreamExt as _;
 use serde_json::{Value, json};
@@ -13,31 +13,31 @@ use crate::arguments::{Format, Global, LogsArgs};
 use crate::failure::Outcome;
 use crate::output;
 
-pub(super) async fn run(global: &Global, args: LogsArgs) -> Outcome {
+pub(super) async fn run(global: &Global, arguments: LogsArgs) -> Outcome {
     let request = FollowLogsRequest {
-        library: args.library.unwrap_or_default(),
-        level: args
+        library: arguments.library.unwrap_or_default(),
+        level: arguments
             .level
             .map_or(LogLevel::Unspecified, LogLevel::from)
             .into(),
-        follow: args.follow,
-        last: args.last,
+        follow: arguments.follow,
+        last: arguments.last,
     };
     let mut events = global.client().await?.admin().follow_logs(request);
-    let mut lost = BTreeSet::new();
+    let mut silent_nodes = BTreeSet::new();
     while let Some(event) = events.next().await {
         let event = event?;
         match global.output {
             Format::Json => output::json(&object(&event))?,
-            Format::Table => print(event, &mut lost)?,
+            Format::Table => print(event, &mut silent_nodes)?,
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Prints log lines, and how many were dropped, to standard output; explanations go to standard
-/// error.
-fn print(event: LogEvent, lost: &mut BTreeSet<u64>) -> std::io::Result<()> {
+/// error. `silent_nodes` are the ids of the nodes that were last reported not to answer.
+fn print(event: LogEvent, silent_nodes: &mut BTreeSet<u64>) -> std::io::Result<()> {
     match event {
         LogEvent::Line(line) => output::line(text(&line))?,
         LogEvent::Dropped(dropped) => {
@@ -47,20 +47,17 @@ fn print(event: LogEvent, lost: &mut BTreeSet<u64>) -> std::io::Result<()> {
                 dropped.node_id
             ))?;
         }
-        LogEvent::Node(FollowedNode {
-            node_id,
-            followed: true,
-            ..
-        }) if lost.remove(&node_id) => {
-            output::explain(format!("node {node_id} answers again"));
+        LogEvent::Node(node) if node.followed => {
+            let was_silent = silent_nodes.remove(&node.node_id);
+            if was_silent {
+                output::explain(format!("node {} answers again", node.node_id));
+            }
         }
-        LogEvent::Node(FollowedNode { followed: true, .. }) => {}
-        LogEvent::Node(FollowedNode {
-            node_id, problem, ..
-        }) => {
-            lost.insert(node_id);
+        LogEvent::Node(node) => {
+            silent_nodes.insert(node.node_id);
             output::explain(format!(
-                "node {node_id} does not answer, and its lines are missing: {problem}"
+                "node {} does not answer, and its lines are missing: {}",
+                node.node_id, node.problem
             ));
         }
         LogEvent::Interrupted(problem) => {
@@ -109,15 +106,11 @@ fn object(event: &LogEvent) -> Value {
         LogEvent::Dropped(dropped) => {
             json!({ "node_id": dropped.node_id, "dropped": dropped.lines })
         }
-        LogEvent::Node(FollowedNode {
-            node_id,
-            followed: true,
-            ..
-        }) => json!({ "node_id": node_id, "followed": true }),
-        LogEvent::Node(FollowedNode {
-            node_id, problem, ..
-        }) => {
-            json!({ "node_id": node_id, "followed": false, "problem": problem })
+        LogEvent::Node(node) if node.followed => {
+            json!({ "node_id": node.node_id, "followed": true })
+        }
+        LogEvent::Node(node) => {
+            json!({ "node_id": node.node_id, "followed": false, "problem": node.problem })
         }
         LogEvent::Interrupted(problem) => json!({ "interrupted": problem }),
     }

@@ -13,16 +13,20 @@ mod timers;
 mod types;
 mod versions;
 
+use std::io;
 use std::process::ExitCode;
 
-use cirrus_client::v1::{Library, ListLibrariesResponse, UploadLibraryRequest};
+use cirrus_client::v1::{
+    Library, LibraryLimits, LintWarning, ListLibrariesResponse, UploadLibraryRequest,
+};
 use cirrus_client::{ClientError, Failure, Reason};
 use cirrus_lua_tools::shipped;
 use serde_json::{Map, Value, json};
 
-use crate::arguments::{Author, Format, Global, LibraryName, ProcedureCommand};
+use crate::arguments::{Format, Global, LibraryName, PinnedLibrary, ProcedureCommand};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, insert_bytes};
+use lint::NamedSource;
 
 pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
     match command {
@@ -32,11 +36,18 @@ pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
             stage,
             author,
         } => {
-            let (name, source) = match (file, shipped) {
-                (Some(file), _) => lint::read(&file)?,
-                (None, shipped) => shipped_library(shipped.unwrap_or_default())?,
+            let NamedSource { name, source } = match file {
+                Some(file) => lint::read(&file)?,
+                None => shipped_library(shipped.unwrap_or_default())?,
             };
-            upload(global, name, source, stage, author).await
+            let request = UploadLibraryRequest {
+                name,
+                source: source.into(),
+                stage_only: stage,
+                uploaded_by: author.name(),
+                ..Default::default()
+            };
+            upload(global, request).await
         }
         ProcedureCommand::Lint { files } => lint::run(global.output, &files),
         ProcedureCommand::Types { typescript } if typescript.is_empty() => types::luau(),
@@ -47,10 +58,10 @@ pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
         ProcedureCommand::List => list(global).await,
         ProcedureCommand::Versions { library } => versions::list(global, library).await,
         ProcedureCommand::Activate {
-            library,
+            library: PinnedLibrary(library),
             canary,
             author,
-        } => versions::activate(global, library.0, canary, author).await,
+        } => versions::activate(global, library, canary, author).await,
         ProcedureCommand::Rollback { library, author } => {
             versions::rollback(global, library, author).await
         }
@@ -61,19 +72,19 @@ pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
             none,
             author,
         } => {
-            let (concurrency, cpu_percent) = if none {
-                (Some(0), Some(0))
+            if none {
+                let no_limit = Some(0);
+                limits::run(global, library, no_limit, no_limit, author).await
             } else {
-                (concurrency, cpu_percent)
-            };
-            limits::run(global, library, concurrency, cpu_percent, author).await
+                limits::run(global, library, concurrency, cpu_percent, author).await
+            }
         }
         ProcedureCommand::Diff { library, from, to } => {
             versions::diff(global, library, from, to).await
         }
         ProcedureCommand::Show { library } => show(global, library).await,
         ProcedureCommand::Delete { library } => delete(global, library).await,
-        ProcedureCommand::Logs(args) => logs::run(global, args).await,
+        ProcedureCommand::Logs(arguments) => logs::run(global, arguments).await,
         ProcedureCommand::Running => running::list(global).await,
         ProcedureCommand::Kill { call } => running::kill(global, call).await,
         ProcedureCommand::Schedule(arguments) => schedules::create(global, arguments).await,
@@ -85,71 +96,30 @@ pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
 }
 
 /// Returns the name and the source of a library that comes with Cirrus.
-fn shipped_library(name: String) -> Result<(String, Vec<u8>), CommandError> {
+fn shipped_library(name: String) -> Result<NamedSource, CommandError> {
     match shipped::source(&name) {
-        Some(source) => Ok((name, source.into())),
+        Some(source) => Ok(NamedSource {
+            name,
+            source: source.into(),
+        }),
         None => Err(CommandError::local(format!(
             "no library {name:?} comes with Cirrus"
         ))),
     }
 }
 
-async fn upload(
-    global: &Global,
-    name: String,
-    source: Vec<u8>,
-    stage: bool,
-    author: Author,
-) -> Outcome {
-    let request = UploadLibraryRequest {
-        name,
-        source: source.into(),
-        stage_only: stage,
-        uploaded_by: author.name(),
-        ..Default::default()
-    };
-    let answer = global
-        .client()
-        .await?
-        .admin()
-        .upload_library_with(request)
-        .await?;
+async fn upload(global: &Global, request: UploadLibraryRequest) -> Outcome {
+    let client = global.client().await?;
+    let answer = client.admin().upload_library_with(request).await?;
     let library = answer.library.unwrap_or_default();
-    let activation = answer.activation.unwrap_or_default();
+    let active_version = answer.activation.unwrap_or_default().active_version;
+
     match global.output {
-        Format::Table => {
-            for warning in &answer.warnings {
-                let location = lint::location(&library.name, warning.line, warning.column);
-                output::explain(format!(
-                    "warning: {location}: {}: {}",
-                    warning.code, warning.message
-                ));
-            }
-            let functions = library.functions.join(", ");
-            output::line(format!(
-                "{} version {}: {functions}",
-                library.name, library.version
-            ))?;
-            if activation.active_version != library.version {
-                let name = &library.name;
-                let version = library.version;
-                output::line(format!(
-                    "staged; calls run version {}",
-                    activation.active_version
-                ))?;
-                output::line(format!("to switch: cirrus proc activate {name}@{version}"))?;
-            }
-        }
+        Format::Table => print_upload(&library, active_version, &answer.warnings)?,
         Format::Json => {
+            let warnings = answer.warnings.iter().map(warning_object).collect();
             let mut object = object(&library);
-            object.insert(
-                "active_version".to_owned(),
-                Value::from(activation.active_version),
-            );
-            let warnings = answer.warnings.iter();
-            let warnings = warnings
-                .map(|found| lint::object(found.line, found.column, &found.code, &found.message))
-                .collect();
+            object.insert("active_version".to_owned(), Value::from(active_version));
             object.insert("warnings".to_owned(), warnings);
             output::json(&Value::from(object))?;
         }
@@ -157,59 +127,84 @@ async fn upload(
     Ok(ExitCode::SUCCESS)
 }
 
+fn print_upload(
+    library: &Library,
+    active_version: u64,
+    warnings: &[LintWarning],
+) -> io::Result<()> {
+    let name = &library.name;
+    let version = library.version;
+    for warning in warnings {
+        let location = lint::location(name, warning.line, warning.column);
+        output::explain(format!(
+            "warning: {location}: {}: {}",
+            warning.code, warning.message
+        ));
+    }
+
+    let functions = library.functions.join(", ");
+    output::line(format!("{name} version {version}: {functions}"))?;
+    if active_version != version {
+        output::line(format!("staged; calls run version {active_version}"))?;
+        output::line(format!("to switch: cirrus proc activate {name}@{version}"))?;
+    }
+    Ok(())
+}
+
+fn warning_object(warning: &LintWarning) -> Value {
+    lint::object(
+        warning.line,
+        warning.column,
+        &warning.code,
+        &warning.message,
+    )
+}
+
 async fn list(global: &Global) -> Outcome {
-    let ListLibrariesResponse { libraries, limits } = global
-        .client()
-        .await?
-        .admin()
-        .list_libraries_with_limits()
-        .await?;
+    let client = global.client().await?;
+    let ListLibrariesResponse {
+        libraries,
+        limits: limits_by_name,
+    } = client.admin().list_libraries_with_limits().await?;
+
     match global.output {
         Format::Json => {
-            let objects = libraries.iter().map(|library| {
+            let mut objects = Vec::new();
+            for library in &libraries {
+                let limits = limits_by_name.get(&library.name).map(limits::object);
                 let mut object = object(library);
-                object.insert(
-                    "limits".to_owned(),
-                    limits.get(&library.name).map(limits::object).into(),
-                );
-                Value::from(object)
-            });
-            output::json(&json!({ "libraries": objects.collect::<Vec<_>>() }))?;
+                object.insert("limits".to_owned(), limits.into());
+                objects.push(object);
+            }
+            output::json(&json!({ "libraries": objects }))?;
         }
         Format::Table => {
             let mut table =
                 output::table(["LIBRARY", "VERSION", "BYTES", "CALLS", "CPU %", "FUNCTIONS"]);
-            let number = |limit: u32| {
-                if limit == 0 {
-                    "-".to_owned()
-                } else {
-                    limit.to_string()
-                }
-            };
-            for library in libraries {
-                let Library {
-                    name,
-                    version,
-                    functions,
-                    source_bytes,
-                    ..
-                } = library;
-                let limits = limits.get(&name).cloned().unwrap_or_default();
-                let calls = number(limits.concurrency);
-                let cpu = number(limits.cpu_percent);
-                table.add_row([
-                    name,
-                    version.to_string(),
-                    source_bytes.to_string(),
-                    calls,
-                    cpu,
-                    functions.join(" "),
-                ]);
+            for library in &libraries {
+                let limits = limits_by_name.get(&library.name).cloned();
+                table.add_row(row(library, &limits.unwrap_or_default()));
             }
             output::print_table(&table)?;
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn row(library: &Library, limits: &LibraryLimits) -> [String; 6] {
+    // 0 means that there is no limit.
+    let limit_cell = |limit: u32| match limit {
+        0 => "-".to_owned(),
+        _ => limit.to_string(),
+    };
+    [
+        library.name.clone(),
+        library.version.to_string(),
+        library.source_bytes.to_string(),
+        limit_cell(limits.concurrency),
+        limit_cell(limits.cpu_percent),
+        library.functions.join(" "),
+    ]
 }
 
 async fn show(global: &Global, library: LibraryName) -> Outcome {
@@ -220,7 +215,10 @@ async fn show(global: &Global, library: LibraryName) -> Outcome {
         .get_library(library.name, library.version)
         .await?;
     match global.output {
-        Format::Table => output::bytes(&answer.source, !answer.source.ends_with(b"\n"))?,
+        Format::Table => {
+            let needs_newline = !answer.source.ends_with(b"\n");
+            output::bytes(&answer.source, needs_newline)?;
+        }
         Format::Json => {
             let mut object = object(&answer.library.unwrap_or_default());
             insert_bytes(&mut object, "source", &answer.source);
@@ -230,6 +228,8 @@ async fn show(global: &Global, library: LibraryName) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Deletes a version, or the whole library if none is named. The exit status is 1 if it did not
+/// exist.
 async fn delete(global: &Global, library: LibraryName) -> Outcome {
     let LibraryName { name, version } = library;
     let deleted = global
@@ -238,18 +238,19 @@ async fn delete(global: &Global, library: LibraryName) -> Outcome {
         .admin()
         .delete_library(&name, version)
         .await?;
-    let what = if version == 0 {
+
+    let subject = if version == 0 {
         name
     } else {
         format!("{name} version {version}")
     };
     match global.output {
         Format::Json => output::json(&json!({ "deleted": deleted }))?,
-        Format::Table if deleted => output::line(format!("deleted {what}"))?,
+        Format::Table if deleted => output::line(format!("deleted {subject}"))?,
         Format::Table => {
             let failure = Failure::new(
                 Reason::LibraryNotFound,
-                format!("there is no library {what}"),
+                format!("there is no library {subject}"),
             );
             return Err(CommandError::from(ClientError::from(failure)).into_answer());
         }
@@ -270,17 +271,19 @@ pub(super) fn object(library: &Library) -> Map<String, Value> {
         ("uploaded_at_ms", Value::from(library.uploaded_at_ms)),
         ("source_bytes", Value::from(library.source_bytes)),
         ("uploaded_by", Value::from(library.uploaded_by.as_str())),
-        (
-            "requires",
-            library
-                .requires
-                .iter()
-                .map(|pin| format!("{}@{}", pin.name, pin.version))
-                .collect(),
-        ),
+        ("requires", Value::from(required_versions(library))),
     ];
     fields
         .into_iter()
         .map(|(name, value)| (name.to_owned(), value))
+        .collect()
+}
+
+/// Returns the libraries that this one requires, each as NAME@VERSION.
+fn required_versions(library: &Library) -> Vec<String> {
+    library
+        .requires
+        .iter()
+        .map(|pin| format!("{}@{}", pin.name, pin.version))
         .collect()
 }

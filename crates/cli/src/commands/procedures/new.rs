@@ -26,29 +26,29 @@ pub(super) fn run(global: &Global, name: &str, directory: &Path) -> Outcome {
             "{name}.lua would be a test file, not a library"
         )));
     }
+
     std::fs::create_dir_all(directory)
         .map_err(|error| CommandError::local(at(directory, error)))?;
     let library = directory.join(format!("{name}.lua"));
     let tests = directory.join(format!("{name}_test.lua"));
-    let others = ["luau", "lua"].map(|extension| directory.join(format!("{name}.{extension}")));
-    if let Some(there) = others
-        .iter()
-        .chain([&tests])
-        .find(|file| file.symlink_metadata().is_ok())
-    {
-        return Err(CommandError::local(at(
-            there,
-            "is there already; nothing was written",
-        )));
+
+    // All names are checked first, so that both files are written or neither. A file with the other
+    // extension would be the same library.
+    let luau_library = directory.join(format!("{name}.luau"));
+    for file in [&luau_library, &library, &tests] {
+        if file.symlink_metadata().is_ok() {
+            let problem = at(file, "is there already; nothing was written");
+            return Err(CommandError::local(problem));
+        }
     }
     write_new(&library, &LIBRARY.replace(NAME, name))?;
     write_new(&tests, &TESTS.replace(NAME, name))?;
+
     match global.output {
-        Format::Json => {
-            output::json(
-                &json!({ "library": library.display().to_string(), "tests": tests.display().to_string() }),
-            )?;
-        }
+        Format::Json => output::json(&json!({
+            "library": library.display().to_string(),
+            "tests": tests.display().to_string(),
+        }))?,
         Format::Table => {
             output::line(format!(
                 "wrote {} and {}",

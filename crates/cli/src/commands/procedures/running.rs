@@ -23,20 +23,7 @@ pub(super) async fn list(global: &Global) -> Outcome {
             }))?;
         }
         Format::Table => {
-            let mut table =
-                output::table(["CALL", "NODE", "SHARD", "PROCEDURE", "VERSION", "MS", "KEY"]);
-            for call in answer.calls {
-                table.add_row([
-                    call.call_id,
-                    call.node_id.to_string(),
-                    call.shard_id.to_string(),
-                    call.procedure,
-                    call.library_version.to_string(),
-                    (call.running_us / 1000).to_string(),
-                    cell(&call.key),
-                ]);
-            }
-            output::print_table(&table)?;
+            output::print_table(&calls_table(answer.calls))?;
             if !answer.suspended.is_empty() {
                 output::line("")?;
                 output::print_table(&suspended_table(answer.suspended))?;
@@ -47,6 +34,23 @@ pub(super) async fn list(global: &Global) -> Outcome {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn calls_table(calls: Vec<RunningCall>) -> Table {
+    let mut table = output::table(["CALL", "NODE", "SHARD", "PROCEDURE", "VERSION", "MS", "KEY"]);
+    for call in calls {
+        let running_ms = call.running_us / 1000;
+        table.add_row([
+            call.call_id,
+            call.node_id.to_string(),
+            call.shard_id.to_string(),
+            call.procedure,
+            call.library_version.to_string(),
+            running_ms.to_string(),
+            cell(&call.key),
+        ]);
+    }
+    table
 }
 
 fn object(call: &RunningCall) -> Value {

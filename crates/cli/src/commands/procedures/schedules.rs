@@ -20,39 +20,11 @@ use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes, cell, insert_bytes};
 
 pub(super) async fn create(global: &Global, arguments: ScheduleArguments) -> Outcome {
-    let ScheduleArguments {
-        procedure,
-        every,
-        keys,
-        json,
-        name,
-        missed,
-        author,
-        args,
-    } = arguments;
-    let mut keys = keys.into_iter().map(argument_bytes);
-    let mut request = ScheduleProcedureRequest {
-        name: name.unwrap_or_default(),
-        procedure,
-        key: keys.next().unwrap_or_default(),
-        more_keys: keys.collect(),
-        every_ms: every.as_millis() as u64,
-        missed_ticks: MissedTicks::from(missed).into(),
-        created_by: author.name(),
-        ..Default::default()
-    };
-    let args = args.into_iter().map(argument_bytes);
-    match json {
-        true => request.values = typed(args)?,
-        false => request.args = args.collect(),
-    }
-    let answer = global
-        .client()
-        .await?
-        .admin()
-        .schedule_procedure(request)
-        .await?;
+    let request = request(arguments)?;
+    let client = global.client().await?;
+    let answer = client.admin().schedule_procedure(request).await?;
     let schedule = answer.schedule.unwrap_or_default();
+
     match global.output {
         Format::Json => {
             let mut object = schedule_object(&schedule);
@@ -60,23 +32,46 @@ pub(super) async fn create(global: &Global, arguments: ScheduleArguments) -> Out
             output::json(&Value::from(object))?;
         }
         Format::Table => {
-            let Schedule {
-                name, procedure, ..
-            } = &schedule;
-            let what = format!(
-                "{name} runs {procedure} on {} every {}",
+            let name = &schedule.name;
+            let summary = format!(
+                "{name} runs {} on {} every {}",
+                schedule.procedure,
                 cell(&schedule.key),
                 interval(&schedule)
             );
-            let first = output::time(schedule.created_at_ms.saturating_add(schedule.every_ms));
-            output::line(match answer.created {
-                true => format!("{what}, first at {first}"),
-                false => format!("{what}, as before"),
-            })?;
+            if answer.created {
+                let first = output::time(schedule.created_at_ms.saturating_add(schedule.every_ms));
+                output::line(format!("{summary}, first at {first}"))?;
+            } else {
+                output::line(format!("{summary}, as before"))?;
+            }
             output::line(format!("to end it: cirrus proc unschedule {name}"))?;
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn request(arguments: ScheduleArguments) -> Result<ScheduleProcedureRequest, CommandError> {
+    let mut keys = arguments.keys.into_iter().map(argument_bytes);
+    let first_key = keys.next().unwrap_or_default();
+    let mut request = ScheduleProcedureRequest {
+        name: arguments.name.unwrap_or_default(),
+        procedure: arguments.procedure,
+        key: first_key,
+        more_keys: keys.collect(),
+        every_ms: arguments.every.as_millis() as u64,
+        missed_ticks: MissedTicks::from(arguments.missed).into(),
+        created_by: arguments.author.name(),
+        ..Default::default()
+    };
+
+    let call_arguments = arguments.args.into_iter().map(argument_bytes);
+    if arguments.json {
+        request.values = typed(call_arguments)?;
+    } else {
+        request.args = call_arguments.collect();
+    }
+    Ok(request)
 }
 
 pub(super) async fn list(global: &Global) -> Outcome {
@@ -131,19 +126,7 @@ pub(super) async fn delete(global: &Global, name: String) -> Outcome {
         Format::Table if !answer.deleted => {
             return Err(CommandError::local(format!("there is no schedule {name}")).into_answer());
         }
-        Format::Table => output::line(match answer.progress {
-            Some(ScheduleProgress {
-                runs,
-                failures,
-                skipped,
-                ..
-            }) => {
-                let runs = counted(runs, "run");
-                let skipped = counted(skipped, "tick");
-                format!("{name} ended after {runs}, {failures} of them failed, {skipped} skipped")
-            }
-            None => format!("{name} ended"),
-        })?,
+        Format::Table => output::line(ended_line(&name, answer.progress.as_ref()))?,
     }
     Ok(if answer.deleted {
         ExitCode::SUCCESS
@@ -152,70 +135,68 @@ pub(super) async fn delete(global: &Global, name: String) -> Outcome {
     })
 }
 
-fn row(status: &ScheduleStatus) -> [String; 10] {
+fn ended_line(name: &str, progress: Option<&ScheduleProgress>) -> String {
+    let Some(progress) = progress else {
+        return format!("{name} ended");
+    };
+
+    let runs = counted(progress.runs, "run");
+    let failures = progress.failures;
+    let skipped = counted(progress.skipped, "tick");
+    format!("{name} ended after {runs}, {failures} of them failed, {skipped} skipped")
+}
+
+fn row(status: &ScheduleStatus) -> Vec<String> {
     let schedule = status.schedule.clone().unwrap_or_default();
-    let every = interval(&schedule);
-    let missed = missed(&schedule).to_owned();
-    let key = cell(&schedule.key);
-    let Some(progress) = &status.progress else {
-        let unknown = || "?".to_owned();
-        let name = schedule.name;
-        let procedure = schedule.procedure;
-        return [
-            name,
-            procedure,
-            key,
-            every,
-            missed,
-            unknown(),
-            unknown(),
-            unknown(),
-            unknown(),
-            unknown(),
-        ];
+    let mut row = vec![
+        schedule.name.clone(),
+        schedule.procedure.clone(),
+        cell(&schedule.key),
+        interval(&schedule),
+        missed(&schedule).to_owned(),
+    ];
+
+    // The progress is unknown if the schedule's shard does not answer.
+    let progress_cells = match &status.progress {
+        Some(progress) => [
+            output::time(status.next_due_at_ms),
+            progress.runs.to_string(),
+            progress.failures.to_string(),
+            progress.skipped.to_string(),
+            last_run_cell(progress),
+        ],
+        None => std::array::from_fn(|_| "?".to_owned()),
     };
-    let last = match &progress.last_run {
-        None => String::new(),
-        Some(ScheduleRun {
-            failure: None,
-            result,
-            ..
-        }) => match result.as_ref().and_then(|result| result.kind.as_ref()) {
-            None | Some(Kind::Nil(_)) => "ok".to_owned(),
-            Some(Kind::Bytes(text)) => format!("ok: {}", cell(text)),
-            Some(kind) => format!(
-                "ok: {}",
-                cell(to_json(&kind.clone().into()).to_string().as_bytes())
-            ),
-        },
-        Some(ScheduleRun {
-            failure: Some(failure),
-            ..
-        }) => {
-            let own = failure
-                .metadata
-                .get("procedure_reason")
-                .map(|reason| format!("{reason}: "))
-                .unwrap_or_default();
-            format!(
-                "{}: {own}{}",
-                failure.reason,
-                cell(failure.message.as_bytes())
-            )
+    row.extend(progress_cells);
+    row
+}
+
+/// Returns the last run's result or failure; an empty text if there was no run yet.
+fn last_run_cell(progress: &ScheduleProgress) -> String {
+    let Some(run) = &progress.last_run else {
+        return String::new();
+    };
+
+    if let Some(failure) = &run.failure {
+        let reason = &failure.reason;
+        let message = cell(failure.message.as_bytes());
+        return match failure.metadata.get("procedure_reason") {
+            Some(procedure_reason) => format!("{reason}: {procedure_reason}: {message}"),
+            None => format!("{reason}: {message}"),
+        };
+    }
+
+    let Some(result) = &run.result else {
+        return "ok".to_owned();
+    };
+    match &result.kind {
+        None | Some(Kind::Nil(_)) => "ok".to_owned(),
+        Some(Kind::Bytes(text)) => format!("ok: {}", cell(text)),
+        Some(_) => {
+            let json = to_json(result).to_string();
+            format!("ok: {}", cell(json.as_bytes()))
         }
-    };
-    [
-        schedule.name,
-        schedule.procedure,
-        key,
-        every,
-        missed,
-        output::time(status.next_due_at_ms),
-        progress.runs.to_string(),
-        progress.failures.to_string(),
-        progress.skipped.to_string(),
-        last,
-    ]
+    }
 }
 
 fn interval(schedule: &Schedule) -> String {
@@ -230,54 +211,38 @@ fn missed(schedule: &Schedule) -> &'static str {
 }
 
 fn schedule_object(schedule: &Schedule) -> Map<String, Value> {
+    let bytes_to_json = |bytes: &Bytes| to_json(&LuaValue::from(bytes.clone()));
+    let more_keys: Value = schedule.more_keys.iter().map(bytes_to_json).collect();
+    // A schedule has its arguments either as plain strings, or as typed values.
+    let mut arguments: Vec<Value> = schedule.args.iter().map(bytes_to_json).collect();
+    arguments.extend(schedule.values.iter().map(to_json));
+
     let mut object = Map::new();
-    object.insert("name".to_owned(), Value::from(schedule.name.as_str()));
-    object.insert("id".to_owned(), Value::from(schedule.id));
-    object.insert(
-        "procedure".to_owned(),
-        Value::from(schedule.procedure.as_str()),
-    );
+    object.insert("name".to_owned(), schedule.name.as_str().into());
+    object.insert("id".to_owned(), schedule.id.into());
+    object.insert("procedure".to_owned(), schedule.procedure.as_str().into());
     insert_bytes(&mut object, "key", &schedule.key);
-    let bytes = |bytes: &Bytes| to_json(&LuaValue::from(bytes.clone()));
-    object.insert(
-        "more_keys".to_owned(),
-        schedule.more_keys.iter().map(bytes).collect(),
-    );
-    let args = schedule
-        .args
-        .iter()
-        .map(bytes)
-        .chain(schedule.values.iter().map(to_json));
-    object.insert("args".to_owned(), args.collect());
-    object.insert("every_ms".to_owned(), Value::from(schedule.every_ms));
-    object.insert("missed".to_owned(), Value::from(missed(schedule)));
-    object.insert(
-        "created_at_ms".to_owned(),
-        Value::from(schedule.created_at_ms),
-    );
-    object.insert(
-        "created_by".to_owned(),
-        Value::from(schedule.created_by.as_str()),
-    );
+    object.insert("more_keys".to_owned(), more_keys);
+    object.insert("args".to_owned(), arguments.into());
+    object.insert("every_ms".to_owned(), schedule.every_ms.into());
+    object.insert("missed".to_owned(), missed(schedule).into());
+    object.insert("created_at_ms".to_owned(), schedule.created_at_ms.into());
+    object.insert("created_by".to_owned(), schedule.created_by.as_str().into());
     object
 }
 
 fn status_object(status: &ScheduleStatus) -> Value {
+    // These three are null if the schedule's shard does not answer.
+    let progress = status.progress.as_ref().map(progress_object);
+    let is_known = progress.is_some();
+    let next_tick = is_known.then_some(status.next_tick);
+    let next_due_at_ms = is_known.then_some(status.next_due_at_ms);
+
     let mut object = schedule_object(&status.schedule.clone().unwrap_or_default());
-    object.insert("shard_id".to_owned(), Value::from(status.shard_id));
-    object.insert(
-        "progress".to_owned(),
-        status.progress.as_ref().map(progress_object).into(),
-    );
-    let known = status.progress.is_some();
-    object.insert(
-        "next_tick".to_owned(),
-        known.then_some(status.next_tick).into(),
-    );
-    object.insert(
-        "next_due_at_ms".to_owned(),
-        known.then_some(status.next_due_at_ms).into(),
-    );
+    object.insert("shard_id".to_owned(), status.shard_id.into());
+    object.insert("progress".to_owned(), progress.into());
+    object.insert("next_tick".to_owned(), next_tick.into());
+    object.insert("next_due_at_ms".to_owned(), next_due_at_ms.into());
     Value::from(object)
 }
 

@@ -21,25 +21,27 @@ pub(super) fn run(global: &Global, arguments: &TestArguments) -> Outcome {
         .map(|file| (file.as_path(), LibraryDirectory::of_file(file)))
         .collect();
     let sources = |file: &Path| -> &dyn LibrarySources { &directories[file] };
-    let for_people = global.output == Format::Table;
+
     let options = TestOptions {
         filter: arguments.filter.as_deref().unwrap_or(""),
         seed: arguments.seed,
-        progress: if for_people {
-            Progress::Every
-        } else {
-            Progress::None
+        progress: match global.output {
+            Format::Table => Progress::Every,
+            Format::Json => Progress::None,
         },
         show_output: arguments.show_output,
         coloured: output::is_coloured(&io::stdout()),
     };
     let run = library_tests::run(&files, sources, options, &mut |text| output::line(text))?;
+
     if run.passed() + run.failed() == 0 {
-        return Err(CommandError::local(match &arguments.filter {
+        let problem = match &arguments.filter {
             Some(filter) => format!("no test has a name that contains {filter:?}"),
             None => "there is no test: a test is a function whose name begins with test".to_owned(),
-        }));
+        };
+        return Err(CommandError::local(problem));
     }
+
     match global.output {
         Format::Table => output::line(run.summary(options.coloured))?,
         Format::Json => output::json(&run.object())?,
@@ -55,22 +57,26 @@ pub(super) fn run(global: &Global, arguments: &TestArguments) -> Outcome {
 fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
     let mut files: Vec<PathBuf> = Vec::new();
     for path in paths {
-        let found = if path.is_dir() {
-            let found = LibraryDirectory::new(path).test_files()?;
-            if found.is_empty() {
-                let problem = "no test files, which are named *_test.lua, *_tests.lua, test.lua \
-                               or tests.lua, or .luau";
-                return Err(CommandError::local(at(path, problem)));
-            }
-            found
-        } else {
-            vec![path.clone()]
-        };
-        for file in found {
+        for file in files_at(path)? {
             if !files.contains(&file) {
                 files.push(file);
             }
         }
+    }
+    Ok(files)
+}
+
+/// Returns the test files in a directory, or the path itself if it is no directory.
+fn files_at(path: &Path) -> Result<Vec<PathBuf>, CommandError> {
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+
+    let files = LibraryDirectory::new(path).test_files()?;
+    if files.is_empty() {
+        let problem = "no test files, which are named *_test.lua, *_tests.lua, test.lua or \
+                       tests.lua, or .luau";
+        return Err(CommandError::local(at(path, problem)));
     }
     Ok(files)
 }

@@ -2,7 +2,9 @@
 
 use std::process::ExitCode;
 
-use cirrus_client::v1::{ChangeTimersRequest, ListTimersRequest, Timer, TimerAction, TimerState};
+use cirrus_client::v1::{
+    ChangeTimersRequest, ListTimersRequest, Timer, TimerAction, TimerId, TimerState,
+};
 use serde_json::{Map, Value, json};
 
 use super::call::failure_object;
@@ -11,6 +13,7 @@ use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes, cell, insert_bytes};
 
 const PAGE_SIZE: usize = 1000;
+const LISTED_BY_DEFAULT: usize = 100;
 
 pub(super) async fn run(global: &Global, arguments: TimerArguments) -> Outcome {
     let TimerArguments {
@@ -31,24 +34,25 @@ pub(super) async fn run(global: &Global, arguments: TimerArguments) -> Outcome {
             .into(),
         ..ListTimersRequest::default()
     };
+    let has_filter = request != ListTimersRequest::default();
+
     match verb {
-        TimerVerb::List => list(global, request, limit.unwrap_or(100)).await,
-        TimerVerb::Drop if !all && request == ListTimersRequest::default() => {
-            Err(CommandError::local(
-                "say what to drop with --user, --name, --procedure or --state, or give --all",
-            ))
-        }
-        TimerVerb::Drop => change(global, request, limit, (TimerAction::Drop, "dropped")).await,
-        TimerVerb::Retry => change(global, request, limit, (TimerAction::Retry, "retried")).await,
+        TimerVerb::List => list(global, request, limit.unwrap_or(LISTED_BY_DEFAULT)).await,
+        TimerVerb::Drop if !all && !has_filter => Err(CommandError::local(
+            "say what to drop with --user, --name, --procedure or --state, or give --all",
+        )),
+        TimerVerb::Drop => change(global, request, limit, TimerAction::Drop).await,
+        TimerVerb::Retry => change(global, request, limit, TimerAction::Retry).await,
     }
 }
 
 async fn list(global: &Global, mut request: ListTimersRequest, limit: usize) -> Outcome {
     let client = global.client().await?;
     let mut timers = Vec::new();
-    // One more than the limit shows whether there are more.
     loop {
-        request.page_size = (limit - timers.len()).saturating_add(1).min(PAGE_SIZE) as u32;
+        // One more than the limit shows whether there are more.
+        let wanted = (limit - timers.len()).saturating_add(1);
+        request.page_size = wanted.min(PAGE_SIZE) as u32;
         let page = client.admin().list_timers(request.clone()).await?;
         timers.extend(page.timers);
         request.page_token = page.next_page_token;
@@ -58,10 +62,12 @@ async fn list(global: &Global, mut request: ListTimersRequest, limit: usize) -> 
     }
     let has_more = timers.len() > limit;
     timers.truncate(limit);
+
     match global.output {
-        Format::Json => output::json(
-            &json!({ "timers": timers.iter().map(object).collect::<Vec<_>>(), "more": has_more }),
-        )?,
+        Format::Json => {
+            let objects: Value = timers.iter().map(object).collect();
+            output::json(&json!({ "timers": objects, "more": has_more }))?;
+        }
         Format::Table => {
             let mut table = output::table([
                 "USER",
@@ -85,44 +91,65 @@ async fn list(global: &Global, mut request: ListTimersRequest, limit: usize) -> 
     Ok(ExitCode::SUCCESS)
 }
 
+/// Drops or retries the timers and messages that the request lists, page by page.
 async fn change(
     global: &Global,
     mut request: ListTimersRequest,
     limit: Option<usize>,
-    (action, done): (TimerAction, &str),
+    action: TimerAction,
 ) -> Outcome {
     let client = global.client().await?;
-    let mut left = limit.unwrap_or(usize::MAX);
+    // A timer that keeps setting itself is a new one by the time of the change. The user still
+    // means to drop it, unless it was chosen by its state.
+    let includes_renewed =
+        action == TimerAction::Drop && request.state() == TimerState::Unspecified;
+
+    let mut remaining = limit.unwrap_or(usize::MAX);
     let mut changed = 0u64;
-    while left > 0 {
-        request.page_size = left.min(PAGE_SIZE) as u32;
+    while remaining > 0 {
+        request.page_size = remaining.min(PAGE_SIZE) as u32;
         let mut page = client.admin().list_timers(request.clone()).await?;
-        // A timer that keeps setting itself is a new one by the time of the change. It is still
-        // meant, unless its state was.
-        if action == TimerAction::Drop && request.state() == TimerState::Unspecified {
-            let is_timer =
-                |timer: &&mut Timer| timer.id.as_ref().is_some_and(|id| id.receiver.is_empty());
-            page.timers
-                .iter_mut()
-                .filter(is_timer)
-                .for_each(|timer| timer.created_at_ms = 0);
+        remaining = remaining.saturating_sub(page.timers.len());
+        if includes_renewed {
+            clear_creation_times(&mut page.timers);
         }
-        left = left.saturating_sub(page.timers.len());
+
         let change = ChangeTimersRequest {
             timers: page.timers,
             action: action.into(),
         };
         changed += u64::from(client.admin().change_timers(change).await?);
+
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
             break;
         }
     }
+
+    let verb = match action {
+        TimerAction::Drop => "dropped",
+        _ => "retried",
+    };
     match global.output {
-        Format::Json => output::json(&json!({ done: changed }))?,
-        Format::Table => output::line(format!("{done} {changed}"))?,
+        Format::Json => output::json(&json!({ verb: changed }))?,
+        Format::Table => output::line(format!("{verb} {changed}"))?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Makes a change apply to these timers even if they have been set again since they were listed.
+/// Messages stay as they are.
+fn clear_creation_times(timers: &mut [Timer]) {
+    for timer in timers {
+        if timer.id.as_ref().is_some_and(|id| !is_message(id)) {
+            timer.created_at_ms = 0;
+        }
+    }
+}
+
+/// Whether this is the id of a message. A timer has no receiver.
+pub(super) fn is_message(id: &TimerId) -> bool {
+    !id.receiver.is_empty()
 }
 
 fn state(timer: &Timer) -> &'static str {
@@ -137,33 +164,30 @@ fn state(timer: &Timer) -> &'static str {
 
 fn row(timer: &Timer) -> [String; 8] {
     let id = timer.id.clone().unwrap_or_default();
-    let none = || "-".to_owned();
-    let (name, receiver) = if id.receiver.is_empty() {
-        (cell(&id.name), none())
+    let dash = || "-".to_owned();
+    let (name, receiver) = if is_message(&id) {
+        (dash(), cell(&timer.key))
     } else {
-        (none(), cell(&timer.key))
+        (cell(&id.name), dash())
     };
-    let due = if timer.due_at_ms == 0 {
-        none()
-    } else {
-        output::time(timer.due_at_ms)
+    let due = match timer.due_at_ms {
+        0 => dash(),
+        at_ms => output::time(at_ms),
     };
-    let error = timer
-        .failure
-        .as_ref()
-        .map(|failure| format!("{}: {}", failure.reason, cell(failure.message.as_bytes())));
-    let procedure = timer.procedure.clone();
-    let state = state(timer).to_owned();
-    let attempts = timer.attempts.to_string();
+    let error = match &timer.failure {
+        Some(failure) => format!("{}: {}", failure.reason, cell(failure.message.as_bytes())),
+        None => String::new(),
+    };
+
     [
         cell(&id.user),
         name,
         receiver,
-        procedure,
-        state,
+        timer.procedure.clone(),
+        state(timer).to_owned(),
         due,
-        attempts,
-        error.unwrap_or_default(),
+        timer.attempts.to_string(),
+        error,
     ]
 }
 
@@ -172,25 +196,24 @@ pub(super) fn object(timer: &Timer) -> Value {
     let mut object = Map::new();
     insert_bytes(&mut object, "user", &id.user);
     insert_bytes(&mut object, "key", &timer.key);
-    let kind = if id.receiver.is_empty() {
-        insert_bytes(&mut object, "name", &id.name);
-        "timer"
-    } else {
+    if is_message(&id) {
         object.insert("sequence".to_owned(), id.sequence.into());
-        "message"
+        object.insert("kind".to_owned(), "message".into());
+    } else {
+        insert_bytes(&mut object, "name", &id.name);
+        object.insert("kind".to_owned(), "timer".into());
+    }
+
+    let due_at_ms = match timer.due_at_ms {
+        0 => Value::Null,
+        at_ms => Value::from(at_ms),
     };
     let fields = [
-        ("kind", Value::from(kind)),
-        ("procedure", timer.procedure.as_str().into()),
+        ("procedure", Value::from(timer.procedure.as_str())),
         ("state", state(timer).into()),
         ("created_at_ms", timer.created_at_ms.into()),
         ("at_ms", timer.at_ms.into()),
-        (
-            "due_at_ms",
-            Some(timer.due_at_ms)
-                .filter(|due_at_ms| *due_at_ms != 0)
-                .into(),
-        ),
+        ("due_at_ms", due_at_ms),
         ("attempts", timer.attempts.into()),
         ("error", timer.failure.as_ref().map(failure_object).into()),
     ];

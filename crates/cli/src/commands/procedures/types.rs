@@ -30,14 +30,16 @@ pub(super) fn typescript(paths: &[PathBuf]) -> Outcome {
         let names = if path.is_dir() {
             directory.libraries()?
         } else {
-            vec![lint::read(path)?.0]
+            vec![lint::read(path)?.name]
         };
+
         let linker = Linker::new(&directory, &Limits::DEFAULT);
         for name in names {
             let refused = |failure| CommandError::local(format!("{}: {failure}", path.display()));
             libraries.push(linker.find(&name, None).map_err(refused)?);
         }
     }
+
     let typed = libraries.iter().map(|linked| TypedLibrary {
         name: &linked.source.name,
         functions: &linked.inspected.functions,

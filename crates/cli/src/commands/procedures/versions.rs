@@ -2,30 +2,28 @@
 
 use std::process::ExitCode;
 
-use cirrus_client::v1::{ActivateLibraryRequest, LibraryActivation, RollbackLibraryRequest};
+use cirrus_client::v1::{
+    ActivateLibraryRequest, Library, LibraryActivation, RollbackLibraryRequest,
+};
 use serde_json::{Value, json};
 use similar::TextDiff;
 
-use super::{limits, object};
+use super::{limits, object, required_versions};
 use crate::arguments::{Author, Format, Global, LibraryName};
 use crate::failure::Outcome;
 use crate::output;
 
+/// The table shows only the beginning of each source's hash.
+const HASH_DIGITS_SHOWN: usize = 12;
+
 pub(super) async fn list(global: &Global, name: String) -> Outcome {
-    let answer = global
-        .client()
-        .await?
-        .admin()
-        .list_library_versions(name)
-        .await?;
+    let client = global.client().await?;
+    let answer = client.admin().list_library_versions(name).await?;
     let activation = answer.activation.unwrap_or_default();
+
     match global.output {
         Format::Json => {
-            let versions: Vec<_> = answer
-                .versions
-                .iter()
-                .map(|library| Value::from(object(library)))
-                .collect();
+            let versions: Vec<_> = answer.versions.iter().map(object).collect();
             let previous: Vec<_> = answer.previous.iter().map(activation_object).collect();
             output::json(&json!({
                 "versions": versions,
@@ -38,31 +36,31 @@ pub(super) async fn list(global: &Global, name: String) -> Outcome {
             let mut table = output::table([
                 "VERSION", "CALLS", "UPLOADED", "BY", "BYTES", "SHA-256", "REQUIRES",
             ]);
-            for library in answer.versions {
-                let requires = library
-                    .requires
-                    .iter()
-                    .map(|pin| format!("{}@{}", pin.name, pin.version));
-                table.add_row([
-                    library.version.to_string(),
-                    role(library.version, &activation),
-                    output::time(library.uploaded_at_ms),
-                    library.uploaded_by,
-                    library.source_bytes.to_string(),
-                    library.sha256.chars().take(12).collect(),
-                    requires.collect::<Vec<_>>().join(" "),
-                ]);
+            for library in &answer.versions {
+                table.add_row(row(library, &activation));
             }
             output::print_table(&table)?;
-            if let Some(limits) = answer
-                .limits
-                .filter(|limits| limits.concurrency > 0 || limits.cpu_percent > 0)
-            {
+
+            let limits = answer.limits.unwrap_or_default();
+            let has_limits = limits.concurrency > 0 || limits.cpu_percent > 0;
+            if has_limits {
                 output::line(format!("\nlimits: {}", limits::sentence(&limits)))?;
             }
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn row(library: &Library, activation: &LibraryActivation) -> [String; 7] {
+    [
+        library.version.to_string(),
+        role(library.version, activation),
+        output::time(library.uploaded_at_ms),
+        library.uploaded_by.clone(),
+        library.source_bytes.to_string(),
+        library.sha256.chars().take(HASH_DIGITS_SHOWN).collect(),
+        required_versions(library).join(" "),
+    ]
 }
 
 /// Describes a version's role. For a canary, this includes its share of the calls.
@@ -121,11 +119,10 @@ pub(super) async fn rollback(global: &Global, name: String, author: Author) -> O
     let activation = answer.activation.unwrap_or_default();
     let undone = answer.undone.unwrap_or_default();
     match global.output {
-        Format::Json => {
-            output::json(
-                &json!({ "activation": activation_object(&activation), "undone": activation_object(&undone) }),
-            )?;
-        }
+        Format::Json => output::json(&json!({
+            "activation": activation_object(&activation),
+            "undone": activation_object(&undone),
+        }))?,
         Format::Table => output::line(now_runs(&name, &activation))?,
     }
     Ok(ExitCode::SUCCESS)
@@ -142,7 +139,8 @@ fn now_runs(name: &str, activation: &LibraryActivation) -> String {
     }
 }
 
-/// Prints the differences between two versions. The exit status is 1 if they differ, as for `diff`.
+/// Prints the differences between two versions, by default from the active one to the newest. The
+/// exit status is 1 if they differ, as for `diff`.
 pub(super) async fn diff(
     global: &Global,
     name: String,
@@ -152,27 +150,27 @@ pub(super) async fn diff(
     let client = global.client().await?;
     let (from, to) = match (from, to) {
         (Some(from), Some(to)) => (from, to),
-        (from, _) => {
+        _ => {
             let answer = client.admin().list_library_versions(&name).await?;
             let active = answer.activation.unwrap_or_default().active_version;
-            (
-                from.unwrap_or(active),
-                answer
-                    .versions
-                    .last()
-                    .map_or(active, |library| library.version),
-            )
+            let newest = match answer.versions.last() {
+                Some(library) => library.version,
+                None => active,
+            };
+            (from.unwrap_or(active), newest)
         }
     };
-    let old = client.admin().get_library(&name, from).await?.source;
-    let new = client.admin().get_library(&name, to).await?.source;
-    let old = String::from_utf8_lossy(&old);
-    let new = String::from_utf8_lossy(&new);
+
+    let old_source = client.admin().get_library(&name, from).await?.source;
+    let new_source = client.admin().get_library(&name, to).await?.source;
+    let old = String::from_utf8_lossy(&old_source);
+    let new = String::from_utf8_lossy(&new_source);
     let diff = TextDiff::from_lines(&*old, &*new);
     let text = diff
         .unified_diff()
         .header(&format!("{name}@{from}"), &format!("{name}@{to}"))
         .to_string();
+
     match global.output {
         Format::Json => output::json(&json!({ "from": from, "to": to, "diff": text }))?,
         Format::Table => output::bytes(text.as_bytes(), false)?,

@@ -1,15 +1,14 @@
 //! `cirrus audit follow`: merges the decisions of all nodes. Each node keeps only its own.
 
-use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use cirrus_client::v1::{AuditEvent, FollowAuditRequest, NodeStatus};
 use cirrus_client::{Advice, Client};
 use cirrus_platform::retry::RetryPolicy;
-use serde_json::json;
+use futures::future::try_join_all;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use crate::arguments::{Format, Global};
@@ -18,12 +17,20 @@ use crate::moments::now_ms;
 use crate::output::{self, on_one_line, time_with_ms};
 
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_secs(1));
-/// Kept events are sorted by time. Above this many, they are printed in several sorted parts.
+/// The events that nodes have kept from the past are sorted by time. Above this many, they are
+/// printed in several sorted parts.
 const SORTED_MAX: usize = 500_000;
 
-/// A node's id and its events. Without events, the node has sent all kept ones.
-type Batch = (u64, Vec<AuditEvent>);
+/// Maximum number of batches that wait to be printed.
+const QUEUED_BATCHES_MAX: usize = 16;
 
+struct Batch {
+    node_id: u64,
+    /// Empty once the node has no more past events to send.
+    events: Vec<AuditEvent>,
+}
+
+/// Prints the decisions of all nodes. The exit status is 1 if those of a node were missing.
 pub(super) async fn follow(
     global: &Global,
     denied_only: bool,
@@ -32,145 +39,171 @@ pub(super) async fn follow(
 ) -> Outcome {
     let client = global.client().await?;
     let nodes = client.admin().status().await?.nodes;
-    let (batches, mut received) = mpsc::channel::<Batch>(16);
     let request = FollowAuditRequest {
+        // The time 0 asks only for new events, so the earliest time that a user can name is 1.
         since_ms: since.map_or(0, |since| since.max(1)),
         denied_only,
         until_now,
     };
-    let is_complete = RefCell::new(true);
-    let following: Vec<_> = nodes
+
+    let (sender, receiver) = mpsc::channel(QUEUED_BATCHES_MAX);
+    let followers: Vec<_> = nodes
         .iter()
-        .map(|node| follow_node(&client, node, request, batches.clone(), &is_complete))
+        .map(|node| follow_node(&client, node, request, sender.clone()))
         .collect();
-    drop(batches);
-    let printing = async {
-        let mut behind: BTreeSet<u64> = nodes.iter().map(|node| node.node_id).collect();
-        let mut events: Vec<AuditEvent> = Vec::new();
-        while let Some((node_id, more)) = received.recv().await {
-            if more.is_empty() {
-                behind.remove(&node_id);
-            }
-            events.extend(more);
-            if behind.is_empty() || events.len() > SORTED_MAX {
-                events.sort_by_key(|event| event.at_ms);
-                events
-                    .drain(..)
-                    .try_for_each(|event| print(&event, global.output))?;
-            }
-        }
-        Ok::<_, CommandError>(())
-    };
-    futures::try_join!(futures::future::try_join_all(following), printing)?;
-    Ok(if is_complete.into_inner() {
-        ExitCode::SUCCESS
-    } else {
+    // The printing ends when all senders are gone.
+    drop(sender);
+
+    let printing = print_merged(receiver, &nodes, global.output);
+    let (completeness, ()) = futures::try_join!(try_join_all(followers), printing)?;
+    Ok(if completeness.contains(&false) {
         ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
     })
 }
 
-/// Follows one node, and goes on with its kept events after an interruption.
+/// Prints the nodes' events. Holds them back until all nodes have sent their past ones, so that
+/// these can be sorted by time.
+async fn print_merged(
+    mut batches: mpsc::Receiver<Batch>,
+    nodes: &[NodeStatus],
+    format: Format,
+) -> Result<(), CommandError> {
+    let mut still_in_past: BTreeSet<u64> = nodes.iter().map(|node| node.node_id).collect();
+    let mut events: Vec<AuditEvent> = Vec::new();
+    while let Some(batch) = batches.recv().await {
+        if batch.events.is_empty() {
+            still_in_past.remove(&batch.node_id);
+        }
+        events.extend(batch.events);
+
+        if still_in_past.is_empty() || events.len() > SORTED_MAX {
+            events.sort_by_key(|event| event.at_ms);
+            for event in events.drain(..) {
+                match format {
+                    Format::Json => output::json(&object(&event))?,
+                    Format::Table => output::line(text(&event))?,
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Follows one node. After an interruption, goes on with the events that it has kept meanwhile.
+/// Returns only for a request that ends at the present, and then says whether nothing was missing.
 async fn follow_node(
     client: &Client,
     node: &NodeStatus,
     mut request: FollowAuditRequest,
     batches: mpsc::Sender<Batch>,
-    is_complete: &RefCell<bool>,
-) -> Result<(), CommandError> {
-    let mut next_ms = if request.since_ms == 0 {
+) -> Result<bool, CommandError> {
+    let node_id = node.node_id;
+    let wants_only_new = request.since_ms == 0;
+    let mut resume_at_ms = if wants_only_new {
         now_ms()
     } else {
         request.since_ms
     };
-    let mut is_reported = false;
+    let mut outage_is_reported = false;
     let mut retries = RETRY.start();
+
     loop {
         let pass_on = async |events: Vec<AuditEvent>| {
-            next_ms = events
-                .iter()
-                .fold(next_ms, |next_ms, event| next_ms.max(event.at_ms + 1));
-            is_reported = false;
+            for event in &events {
+                resume_at_ms = resume_at_ms.max(event.at_ms + 1);
+            }
+            outage_is_reported = false;
             // This fails only if printing has failed, which ends the command.
-            drop(batches.send((node.node_id, events)).await);
+            let _ = batches.send(Batch { node_id, events }).await;
         };
-        let ended = client
+        let outcome = client
             .admin()
             .follow_audit(&node.address, request, pass_on)
             .await;
-        drop(batches.send((node.node_id, Vec::new())).await);
-        match ended {
-            Err(error)
-                if error
-                    .failure
-                    .as_ref()
-                    .is_some_and(|failure| failure.advice() == Advice::FixRequest) =>
-            {
+
+        // The other nodes' events must not wait for a stream that has ended.
+        let events = Vec::new();
+        let _ = batches.send(Batch { node_id, events }).await;
+
+        let is_complete = outcome.is_ok();
+        if let Err(error) = outcome {
+            let advice = error.failure.as_ref().map(|failure| failure.advice());
+            if advice == Some(Advice::FixRequest) {
                 return Err(error.into());
             }
-            Err(error) if !std::mem::replace(&mut is_reported, true) => {
+            if !outage_is_reported {
+                outage_is_reported = true;
                 output::explain(format!(
-                    "The decisions of node {} are missing: {}",
-                    node.node_id, error.message
+                    "The decisions of node {node_id} are missing: {}",
+                    error.message
                 ));
-                is_complete.replace(false);
             }
-            _ => {}
         }
         if request.until_now {
-            return Ok(());
+            return Ok(is_complete);
         }
-        request.since_ms = next_ms;
+
+        request.since_ms = resume_at_ms;
         retries.pause().await;
     }
 }
 
-fn print(event: &AuditEvent, format: Format) -> io::Result<()> {
-    let AuditEvent {
-        at_ms,
-        node_id,
-        caller,
-        user,
-        token_id,
-        parent_token_ids,
-        ..
-    } = event;
-    let AuditEvent {
-        action,
-        resource,
-        allowed,
-        rule,
-        dropped,
-        ..
-    } = event;
-    let verdict = if *allowed { "allowed" } else { "denied " };
-    let user = (!user.is_empty()).then(|| user.escape_ascii().to_string());
-    let token = (*token_id != 0).then(|| format!("{token_id:016x}"));
-    let parents: Vec<String> = parent_token_ids
+fn text(event: &AuditEvent) -> String {
+    let caller = caller_text(event);
+    let decision = match event.dropped {
+        0 => format!("{} {}  ({})", event.action, event.resource, event.rule),
+        dropped => format!("{dropped} more, which came too fast to be recorded"),
+    };
+    let verdict = if event.allowed { "allowed" } else { "denied " };
+
+    format!(
+        "{}  node {}  {verdict}  {}",
+        time_with_ms(event.at_ms),
+        event.node_id,
+        on_one_line(&format!("{caller}  {decision}"))
+    )
+}
+
+/// Names the caller, the user to whom its token is limited, and that token with its ancestors.
+fn caller_text(event: &AuditEvent) -> String {
+    let mut text = event.caller.clone();
+    if !event.user.is_empty() {
+        text += &format!(" for {}", event.user.escape_ascii());
+    }
+
+    let has_token = event.token_id != 0;
+    if has_token {
+        text += &format!(" [token {:016x}", event.token_id);
+        for parent_id in event.parent_token_ids.iter().rev() {
+            text += &format!(" from {parent_id:016x}");
+        }
+        text.push(']');
+    }
+    text
+}
+
+fn object(event: &AuditEvent) -> Value {
+    let user = (!event.user.is_empty()).then(|| event.user.escape_ascii().to_string());
+    let token_id = (event.token_id != 0).then(|| format!("{:016x}", event.token_id));
+    let parent_token_ids: Vec<String> = event
+        .parent_token_ids
         .iter()
         .map(|id| format!("{id:016x}"))
         .collect();
-    if format == Format::Json {
-        return output::json(&json!({
-            "at_ms": at_ms, "node_id": node_id, "caller": caller, "user": user, "token_id": token, "parent_token_ids": parents,
-            "action": action, "resource": resource, "allowed": allowed, "rule": rule, "dropped": dropped,
-        }));
-    }
-    let user = user.map(|user| format!(" for {user}")).unwrap_or_default();
-    let chain: String = parents
-        .iter()
-        .rev()
-        .map(|id| format!(" from {id}"))
-        .collect();
-    let token = token
-        .map(|id| format!(" [token {id}{chain}]"))
-        .unwrap_or_default();
-    let what = match dropped {
-        0 => format!("{caller}{user}{token}  {action} {resource}  ({rule})"),
-        _ => format!("{caller}{user}{token}  {dropped} more, which came too fast to be recorded"),
-    };
-    output::line(format!(
-        "{}  node {node_id}  {verdict}  {}",
-        time_with_ms(*at_ms),
-        on_one_line(&what)
-    ))
+
+    json!({
+        "at_ms": event.at_ms,
+        "node_id": event.node_id,
+        "caller": event.caller,
+        "user": user,
+        "token_id": token_id,
+        "parent_token_ids": parent_token_ids,
+        "action": event.action,
+        "resource": event.resource,
+        "allowed": event.allowed,
+        "rule": event.rule,
+        "dropped": event.dropped,
+    })
 }

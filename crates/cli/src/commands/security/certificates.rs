@@ -1,7 +1,7 @@
 //! `cirrus cert` and `cirrus node invite`.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use cirrus_client::Client;
 use cirrus_client::v1::{
@@ -11,7 +11,7 @@ use cirrus_client::v1::{
 use cirrus_tls::{Files, Holder, NewKey, Tls};
 use serde_json::{Value, json};
 
-use super::conclude;
+use super::{conclude, conclude_with_verdict};
 use crate::arguments::{CertCommand, Format, Global};
 use crate::failure::{CommandError, Outcome};
 use crate::first_certificates::{self, ACCOUNT_LIFETIME_MS, ADMIN_DIRECTORY};
@@ -23,113 +23,111 @@ pub(crate) fn create(
     nodes: u64,
     cluster_id: Option<String>,
 ) -> io::Result<String> {
-    if directory
+    let has_entries = directory
         .read_dir()
-        .is_ok_and(|mut entries| entries.next().is_some())
-    {
+        .is_ok_and(|mut entries| entries.next().is_some());
+    if has_entries {
         return Err(io::Error::other(format!(
             "{} is not empty: name another directory",
             directory.display()
         )));
     }
+
     let authority = first_certificates::new_authority(cluster_id)?;
     for node_id in 1..=nodes {
-        first_certificates::write_node(
-            &authority,
-            node_id,
-            &Files::at(directory.join(format!("node-{node_id}"))),
-        )?;
+        let files = Files::at(node_directory(directory, node_id));
+        first_certificates::write_node(&authority, node_id, &files)?;
     }
+    // This certificate comes last, since `--if-missing` takes it to mean that all are there.
     let admin = Files::at(directory.join(ADMIN_DIRECTORY));
     first_certificates::write_administrator(&authority, ACCOUNT_LIFETIME_MS, &admin)?;
     Ok(authority.cluster_id().to_owned())
+}
+
+fn node_directory(directory: &Path, node_id: u64) -> PathBuf {
+    directory.join(format!("node-{node_id}"))
 }
 
 pub(super) async fn run(global: &Global, command: CertCommand) -> Outcome {
     match command {
         CertCommand::Init {
             directory,
-            if_missing: true,
-            ..
-        } if Files::at(directory.join(ADMIN_DIRECTORY)).has_certificate() => {
-            let text = format!("{} has its certificates already.", directory.display());
-            conclude(
-                global,
-                &text,
-                &json!({ "admin": directory.join(ADMIN_DIRECTORY) }),
-                true,
-            )
-        }
-        CertCommand::Init {
-            directory, nodes, ..
+            nodes,
+            if_missing,
         } => {
-            let cluster_id = create(&directory, nodes, global.cluster.clone())?;
-            let directory = std::path::absolute(directory)?;
             let admin = directory.join(ADMIN_DIRECTORY);
-            let first = directory.join("node-1");
-            let text = format!(
-                "Created the certificates of cluster {cluster_id}. Keep them secret.\n\n\
-                 Copy each node's directory to its machine, and start the node with it:\n  cirrus \
-                 serve --tls-dir {} --join …\n\
-                 Then create the cluster as the account admin:\n  export CIRRUS_CREDENTIALS={}\n  \
-                 cirrus cluster init --endpoints …",
-                first.display(),
-                admin.display()
-            );
-            let nodes: Vec<_> = (1..=nodes)
-                .map(|node_id| directory.join(format!("node-{node_id}")))
-                .collect();
-            conclude(
-                global,
-                &text,
-                &json!({ "cluster_id": cluster_id, "admin": admin, "nodes": nodes }),
-                true,
-            )
+            if if_missing && Files::at(&admin).has_certificate() {
+                let text = format!("{} has its certificates already.", directory.display());
+                return conclude(global, &text, &json!({ "admin": admin }));
+            }
+            init(global, &directory, nodes)
         }
         CertCommand::Issue {
             account,
             directory,
             ttl,
         } => {
-            let expires_at_ms = issue(&global.client().await?, &account, &directory, ttl).await?;
+            let client = global.client().await?;
+            let expires_at_ms = issue(&client, &account, &directory, ttl).await?;
             let text = format!(
                 "Wrote a certificate for {account} to {}. It expires at {}.",
                 directory.display(),
                 time(expires_at_ms)
             );
-            conclude(
-                global,
-                &text,
-                &json!({ "directory": directory, "expires_at_ms": expires_at_ms }),
-                true,
-            )
+            let object = json!({ "directory": directory, "expires_at_ms": expires_at_ms });
+            conclude(global, &text, &object)
         }
-        CertCommand::Status => print(
-            global,
-            &global
-                .client()
-                .await?
-                .admin()
-                .get_security_status(GetSecurityStatusRequest {})
-                .await?,
-        ),
-        CertCommand::Rotate { finish } => {
-            if finish {
-                renew_own(global).await?;
-            }
-            let status = global
-                .client()
-                .await?
-                .admin()
-                .rotate_authority(RotateAuthorityRequest { finish })
-                .await?;
-            renew_own(global).await?;
-            print(global, &status)
+        CertCommand::Status => {
+            let client = global.client().await?;
+            let request = GetSecurityStatusRequest {};
+            let status = client.admin().get_security_status(request).await?;
+            print_status(global, &status)
         }
+        CertCommand::Rotate { finish } => rotate(global, RotateAuthorityRequest { finish }).await,
     }
 }
 
-fn own_account(directory: &Path) -> Option<Holder> {
+/// Creates the first certificates of a cluster, and says how to use them.
+fn init(global: &Global, directory: &Path, nodes: u64) -> Outcome {
+    let cluster_id = create(directory, nodes, global.cluster.clone())?;
+
+    let absolute = std::path::absolute(directory)?;
+    let admin = absolute.join(ADMIN_DIRECTORY);
+    let text = format!(
+        "Created the certificates of cluster {cluster_id}. Keep them secret.\n\n\
+         Copy each node's directory to its machine, and start the node with it:\n  cirrus \
+         serve --tls-dir {} --join …\n\
+         Then create the cluster as the account admin:\n  export CIRRUS_CREDENTIALS={}\n  \
+         cirrus cluster init --endpoints …",
+        node_directory(&absolute, 1).display(),
+        admin.display()
+    );
+
+    let node_directories: Vec<PathBuf> = (1..=nodes)
+        .map(|node_id| node_directory(&absolute, node_id))
+        .collect();
+    let object = json!({ "cluster_id": cluster_id, "admin": admin, "nodes": node_directories });
+    conclude(global, &text, &object)
+}
+
+async fn rotate(global: &Global, request: RotateAuthorityRequest) -> Outcome {
+    // Finishing ends the trust in the previous authority, which may have signed our certificate.
+    if request.finish {
+        renew_own(global).await?;
+    }
+    let status = global
+        .client()
+        .await?
+        .admin()
+        .rotate_authority(request)
+        .await?;
+
+    renew_own(global).await?;
+    print_status(global, &status)
+}
+
+/// Returns the holder of the certificate in a directory, if there is one that can be read.
+fn certificate_holder(directory: &Path) -> Option<Holder> {
     Tls::load(Files::at(directory))
         .ok()?
         .certificate()?
@@ -137,29 +135,31 @@ fn own_account(directory: &Path) -> Option<Holder> {
         .cloned()
 }
 
+/// Has the cluster issue a certificate for an account, and writes it to a directory, unless that
+/// has somebody else's. Returns the time at which it expires, in Unix milliseconds.
 async fn issue(
     client: &Client,
     account: &str,
     directory: &Path,
     ttl_ms: u64,
 ) -> Result<u64, CommandError> {
-    if let Some(other) = own_account(directory)
-        .filter(|holder| !matches!(holder, Holder::Account { name, .. } if name == account))
-    {
-        return Err(CommandError::local(format!(
-            "{} has the certificate of {other}: name another directory",
-            directory.display()
-        )));
+    if let Some(holder) = certificate_holder(directory) {
+        let is_same_account = matches!(&holder, Holder::Account { name, .. } if name == account);
+        if !is_same_account {
+            return Err(CommandError::local(format!(
+                "{} has the certificate of {holder}: name another directory",
+                directory.display()
+            )));
+        }
     }
+
     let key = NewKey::generate()?;
-    let issued = client
-        .admin()
-        .issue_certificate(IssueCertificateRequest {
-            account: account.to_owned(),
-            public_key: key.public.clone(),
-            ttl_ms,
-        })
-        .await?;
+    let request = IssueCertificateRequest {
+        account: account.to_owned(),
+        public_key: key.public.clone(),
+        ttl_ms,
+    };
+    let issued = client.admin().issue_certificate(request).await?;
     Files::at(directory).install(&key, &issued)?;
     Ok(issued.expires_at_ms)
 }
@@ -168,54 +168,71 @@ async fn issue(
 /// administrator out.
 async fn renew_own(global: &Global) -> Result<(), CommandError> {
     if let Some(directory) = &global.target()?.credentials
-        && let Some(Holder::Account { name, .. }) = own_account(directory)
+        && let Some(Holder::Account { name, .. }) = certificate_holder(directory)
     {
-        issue(
-            &global.client().await?,
-            &name,
-            directory,
-            ACCOUNT_LIFETIME_MS,
-        )
-        .await?;
+        let client = global.client().await?;
+        issue(&client, &name, directory, ACCOUNT_LIFETIME_MS).await?;
     }
     Ok(())
 }
 
-fn print(global: &Global, status: &GetSecurityStatusResponse) -> Outcome {
-    let row = |node: &NodeSecurity| {
-        let (authority, expires) = match (node.certificate_expires_at_ms, node.authority) {
-            (0, _) => ("-".to_owned(), "-".to_owned()),
-            (at_ms, 0) => ("your own".to_owned(), time(at_ms)),
-            (at_ms, number) => (number.to_string(), time(at_ms)),
-        };
-        [
-            node.node_id.to_string(),
-            authority,
-            expires,
-            on_one_line(&node.problem),
-        ]
-    };
-    let table = output::table_text(
-        output::table(["NODE", "AUTHORITY", "EXPIRES", "PROBLEM"])
-            .add_rows(status.nodes.iter().map(row)),
-    );
-    let summary = match (status.authority, status.rotating) {
-        (0, _) => "The cluster has no authority of its own.".to_owned(),
-        (number, false) => format!("Authority {number} signs all certificates."),
-        (number, true) => format!(
+/// Prints the nodes' certificates. The exit status is 1 if a node has a problem.
+fn print_status(global: &Global, status: &GetSecurityStatusResponse) -> Outcome {
+    let mut table = output::table(["NODE", "AUTHORITY", "EXPIRES", "PROBLEM"]);
+    table.add_rows(status.nodes.iter().map(node_row));
+    let summary = authority_summary(status);
+    let text = format!("{}\n\n{summary}", output::table_text(&table));
+
+    let nodes: Value = status.nodes.iter().map(node_object).collect();
+    let object = json!({
+        "authority": status.authority,
+        "rotating": status.rotating,
+        "nodes": nodes,
+    });
+
+    let is_good = status.nodes.iter().all(|node| node.problem.is_empty());
+    conclude_with_verdict(global, &text, &object, is_good)
+}
+
+fn authority_summary(status: &GetSecurityStatusResponse) -> String {
+    let number = status.authority;
+    if number == 0 {
+        "The cluster has no authority of its own.".to_owned()
+    } else if status.rotating {
+        format!(
             "Authority {number} signs, and the previous one is still trusted. Give clients new \
              certificates (`cirrus cert issue`), or new tokens and the new ca.crt, and then run \
              `cirrus cert rotate --finish`."
-        ),
+        )
+    } else {
+        format!("Authority {number} signs all certificates.")
+    }
+}
+
+fn node_row(node: &NodeSecurity) -> [String; 4] {
+    let node_id = node.node_id.to_string();
+    let problem = on_one_line(&node.problem);
+    let has_certificate = node.certificate_expires_at_ms != 0;
+    if !has_certificate {
+        return [node_id, "-".to_owned(), "-".to_owned(), problem];
+    }
+
+    let authority = match node.authority {
+        // None of the cluster's authorities has signed the certificate.
+        0 => "your own".to_owned(),
+        number => number.to_string(),
     };
-    let node = |node: &NodeSecurity| json!({ "node_id": node.node_id, "authority": node.authority, "expires_at_ms": node.certificate_expires_at_ms, "problem": node.problem });
-    let object = json!({ "authority": status.authority, "rotating": status.rotating, "nodes": status.nodes.iter().map(node).collect::<Value>() });
-    conclude(
-        global,
-        &format!("{table}\n\n{summary}"),
-        &object,
-        status.nodes.iter().all(|node| node.problem.is_empty()),
-    )
+    let expires = time(node.certificate_expires_at_ms);
+    [node_id, authority, expires, problem]
+}
+
+fn node_object(node: &NodeSecurity) -> Value {
+    json!({
+        "node_id": node.node_id,
+        "authority": node.authority,
+        "expires_at_ms": node.certificate_expires_at_ms,
+        "problem": node.problem,
+    })
 }
 
 pub(super) async fn invite(global: &Global, node_id: u64, ttl_ms: u64) -> Outcome {
@@ -225,6 +242,7 @@ pub(super) async fn invite(global: &Global, node_id: u64, ttl_ms: u64) -> Outcom
         .admin()
         .invite_node(InviteNodeRequest { node_id, ttl_ms })
         .await?;
+
     if global.output == Format::Table && io::IsTerminal::is_terminal(&io::stdout()) {
         let join = global.target()?.endpoints.join(",");
         let until = time(invited.expires_at_ms);
@@ -233,10 +251,10 @@ pub(super) async fn invite(global: &Global, node_id: u64, ttl_ms: u64) -> Outcom
              …\n"
         ));
     }
-    conclude(
-        global,
-        &invited.invitation,
-        &json!({ "invitation": invited.invitation, "expires_at_ms": invited.expires_at_ms }),
-        true,
-    )
+
+    let object = json!({
+        "invitation": invited.invitation,
+        "expires_at_ms": invited.expires_at_ms,
+    });
+    conclude(global, &invited.invitation, &object)
 }

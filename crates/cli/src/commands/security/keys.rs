@@ -4,13 +4,13 @@ use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
 
 use cirrus_client::v1::{
-    AbandonedKey, Backup, EraseUsersRequest, ForgetClusterKeyRequest, GetSecurityStatusRequest,
-    NodeSecurity, RotateClusterKeysRequest,
+    AbandonedKey, Backup, EraseUsersRequest, EraseUsersResponse, ForgetClusterKeyRequest,
+    GetSecurityStatusRequest, GetSecurityStatusResponse, NodeSecurity, RotateClusterKeysRequest,
 };
 use cirrus_proto::counted;
 use serde_json::{Value, json};
 
-use super::conclude;
+use super::conclude_with_verdict;
 use crate::arguments::{Global, KeyCommand};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes, cell, on_one_line, time};
@@ -19,199 +19,219 @@ const COPY_AGAIN: &str = "\n\n\
                           Backups need the new key ring: copy a node's KEYRING and its cluster \
                           key again, and destroy earlier copies.";
 
-/// Returns the text and the JSON that ask an operator to destroy keys.
-fn describe_abandoned(keys: &[AbandonedKey]) -> (String, Value) {
-    let line = |AbandonedKey {
-                    cluster_key_id: id,
-                    node_id,
-                }: &AbandonedKey| {
-        let origin = match node_id {
-            0 => "The cluster from whose backup this one was restored has it, and needs it as \
-                  long as it runs"
-                .to_owned(),
-            _ => format!(
-                "Node {node_id} had it, and no node can reach it. That node may be gone, or its \
-                 disk for keys not mounted"
-            ),
-        };
-        format!(
-            "\n\n\
-             THE CLUSTER KEY {id} STILL OPENS AN OLDER KEY RING. {origin}. Destroy it, and run \
-             `cirrus key forget {id}`."
-        )
+/// Returns a paragraph that asks an operator to destroy a key, with the blank line before it.
+fn abandoned_key_paragraph(key: &AbandonedKey) -> String {
+    let origin = match key.node_id {
+        0 => "The cluster from whose backup this one was restored has it, and needs it as long as \
+              it runs"
+            .to_owned(),
+        node_id => format!(
+            "Node {node_id} had it, and no node can reach it. That node may be gone, or its disk \
+             for keys not mounted"
+        ),
     };
-    let object = |key: &AbandonedKey| json!({ "cluster_key_id": key.cluster_key_id, "node_id": key.node_id });
-    (
-        keys.iter().map(line).collect(),
-        keys.iter().map(object).collect(),
+
+    let id = &key.cluster_key_id;
+    format!(
+        "\n\n\
+         THE CLUSTER KEY {id} STILL OPENS AN OLDER KEY RING. {origin}. Destroy it, and run \
+         `cirrus key forget {id}`."
     )
+}
+
+fn abandoned_key_object(key: &AbandonedKey) -> Value {
+    json!({ "cluster_key_id": key.cluster_key_id, "node_id": key.node_id })
 }
 
 fn node_object(node: &NodeSecurity) -> Value {
     json!({
-        "node_id": node.node_id, "key_ring_id": node.key_ring_id, "version": node.key_ring_version,
-        "cluster_key_id": node.cluster_key_id, "problem": node.problem, "warning": node.warning,
+        "node_id": node.node_id,
+        "key_ring_id": node.key_ring_id,
+        "version": node.key_ring_version,
+        "cluster_key_id": node.cluster_key_id,
+        "problem": node.problem,
+        "warning": node.warning,
     })
 }
 
-pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
-    let advice = if matches!(command, KeyCommand::Rotate) {
-        COPY_AGAIN
+fn node_row(node: &NodeSecurity) -> [String; 5] {
+    let problem_or_warning = if node.problem.is_empty() {
+        &node.warning
     } else {
-        ""
+        &node.problem
     };
-    let status = match command {
-        KeyCommand::Status => {
-            global
-                .client()
-                .await?
-                .admin()
-                .get_security_status(GetSecurityStatusRequest {})
-                .await?
-        }
-        KeyCommand::Rotate => {
-            global
-                .patient_client()
-                .await?
-                .admin()
-                .rotate_cluster_keys(RotateClusterKeysRequest {})
-                .await?
-        }
-        KeyCommand::Forget { id } => {
-            // The cluster accepts an unknown id, so that a request can be repeated. Here it is
-            // probably a typing mistake.
-            let client = global.client().await?;
-            let listed = client
-                .admin()
-                .get_security_status(GetSecurityStatusRequest {})
-                .await?
-                .abandoned_keys;
-            if listed.iter().all(|key| key.cluster_key_id != id) {
-                return Err(CommandError::local(format!(
-                    "{id} is not abandoned: `cirrus key status` names the keys that are"
-                )));
-            }
-            client
-                .admin()
-                .forget_cluster_key(ForgetClusterKeyRequest { cluster_key_id: id })
-                .await?
-        }
-    };
-    let (abandoned, abandoned_keys) = describe_abandoned(&status.abandoned_keys);
-    let row = |node: &NodeSecurity| {
-        let NodeSecurity {
-            node_id,
-            key_ring_id,
-            key_ring_version,
-            cluster_key_id,
-            problem,
-            warning,
-            ..
-        } = node;
-        [
-            node_id.to_string(),
-            key_ring_id.clone(),
-            key_ring_version.to_string(),
-            cluster_key_id.clone(),
-            on_one_line(if problem.is_empty() { warning } else { problem }),
-        ]
-    };
-    let table = output::table_text(
-        output::table(["NODE", "KEY RING", "VERSION", "CLUSTER KEY", "PROBLEM"])
-            .add_rows(status.nodes.iter().map(row)),
-    );
-    let text = match status.key_ring_version {
-        0 => format!(
-            "{table}\n\nThe cluster does not encrypt, or not every node has its key ring yet."
-        ),
-        version => format!(
-            "{table}\n\nThe current version is {version}, with {}.{advice}{abandoned}",
-            counted(status.erased_users, "erased user")
-        ),
-    };
-    let nodes: Value = status.nodes.iter().map(node_object).collect();
-    let object = json!({
-        "version": status.key_ring_version, "erased_users": status.erased_users, "nodes": nodes, "abandoned_keys": abandoned_keys,
-    });
-    let is_current = |node: &NodeSecurity| {
-        node.key_ring_version == status.key_ring_version
-            && node.problem.is_empty()
-            && node.warning.is_empty()
-    };
-    conclude(
-        global,
-        &text,
-        &object,
-        !status.nodes.is_empty() && status.nodes.iter().all(is_current) && abandoned.is_empty(),
-    )
+    [
+        node.node_id.to_string(),
+        node.key_ring_id.clone(),
+        node.key_ring_version.to_string(),
+        node.cluster_key_id.clone(),
+        on_one_line(problem_or_warning),
+    ]
 }
 
-pub(super) async fn erase(global: &Global, users: Vec<OsString>, yes: bool) -> Outcome {
+pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
+    match command {
+        KeyCommand::Status => {
+            let client = global.client().await?;
+            let request = GetSecurityStatusRequest {};
+            let status = client.admin().get_security_status(request).await?;
+            print_status(global, &status, None)
+        }
+        KeyCommand::Rotate => {
+            let client = global.patient_client().await?;
+            let request = RotateClusterKeysRequest {};
+            let status = client.admin().rotate_cluster_keys(request).await?;
+            print_status(global, &status, Some(COPY_AGAIN))
+        }
+        KeyCommand::Forget { id } => forget(global, id).await,
+    }
+}
+
+async fn forget(global: &Global, id: String) -> Outcome {
+    let client = global.client().await?;
+
+    // The cluster accepts an unknown id, so that a request can be repeated. Here it is probably a
+    // typing mistake.
+    let abandoned_keys = client
+        .admin()
+        .get_security_status(GetSecurityStatusRequest {})
+        .await?
+        .abandoned_keys;
+    if !abandoned_keys.iter().any(|key| key.cluster_key_id == id) {
+        return Err(CommandError::local(format!(
+            "{id} is not abandoned: `cirrus key status` names the keys that are"
+        )));
+    }
+
+    let request = ForgetClusterKeyRequest { cluster_key_id: id };
+    let status = client.admin().forget_cluster_key(request).await?;
+    print_status(global, &status, None)
+}
+
+/// Prints the nodes' key rings. The exit status is 1 unless all are current, and no key is
+/// abandoned.
+fn print_status(
+    global: &Global,
+    status: &GetSecurityStatusResponse,
+    advice: Option<&str>,
+) -> Outcome {
+    let is_current = |node: &NodeSecurity| {
+        let has_complaint = !node.problem.is_empty() || !node.warning.is_empty();
+        node.key_ring_version == status.key_ring_version && !has_complaint
+    };
+    let all_are_current = !status.nodes.is_empty() && status.nodes.iter().all(is_current);
+    let is_good = all_are_current && status.abandoned_keys.is_empty();
+
+    let text = status_text(status, advice);
+    conclude_with_verdict(global, &text, &status_object(status), is_good)
+}
+
+fn status_text(status: &GetSecurityStatusResponse, advice: Option<&str>) -> String {
+    let mut table = output::table(["NODE", "KEY RING", "VERSION", "CLUSTER KEY", "PROBLEM"]);
+    table.add_rows(status.nodes.iter().map(node_row));
+    let mut text = output::table_text(&table);
+
+    let version = status.key_ring_version;
+    if version == 0 {
+        text += "\n\nThe cluster does not encrypt, or not every node has its key ring yet.";
+        return text;
+    }
+
+    let erased_users = counted(status.erased_users, "erased user");
+    text += &format!("\n\nThe current version is {version}, with {erased_users}.");
+    text += advice.unwrap_or_default();
+    for key in &status.abandoned_keys {
+        text += &abandoned_key_paragraph(key);
+    }
+    text
+}
+
+fn status_object(status: &GetSecurityStatusResponse) -> Value {
+    let nodes: Value = status.nodes.iter().map(node_object).collect();
+    let abandoned_keys = status.abandoned_keys.iter().map(abandoned_key_object);
+    json!({
+        "version": status.key_ring_version,
+        "erased_users": status.erased_users,
+        "nodes": nodes,
+        "abandoned_keys": abandoned_keys.collect::<Value>(),
+    })
+}
+
+/// Erases users. The exit status is 1 as long as keys exist with which their data can be read.
+pub(super) async fn erase(global: &Global, users: Vec<OsString>, is_confirmed: bool) -> Outcome {
     let client = global.patient_client().await?;
-    let users = Vec::from_iter(users.into_iter().map(argument_bytes));
-    let names = users
-        .iter()
-        .map(|user| cell(user))
-        .collect::<Vec<_>>()
-        .join(", ");
-    if !yes && !io::stdin().is_terminal() {
+    let request = EraseUsersRequest {
+        users: users.into_iter().map(argument_bytes).collect(),
+    };
+    let cells: Vec<String> = request.users.iter().map(|user| cell(user)).collect();
+    let names = cells.join(", ");
+    if !is_confirmed {
+        ask_for_confirmation(&names)?;
+    }
+
+    let erased = client.admin().erase_users(request).await?;
+    // The erasure has happened, so its report must not fail for lack of this list.
+    let backups = match client.admin().backup_status().await {
+        Ok(status) => status.recent,
+        Err(error) => {
+            output::explain(format!("The backups cannot be listed: {}", error.message));
+            Vec::new()
+        }
+    };
+
+    let text = erasure_text(&names, &erased, &backups);
+    let object = erasure_object(&erased, &backups);
+    let is_complete = erased.pending_nodes.is_empty() && erased.abandoned_keys.is_empty();
+    conclude_with_verdict(global, &text, &object, is_complete)
+}
+
+/// Fails unless a person at a terminal confirms the erasure.
+fn ask_for_confirmation(names: &str) -> Result<(), CommandError> {
+    if !io::stdin().is_terminal() {
         return Err(CommandError::local(format!(
             "this destroys all data of {names}, and cannot be undone: confirm with --yes"
         )));
     }
-    if !yes {
-        output::explain(format!(
-            "This destroys all data of {names}, also in every backup, and cannot be undone. Type \
-             yes to go on."
-        ));
-        if io::stdin()
-            .lines()
-            .next()
-            .transpose()?
-            .is_none_or(|line| line.trim() != "yes")
-        {
-            return Err(CommandError::local("nothing was erased"));
-        }
+
+    output::explain(format!(
+        "This destroys all data of {names}, also in every backup, and cannot be undone. Type yes \
+         to go on."
+    ));
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    if answer.trim() != "yes" {
+        return Err(CommandError::local("nothing was erased"));
     }
-    let erased = client
-        .admin()
-        .erase_users(EraseUsersRequest { users })
-        .await?;
+    Ok(())
+}
+
+fn erasure_text(names: &str, erased: &EraseUsersResponse, backups: &[Backup]) -> String {
     let mut text = format!(
         "Erased {names}: {} and {}.",
         counted(erased.keys, "key"),
         counted(erased.databases, "database")
     );
-    let backups = client
-        .admin()
-        .backup_status()
-        .await
-        .map(|status| status.recent)
-        .unwrap_or_else(|error| {
-            output::explain(format!("The backups cannot be listed: {}", error.message));
-            Vec::new()
-        });
+
     if !backups.is_empty() {
-        let rows = backups.iter().map(|backup| {
-            [
+        let mut table = output::table(["BACKUP", "AS OF", "URL"]);
+        for backup in backups {
+            table.add_row([
                 backup.number.to_string(),
                 time(backup.at_ms),
                 on_one_line(&backup.url),
-            ]
-        });
-        let table = output::table_text(output::table(["BACKUP", "AS OF", "URL"]).add_rows(rows));
-        text += &format!(
-            "\n\n\
-             What these backups, all earlier ones and their logs hold of that data can no longer \
-             be read:\n\
-             {table}"
-        );
+            ]);
+        }
+        text += "\n\n\
+                 What these backups, all earlier ones and their logs hold of that data can no \
+                 longer be read:\n";
+        text += &output::table_text(&table);
     }
     if erased.keys + erased.databases == 0 {
         text += "\n\n\
                  THERE WAS NO PRESENT DATA: check the spelling. A user owns the keys with the \
                  hash tag {NAME}, and the databases NAME/….";
     }
+
     text += COPY_AGAIN;
     for node in &erased.pending_nodes {
         text += &format!(
@@ -220,17 +240,24 @@ pub(super) async fn erase(global: &Global, users: Vec<OsString>, yes: bool) -> O
             on_one_line(&node.problem)
         );
     }
-    let (abandoned, abandoned_keys) = describe_abandoned(&erased.abandoned_keys);
-    text += &abandoned;
-    let backup = |backup: &Backup| json!({ "url": backup.url, "number": backup.number, "at_ms": backup.at_ms });
-    let object = json!({
-        "keys": erased.keys, "databases": erased.databases, "backups": backups.iter().map(backup).collect::<Value>(),
-        "pending_nodes": erased.pending_nodes.iter().map(node_object).collect::<Value>(), "abandoned_keys": abandoned_keys,
-    });
-    conclude(
-        global,
-        &text,
-        &object,
-        erased.pending_nodes.is_empty() && abandoned.is_empty(),
-    )
+    for key in &erased.abandoned_keys {
+        text += &abandoned_key_paragraph(key);
+    }
+    text
+}
+
+fn erasure_object(erased: &EraseUsersResponse, backups: &[Backup]) -> Value {
+    let backup_objects = backups
+        .iter()
+        .map(|backup| json!({ "url": backup.url, "number": backup.number, "at_ms": backup.at_ms }));
+    let pending_nodes = erased.pending_nodes.iter().map(node_object);
+    let abandoned_keys = erased.abandoned_keys.iter().map(abandoned_key_object);
+
+    json!({
+        "keys": erased.keys,
+        "databases": erased.databases,
+        "backups": backup_objects.collect::<Value>(),
+        "pending_nodes": pending_nodes.collect::<Value>(),
+        "abandoned_keys": abandoned_keys.collect::<Value>(),
+    })
 }

@@ -39,12 +39,18 @@ pub(crate) async fn run(global: &Global, command: SecurityCommand) -> Outcome {
     }
 }
 
-/// Prints the text or the object, and returns 1 unless `is_good`.
-fn conclude(global: &Global, text: &str, object: &Value, is_good: bool) -> Outcome {
+/// Prints the text or the object, as the output format asks, and succeeds.
+fn conclude(global: &Global, text: &str, object: &Value) -> Outcome {
     match global.output {
         Format::Table => output::line(text)?,
         Format::Json => output::json(object)?,
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Like [`conclude`], but the exit status is 1 unless `is_good`.
+fn conclude_with_verdict(global: &Global, text: &str, object: &Value, is_good: bool) -> Outcome {
+    conclude(global, text, object)?;
     Ok(if is_good {
         ExitCode::SUCCESS
     } else {
@@ -52,27 +58,18 @@ fn conclude(global: &Global, text: &str, object: &Value, is_good: bool) -> Outco
     })
 }
 
-/// Makes a change, and says `done` once it is in force.
-async fn change(global: &Global, change: Change, done: &str) -> Outcome {
-    let needs_rights = !matches!(change, Change::SetQuota(_));
-    let enforced = global
-        .client()
-        .await?
-        .admin()
-        .change_access(ChangeAccessRequest {
-            change: Some(change),
-        })
-        .await?
-        .enforced;
-    let note = if needs_rights && !enforced {
-        " No rights are checked until an account has the role admin."
-    } else {
-        ""
+/// Makes a change, and prints `confirmation` once it is in force.
+async fn change(global: &Global, change: Change, confirmation: &str) -> Outcome {
+    let concerns_rights = !matches!(change, Change::SetQuota(_));
+    let request = ChangeAccessRequest {
+        change: Some(change),
     };
-    conclude(
-        global,
-        &format!("{done}{note}"),
-        &json!({ "enforced": enforced }),
-        true,
-    )
+    let client = global.client().await?;
+    let enforced = client.admin().change_access(request).await?.enforced;
+
+    let mut text = confirmation.to_owned();
+    if concerns_rights && !enforced {
+        text += " No rights are checked until an account has the role admin.";
+    }
+    conclude(global, &text, &json!({ "enforced": enforced }))
 }

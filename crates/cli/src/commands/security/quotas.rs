@@ -19,16 +19,26 @@ fn size(bytes: u64) -> String {
     }
 }
 
-/// Returns the three limits for people; `None` for those that are not set.
-fn limits(quota: &Quota) -> [Option<String>; 3] {
-    let number = |limit: u32| (limit > 0).then(|| limit.to_string());
-    [
-        (quota.stored_bytes > 0).then(|| size(quota.stored_bytes)),
-        number(quota.requests_per_second),
-        number(quota.cpu_percent),
-    ]
+/// A quota's limits, formatted for people. Each is `None` if it is not set.
+struct Limits {
+    stored: Option<String>,
+    requests: Option<String>,
+    cpu: Option<String>,
 }
 
+impl Limits {
+    fn of(quota: &Quota) -> Limits {
+        // In a quota, 0 means that there is no limit.
+        let number = |limit: u32| (limit > 0).then(|| limit.to_string());
+        Limits {
+            stored: (quota.stored_bytes > 0).then(|| size(quota.stored_bytes)),
+            requests: number(quota.requests_per_second),
+            cpu: number(quota.cpu_percent),
+        }
+    }
+}
+
+/// Returns an object with the user as its first field, and then the others.
 fn with_user(user: &[u8], fields: Value) -> Value {
     let mut object = Map::new();
     insert_bytes(&mut object, "user", user);
@@ -36,20 +46,17 @@ fn with_user(user: &[u8], fields: Value) -> Value {
     object.into()
 }
 
-fn object(quota: &Quota) -> Value {
-    let Quota {
-        user,
-        stored_bytes,
-        requests_per_second,
-        cpu_percent,
-    } = quota;
-    with_user(
-        user,
-        json!({ "stored_bytes": stored_bytes, "requests_per_second": requests_per_second, "cpu_percent": cpu_percent }),
-    )
+fn quota_object(quota: &Quota) -> Value {
+    let fields = json!({
+        "stored_bytes": quota.stored_bytes,
+        "requests_per_second": quota.requests_per_second,
+        "cpu_percent": quota.cpu_percent,
+    });
+    with_user(&quota.user, fields)
 }
 
 pub(super) async fn quota(global: &Global, command: QuotaCommand) -> Outcome {
+    // In a quota, an empty user stands for every user, and 0 for no limit.
     match command {
         QuotaCommand::Set { whose, limits } => {
             let quota = Quota {
@@ -61,95 +68,89 @@ pub(super) async fn quota(global: &Global, command: QuotaCommand) -> Outcome {
             change(global, Change::SetQuota(quota), "Set the quota.").await
         }
         QuotaCommand::Delete(whose) => {
-            change(
-                global,
-                Change::SetQuota(Quota {
-                    user: whose.user.unwrap_or_default().into(),
-                    ..Quota::default()
-                }),
-                "Removed the quota.",
-            )
-            .await
-        }
-        QuotaCommand::List => {
-            let quotas = global
-                .client()
-                .await?
-                .admin()
-                .get_access(GetAccessRequest {})
-                .await?
-                .quotas;
-            let row = |quota: &Quota| {
-                let user = if quota.user.is_empty() {
-                    "(every user)".to_owned()
-                } else {
-                    cell(&quota.user)
-                };
-                [user]
-                    .into_iter()
-                    .chain(limits(quota).map(|limit| limit.unwrap_or("-".to_owned())))
-                    .collect::<Vec<_>>()
+            let no_limits = Quota {
+                user: whose.user.unwrap_or_default().into(),
+                ..Quota::default()
             };
-            let text = output::table_text(
-                output::table(["USER", "STORED", "REQUESTS/S", "CPU %"])
-                    .add_rows(quotas.iter().map(row)),
-            );
-            conclude(
-                global,
-                &text,
-                &json!({ "quotas": quotas.iter().map(object).collect::<Value>() }),
-                true,
-            )
+            change(global, Change::SetQuota(no_limits), "Removed the quota.").await
         }
+        QuotaCommand::List => list_quotas(global).await,
     }
+}
+
+async fn list_quotas(global: &Global) -> Outcome {
+    let client = global.client().await?;
+    let quotas = client.admin().get_access(GetAccessRequest {}).await?.quotas;
+
+    let mut table = output::table(["USER", "STORED", "REQUESTS/S", "CPU %"]);
+    table.add_rows(quotas.iter().map(quota_row));
+    let objects: Value = quotas.iter().map(quota_object).collect();
+    let object = json!({ "quotas": objects });
+    conclude(global, &output::table_text(&table), &object)
+}
+
+fn quota_row(quota: &Quota) -> [String; 4] {
+    let user = if quota.user.is_empty() {
+        "(every user)".to_owned()
+    } else {
+        cell(&quota.user)
+    };
+    let limits = Limits::of(quota);
+    let or_dash = |limit: Option<String>| limit.unwrap_or_else(|| "-".to_owned());
+
+    [
+        user,
+        or_dash(limits.stored),
+        or_dash(limits.requests),
+        or_dash(limits.cpu),
+    ]
 }
 
 pub(super) async fn usage(global: &Global, user: Option<OsString>) -> Outcome {
     let request = GetUsageRequest {
         user: user.map(argument_bytes).unwrap_or_default(),
     };
-    let usage = global
-        .patient_client()
-        .await?
-        .admin()
-        .get_usage(request)
-        .await?;
-    let row = |usage: &Usage| {
-        let taken = [
-            size(usage.stored_bytes),
-            format!("{:.1}", usage.requests_per_second),
-            format!("{:.1}", usage.cpu_percent),
-        ];
-        let of_limit = |(taken, limit): (String, Option<String>)| {
-            limit.map_or(taken.clone(), |limit| format!("{taken} of {limit}"))
-        };
-        let cells = taken
-            .into_iter()
-            .zip(limits(&usage.quota.clone().unwrap_or_default()))
-            .map(of_limit);
-        [cell(&usage.user)]
-            .into_iter()
-            .chain(cells)
-            .chain([format!("{:.1}", usage.refused_per_second)])
-            .collect::<Vec<_>>()
-    };
-    let mut text = output::table_text(
-        output::table(["USER", "STORED", "REQUESTS/S", "CPU %", "REFUSED/S"])
-            .add_rows(usage.users.iter().map(row)),
-    );
-    if !usage.unreachable_node_ids.is_empty() {
+    let client = global.patient_client().await?;
+    let answer = client.admin().get_usage(request).await?;
+
+    let mut table = output::table(["USER", "STORED", "REQUESTS/S", "CPU %", "REFUSED/S"]);
+    table.add_rows(answer.users.iter().map(usage_row));
+    let mut text = output::table_text(&table);
+    if !answer.unreachable_node_ids.is_empty() {
         text += &format!(
             "\n\nThe shards that these nodes lead are missing: {:?}",
-            usage.unreachable_node_ids
+            answer.unreachable_node_ids
         );
     }
-    let one = |usage: &Usage| {
-        let fields = json!({
-            "stored_bytes": usage.stored_bytes, "requests_per_second": usage.requests_per_second, "cpu_percent": usage.cpu_percent,
-            "refused_per_second": usage.refused_per_second, "quota": usage.quota.as_ref().map(object),
-        });
-        with_user(&usage.user, fields)
+
+    let users: Value = answer.users.iter().map(usage_object).collect();
+    let object = json!({ "users": users, "unreachable_node_ids": answer.unreachable_node_ids });
+    conclude(global, &text, &object)
+}
+
+fn usage_row(usage: &Usage) -> [String; 5] {
+    let limits = Limits::of(&usage.quota.clone().unwrap_or_default());
+    let of_limit = |used: String, limit: Option<String>| match limit {
+        Some(limit) => format!("{used} of {limit}"),
+        None => used,
     };
-    let object = json!({ "users": usage.users.iter().map(one).collect::<Value>(), "unreachable_node_ids": usage.unreachable_node_ids });
-    conclude(global, &text, &object, true)
+
+    [
+        cell(&usage.user),
+        of_limit(size(usage.stored_bytes), limits.stored),
+        of_limit(format!("{:.1}", usage.requests_per_second), limits.requests),
+        of_limit(format!("{:.1}", usage.cpu_percent), limits.cpu),
+        format!("{:.1}", usage.refused_per_second),
+    ]
+}
+
+fn usage_object(usage: &Usage) -> Value {
+    let fields = json!({
+        "stored_bytes": usage.stored_bytes,
+        "requests_per_second": usage.requests_per_second,
+        "cpu_percent": usage.cpu_percent,
+        "refused_per_second": usage.refused_per_second,
+        "quota": usage.quota.as_ref().map(quota_object),
+    });
+    with_user(&usage.user, fields)
 }

@@ -3,8 +3,8 @@
 use std::io::{self, IsTerminal as _};
 
 use cirrus_client::v1::change_access_request::Change;
-use cirrus_client::v1::{Account, GetAccessRequest, LibraryRoles, Role, SetAccount};
-use serde_json::{Value, json};
+use cirrus_client::v1::{GetAccessRequest, LibraryRoles, Role, SetAccount};
+use serde_json::json;
 
 use super::{change, conclude};
 use crate::arguments::{AccountCommand, Global, RoleCommand};
@@ -14,68 +14,58 @@ use crate::output;
 pub(super) async fn role(global: &Global, command: RoleCommand) -> Outcome {
     match command {
         RoleCommand::Set { name, rules } => {
-            change(
-                global,
-                Change::SetRole(Role {
-                    name: name.clone(),
-                    rules,
-                }),
-                &format!("Set the role {name}."),
-            )
-            .await
+            let confirmation = format!("Set the role {name}.");
+            change(global, Change::SetRole(Role { name, rules }), &confirmation).await
         }
         RoleCommand::Delete { name } => {
-            change(
-                global,
-                Change::DeleteRole(name.clone()),
-                &format!("Deleted the role {name}."),
-            )
-            .await
+            let confirmation = format!("Deleted the role {name}.");
+            change(global, Change::DeleteRole(name), &confirmation).await
         }
-        RoleCommand::Library { library, roles } => {
-            let named = if roles.is_empty() {
-                "procedure".to_owned()
-            } else {
-                roles.join(", ")
-            };
-            let done = format!("The library {library} runs with the roles: {named}.");
-            change(
-                global,
-                Change::SetLibrary(LibraryRoles { library, roles }),
-                &done,
-            )
-            .await
-        }
-        RoleCommand::List => {
-            let access = global
-                .client()
-                .await?
-                .admin()
-                .get_access(GetAccessRequest {})
-                .await?;
-            let rules = access.roles.iter().flat_map(|role| {
-                role.rules
-                    .iter()
-                    .map(|rule| [role.name.clone(), rule.clone()])
-            });
-            let mut text = output::table_text(output::table(["ROLE", "RULE"]).add_rows(rules));
-            if !access.libraries.is_empty() {
-                let rows = access
-                    .libraries
-                    .iter()
-                    .map(|library| [library.library.clone(), library.roles.join(",")]);
-                text += &format!(
-                    "\n\n{}",
-                    output::table_text(output::table(["LIBRARY", "ROLES"]).add_rows(rows))
-                );
-            }
-            let object = json!({
-                "roles": access.roles.iter().map(|role| json!({ "name": role.name, "rules": role.rules })).collect::<Value>(),
-                "libraries": access.libraries.iter().map(|one| json!({ "library": one.library, "roles": one.roles })).collect::<Value>(),
-            });
-            conclude(global, &text, &object, true)
-        }
+        RoleCommand::Library { library, roles } => set_library_roles(global, library, roles).await,
+        RoleCommand::List => list_roles(global).await,
     }
+}
+
+async fn set_library_roles(global: &Global, library: String, roles: Vec<String>) -> Outcome {
+    // A library without roles has the built-in role `procedure`.
+    let names = if roles.is_empty() {
+        "procedure".to_owned()
+    } else {
+        roles.join(", ")
+    };
+    let confirmation = format!("The library {library} runs with the roles: {names}.");
+
+    let library_roles = LibraryRoles { library, roles };
+    change(global, Change::SetLibrary(library_roles), &confirmation).await
+}
+
+async fn list_roles(global: &Global) -> Outcome {
+    let client = global.client().await?;
+    let access = client.admin().get_access(GetAccessRequest {}).await?;
+
+    let mut role_table = output::table(["ROLE", "RULE"]);
+    let mut role_objects = Vec::new();
+    for role in &access.roles {
+        for rule in &role.rules {
+            role_table.add_row([role.name.clone(), rule.clone()]);
+        }
+        role_objects.push(json!({ "name": role.name, "rules": role.rules }));
+    }
+
+    let mut library_table = output::table(["LIBRARY", "ROLES"]);
+    let mut library_objects = Vec::new();
+    for LibraryRoles { library, roles } in &access.libraries {
+        library_table.add_row([library.clone(), roles.join(",")]);
+        library_objects.push(json!({ "library": library, "roles": roles }));
+    }
+
+    let mut text = output::table_text(&role_table);
+    if !access.libraries.is_empty() {
+        text += "\n\n";
+        text += &output::table_text(&library_table);
+    }
+    let object = json!({ "roles": role_objects, "libraries": library_objects });
+    conclude(global, &text, &object)
 }
 
 fn read_password() -> Result<String, CommandError> {
@@ -97,70 +87,70 @@ pub(super) async fn account(global: &Global, command: AccountCommand) -> Outcome
             roles,
             password_stdin,
         } => {
-            let keep_roles = roles.is_none();
-            let done = format!("Set the account {name}.");
-            let roles = roles
-                .into_iter()
-                .flatten()
-                .filter(|role| !role.is_empty())
-                .collect();
-            let password = password_stdin.then(read_password).transpose()?;
-            change(
-                global,
-                Change::SetAccount(SetAccount {
-                    name,
-                    roles,
-                    keep_roles,
-                    password,
-                }),
-                &done,
-            )
-            .await
+            let password = if password_stdin {
+                Some(read_password()?)
+            } else {
+                None
+            };
+            set_account(global, name, roles, password).await
         }
         AccountCommand::Delete { name } => {
-            change(
-                global,
-                Change::DeleteAccount(name.clone()),
-                &format!("Deleted the account {name}."),
-            )
-            .await
+            let confirmation = format!("Deleted the account {name}.");
+            change(global, Change::DeleteAccount(name), &confirmation).await
         }
         AccountCommand::Revoke { name } => {
-            change(
-                global,
-                Change::RevokeAccount(name.clone()),
-                &format!(
-                    "Revoked the tokens of {name}, and the certificates that this cluster has \
-                     issued for it."
-                ),
-            )
-            .await
-        }
-        AccountCommand::List => {
-            let access = global
-                .client()
-                .await?
-                .admin()
-                .get_access(GetAccessRequest {})
-                .await?;
-            let row = |one: &Account| {
-                [
-                    one.name.clone(),
-                    one.roles.join(","),
-                    if one.has_password { "yes" } else { "no" }.to_owned(),
-                ]
-            };
-            let text = output::table_text(
-                output::table(["ACCOUNT", "ROLES", "PASSWORD"])
-                    .add_rows(access.accounts.iter().map(row)),
+            let confirmation = format!(
+                "Revoked the tokens of {name}, and the certificates that this cluster has issued \
+                 for it."
             );
-            let object = |one: &Account| json!({ "name": one.name, "roles": one.roles, "has_password": one.has_password });
-            conclude(
-                global,
-                &text,
-                &json!({ "accounts": access.accounts.iter().map(object).collect::<Value>(), "enforced": access.enforced }),
-                true,
-            )
+            change(global, Change::RevokeAccount(name), &confirmation).await
         }
+        AccountCommand::List => list_accounts(global).await,
     }
+}
+
+/// Creates or changes an account. What is `None` stays as it is.
+async fn set_account(
+    global: &Global,
+    name: String,
+    new_roles: Option<Vec<String>>,
+    password: Option<String>,
+) -> Outcome {
+    let keep_roles = new_roles.is_none();
+    let mut roles = new_roles.unwrap_or_default();
+    // `--roles ''` removes all roles, and arrives as one empty name.
+    roles.retain(|role| !role.is_empty());
+
+    let confirmation = format!("Set the account {name}.");
+    let account = SetAccount {
+        name,
+        roles,
+        keep_roles,
+        password,
+    };
+    change(global, Change::SetAccount(account), &confirmation).await
+}
+
+async fn list_accounts(global: &Global) -> Outcome {
+    let client = global.client().await?;
+    let access = client.admin().get_access(GetAccessRequest {}).await?;
+
+    let mut table = output::table(["ACCOUNT", "ROLES", "PASSWORD"]);
+    let mut objects = Vec::new();
+    for account in &access.accounts {
+        let has_password = if account.has_password { "yes" } else { "no" };
+        table.add_row([
+            account.name.clone(),
+            account.roles.join(","),
+            has_password.to_owned(),
+        ]);
+        objects.push(json!({
+            "name": account.name,
+            "roles": account.roles,
+            "has_password": account.has_password,
+        }));
+    }
+
+    let object = json!({ "accounts": objects, "enforced": access.enforced });
+    conclude(global, &output::table_text(&table), &object)
 }

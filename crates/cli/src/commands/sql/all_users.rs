@@ -13,56 +13,42 @@ use crate::arguments::{Global, QueryArguments};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
 
-pub(super) async fn run(global: &Global, mut arguments: QueryArguments) -> Outcome {
-    let mut summary = arguments.statements.split_off(1);
-    if summary.len() > 1 {
-        return Err(CommandError::local(format!(
-            "--all-users takes a statement and a summary, not {} statements",
-            summary.len() + 1
-        )));
-    }
-    let request = SqlQueryAllRequest {
-        dbname: arguments.name,
-        dbfile: arguments.dbfile,
-        statement: parameters::bind(arguments.statements, arguments.parameters)?.pop(),
-        summary: summary.pop().map(statement),
-        consistency: ReadConsistency::from(arguments.consistency).into(),
-        skip_failures: arguments.skip_failures,
-    };
-    let mut messages = global
-        .patient_client()
-        .await?
-        .admin()
-        .query_all(request)
-        .await?;
+/// Queries every user's database. The exit status is 1 if a database was skipped.
+pub(super) async fn run(global: &Global, arguments: QueryArguments) -> Outcome {
+    let request = request(arguments)?;
+    let client = global.patient_client().await?;
+    let mut messages = client.admin().query_all(request).await?;
+
     let progress = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
     let mut printer = Printer::new(global.output);
     let mut has_printed = false;
-    let mut skipped = 0;
+    let mut skipped = 0_u64;
     while let Some(message) = messages.try_next().await? {
         progress.set_message(format!(
             "{} read, {} % of the shards",
             counted(message.databases, "database"),
             message.done_percent
         ));
+
         for failure in message.failures {
-            progress.suspend(|| {
-                output::explain(format!("skipped {}", output::on_one_line(&failure.message)))
-            });
-            skipped += 1_u64;
+            let note = format!("skipped {}", output::on_one_line(&failure.message));
+            progress.suspend(|| output::explain(note));
+            skipped += 1;
         }
+
         if !message.columns.is_empty() || !message.rows.is_empty() {
-            progress.suspend(|| {
-                printer.part(SqlQueryStreamResponse {
-                    columns: message.columns,
-                    rows: message.rows,
-                    ..Default::default()
-                })
-            })?;
+            let part = SqlQueryStreamResponse {
+                columns: message.columns,
+                rows: message.rows,
+                ..Default::default()
+            };
+            progress.suspend(|| printer.part(part))?;
             has_printed = true;
         }
     }
     drop(progress);
+
+    // No part was marked as the last one, so an empty one closes the result.
     if has_printed {
         printer.part(SqlQueryStreamResponse {
             last: true,
@@ -70,12 +56,34 @@ pub(super) async fn run(global: &Global, mut arguments: QueryArguments) -> Outco
         })?;
     }
     printer.end()?;
+
     if skipped > 0 {
         output::explain(format!("the result lacks {}", counted(skipped, "database")));
+        return Ok(ExitCode::FAILURE);
     }
-    Ok(if skipped == 0 {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Builds the request. The first statement, which the command line requires, runs on each database.
+/// A second one sums up their results.
+fn request(arguments: QueryArguments) -> Result<SqlQueryAllRequest, CommandError> {
+    let mut statements = arguments.statements;
+    let summary = match statements.len() {
+        0 | 1 => None,
+        2 => statements.pop().map(statement),
+        count => {
+            return Err(CommandError::local(format!(
+                "--all-users takes a statement and a summary, not {count} statements"
+            )));
+        }
+    };
+
+    Ok(SqlQueryAllRequest {
+        dbname: arguments.name,
+        dbfile: arguments.dbfile,
+        statement: parameters::bind(statements, arguments.parameters)?.pop(),
+        summary,
+        consistency: ReadConsistency::from(arguments.consistency).into(),
+        skip_failures: arguments.skip_failures,
     })
 }

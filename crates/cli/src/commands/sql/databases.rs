@@ -1,11 +1,12 @@
 //! Commands for whole databases: list, describe, remove, export and import.
 
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
 
 use cirrus_client::v1::{
     ReadConsistency, SqlDatabase, SqlDatabaseInfo, SqlExportRequest, SqlListRequest,
+    SqlSchemaObject,
 };
 use serde_json::{Map, Value, json};
 
@@ -33,30 +34,29 @@ pub(super) async fn list(
         dbname,
         ..Default::default()
     };
-    let mut found: Vec<SqlDatabaseInfo> = Vec::new();
-    let most = limit.map_or(usize::MAX, |limit| {
-        usize::try_from(limit).unwrap_or(usize::MAX)
-    });
+    let count_max = usize::try_from(limit.unwrap_or(u64::MAX)).unwrap_or(usize::MAX);
+
+    let mut databases: Vec<SqlDatabaseInfo> = Vec::new();
     loop {
         let page = client.admin().list_databases(request.clone()).await?;
-        found.extend(page.databases);
+        databases.extend(page.databases);
         request.page_token = page.next_page_token;
-        if request.page_token.is_empty() || found.len() >= most {
+        if request.page_token.is_empty() || databases.len() >= count_max {
             break;
         }
     }
-    found.truncate(most);
+    databases.truncate(count_max);
+
     match global.output {
         Format::Json => {
-            output::json(
-                &json!({ "databases": found.iter().map(object).map(Value::from).collect::<Vec<_>>() }),
-            )?;
+            let objects: Vec<_> = databases.iter().map(object).collect();
+            output::json(&json!({ "databases": objects }))?;
         }
         Format::Table => {
             let mut table = output::table([
                 "USER", "DBNAME", "DBFILE", "BYTES", "STORED", "SCHEMA", "CHANGED", "STATE",
             ]);
-            for info in &found {
+            for info in &databases {
                 table.add_row(row(info));
             }
             output::print_table(&table)?;
@@ -67,10 +67,12 @@ pub(super) async fn list(
 
 fn row(info: &SqlDatabaseInfo) -> [String; 8] {
     let database = info.database.clone().unwrap_or_default();
-    let state = match (&info.upgrade_failure, info.busy) {
-        (_, true) => "busy".to_owned(),
-        (Some(failure), _) => cell(format!("failed: {}", failure.step).as_bytes()),
-        (None, false) => "ok".to_owned(),
+    let state = if info.busy {
+        "busy".to_owned()
+    } else if let Some(failure) = &info.upgrade_failure {
+        cell(format!("failed: {}", failure.step).as_bytes())
+    } else {
+        "ok".to_owned()
     };
     [
         cell(&database.user),
@@ -109,54 +111,62 @@ pub(super) fn object(info: &SqlDatabaseInfo) -> Map<String, Value> {
 }
 
 pub(super) async fn describe(global: &Global, database: SqlDatabase) -> Outcome {
-    let answer = global
-        .client()
-        .await?
-        .admin()
-        .describe_database(database)
-        .await?;
+    let client = global.client().await?;
+    let answer = client.admin().describe_database(database).await?;
     let info = answer.info.unwrap_or_default();
+
     match global.output {
         Format::Json => {
-            let mut object = object(&info);
-            let objects = answer
-                .objects
-                .iter()
-                .map(|one| json!({ "kind": one.kind, "name": one.name, "table": one.table, "sql": one.sql }));
-            object.insert("objects".to_owned(), objects.collect());
-            output::json(&Value::from(object))?;
+            let schema_objects: Value = answer.objects.iter().map(schema_object).collect();
+            let mut description = object(&info);
+            description.insert("objects".to_owned(), schema_objects);
+            output::json(&Value::from(description))?;
         }
         Format::Table => {
-            let mut table = output::table([]);
-            table.add_row(["size".to_owned(), format!("{} bytes", info.size_bytes)]);
-            table.add_row(["stored".to_owned(), format!("{} bytes", info.stored_bytes)]);
-            table.add_row(["created".to_owned(), time(info.created_at_ms)]);
-            table.add_row(["changed".to_owned(), time(info.changed_at_ms)]);
-            table.add_row([
-                "schema".to_owned(),
-                format!("version {}", info.schema_version),
-            ]);
-            if let Some(failure) = &info.upgrade_failure {
-                let text = format!(
-                    "to version {}: {}: {}",
-                    failure.schema_version, failure.step, failure.message
-                );
-                table.add_row(["failed".to_owned(), cell(text.as_bytes())]);
-            }
-            output::print_table(&table)?;
-            for one in &answer.objects {
-                match one.sql.is_empty() {
-                    true => output::line(format!("-- {} {} of {}", one.kind, one.name, one.table))?,
-                    false => output::line(format!("{};", one.sql))?,
-                }
+            print_properties(&info)?;
+            for object in &answer.objects {
+                output::line(schema_line(object))?;
             }
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
+fn print_properties(info: &SqlDatabaseInfo) -> io::Result<()> {
+    let mut table = output::table([]);
+    table.add_row(["size".to_owned(), format!("{} bytes", info.size_bytes)]);
+    table.add_row(["stored".to_owned(), format!("{} bytes", info.stored_bytes)]);
+    table.add_row(["created".to_owned(), time(info.created_at_ms)]);
+    table.add_row(["changed".to_owned(), time(info.changed_at_ms)]);
+    table.add_row([
+        "schema".to_owned(),
+        format!("version {}", info.schema_version),
+    ]);
+    if let Some(failure) = &info.upgrade_failure {
+        let text = format!(
+            "to version {}: {}: {}",
+            failure.schema_version, failure.step, failure.message
+        );
+        table.add_row(["failed".to_owned(), cell(text.as_bytes())]);
+    }
+    output::print_table(&table)
+}
+
+fn schema_object(object: &SqlSchemaObject) -> Value {
+    json!({ "kind": object.kind, "name": object.name, "table": object.table, "sql": object.sql })
+}
+
+/// Returns an object's statement. An index that a constraint creates has none, and gets a comment.
+fn schema_line(object: &SqlSchemaObject) -> String {
+    if object.sql.is_empty() {
+        format!("-- {} {} of {}", object.kind, object.name, object.table)
+    } else {
+        format!("{};", object.sql)
+    }
+}
+
 pub(super) async fn remove(global: &Global, database: SqlDatabase) -> Outcome {
-    let what = format!("{}/{}", cell(&database.user), database.dbname);
+    let name = format!("{}/{}", cell(&database.user), database.dbname);
     global
         .client()
         .await?
@@ -166,7 +176,7 @@ pub(super) async fn remove(global: &Global, database: SqlDatabase) -> Outcome {
         .await?;
     match global.output {
         Format::Json => output::json(&json!({ "removed": true }))?,
-        Format::Table => output::line(format!("removed {what}"))?,
+        Format::Table => output::line(format!("removed {name}"))?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -184,7 +194,8 @@ pub(super) async fn export(
             let (file, migration) = file_and_migration(&client, &database, None).await?;
             (file, Some(migration))
         }
-        // Only the leader tells the number, and a weaker read must work without it.
+        // Only the leader knows the number of the last migration, and a weaker read must work
+        // without the leader.
         _ => {
             let request = SqlExportRequest {
                 database: Some(database),
@@ -193,17 +204,16 @@ pub(super) async fn export(
             (client.admin().export_database(request).await?, None)
         }
     };
+
     sqlite_file::check_no_log(path).map_err(CommandError::local)?;
-    // Never overwrite a file, since it may be somebody's database.
-    let written = std::fs::File::create_new(path).and_then(|mut to| {
-        to.write_all(&file)?;
-        to.sync_all()
-    });
-    written.map_err(|error| CommandError::local(format!("{}: {error}", path.display())))?;
+    write_new_file(path, &file).map_err(|error| CommandError::local(output::at(path, error)))?;
+
     match global.output {
-        Format::Json => output::json(
-            &json!({ "file": path.to_string_lossy(), "size_bytes": file.len(), "last_migration": last_migration }),
-        )?,
+        Format::Json => output::json(&json!({
+            "file": path.to_string_lossy(),
+            "size_bytes": file.len(),
+            "last_migration": last_migration,
+        }))?,
         Format::Table => {
             output::line(format!("{} bytes in {}", file.len(), path.display()))?;
             if let Some(number @ 1..) = last_migration {
@@ -214,6 +224,13 @@ pub(super) async fn export(
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Writes a file durably. Never overwrites one, since it may be somebody's database.
+fn write_new_file(path: &Path, contents: &[u8]) -> io::Result<()> {
+    let mut file = std::fs::File::create_new(path)?;
+    file.write_all(contents)?;
+    file.sync_all()
 }
 
 pub(super) async fn import(

@@ -8,7 +8,7 @@ use std::io::Write;
 
 use anyhow::{Context as _, Result};
 use rusqlite::types::ValueRef;
-use rusqlite::{Connection, MAIN_DB, Params, Row};
+use rusqlite::{Connection, MAIN_DB, Row};
 
 use super::literals::{self, Encoding};
 
@@ -26,31 +26,39 @@ fn write_statements(file: &[u8], migration: u64, out: &mut dyn Write) -> Result<
     // the schema.
     writeln!(out, "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;")?;
     if !file.is_empty() {
-        let mut connection = Connection::open_in_memory()?;
-        // SQLite ignores the CHECK constraints of a read-only database.
-        connection.deserialize_read_exact(MAIN_DB, file, file.len(), false)?;
-        let name: String = connection.pragma_query_value(None, "encoding", |row| row.get(0))?;
-        let encoding = match name.as_str() {
-            "UTF-8" => Encoding::Utf8,
-            _ => {
-                writeln!(out, "PRAGMA encoding='{name}';")?;
-                Encoding::Utf16 {
-                    big_endian: name.ends_with("be"),
-                }
-            }
-        };
-        Dump {
-            connection: &connection,
-            encoding,
-            out,
-        }
-        .database()?;
+        write_contents(file, out)?;
     }
     match migration {
         0 => writeln!(out, "COMMIT;")?,
         _ => writeln!(out, "COMMIT {MIGRATION_COMMENT} {migration} */;")?,
     }
     Ok(out.flush()?)
+}
+
+/// Writes the statements between BEGIN and COMMIT.
+fn write_contents(file: &[u8], out: &mut dyn Write) -> Result<()> {
+    // SQLite ignores the CHECK constraints of a read-only database.
+    let read_only = false;
+    let mut connection = Connection::open_in_memory()?;
+    connection.deserialize_read_exact(MAIN_DB, file, file.len(), read_only)?;
+
+    let encoding_name: String =
+        connection.pragma_query_value(None, "encoding", |row| row.get(0))?;
+    let encoding = if encoding_name == "UTF-8" {
+        Encoding::Utf8
+    } else {
+        writeln!(out, "PRAGMA encoding='{encoding_name}';")?;
+        Encoding::Utf16 {
+            big_endian: encoding_name.ends_with("be"),
+        }
+    };
+
+    let mut dump = Dump {
+        connection: &connection,
+        encoding,
+        out,
+    };
+    dump.write_database()
 }
 
 struct Dump<'a> {
@@ -70,8 +78,59 @@ struct Object {
     stored_sql: Vec<u8>,
 }
 
+/// The objects of a schema, grouped by how they are written.
+#[derive(Default)]
+struct Objects {
+    /// SQLite's own tables, which no statement may create.
+    internal: Vec<Object>,
+    tables: Vec<Object>,
+    virtual_tables: Vec<Object>,
+    /// Indexes and views, and then triggers.
+    others: Vec<Object>,
+}
+
 impl Dump<'_> {
-    fn database(&mut self) -> Result<()> {
+    fn write_database(&mut self) -> Result<()> {
+        self.write_header_pragmas()?;
+        let objects = self.read_objects()?;
+
+        let mut has_autoincrement = false;
+        for table in &objects.tables {
+            has_autoincrement |= self
+                .write_table(table)
+                .with_context(|| format!("table {}", table.name))?;
+        }
+        for table in &objects.virtual_tables {
+            self.write_virtual_table(table)?;
+        }
+
+        // Inserting the rows has set the counters of AUTOINCREMENT, but the original's may differ.
+        if has_autoincrement {
+            writeln!(self.out, "DELETE FROM sqlite_sequence;")?;
+            self.write_rows("sqlite_sequence", None)?;
+        }
+
+        // Triggers come after the rows, so that they do not fire.
+        for object in &objects.others {
+            self.write_create(object)?;
+        }
+
+        // Statistics decide in which order a query finds its rows. The first ANALYZE creates their
+        // table, and the second reads it.
+        let has_statistics = objects
+            .internal
+            .iter()
+            .any(|table| table.name == "sqlite_stat1");
+        if has_statistics {
+            writeln!(self.out, "ANALYZE sqlite_master;")?;
+            self.write_rows("sqlite_stat1", None)?;
+            writeln!(self.out, "ANALYZE sqlite_master;")?;
+        }
+        Ok(())
+    }
+
+    /// Writes the numbers that an application has set in the file's header. Their default is 0.
+    fn write_header_pragmas(&mut self) -> Result<()> {
         for pragma in ["application_id", "user_version"] {
             let value: i64 = self
                 .connection
@@ -80,97 +139,112 @@ impl Dump<'_> {
                 writeln!(self.out, "PRAGMA {pragma}={value};")?;
             }
         }
-        // Triggers come after the rows, so that they do not fire.
-        let objects = "SELECT type, name, type = 'table' AND rootpage = 0, sql, CAST(sql AS BLOB) \
-                       FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY type <> 'table', type = \
-                       'trigger', rowid";
-        let objects = self.ask(objects, [], |row| {
-            let lossy = |column| {
-                row.get_ref(column).map(|text| {
-                    String::from_utf8_lossy(text.as_bytes().unwrap_or_default()).into_owned()
-                })
-            };
-            Ok(Object {
-                kind: row.get(0)?,
-                name: lossy(1)?,
-                is_virtual: row.get(2)?,
-                sql: lossy(3)?,
-                stored_sql: row.get(4)?,
-            })
-        })?;
-        let (internal, objects): (Vec<_>, Vec<_>) = objects
-            .into_iter()
-            .partition(|one| one.name.starts_with("sqlite_"));
-        let (tables, others): (Vec<_>, Vec<_>) =
-            objects.into_iter().partition(|one| one.kind == "table");
-        let (virtual_tables, tables): (Vec<_>, Vec<_>) =
-            tables.into_iter().partition(|one| one.is_virtual);
-        let mut counts_rowids = false;
-        for table in &tables {
-            counts_rowids |= self
-                .table(table)
-                .with_context(|| format!("table {}", table.name))?;
-        }
-        for table in &virtual_tables {
-            let name = string(&table.name);
-            let sql = literals::text(&table.stored_sql, self.encoding);
-            let columns = "type,name,tbl_name,rootpage,sql";
-            self.change_schema(&format!(
-                "INSERT INTO sqlite_master({columns}) VALUES('table',{name},{name},0,{sql})"
-            ))?;
-        }
-        if counts_rowids {
-            writeln!(self.out, "DELETE FROM sqlite_sequence;")?;
-            self.rows("sqlite_sequence", None)?;
-        }
-        others.iter().try_for_each(|object| self.create(object))?;
-        // Statistics decide in which order a query finds its rows. The first ANALYZE creates their
-        // table, and the second reads it.
-        if internal.iter().any(|table| table.name == "sqlite_stat1") {
-            writeln!(self.out, "ANALYZE sqlite_master;")?;
-            self.rows("sqlite_stat1", None)?;
-            writeln!(self.out, "ANALYZE sqlite_master;")?;
-        }
         Ok(())
     }
 
-    /// Returns whether the table has AUTOINCREMENT.
-    fn table(&mut self, table: &Object) -> Result<bool> {
-        let name = table.name.as_str();
-        self.create(table)?;
-        let keys = self.names("table_xinfo", name, |row| row.get("pk"))?;
-        // Every primary key has an index, except one that is another name for the rowid.
-        let key_index = self.names("index_list", name, |row| {
-            Ok(row.get::<_, String>("origin")? == "pk")
+    fn read_objects(&self) -> Result<Objects> {
+        let sql = "SELECT type, name, type = 'table' AND rootpage = 0, sql, CAST(sql AS BLOB) \
+                   FROM sqlite_schema WHERE sql IS NOT NULL \
+                   ORDER BY type <> 'table', type = 'trigger', rowid";
+        let listed = self.query(sql, |row| {
+            Ok(Object {
+                kind: row.get(0)?,
+                name: lossy_text(row, 1)?,
+                is_virtual: row.get(2)?,
+                sql: lossy_text(row, 3)?,
+                stored_sql: row.get(4)?,
+            })
         })?;
-        let alias = keys.first().filter(|_| key_index.is_empty());
-        let columns = self.names("table_xinfo", name, |_| Ok(true))?;
-        let without_rowid = !self
-            .names("table_list", name, |row| row.get("wr"))?
-            .is_empty();
-        // If columns have taken all three names, no statement can see the rowids.
-        let is_free = |rowid: &&str| {
-            !columns
-                .iter()
-                .any(|column| column.eq_ignore_ascii_case(rowid))
+
+        let mut objects = Objects::default();
+        for object in listed {
+            if object.name.starts_with("sqlite_") {
+                objects.internal.push(object);
+            } else if object.kind != "table" {
+                objects.others.push(object);
+            } else if object.is_virtual {
+                objects.virtual_tables.push(object);
+            } else {
+                objects.tables.push(object);
+            }
+        }
+        Ok(objects)
+    }
+
+    fn write_virtual_table(&mut self, table: &Object) -> Result<()> {
+        let name = string(&table.name);
+        let sql = literals::text(&table.stored_sql, self.encoding);
+        let columns = "type,name,tbl_name,rootpage,sql";
+        self.write_schema_change(&format!(
+            "INSERT INTO sqlite_master({columns}) VALUES('table',{name},{name},0,{sql})"
+        ))
+    }
+
+    /// Writes a table and its rows. Returns whether it has AUTOINCREMENT.
+    fn write_table(&mut self, table: &Object) -> Result<bool> {
+        let name = table.name.as_str();
+        self.write_create(table)?;
+
+        // The rowids are written as an extra column, unless one of the table's columns has them.
+        let rowid_column = self.rowid_column(name)?;
+        let rowid_name = self.rowid_name(name)?;
+        let extra_column = match rowid_column {
+            Some(_) => None,
+            None => rowid_name,
         };
-        let rowid = ["rowid", "_rowid_", "oid"]
-            .into_iter()
-            .find(is_free)
-            .filter(|_| alias.is_none() && !without_rowid);
+
         let breaks_checks = self.breaks_checks(table)?;
         if breaks_checks {
             writeln!(self.out, "PRAGMA ignore_check_constraints=ON;")?;
         }
-        self.rows(name, rowid)?;
+        self.write_rows(name, extra_column)?;
         if breaks_checks {
             writeln!(self.out, "PRAGMA ignore_check_constraints=OFF;")?;
         }
-        let Some(alias) = alias else { return Ok(false) };
+
+        // Only the column with the rowids can have AUTOINCREMENT.
+        let Some(column) = rowid_column else {
+            return Ok(false);
+        };
         let (.., autoincrement) = self
             .connection
-            .column_metadata(None, name, alias.as_str())?;
+            .column_metadata(None, name, column.as_str())?;
         Ok(autoincrement)
+    }
+
+    /// Returns the table's column that is another name for the rowid, if it has one.
+    fn rowid_column(&self, table: &str) -> Result<Option<String>> {
+        let key_columns = self.names("table_xinfo", table, |row| row.get("pk"))?;
+        let key_indexes = self.names("index_list", table, |row| {
+            Ok(row.get::<_, String>("origin")? == "pk")
+        })?;
+
+        // Every primary key has an index, except one that is another name for the rowid.
+        if !key_indexes.is_empty() {
+            return Ok(None);
+        }
+        Ok(key_columns.into_iter().next())
+    }
+
+    /// Returns one of SQLite's own names for the rowid that works in this table.
+    fn rowid_name(&self, table: &str) -> Result<Option<&'static str>> {
+        let columns = self.names("table_xinfo", table, |_| Ok(true))?;
+        // The column `wr` says whether a table is WITHOUT ROWID.
+        let without_rowid = self.names("table_list", table, |row| row.get("wr"))?;
+        if !without_rowid.is_empty() {
+            return Ok(None);
+        }
+
+        // If columns have taken all three names, no statement can see the rowids.
+        for name in ["rowid", "_rowid_", "oid"] {
+            let is_taken = columns
+                .iter()
+                .any(|column| column.eq_ignore_ascii_case(name));
+            if !is_taken {
+                return Ok(Some(name));
+            }
+        }
+        Ok(None)
     }
 
     /// Whether the table has rows from a time when its CHECK constraints were ignored.
@@ -178,128 +252,160 @@ impl Dump<'_> {
         if !table.sql.to_ascii_uppercase().contains("CHECK") {
             return Ok(false);
         }
-        let findings = self.ask(
-            &format!("PRAGMA quick_check({})", string(&table.name)),
-            [],
-            |row| row.get::<_, String>(0),
-        )?;
+
+        let check = format!("PRAGMA quick_check({})", string(&table.name));
+        let findings = self.query(&check, |row| row.get::<_, String>(0))?;
         Ok(findings
             .iter()
             .any(|finding| finding.starts_with("CHECK constraint failed")))
     }
 
-    fn create(&mut self, object: &Object) -> Result<()> {
+    /// Writes the statement that creates an object.
+    fn write_create(&mut self, object: &Object) -> Result<()> {
         let Object {
             kind, name, sql, ..
         } = object;
-        // The text may end in a comment.
-        let end = [";", "\n;", "*/;"]
-            .into_iter()
-            .find(|end| cirrus_sql::text::split(&format!("{sql}{end}")).1.is_empty());
-        writeln!(
-            self.out,
-            "{sql}{}",
-            end.with_context(|| format!("the statement of {name} has no end"))?
-        )?;
+        let terminator =
+            terminator(sql).with_context(|| format!("the statement of {name} has no end"))?;
+        writeln!(self.out, "{sql}{terminator}")?;
+
         // Its strings may have lost invalid bytes, and SQLite's shell drops carriage returns at the
-        // ends of lines.
-        if sql.contains('\'') && (sql.contains('\u{fffd}') || sql.contains("\r\n")) {
+        // ends of lines. The stored text is then put into the schema afterwards.
+        let has_strings = sql.contains('\'');
+        let may_be_inexact = sql.contains('\u{fffd}') || sql.contains("\r\n");
+        if has_strings && may_be_inexact {
             let exact = literals::text(&object.stored_sql, self.encoding);
-            let name = string(name);
-            self.change_schema(&format!(
-                "UPDATE sqlite_master SET sql={exact} WHERE type='{kind}' AND name={name}"
+            let name_literal = string(name);
+            self.write_schema_change(&format!(
+                "UPDATE sqlite_master SET sql={exact} WHERE type='{kind}' AND name={name_literal}"
             ))?;
             if kind == "index" {
-                writeln!(self.out, "REINDEX {name};")?;
+                writeln!(self.out, "REINDEX {name_literal};")?;
             }
         }
         Ok(())
     }
 
-    fn change_schema(&mut self, sql: &str) -> Result<()> {
+    fn write_schema_change(&mut self, sql: &str) -> Result<()> {
         Ok(writeln!(
             self.out,
             "PRAGMA writable_schema=ON;\n{sql};\nPRAGMA writable_schema=RESET;"
         )?)
     }
 
-    fn rows(&mut self, table: &str, rowid: Option<&str>) -> Result<()> {
+    /// Writes an INSERT for each row of a table. `rowid` names an extra column with its rowid.
+    fn write_rows(&mut self, table: &str, rowid: Option<&str>) -> Result<()> {
         // Values cannot be inserted into generated columns, so leave these out.
-        let columns = self.names("table_xinfo", table, |row| {
+        let ordinary_columns = self.names("table_xinfo", table, |row| {
             Ok(!row.get::<_, bool>("hidden")?)
         })?;
-        let names: Vec<String> = rowid
-            .map(str::to_owned)
-            .into_iter()
-            .chain(columns.iter().map(|name| quoted(name)))
-            .collect();
-        // Reading UTF-16 as text would convert it, and lose what is not valid. So text is read as a
-        // blob, and a blob as its literal.
-        let value = |name| {
-            format!(
-                "CASE typeof({name}) WHEN 'text' THEN CAST({name} AS BLOB) WHEN 'blob' THEN \
-                 quote({name}) ELSE {name} END"
-            )
-        };
-        let values = names.iter().map(value).collect::<Vec<_>>().join(",");
-        let table = quoted(table);
-        let columns = names.join(",");
-        let mut found = self
-            .connection
-            .prepare(&format!("SELECT {values} FROM {table} NOT INDEXED"))?;
-        let mut found = found.query([])?;
-        while let Some(row) = found.next()? {
-            let literal = |column| {
-                Ok(match row.get_ref(column)? {
-                    ValueRef::Null => "NULL".to_owned(),
-                    ValueRef::Integer(integer) => integer.to_string(),
-                    ValueRef::Real(real) => literals::real(real),
-                    ValueRef::Blob(text) => literals::text(text, self.encoding),
-                    ValueRef::Text(blob) => String::from_utf8_lossy(blob).into_owned(),
-                })
-            };
-            let values = (0..names.len()).map(literal).collect::<Result<Vec<_>>>()?;
+        let mut columns = Vec::new();
+        if let Some(rowid) = rowid {
+            columns.push(rowid.to_owned());
+        }
+        columns.extend(ordinary_columns.iter().map(|name| quoted(name)));
+
+        let quoted_table = quoted(table);
+        let column_list = columns.join(",");
+        let selected: Vec<String> = columns.iter().map(|name| select_exactly(name)).collect();
+        let mut select = self.connection.prepare(&format!(
+            "SELECT {} FROM {quoted_table} NOT INDEXED",
+            selected.join(",")
+        ))?;
+
+        let mut rows = select.query([])?;
+        while let Some(row) = rows.next()? {
+            let mut values = Vec::new();
+            for index in 0..columns.len() {
+                values.push(literal(row.get_ref(index)?, self.encoding));
+            }
             writeln!(
                 self.out,
-                "INSERT INTO {table}({columns}) VALUES({});",
+                "INSERT INTO {quoted_table}({column_list}) VALUES({});",
                 values.join(",")
             )?;
         }
         Ok(())
     }
 
-    /// Returns the names in some rows of a pragma. A user's table could take the name of a function
-    /// like `pragma_table_list`.
+    /// Runs a pragma about a table, and returns the column `name` of the rows that are wanted.
     fn names(
         &self,
         pragma: &str,
         table: &str,
         is_wanted: fn(&Row<'_>) -> rusqlite::Result<bool>,
     ) -> Result<Vec<String>> {
-        let rows = self.ask(&format!("PRAGMA {pragma}({})", string(table)), [], |row| {
-            is_wanted(row)?.then(|| row.get("name")).transpose()
-        })?;
-        Ok(rows.into_iter().flatten().collect())
+        // This is no SELECT from a function like `pragma_table_list`, since a user's table could
+        // take that name.
+        let sql = format!("PRAGMA {pragma}({})", string(table));
+        let mut statement = self.connection.prepare(&sql)?;
+        let mut rows = statement.query([])?;
+
+        let mut names = Vec::new();
+        while let Some(row) = rows.next()? {
+            if is_wanted(row)? {
+                names.push(row.get::<_, String>("name")?);
+            }
+        }
+        Ok(names)
     }
 
-    fn ask<T>(
+    fn query<T>(
         &self,
         sql: &str,
-        parameters: impl Params,
-        row: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
+        convert: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
     ) -> Result<Vec<T>> {
-        Ok(self
-            .connection
-            .prepare(sql)?
-            .query_map(parameters, row)?
-            .collect::<rusqlite::Result<_>>()?)
+        let mut statement = self.connection.prepare(sql)?;
+        let rows = statement.query_map([], convert)?;
+        Ok(rows.collect::<rusqlite::Result<_>>()?)
     }
 }
 
+/// Reads a column as text, with U+FFFD for invalid bytes.
+fn lossy_text(row: &Row<'_>, column: usize) -> rusqlite::Result<String> {
+    let value = row.get_ref(column)?;
+    let bytes = value.as_bytes().unwrap_or_default();
+    Ok(String::from_utf8_lossy(bytes).into_owned())
+}
+
+/// Returns the text that ends a statement. A semicolon is not enough if it ends in a comment.
+fn terminator(sql: &str) -> Option<&'static str> {
+    for terminator in [";", "\n;", "*/;"] {
+        let terminated = format!("{sql}{terminator}");
+        let (_statements, unfinished) = cirrus_sql::text::split(&terminated);
+        if unfinished.is_empty() {
+            return Some(terminator);
+        }
+    }
+    None
+}
+
+/// Returns the expression with which a column is read. Reading UTF-16 as text would convert it, and
+/// lose what is not valid. So text is read as a blob, and a blob as the text of its literal.
+fn select_exactly(column: &str) -> String {
+    format!(
+        "CASE typeof({column}) WHEN 'text' THEN CAST({column} AS BLOB) WHEN 'blob' THEN \
+         quote({column}) ELSE {column} END"
+    )
+}
+
+/// Returns the literal of a value that [`select_exactly`] has read, which swaps text and blobs.
+fn literal(value: ValueRef<'_>, encoding: Encoding) -> String {
+    match value {
+        ValueRef::Null => "NULL".to_owned(),
+        ValueRef::Integer(integer) => integer.to_string(),
+        ValueRef::Real(real) => literals::real(real),
+        ValueRef::Blob(stored_text) => literals::text(stored_text, encoding),
+        ValueRef::Text(blob_literal) => String::from_utf8_lossy(blob_literal).into_owned(),
+    }
+}
+
+/// Quotes the name of a table or a column.
 fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
+/// Quotes text as a string.
 fn string(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }

@@ -12,19 +12,22 @@ use crate::output;
 /// Runs until it is interrupted, or the query has ended.
 pub(super) async fn run(global: &Global, request: SqlQueryRequest) -> Outcome {
     let mut live = global.client().await?.raw().live(Query::Sql(request));
-    for number in 0.. {
+    let mut is_first = true;
+    loop {
         let result = live.next().await;
-        if number > 0 && global.output == Format::Table {
+        if !is_first && global.output == Format::Table {
             output::line("")?;
         }
+        is_first = false;
+
         match result {
             Ok(LiveResult::Sql(response)) => results::print(global.output, &response.results)?,
-            Ok(LiveResult::Call(_)) => break,
+            Ok(LiveResult::Call(_)) => {
+                let problem = "the node has answered with a procedure's result";
+                return Err(CommandError::local(problem));
+            }
             Err(error) if live.has_ended() => return Err(error.into()),
             Err(error) => output::explain(format!("{error}; waiting for a change")),
         }
     }
-    Err(CommandError::local(
-        "the node has answered with a procedure's result",
-    ))
 }

@@ -28,45 +28,62 @@ pub(super) struct Loaded {
     pub(super) last_insert_rowid: i64,
 }
 
-/// Whether this is the statement that a dump has before its BEGIN.
+/// Whether this is `PRAGMA foreign_keys=OFF`, which a dump has before its BEGIN.
 pub(super) fn precedes_dump(sql: &str) -> bool {
-    matches!(tokens(sql).take(5).collect::<Vec<_>>()[..], [_, name, _, value] if name.is("foreign_keys") && value.is_any(&["off", "0"]))
+    // A fifth token is read only to notice a longer statement.
+    let head: Vec<_> = tokens(sql).take(5).collect();
+    let [_pragma, name, _equals, value] = head[..] else {
+        return false;
+    };
+    name.is("foreign_keys") && value.is_any(&["off", "0"])
 }
 
 /// Whether the statements only fill a database, and begin with an empty one.
 pub(super) fn is_dump(statements: &[String]) -> bool {
-    let begins = |sql: &str, keywords: &[&str]| {
-        tokens(sql)
-            .next()
-            .is_some_and(|first| first.is_any(keywords))
-    };
-    let defines = |sql: &str| {
-        begins(sql, &["create"])
-            || tokens(sql)
-                .take(3)
-                .any(|token| token.is_any(&["sqlite_schema", "sqlite_master"]))
-    };
-    let is_temporary = |sql: &str| {
-        let head: Vec<_> = tokens(sql).take(8).collect();
-        head.get(1)
-            .is_some_and(|word| word.is_any(&["temp", "temporary"]))
-            || head
-                .windows(2)
-                .any(|pair| pair[0].names("temp") && pair[1] == Token::Symbol(b'.'))
-    };
-    statements
-        .iter()
-        .find(|sql| !begins(sql, &["pragma"]))
-        .is_none_or(|first| defines(first))
-        && statements.iter().all(|sql| match begins(sql, &["pragma"]) {
-            true => tokens(sql).nth(1).is_some_and(|name| name.is_any(&PRAGMAS)),
-            false => {
-                begins(
-                    sql,
-                    &["create", "insert", "update", "delete", "analyze", "reindex"],
-                ) && !is_temporary(sql)
-            }
-        })
+    let first_change = statements.iter().find(|sql| !begins_with(sql, &["pragma"]));
+    if let Some(sql) = first_change
+        && !defines_object(sql)
+    {
+        return false;
+    }
+    statements.iter().all(|sql| may_be_in_dump(sql))
+}
+
+fn may_be_in_dump(sql: &str) -> bool {
+    if begins_with(sql, &["pragma"]) {
+        return tokens(sql).nth(1).is_some_and(|name| name.is_any(&PRAGMAS));
+    }
+
+    // The file that is built from a dump would lack temporary objects.
+    let keywords = ["create", "insert", "update", "delete", "analyze", "reindex"];
+    begins_with(sql, &keywords) && !is_temporary(sql)
+}
+
+fn begins_with(sql: &str, keywords: &[&str]) -> bool {
+    tokens(sql)
+        .next()
+        .is_some_and(|first| first.is_any(keywords))
+}
+
+/// Whether this is a CREATE, or begins like `INSERT INTO sqlite_schema`, with which a dump defines
+/// a virtual table.
+fn defines_object(sql: &str) -> bool {
+    let names_schema_table = tokens(sql)
+        .take(3)
+        .any(|token| token.is_any(&["sqlite_schema", "sqlite_master"]));
+    begins_with(sql, &["create"]) || names_schema_table
+}
+
+/// Whether this begins like `CREATE TEMP TABLE`, or its first words name an object in `temp.`.
+fn is_temporary(sql: &str) -> bool {
+    let head: Vec<_> = tokens(sql).take(8).collect();
+    let has_keyword = head
+        .get(1)
+        .is_some_and(|word| word.is_any(&["temp", "temporary"]));
+    let has_qualified_name = head
+        .windows(2)
+        .any(|pair| pair[0].names("temp") && pair[1] == Token::Symbol(b'.'));
+    has_keyword || has_qualified_name
 }
 
 /// Returns the number of the last migration that a dump's COMMIT names, or 0.
@@ -81,6 +98,8 @@ pub(super) fn migration(commit: &str) -> Result<u64> {
         .with_context(|| format!("the number in {commit:?}"))
 }
 
+/// Runs a dump's statements on an empty database. If the file is too large with the cluster's
+/// default page size, tries again with large pages.
 pub(super) fn load(statements: &[String]) -> Result<Loaded> {
     let SqlLimits {
         page_bytes,
@@ -101,22 +120,25 @@ fn load_in_pages(statements: &[String], page_bytes: usize) -> Result<Loaded> {
     let mut connection = Connection::open_in_memory()?;
     // A script must not reach the files of this machine.
     connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0)?;
+
     connection.execute_batch(&format!(
         "PRAGMA page_size = {page_bytes}; PRAGMA foreign_keys = OFF; BEGIN"
     ))?;
     for (number, sql) in (1..).zip(statements) {
-        connection.execute(sql, []).map_err(|error| {
+        if let Err(error) = connection.execute(sql, []) {
             let problem = match error {
+                // The error's full text would repeat the statement.
                 rusqlite::Error::SqlInputError { msg, .. } => msg,
                 other => other.to_string(),
             };
-            anyhow::anyhow!(
+            anyhow::bail!(
                 "statement {number} of the transaction: {}",
                 on_one_line(&problem)
-            )
-        })?;
+            );
+        }
     }
     connection.execute_batch("COMMIT")?;
+
     let last_insert_rowid = connection.last_insert_rowid();
     Ok(Loaded {
         file: connection.serialize(MAIN_DB)?.to_vec(),

@@ -16,7 +16,7 @@ mod shell;
 use std::process::ExitCode;
 
 use cirrus_client::v1::{
-    HistoryQueryRequest, Moment, ReadConsistency, SqlExecuteRequest, SqlQueryRequest,
+    HistoryQueryRequest, Moment, ReadConsistency, SqlDatabase, SqlExecuteRequest, SqlQueryRequest,
     SqlQueryStreamRequest, SqlStatement,
 };
 
@@ -31,18 +31,7 @@ pub(super) async fn run(global: &Global, command: SqlCommand) -> Outcome {
             parameters,
         } => {
             let statements = parameters::bind(statements, parameters)?;
-            let answer = global
-                .client()
-                .await?
-                .raw()
-                .send(SqlExecuteRequest {
-                    database: Some(database.into()),
-                    statements,
-                    request_id: None,
-                })
-                .await?;
-            results::print(global.output, &answer.results)?;
-            Ok(ExitCode::SUCCESS)
+            execute(global, database.into(), statements).await
         }
         SqlCommand::Query(arguments) if arguments.all_users => {
             all_users::run(global, arguments).await
@@ -71,49 +60,50 @@ pub(super) async fn run(global: &Global, command: SqlCommand) -> Outcome {
     }
 }
 
+async fn execute(global: &Global, database: SqlDatabase, statements: Vec<SqlStatement>) -> Outcome {
+    let request = SqlExecuteRequest {
+        database: Some(database),
+        statements,
+        request_id: None,
+    };
+    let answer = global.client().await?.raw().send(request).await?;
+    results::print(global.output, &answer.results)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Queries one database: whenever it changes, at a past moment, or once now.
 async fn query(global: &Global, arguments: QueryArguments) -> Outcome {
     let database = Some(arguments.database().map_err(CommandError::local)?);
     let statements = parameters::bind(arguments.statements, arguments.parameters)?;
+
     if arguments.live {
-        return live::run(
-            global,
-            SqlQueryRequest {
-                database,
-                statements,
-                consistency: 0,
-            },
-        )
-        .await;
+        let request = SqlQueryRequest {
+            database,
+            statements,
+            consistency: ReadConsistency::Unspecified.into(),
+        };
+        return live::run(global, request).await;
     }
+
     if let Some(at_ms) = arguments.at {
         let request = HistoryQueryRequest {
             database,
             statements,
             moment: Some(Moment::at(at_ms)),
         };
-        results::print(
-            global.output,
-            &global
-                .patient_client()
-                .await?
-                .raw()
-                .send(request)
-                .await?
-                .results,
-        )?;
-    } else {
-        let consistency = ReadConsistency::from(arguments.consistency).into();
-        let parts = global
-            .client()
-            .await?
-            .raw()
-            .stream_sql(SqlQueryStreamRequest {
-                database,
-                statements,
-                consistency,
-            });
-        results::print_parts(global.output, parts).await??;
+        let answer = global.patient_client().await?.raw().send(request).await?;
+        results::print(global.output, &answer.results)?;
+        return Ok(ExitCode::SUCCESS);
     }
+
+    let request = SqlQueryStreamRequest {
+        database,
+        statements,
+        consistency: ReadConsistency::from(arguments.consistency).into(),
+    };
+    let parts = global.client().await?.raw().stream_sql(request);
+    let query_outcome = results::print_parts(global.output, parts).await?;
+    query_outcome?;
     Ok(ExitCode::SUCCESS)
 }
 

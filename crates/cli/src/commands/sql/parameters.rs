@@ -1,6 +1,6 @@
 //! Converts statement parameters that were given on the command line.
 
-use cirrus_client::v1::SqlStatement;
+use cirrus_client::v1::{SqlCell, SqlStatement};
 use cirrus_proto::json::sql::cell_from_json;
 use serde_json::Value;
 
@@ -26,23 +26,31 @@ pub(super) fn bind(
         );
         return Err(CommandError::local(problem));
     };
-    let cells = parameters
-        .into_iter()
-        .enumerate()
-        .map(|(index, parameter)| {
-            let value = if json {
-                json_arguments::parse(parameter.as_bytes())
-            } else {
-                Ok(None)
-            };
-            let cell =
-                value.and_then(|value| cell_from_json(value.unwrap_or(Value::String(parameter))));
-            cell.map_err(|problem| {
-                CommandError::local(format!("parameter {}: {problem}", index + 1))
-            })
-        });
-    statement.parameters = cells.collect::<Result<_, CommandError>>()?;
+
+    for (index, parameter) in parameters.into_iter().enumerate() {
+        let converted = if json {
+            json_cell(parameter)
+        } else {
+            text_cell(parameter)
+        };
+        let cell = converted.map_err(|problem| {
+            CommandError::local(format!("parameter {}: {problem}", index + 1))
+        })?;
+        statement.parameters.push(cell);
+    }
     Ok(statements)
+}
+
+/// Converts a parameter that is JSON. One that is not becomes text.
+fn json_cell(parameter: String) -> Result<SqlCell, String> {
+    match json_arguments::parse(parameter.as_bytes())? {
+        Some(value) => cell_from_json(value),
+        None => text_cell(parameter),
+    }
+}
+
+fn text_cell(parameter: String) -> Result<SqlCell, String> {
+    cell_from_json(Value::String(parameter))
 }
 
 #[cfg(test)]

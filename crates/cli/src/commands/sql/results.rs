@@ -3,7 +3,7 @@
 use std::io;
 
 use cirrus_client::ClientError;
-use cirrus_client::v1::{SqlCell, SqlColumn, SqlQueryStreamResponse, SqlResult, sql_cell};
+use cirrus_client::v1::{SqlCell, SqlColumn, SqlQueryStreamResponse, SqlResult, SqlRow, sql_cell};
 use cirrus_proto::json::sql::{column_to_json, results_to_json, row_to_json};
 use comfy_table::{Attribute, Cell, Table};
 use futures::{Stream, StreamExt as _};
@@ -30,7 +30,7 @@ pub(super) fn print(format: Format, results: &[SqlResult]) -> io::Result<()> {
 }
 
 /// Prints a query's results as they arrive. After an error, the output is incomplete, and JSON
-/// output is not valid.
+/// output is not valid. The outer error is one in printing, and the inner one is the query's.
 pub(super) async fn print_parts(
     format: Format,
     mut parts: impl Stream<Item = Result<SqlQueryStreamResponse, ClientError>> + Unpin,
@@ -52,9 +52,10 @@ pub(super) struct Printer {
     format: Format,
     /// The widths of the current table's columns so far.
     widths: Vec<u16>,
-    /// The index of the statement whose result is being printed, and, for JSON, the number of its
-    /// rows so far.
-    begun: Option<(u32, usize)>,
+    /// The index of the statement whose result is being printed; `None` before the first part.
+    statement: Option<u32>,
+    /// Whether the JSON of that result has a row, so that the next one needs a comma.
+    has_json_row: bool,
 }
 
 impl Printer {
@@ -62,7 +63,8 @@ impl Printer {
         Printer {
             format,
             widths: Vec::new(),
-            begun: None,
+            statement: None,
+            has_json_row: false,
         }
     }
 
@@ -73,41 +75,39 @@ impl Printer {
         }
     }
 
+    /// Closes the JSON object, or prints an empty one if there was no part.
     pub(super) fn end(&self) -> io::Result<()> {
-        match (self.format, self.begun) {
-            (Format::Table, _) => Ok(()),
-            (Format::Json, Some(_)) => output::line("]}"),
-            (Format::Json, None) => print(self.format, &[]),
+        match self.format {
+            Format::Table => Ok(()),
+            Format::Json if self.statement.is_some() => output::line("]}"),
+            Format::Json => print(self.format, &[]),
         }
     }
 
     /// Returns the text that this part adds to the JSON object.
     fn json(&mut self, part: &SqlQueryStreamResponse) -> String {
         let mut text = String::new();
-        if self
-            .begun
-            .is_none_or(|(statement, _)| statement != part.statement)
-        {
-            text.push_str(if self.begun.is_none() {
-                "{\"results\":["
-            } else {
-                ","
-            });
-            let columns: Vec<Value> = part.columns.iter().map(column_to_json).collect();
-            text.push_str(&format!(
-                "{{\"columns\":{},\"rows\":[",
-                Value::from(columns)
-            ));
-            self.begun = Some((part.statement, 0));
+
+        let begins_result = self.statement != Some(part.statement);
+        if begins_result {
+            match self.statement {
+                None => text.push_str("{\"results\":["),
+                Some(_) => text.push(','),
+            }
+            let columns: Value = part.columns.iter().map(column_to_json).collect();
+            text.push_str(&format!("{{\"columns\":{columns},\"rows\":["));
+            self.statement = Some(part.statement);
+            self.has_json_row = false;
         }
+
         for row in &part.rows {
-            let rows = self.begun.get_or_insert((part.statement, 0));
-            if rows.1 > 0 {
+            if self.has_json_row {
                 text.push(',');
             }
-            rows.1 += 1;
             text.push_str(&row_to_json(row).to_string());
+            self.has_json_row = true;
         }
+
         if part.last {
             text.push_str("],\"affected_rows\":0,\"last_insert_rowid\":0}");
         }
@@ -115,36 +115,46 @@ impl Printer {
     }
 
     fn table(&mut self, part: SqlQueryStreamResponse) -> io::Result<()> {
-        let begins = self
-            .begun
-            .is_none_or(|(statement, _)| statement != part.statement);
-        self.begun = Some((part.statement, 0));
-        let mut result = SqlResult {
+        let begins_result = self.statement != Some(part.statement);
+        self.statement = Some(part.statement);
+        if !begins_result {
+            return self.continue_table(part.rows);
+        }
+
+        let result = SqlResult {
             columns: part.columns,
             rows: part.rows,
             ..Default::default()
         };
-        if begins {
-            if result.columns.is_empty() {
-                return print(self.format, &[result]);
-            }
-            let table = table(&result);
-            self.widths = table.column_max_content_widths();
-            return output::print_table(&table);
+        if result.columns.is_empty() {
+            return print(self.format, &[result]);
         }
-        if result.rows.is_empty() {
+        let table = table(&result);
+        self.widths = table.column_max_content_widths();
+        output::print_table(&table)
+    }
+
+    /// Prints further rows below those of the current table.
+    fn continue_table(&mut self, rows: Vec<SqlRow>) -> io::Result<()> {
+        if rows.is_empty() {
             return Ok(());
         }
+
         // Add a header that makes the columns as wide as in the rows above. It is not printed.
-        let name = |width: &u16| SqlColumn {
+        let filler = |width: &u16| SqlColumn {
             name: "x".repeat(usize::from(*width)),
             ..Default::default()
         };
-        result.columns = self.widths.iter().map(name).collect();
-        let table = table(&result);
+        let table = table(&SqlResult {
+            columns: self.widths.iter().map(filler).collect(),
+            rows,
+            ..Default::default()
+        });
         self.widths = table.column_max_content_widths();
+
         let text = output::table_text(&table);
-        output::line(text.split_once('\n').map_or("", |(_, rows)| rows))
+        let (_header, below_header) = text.split_once('\n').unwrap_or_default();
+        output::line(below_header)
     }
 }
 
@@ -179,20 +189,20 @@ fn table(result: &SqlResult) -> Table {
 /// Formats a value for a table. NULL is printed as a word, so that it differs from empty text. On a
 /// terminal, it is also dimmed, so that it differs from the text "NULL".
 fn table_cell(value: &SqlCell) -> Cell {
-    Cell::new(match &value.kind {
+    match &value.kind {
         None | Some(sql_cell::Kind::Null(_)) => {
             let null = Cell::new("NULL");
-            return if output::is_coloured(&io::stdout()) {
+            if output::is_coloured(&io::stdout()) {
                 null.add_attribute(Attribute::Dim)
             } else {
                 null
-            };
+            }
         }
-        Some(sql_cell::Kind::Int64(integer)) => integer.to_string(),
-        Some(sql_cell::Kind::Double(real)) => real_text(*real),
-        Some(sql_cell::Kind::Text(text)) => cell(text.as_bytes()),
-        Some(sql_cell::Kind::Blob(blob)) => cell(blob),
-    })
+        Some(sql_cell::Kind::Int64(integer)) => Cell::new(integer),
+        Some(sql_cell::Kind::Double(real)) => Cell::new(real_text(*real)),
+        Some(sql_cell::Kind::Text(text)) => Cell::new(cell(text.as_bytes())),
+        Some(sql_cell::Kind::Blob(blob)) => Cell::new(cell(blob)),
+    }
 }
 
 /// Formats a double so that it differs from an integer, even if it has no fraction: 2.0.
@@ -203,7 +213,7 @@ fn real_text(real: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cirrus_client::v1::{SqlNull, SqlRow};
+    use cirrus_client::v1::SqlNull;
 
     #[test]
     fn json_in_parts_is_json_as_a_whole() {
@@ -228,11 +238,7 @@ mod tests {
             part(1, &columns, &[], true),
             part(2, &[], &[], true),
         ];
-        let mut printer = Printer {
-            format: Format::Json,
-            widths: Vec::new(),
-            begun: None,
-        };
+        let mut printer = Printer::new(Format::Json);
         let text: String = parts.iter().map(|part| printer.json(part)).collect();
         let whole = [
             SqlResult {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use cirrus_client::Client;
 use cirrus_client::v1::{
     SqlChangeRolloutRequest, SqlRollout, SqlRolloutOptions, SqlRolloutState as State,
-    SqlTrySchemaRequest, SqlUpgradeTrial,
+    SqlTrySchemaRequest, SqlTrySchemaResponse, SqlUpgradeTrial,
 };
 use cirrus_proto::counted;
 use indicatif::{ProgressBar, ProgressFinish};
@@ -17,6 +17,8 @@ use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 const POLL: Duration = Duration::from_millis(250);
+/// A dry run names its slowest upgrade if that took at least this long.
+const SLOW_UPGRADE_MS: u64 = 100;
 
 pub(super) fn options(arguments: RolloutArguments) -> SqlRolloutOptions {
     SqlRolloutOptions {
@@ -34,32 +36,33 @@ pub(super) async fn run(
 ) -> Outcome {
     let client = global.client().await?;
     let mut options = options(arguments);
-    let state = match action {
-        RolloutAction::Watch if options != SqlRolloutOptions::default() => {
-            return Err(CommandError::local("watch changes nothing: use resume"));
-        }
+    if action == RolloutAction::Watch && options != SqlRolloutOptions::default() {
+        return Err(CommandError::local("watch changes nothing: use resume"));
+    }
+    // A promotion goes on to all users, unless it names a further canary.
+    if action == RolloutAction::Promote && options.percent.is_none() {
+        options.percent = Some(100);
+    }
+
+    let new_state = match action {
         RolloutAction::Watch => None,
         RolloutAction::Pause => Some(State::Paused),
         RolloutAction::Resume | RolloutAction::Promote => Some(State::Running),
         RolloutAction::Finish => Some(State::Done),
     };
-    options.percent = options
-        .percent
-        .or((action == RolloutAction::Promote).then_some(100));
-    if let Some(state) = state {
-        client
-            .raw()
-            .send(SqlChangeRolloutRequest {
-                dbname: dbname.clone(),
-                state: state.into(),
-                options: Some(options),
-                request_id: None,
-            })
-            .await?;
+    if let Some(state) = new_state {
+        let request = SqlChangeRolloutRequest {
+            dbname: dbname.clone(),
+            state: state.into(),
+            options: Some(options),
+            request_id: None,
+        };
+        client.raw().send(request).await?;
     }
-    let rollout = watch(&client, &dbname, arguments.no_wait)
-        .await?
-        .ok_or_else(|| CommandError::local(format!("{dbname} has no rollout")))?;
+
+    let Some(rollout) = watch(&client, &dbname, arguments.no_wait).await? else {
+        return Err(CommandError::local(format!("{dbname} has no rollout")));
+    };
     match global.output {
         Format::Json => output::json(&object(&rollout))?,
         Format::Table => print(&dbname, &rollout)?,
@@ -67,7 +70,8 @@ pub(super) async fn run(
     Ok(exit_code(&rollout))
 }
 
-/// Shows the progress until the rollout no longer runs. It goes on without this command.
+/// Shows the progress until the rollout no longer runs, and returns its last state; `None` if the
+/// dbname has no rollout. The rollout goes on without this command.
 pub(super) async fn watch(
     client: &Client,
     dbname: &str,
@@ -75,18 +79,16 @@ pub(super) async fn watch(
 ) -> Result<Option<SqlRollout>, CommandError> {
     let progress = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
     loop {
-        let schema = client
-            .admin()
-            .list_schemas()
-            .await?
-            .into_iter()
-            .find(|schema| schema.dbname == dbname);
-        match schema.and_then(|schema| schema.rollout) {
-            Some(rollout) if rollout.state() == State::Running && !no_wait => {
-                progress.set_message(line(&rollout))
-            }
-            other => return Ok(other),
+        let schemas = client.admin().list_schemas().await?;
+        let schema = schemas.into_iter().find(|schema| schema.dbname == dbname);
+        let Some(rollout) = schema.and_then(|schema| schema.rollout) else {
+            return Ok(None);
+        };
+        if no_wait || rollout.state() != State::Running {
+            return Ok(Some(rollout));
         }
+
+        progress.set_message(line(&rollout));
         tokio::time::sleep(POLL).await;
     }
 }
@@ -149,6 +151,7 @@ pub(super) fn object(rollout: &SqlRollout) -> Value {
     })
 }
 
+/// Tries an upgrade on copies of databases. The exit status is 1 if it fails on one.
 pub(super) async fn dry_run(global: &Global, request: SqlTrySchemaRequest) -> Outcome {
     let progress = ProgressBar::new_spinner()
         .with_message("upgrading copies")
@@ -156,64 +159,73 @@ pub(super) async fn dry_run(global: &Global, request: SqlTrySchemaRequest) -> Ou
     progress.enable_steady_tick(POLL);
     let answer = global.patient_client().await?.raw().send(request).await?;
     drop(progress);
-    let name = |trial: &SqlUpgradeTrial| {
-        trial
-            .database
-            .as_ref()
-            .map(output::database_name)
-            .unwrap_or_default()
-    };
-    let failures: Vec<_> = answer
-        .trials
-        .iter()
-        .filter_map(|trial| {
-            Some([
-                name(trial),
-                output::on_one_line(&trial.failure.as_ref()?.message),
-            ])
-        })
-        .collect();
-    let failed = failures.len();
-    if global.output == Format::Json {
-        let object = |trial: &SqlUpgradeTrial| {
-            json!({
-                "database": name(trial),
-                "size_before_bytes": trial.size_before_bytes,
-                "size_after_bytes": trial.size_after_bytes,
-                "took_ms": trial.took_ms,
-                "failure": trial.failure.as_ref().map(|failure| &failure.message),
-            })
-        };
-        output::json(
-            &json!({ "databases": answer.databases, "failed": failed, "trials": answer.trials.iter().map(object).collect::<Value>() }),
-        )?;
-    } else {
-        if failed > 0 {
-            output::print_table(output::table(["WOULD FAIL", "MESSAGE"]).add_rows(failures))?;
+
+    let failed_trials = answer.trials.iter().filter(|trial| trial.failure.is_some());
+    let failed = failed_trials.count();
+    match global.output {
+        Format::Json => {
+            let trials: Value = answer.trials.iter().map(trial_object).collect();
+            output::json(&json!({
+                "databases": answer.databases,
+                "failed": failed,
+                "trials": trials,
+            }))?;
         }
-        output::line(format!(
-            "{} of {} tried, {failed} failed; nothing is stored",
-            answer.trials.len(),
-            counted(answer.databases, "database")
-        ))?;
-        if let Some(slowest) = answer
-            .trials
-            .iter()
-            .max_by_key(|trial| trial.took_ms)
-            .filter(|trial| trial.took_ms >= 100)
-        {
-            let before = output::size(slowest.size_before_bytes);
-            let after = output::size(slowest.size_after_bytes);
-            output::explain(format!(
-                "the slowest is {}: {} ms, from {before} to {after}",
-                name(slowest),
-                slowest.took_ms
-            ));
-        }
+        Format::Table => print_trials(&answer)?,
     }
+
     Ok(if failed == 0 {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
+    })
+}
+
+fn print_trials(answer: &SqlTrySchemaResponse) -> std::io::Result<()> {
+    let mut failures = Vec::new();
+    for trial in &answer.trials {
+        if let Some(failure) = &trial.failure {
+            failures.push([trial_name(trial), output::on_one_line(&failure.message)]);
+        }
+    }
+    let failed = failures.len();
+    if failed > 0 {
+        output::print_table(output::table(["WOULD FAIL", "MESSAGE"]).add_rows(failures))?;
+    }
+
+    output::line(format!(
+        "{} of {} tried, {failed} failed; nothing is stored",
+        answer.trials.len(),
+        counted(answer.databases, "database")
+    ))?;
+
+    if let Some(slowest) = answer.trials.iter().max_by_key(|trial| trial.took_ms)
+        && slowest.took_ms >= SLOW_UPGRADE_MS
+    {
+        let before = output::size(slowest.size_before_bytes);
+        let after = output::size(slowest.size_after_bytes);
+        output::explain(format!(
+            "the slowest is {}: {} ms, from {before} to {after}",
+            trial_name(slowest),
+            slowest.took_ms
+        ));
+    }
+    Ok(())
+}
+
+fn trial_name(trial: &SqlUpgradeTrial) -> String {
+    match &trial.database {
+        Some(database) => output::database_name(database),
+        None => String::new(),
+    }
+}
+
+fn trial_object(trial: &SqlUpgradeTrial) -> Value {
+    json!({
+        "database": trial_name(trial),
+        "size_before_bytes": trial.size_before_bytes,
+        "size_after_bytes": trial.size_after_bytes,
+        "took_ms": trial.took_ms,
+        "failure": trial.failure.as_ref().map(|failure| &failure.message),
     })
 }

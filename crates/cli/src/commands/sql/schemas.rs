@@ -1,19 +1,20 @@
 //! The `cirrus sql schema` commands.
 
 use std::ffi::OsStr;
+use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 
 use cirrus_client::v1::{
-    SqlMigrateDatabasesRequest, SqlMigration, SqlPutSchemaRequest, SqlTrySchemaRequest,
+    SqlDatabaseInfo, SqlMigrateDatabasesRequest, SqlMigration, SqlPutSchemaRequest, SqlSchema,
+    SqlSchemaStatusResponse, SqlTrySchemaRequest,
 };
-use cirrus_client::{ClientError, Failure};
 use cirrus_proto::counted;
 use cirrus_sql::SphivedbConfig;
 use serde_json::{Value, json};
 
 use super::{databases, input, rollouts};
-use crate::arguments::{Format, Global, SchemaCommand, SetSchemaArguments};
+use crate::arguments::{Format, Global, RolloutArguments, SchemaCommand, SetSchemaArguments};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, cell, time};
 use crate::schema_directory::{migrations_folder, number, text};
@@ -35,77 +36,84 @@ pub(super) async fn run(global: &Global, command: SchemaCommand) -> Outcome {
 }
 
 async fn set(global: &Global, arguments: SetSchemaArguments) -> Outcome {
-    let SetSchemaArguments {
-        dbname,
-        ddl,
-        options,
-        ..
-    } = &arguments;
-    let mut request = match Path::new(ddl) {
-        folder if folder.is_dir() => migrations_folder(folder)?,
-        _ => SqlPutSchemaRequest {
-            ddl: ddl_text(ddl)?,
-            ..Default::default()
-        },
-    };
-    for (paths, on_new) in [
-        (&arguments.migrations, false),
-        (&arguments.migrations_on_new, true),
-    ] {
-        for path in paths {
-            request.migrations.push(SqlMigration {
-                number: number(path)?,
-                sql: text(path)?,
-                on_new,
-                ..Default::default()
-            });
-        }
-    }
-    if request.migrations.is_empty() && Path::new(ddl).is_dir() {
-        return Err(CommandError::local(output::at(
-            Path::new(ddl),
-            "the folder has no migrations",
-        )));
-    }
-    request.migrations.sort_by_key(|migration| migration.number);
-    let request = SqlPutSchemaRequest {
-        dbname: dbname.clone(),
-        foreign_keys: arguments.foreign_keys.or(request.foreign_keys),
-        amend: arguments.amend,
-        rollout: (arguments.rollout || *options != Default::default())
-            .then(|| rollouts::options(*options)),
-        ..request
-    };
+    let request = put_request(&arguments)?;
     if arguments.dry_run {
-        return rollouts::dry_run(
-            global,
-            SqlTrySchemaRequest {
-                schema: Some(request),
-                sample: arguments.sample,
-            },
-        )
-        .await;
+        let trial = SqlTrySchemaRequest {
+            schema: Some(request),
+            sample: arguments.sample,
+        };
+        return rollouts::dry_run(global, trial).await;
     }
+
+    let dbname = &arguments.dbname;
     let client = global.client().await?;
     let answer = client.admin().put_schema(request).await?;
+    // People see the new version at once, since its rollout may take long.
     if global.output == Format::Table {
         output::line(set_line(dbname, answer.version, answer.changed))?;
     }
-    let rollout = rollouts::watch(&client, dbname, options.no_wait).await?;
-    let version = answer.version;
-    let changed = answer.changed;
-    match (global.output, &rollout) {
-        (Format::Json, None) => output::json(&json!({ "version": version, "changed": changed }))?,
-        (Format::Json, Some(one)) => output::json(
-            &json!({ "version": version, "changed": changed, "rollout": rollouts::object(one) }),
-        )?,
-        (Format::Table, _) => rollout
-            .iter()
-            .try_for_each(|one| rollouts::print(dbname, one))?,
+
+    let mut object = json!({ "version": answer.version, "changed": answer.changed });
+    let mut exit_code = ExitCode::SUCCESS;
+    if let Some(rollout) = rollouts::watch(&client, dbname, arguments.options.no_wait).await? {
+        exit_code = rollouts::exit_code(&rollout);
+        match global.output {
+            Format::Json => object["rollout"] = rollouts::object(&rollout),
+            Format::Table => rollouts::print(dbname, &rollout)?,
+        }
     }
-    Ok(rollout
-        .as_ref()
-        .map_or(ExitCode::SUCCESS, rollouts::exit_code))
+    if global.output == Format::Json {
+        output::json(&object)?;
+    }
+    Ok(exit_code)
+}
+
+/// Reads the DDL and the migrations that the arguments name.
+fn put_request(arguments: &SetSchemaArguments) -> Result<SqlPutSchemaRequest, CommandError> {
+    let ddl_path = Path::new(&arguments.ddl);
+    let is_folder = ddl_path.is_dir();
+    let mut request = if is_folder {
+        migrations_folder(ddl_path)?
+    } else {
+        SqlPutSchemaRequest {
+            ddl: ddl_text(&arguments.ddl)?,
+            ..Default::default()
+        }
+    };
+
+    for path in &arguments.migrations {
+        request.migrations.push(read_migration(path)?);
+    }
+    for path in &arguments.migrations_on_new {
+        let mut migration = read_migration(path)?;
+        migration.on_new = true;
+        request.migrations.push(migration);
+    }
+    if is_folder && request.migrations.is_empty() {
+        let problem = output::at(ddl_path, "the folder has no migrations");
+        return Err(CommandError::local(problem));
+    }
+    request.migrations.sort_by_key(|migration| migration.number);
+
+    // Each option of a rollout implies --rollout.
+    let wants_rollout = arguments.rollout || arguments.options != RolloutArguments::default();
+    if wants_rollout {
+        request.rollout = Some(rollouts::options(arguments.options));
+    }
+    Ok(SqlPutSchemaRequest {
+        dbname: arguments.dbname.clone(),
+        foreign_keys: arguments.foreign_keys.or(request.foreign_keys),
+        amend: arguments.amend,
+        ..request
+    })
+}
+
+fn read_migration(path: &Path) -> Result<SqlMigration, CommandError> {
+    Ok(SqlMigration {
+        number: number(path)?,
+        sql: text(path)?,
+        ..Default::default()
+    })
 }
 
 fn set_line(dbname: &str, version: u64, changed: bool) -> String {
@@ -133,61 +141,75 @@ fn ddl_text(argument: &OsStr) -> Result<String, CommandError> {
 async fn show(global: &Global, dbname: String) -> Outcome {
     let schema = global.client().await?.admin().get_schema(dbname).await?;
     match global.output {
-        Format::Json => {
-            let migrations = schema
-                .migrations
-                .iter()
-                .map(|one| json!({ "number": one.number, "sql": one.sql, "on_new": one.on_new }));
-            output::json(&json!({
-                "dbname": schema.dbname,
-                "version": schema.version,
-                "created_at_ms": schema.created_at_ms,
-                "ddl": schema.ddl,
-                "foreign_keys": schema.foreign_keys,
-                "migrations": migrations.collect::<Vec<Value>>(),
-            }))?;
-        }
-        Format::Table => {
-            output::line(format!(
-                "-- {} version {}, {}",
-                schema.dbname,
-                schema.version,
-                time(schema.created_at_ms)
-            ))?;
-            if schema.foreign_keys {
-                output::line("-- foreign keys are enforced")?;
-            }
-            output::line(schema.ddl.trim_end())?;
-            for one in &schema.migrations {
-                let also = if one.on_new {
-                    ", on new databases as well"
-                } else {
-                    ""
-                };
-                output::line(format!(
-                    "-- migration {}{also}\n{}",
-                    one.number,
-                    one.sql.trim_end()
-                ))?;
-            }
-        }
+        Format::Json => output::json(&schema_object(&schema))?,
+        Format::Table => print_schema(&schema)?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn schema_object(schema: &SqlSchema) -> Value {
+    let mut migrations = Vec::new();
+    for migration in &schema.migrations {
+        migrations.push(json!({
+            "number": migration.number,
+            "sql": migration.sql,
+            "on_new": migration.on_new,
+        }));
+    }
+
+    json!({
+        "dbname": schema.dbname,
+        "version": schema.version,
+        "created_at_ms": schema.created_at_ms,
+        "ddl": schema.ddl,
+        "foreign_keys": schema.foreign_keys,
+        "migrations": migrations,
+    })
+}
+
+fn print_schema(schema: &SqlSchema) -> io::Result<()> {
+    output::line(format!(
+        "-- {} version {}, {}",
+        schema.dbname,
+        schema.version,
+        time(schema.created_at_ms)
+    ))?;
+    if schema.foreign_keys {
+        output::line("-- foreign keys are enforced")?;
+    }
+    output::line(schema.ddl.trim_end())?;
+
+    for migration in &schema.migrations {
+        let note = if migration.on_new {
+            ", on new databases as well"
+        } else {
+            ""
+        };
+        let sql = migration.sql.trim_end();
+        output::line(format!("-- migration {}{note}\n{sql}", migration.number))?;
+    }
+    Ok(())
 }
 
 async fn list(global: &Global) -> Outcome {
     let schemas = global.client().await?.admin().list_schemas().await?;
     match global.output {
         Format::Json => {
-            let schemas = schemas
-                .iter()
-                .map(|one| json!({ "dbname": one.dbname, "version": one.version, "created_at_ms": one.created_at_ms }));
-            output::json(&json!({ "schemas": schemas.collect::<Vec<Value>>() }))?;
+            let mut objects = Vec::new();
+            for schema in &schemas {
+                objects.push(json!({
+                    "dbname": schema.dbname,
+                    "version": schema.version,
+                    "created_at_ms": schema.created_at_ms,
+                }));
+            }
+            output::json(&json!({ "schemas": objects }))?;
         }
         Format::Table => {
             let mut table = output::table(["DBNAME", "VERSION", "SINCE"]);
-            for one in schemas {
-                table.add_row([one.dbname, one.version.to_string(), time(one.created_at_ms)]);
+            for schema in schemas {
+                let since = time(schema.created_at_ms);
+                table.add_row([schema.dbname, schema.version.to_string(), since]);
             }
             output::print_table(&table)?;
         }
@@ -195,10 +217,11 @@ async fn list(global: &Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Stores the schemas and the range of dbfiles from SPHiveDB's configuration.
 async fn import(global: &Global, path: &Path) -> Outcome {
-    let refused = |failure: Failure| CommandError::from(ClientError::from(failure));
-    let config = SphivedbConfig::parse(&text(path)?).map_err(refused)?;
+    let config = SphivedbConfig::parse(&text(path)?)?;
     let client = global.client().await?;
+
     let mut imported = Vec::new();
     for (dbname, ddl) in config.ddl {
         let request = SqlPutSchemaRequest {
@@ -206,22 +229,27 @@ async fn import(global: &Global, path: &Path) -> Outcome {
             ddl,
             ..Default::default()
         };
-        imported.push((dbname, client.admin().put_schema(request).await?));
+        let answer = client.admin().put_schema(request).await?;
+        imported.push((dbname, answer));
     }
+
     // Store these settings last, since they make POST /sphivedb serve databases. By then, every
     // dbname should have its schema.
+    let first_dbfile = *config.dbfiles.start();
+    let last_dbfile = *config.dbfiles.end();
     client
         .admin()
-        .put_sphivedb_settings(*config.dbfiles.start(), *config.dbfiles.end())
+        .put_sphivedb_settings(first_dbfile, last_dbfile)
         .await?;
+
     match global.output {
         Format::Json => {
-            let schemas = imported.iter().map(
-                |(dbname, answer)| json!({ "dbname": dbname, "version": answer.version, "changed": answer.changed }),
-            );
+            let schemas = imported.iter().map(|(dbname, answer)| {
+                json!({ "dbname": dbname, "version": answer.version, "changed": answer.changed })
+            });
             output::json(&json!({
-                "first_dbfile": config.dbfiles.start(),
-                "last_dbfile": config.dbfiles.end(),
+                "first_dbfile": first_dbfile,
+                "last_dbfile": last_dbfile,
                 "schemas": schemas.collect::<Vec<Value>>(),
             }))?;
         }
@@ -229,81 +257,77 @@ async fn import(global: &Global, path: &Path) -> Outcome {
             for (dbname, answer) in &imported {
                 output::line(set_line(dbname, answer.version, answer.changed))?;
             }
-            output::line(format!(
-                "dbfiles {} to {}",
-                config.dbfiles.start(),
-                config.dbfiles.end()
-            ))?;
+            output::line(format!("dbfiles {first_dbfile} to {last_dbfile}"))?;
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
 async fn status(global: &Global, dbname: String) -> Outcome {
-    let status = global
-        .client()
-        .await?
-        .admin()
-        .schema_status(dbname.clone())
-        .await?;
+    let status = global.client().await?.admin().schema_status(dbname).await?;
     match global.output {
-        Format::Json => {
-            let versions = status
-                .versions
-                .iter()
-                .map(|one| json!({ "version": one.version, "databases": one.databases }));
-            let failures = status
-                .failures
-                .iter()
-                .map(|info| Value::from(databases::object(info)));
-            output::json(&json!({
-                "current_version": status.current_version,
-                "versions": versions.collect::<Vec<Value>>(),
-                "failed": status.failed,
-                "rollout": status.rollout.as_ref().map(rollouts::object),
-                "failures": failures.collect::<Vec<Value>>(),
-            }))?;
-        }
-        Format::Table => {
-            let mut table = output::table(["VERSION", "DATABASES", ""]);
-            for one in &status.versions {
-                let note = if one.version == status.current_version {
-                    "current"
-                } else {
-                    "behind"
-                };
-                table.add_row([
-                    one.version.to_string(),
-                    one.databases.to_string(),
-                    note.to_owned(),
-                ]);
-            }
-            output::print_table(&table)?;
-            status
-                .rollout
-                .iter()
-                .try_for_each(|rollout| output::line(rollouts::line(rollout)))?;
-            if status.failed > 0 {
-                let mut table = output::table(["FAILED", "DBFILE", "STEP", "MESSAGE"]);
-                for info in status.failures {
-                    let database = info.database.unwrap_or_default();
-                    let failure = info.upgrade_failure.unwrap_or_default();
-                    table.add_row([
-                        cell(&database.user),
-                        database.dbfile.to_string(),
-                        failure.step,
-                        cell(failure.message.as_bytes()),
-                    ]);
-                }
-                output::print_table(&table)?;
-                output::explain(format!(
-                    "{} could not be upgraded",
-                    counted(status.failed, "database")
-                ));
-            }
-        }
+        Format::Json => output::json(&status_object(&status))?,
+        Format::Table => print_status(status)?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn status_object(status: &SqlSchemaStatusResponse) -> Value {
+    let versions: Value = status
+        .versions
+        .iter()
+        .map(|count| json!({ "version": count.version, "databases": count.databases }))
+        .collect();
+    let failures: Vec<_> = status.failures.iter().map(databases::object).collect();
+
+    json!({
+        "current_version": status.current_version,
+        "versions": versions,
+        "failed": status.failed,
+        "rollout": status.rollout.as_ref().map(rollouts::object),
+        "failures": failures,
+    })
+}
+
+fn print_status(status: SqlSchemaStatusResponse) -> io::Result<()> {
+    let mut versions = output::table(["VERSION", "DATABASES", ""]);
+    for count in &status.versions {
+        let note = if count.version == status.current_version {
+            "current"
+        } else {
+            "behind"
+        };
+        versions.add_row([
+            count.version.to_string(),
+            count.databases.to_string(),
+            note.to_owned(),
+        ]);
+    }
+    output::print_table(&versions)?;
+
+    if let Some(rollout) = &status.rollout {
+        output::line(rollouts::line(rollout))?;
+    }
+
+    if status.failed > 0 {
+        let mut failures = output::table(["FAILED", "DBFILE", "STEP", "MESSAGE"]);
+        failures.add_rows(status.failures.into_iter().map(failure_row));
+        output::print_table(&failures)?;
+        let databases = counted(status.failed, "database");
+        output::explain(format!("{databases} could not be upgraded"));
+    }
+    Ok(())
+}
+
+fn failure_row(info: SqlDatabaseInfo) -> [String; 4] {
+    let database = info.database.unwrap_or_default();
+    let failure = info.upgrade_failure.unwrap_or_default();
+    [
+        cell(&database.user),
+        database.dbfile.to_string(),
+        failure.step,
+        cell(failure.message.as_bytes()),
+    ]
 }
 
 /// Upgrades databases. The exit status is 1 if an upgrade failed.
@@ -312,9 +336,8 @@ async fn migrate(global: &Global, dbname: String, rate: u32) -> Outcome {
         dbname,
         databases_per_second: rate,
     };
-    let made = global
-        .client()
-        .await?
+    let client = global.client().await?;
+    let totals = client
         .admin()
         .migrate_databases(request, |so_far| {
             if global.output == Format::Table && !so_far.done {
@@ -325,9 +348,10 @@ async fn migrate(global: &Global, dbname: String, rate: u32) -> Outcome {
             }
         })
         .await?;
-    let examined = made.examined;
-    let upgraded = made.upgraded;
-    let failed = made.failed;
+
+    let examined = totals.examined;
+    let upgraded = totals.upgraded;
+    let failed = totals.failed;
     match global.output {
         Format::Json => {
             output::json(&json!({ "examined": examined, "upgraded": upgraded, "failed": failed }))?

@@ -17,6 +17,7 @@ mod sources;
 use std::io;
 use std::process::ExitCode;
 
+use bytes::Bytes;
 use cirrus_client::Client;
 use cirrus_client::v1::Library;
 use cirrus_lua_tools::Warning;
@@ -32,100 +33,186 @@ use crate::{output, schema_directory};
 use plan::{Change, Planned};
 use rollout::Deployed;
 use schemas::PlannedSchema;
+use sources::LocalLibrary;
+
+/// What a deployment has found out before it changes anything.
+#[derive(Default)]
+struct Deployment {
+    /// `None` if there are no tests, or if they were skipped.
+    tests: Option<TestRun>,
+    /// The cluster's active version of each library.
+    active: Vec<Library>,
+    plan: Vec<Planned>,
+    /// One for each library in `plan`.
+    line_changes: Vec<LineChanges>,
+    schemas: Vec<PlannedSchema>,
+}
+
+/// How many lines a library's source gains and loses.
+struct LineChanges {
+    added: usize,
+    removed: usize,
+}
 
 pub(super) async fn run(global: &Global, arguments: DeployArguments) -> Outcome {
-    let DeployArguments {
-        dir,
-        dry_run,
-        skip_tests,
-        author,
-    } = arguments;
-    let directory = LibraryDirectory::new(dir);
+    let format = global.output;
+    let directory = LibraryDirectory::new(arguments.dir);
     let client = global.client().await?;
     let local = sources::read(&directory, &client).await?;
-    let tests = if skip_tests {
+
+    let tests = if arguments.skip_tests {
         None
     } else {
-        test(global, &directory, &local.sources)?
+        test(format, &directory, &local.sources)?
     };
-    if let Some(tests) = tests.as_ref().filter(|tests| tests.failed() > 0) {
-        match global.output {
-            Format::Json => output::json(&report("tests_failed", Some(tests), &[], &[], None))?,
-            Format::Table => {
-                output::line(tests.summary(output::is_coloured(&io::stdout())))?;
-                output::explain("nothing was deployed: tests failed");
-            }
-        }
-        return Ok(ExitCode::FAILURE);
-    }
-    let active = client.admin().list_libraries().await?;
-    let plan = plan::plan(&local.libraries, &active);
-    let schemas = schemas::plan(&client, schema_directory::read(directory.path())?).await?;
-    let counts = changed_lines(&client, &plan).await?;
-    if global.output == Format::Table {
-        match &tests {
+    let tests = match tests {
+        Some(tests) if tests.failed() > 0 => return report_failed_tests(format, tests),
+        passed => passed,
+    };
+
+    let deployment = Deployment::prepare(&client, &directory, &local.libraries, tests).await?;
+    if format == Format::Table {
+        match &deployment.tests {
             Some(tests) => output::line(tests.total())?,
-            None if skip_tests => {}
+            None if arguments.skip_tests => {}
             None => output::explain(format!("{} has no tests", directory.path().display())),
         }
+        warn(&deployment.plan);
     }
-    if global.output == Format::Table {
-        warn(&plan);
-    }
-    let schemas_change = schemas.iter().any(|schema| schema.is_changed);
-    if dry_run || (!schemas_change && plan.iter().all(|library| library.change == Change::None)) {
-        match global.output {
-            Format::Json => {
-                let outcome = if dry_run { "planned" } else { "unchanged" };
-                output::json(&report(
-                    outcome,
-                    tests.as_ref(),
-                    &schemas,
-                    &planned(&plan, &counts),
-                    None,
-                ))?;
-            }
-            Format::Table => {
-                for line in schemas.iter().filter_map(|schema| schema.line(true)) {
-                    output::line(line)?;
-                }
-                tell_plan(&plan, &counts)?;
-            }
-        }
-        return Ok(ExitCode::SUCCESS);
-    }
-    schemas::store(&client, &schemas).await?;
-    if global.output == Format::Table {
-        for line in schemas.iter().filter_map(|schema| schema.line(false)) {
-            output::line(line)?;
-        }
-    }
-    let deployed = rollout::roll_out(&client, &plan, &active, &author.name())
-        .await
-        .map_err(CommandError::from)?;
-    let undo = rollout::commands_to_undo(&deployed);
-    match global.output {
-        Format::Json => {
-            let libraries: Vec<Value> = deployed
-                .iter()
-                .map(|library| deployed_object(library, &plan))
-                .collect();
-            output::json(&report(
-                "deployed",
-                tests.as_ref(),
-                &schemas,
-                &libraries,
-                Some(&undo),
-            ))?;
-        }
-        Format::Table => tell_deployed(&plan, &deployed, &undo)?,
+
+    if arguments.dry_run {
+        deployment.report_plan(format, "planned")?;
+    } else if deployment.changes_nothing() {
+        deployment.report_plan(format, "unchanged")?;
+    } else {
+        let author = arguments.author.name();
+        deployment.carry_out(&client, format, &author).await?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
+fn report_failed_tests(format: Format, tests: TestRun) -> Outcome {
+    match format {
+        Format::Json => {
+            let nothing_planned = Deployment {
+                tests: Some(tests),
+                ..Deployment::default()
+            };
+            output::json(&nothing_planned.object("tests_failed", &[], &[]))?;
+        }
+        Format::Table => {
+            output::line(tests.summary(output::is_coloured(&io::stdout())))?;
+            output::explain("nothing was deployed: tests failed");
+        }
+    }
+    Ok(ExitCode::FAILURE)
+}
+
+impl Deployment {
+    /// Compares the directory's libraries and schemas with the cluster's.
+    async fn prepare(
+        client: &Client,
+        directory: &LibraryDirectory,
+        libraries: &[LocalLibrary],
+        tests: Option<TestRun>,
+    ) -> Result<Deployment, CommandError> {
+        let active = client.admin().list_libraries().await?;
+        let plan = plan::plan(libraries, &active);
+        let schemas = schemas::plan(client, schema_directory::read(directory.path())?).await?;
+
+        let mut line_changes = Vec::with_capacity(plan.len());
+        for library in &plan {
+            line_changes.push(count_line_changes(client, library).await?);
+        }
+
+        Ok(Deployment {
+            tests,
+            active,
+            plan,
+            line_changes,
+            schemas,
+        })
+    }
+
+    fn changed_libraries(&self) -> usize {
+        self.plan
+            .iter()
+            .filter(|library| library.change != Change::None)
+            .count()
+    }
+
+    fn changes_nothing(&self) -> bool {
+        let changes_schema = self.schemas.iter().any(|schema| schema.is_changed);
+        !changes_schema && self.changed_libraries() == 0
+    }
+
+    /// Prints what would be deployed. `outcome` says in JSON why it is not.
+    fn report_plan(&self, format: Format, outcome: &str) -> io::Result<()> {
+        if format == Format::Json {
+            let mut libraries = Vec::new();
+            for (library, lines) in self.plan.iter().zip(&self.line_changes) {
+                libraries.push(planned_object(library, lines));
+            }
+            return output::json(&self.object(outcome, &libraries, &[]));
+        }
+
+        schemas::print_changed(&self.schemas, "would store")?;
+        let mut table = output::table(["LIBRARY", "ACTIVE", "LINES", "CHANGE"]);
+        for (library, lines) in self.plan.iter().zip(&self.line_changes) {
+            table.add_row(planned_row(library, lines));
+        }
+        output::print_table(&table)?;
+
+        let total = library_count(&self.plan);
+        match self.changed_libraries() {
+            0 => output::line("nothing to deploy: all of it is active already"),
+            changed => output::line(format!("would deploy {changed} of {total}")),
+        }
+    }
+
+    /// Stores the schemas, rolls the libraries out, and prints how to undo that.
+    async fn carry_out(
+        &self,
+        client: &Client,
+        format: Format,
+        author: &str,
+    ) -> Result<(), CommandError> {
+        schemas::store(client, &self.schemas).await?;
+        if format == Format::Table {
+            schemas::print_changed(&self.schemas, "stored")?;
+        }
+
+        let deployed = rollout::roll_out(client, &self.plan, &self.active, author).await?;
+        let undo = rollout::commands_to_undo(&deployed);
+        match format {
+            Format::Json => {
+                let libraries: Vec<Value> = deployed
+                    .iter()
+                    .map(|library| deployed_object(library, &self.plan))
+                    .collect();
+                output::json(&self.object("deployed", &libraries, &undo))?;
+            }
+            Format::Table => print_deployed(&self.plan, &deployed, &undo)?,
+        }
+        Ok(())
+    }
+
+    /// Returns the report for programs, which has the same fields for every outcome.
+    fn object(&self, outcome: &str, libraries: &[Value], undo: &[String]) -> Value {
+        let schemas: Value = self.schemas.iter().map(PlannedSchema::object).collect();
+        json!({
+            "outcome": outcome,
+            "tests": self.tests.as_ref().map(TestRun::object),
+            "schemas": schemas,
+            "libraries": libraries,
+            "undo": undo,
+        })
+    }
+}
+
 /// Runs the directory's tests. Returns `None` if there are none.
 fn test(
-    global: &Global,
+    format: Format,
     directory: &LibraryDirectory,
     sources: &sources::Sources,
 ) -> Result<Option<TestRun>, CommandError> {
@@ -133,14 +220,13 @@ fn test(
     if files.is_empty() {
         return Ok(None);
     }
-    let for_people = global.output == Format::Table;
+
     let options = TestOptions {
         filter: "",
         seed: 1,
-        progress: if for_people {
-            Progress::FailuresOnly
-        } else {
-            Progress::None
+        progress: match format {
+            Format::Table => Progress::FailuresOnly,
+            Format::Json => Progress::None,
         },
         show_output: false,
         coloured: output::is_coloured(&io::stdout()),
@@ -148,35 +234,32 @@ fn test(
     library_tests::run(&files, |_| sources, options, &mut |text| output::line(text)).map(Some)
 }
 
-/// Returns the number of lines that each library gains and loses.
-async fn changed_lines(
+/// Compares a library's source with that of its active version.
+async fn count_line_changes(
     client: &Client,
-    plan: &[Planned],
-) -> Result<Vec<(usize, usize)>, CommandError> {
-    let mut counts = Vec::with_capacity(plan.len());
-    for library in plan {
-        let old = match (&library.change, library.active) {
-            (Change::Source, Some(version)) => {
-                client
-                    .admin()
-                    .get_library(&library.name, version)
-                    .await?
-                    .source
-            }
-            (Change::New, _) => Default::default(),
-            _ => library.source.clone(),
-        };
-        let old = String::from_utf8_lossy(&old);
-        let new = String::from_utf8_lossy(&library.source);
-        let diff = TextDiff::from_lines(&*old, &*new);
-        let count = |tag: ChangeTag| {
-            diff.iter_all_changes()
-                .filter(|change| change.tag() == tag)
-                .count()
-        };
-        counts.push((count(ChangeTag::Insert), count(ChangeTag::Delete)));
-    }
-    Ok(counts)
+    library: &Planned,
+) -> Result<LineChanges, CommandError> {
+    let old_source = match (&library.change, library.active) {
+        (Change::Source, Some(version)) => {
+            let answer = client.admin().get_library(&library.name, version).await?;
+            answer.source
+        }
+        (Change::New, _) => Bytes::new(),
+        _ => library.source.clone(),
+    };
+
+    let old = String::from_utf8_lossy(&old_source);
+    let new = String::from_utf8_lossy(&library.source);
+    let diff = TextDiff::from_lines(&*old, &*new);
+    let count = |tag: ChangeTag| {
+        diff.iter_all_changes()
+            .filter(|change| change.tag() == tag)
+            .count()
+    };
+    Ok(LineChanges {
+        added: count(ChangeTag::Insert),
+        removed: count(ChangeTag::Delete),
+    })
 }
 
 /// Lints a library, and returns the warnings. Skips libraries whose source has not changed.
@@ -189,65 +272,36 @@ fn warnings(library: &Planned) -> Vec<Warning> {
 
 fn warn(plan: &[Planned]) {
     for library in plan {
-        for Warning {
-            line,
-            column,
-            code,
-            message,
-        } in warnings(library)
-        {
-            let location = lint::location(&library.name, line, column.unwrap_or(0));
-            output::explain(format!("warning: {location}: {code}: {message}"));
+        for warning in warnings(library) {
+            let text = lint::warning_text(&library.name, &warning);
+            output::explain(format!("warning: {text}"));
         }
     }
 }
 
 fn warning_objects(library: &Planned) -> Vec<Value> {
-    let found = warnings(library).into_iter();
-    found
-        .map(|found| {
-            lint::object(
-                found.line,
-                found.column.unwrap_or(0),
-                found.code,
-                &found.message,
-            )
-        })
-        .collect()
+    warnings(library).iter().map(lint::warning_object).collect()
 }
 
 fn version_text(version: Option<u64>) -> String {
     version.map_or_else(|| "-".to_owned(), |version| version.to_string())
 }
 
-fn tell_plan(plan: &[Planned], counts: &[(usize, usize)]) -> Result<(), CommandError> {
-    let mut table = output::table(["LIBRARY", "ACTIVE", "LINES", "CHANGE"]);
-    for (library, (added, removed)) in plan.iter().zip(counts) {
-        let lines = if (*added, *removed) == (0, 0) {
-            String::new()
-        } else {
-            format!("+{added} -{removed}")
-        };
-        table.add_row([
-            library.name.clone(),
-            version_text(library.active),
-            lines,
-            library.change.to_string(),
-        ]);
-    }
-    output::print_table(&table)?;
-    let changed = plan
-        .iter()
-        .filter(|library| library.change != Change::None)
-        .count();
-    output::line(match changed {
-        0 => "nothing to deploy: all of it is active already".to_owned(),
-        changed => format!("would deploy {changed} of {}", libraries(plan)),
-    })?;
-    Ok(())
+fn planned_row(library: &Planned, lines: &LineChanges) -> [String; 4] {
+    let line_changes = if lines.added == 0 && lines.removed == 0 {
+        String::new()
+    } else {
+        format!("+{} -{}", lines.added, lines.removed)
+    };
+    [
+        library.name.clone(),
+        version_text(library.active),
+        line_changes,
+        library.change.to_string(),
+    ]
 }
 
-fn libraries(plan: &[Planned]) -> String {
+fn library_count(plan: &[Planned]) -> String {
     if plan.len() == 1 {
         "1 library".to_owned()
     } else {
@@ -255,28 +309,25 @@ fn libraries(plan: &[Planned]) -> String {
     }
 }
 
-fn tell_deployed(
-    plan: &[Planned],
-    deployed: &[Deployed],
-    undo: &[String],
-) -> Result<(), CommandError> {
+fn print_deployed(plan: &[Planned], deployed: &[Deployed], undo: &[String]) -> io::Result<()> {
     let mut table = output::table(["LIBRARY", "WAS", "IS", "CHANGE"]);
     for library in plan {
-        let now = deployed
-            .iter()
-            .find(|deployed| deployed.name == library.name);
-        let (was, is) = match now {
-            Some(deployed) => (version_text(deployed.was), deployed.version.to_string()),
-            None => (version_text(library.active), version_text(library.active)),
+        let new_version = deployed.iter().find(|stored| stored.name == library.name);
+        let (before, after) = match new_version {
+            Some(stored) => (stored.previous_version, Some(stored.version)),
+            None => (library.active, library.active),
         };
-        table.add_row([library.name.clone(), was, is, library.change.to_string()]);
+        table.add_row([
+            library.name.clone(),
+            version_text(before),
+            version_text(after),
+            library.change.to_string(),
+        ]);
     }
     output::print_table(&table)?;
-    output::line(format!(
-        "deployed {} of {}",
-        deployed.len(),
-        libraries(plan)
-    ))?;
+
+    let total = library_count(plan);
+    output::line(format!("deployed {} of {total}", deployed.len()))?;
     output::line("to undo:")?;
     for command in undo {
         output::line(format!("  {command}"))?;
@@ -284,46 +335,36 @@ fn tell_deployed(
     Ok(())
 }
 
-fn planned(plan: &[Planned], counts: &[(usize, usize)]) -> Vec<Value> {
-    let libraries = plan.iter().zip(counts).map(|(library, (added, removed))| {
-        json!({
-            "name": library.name,
-            "active_version": library.active,
-            "changed": library.change != Change::None,
-            "change": library.change.to_string(),
-            "lines_added": added,
-            "lines_removed": removed,
-            "warnings": warning_objects(library),
-        })
-    });
-    libraries.collect()
+fn planned_object(library: &Planned, lines: &LineChanges) -> Value {
+    json!({
+        "name": library.name,
+        "active_version": library.active,
+        "changed": library.change != Change::None,
+        "change": library.change.to_string(),
+        "lines_added": lines.added,
+        "lines_removed": lines.removed,
+        "warnings": warning_objects(library),
+    })
 }
 
 fn deployed_object(deployed: &Deployed, plan: &[Planned]) -> Value {
     let planned = plan.iter().find(|planned| planned.name == deployed.name);
     json!({
         "name": deployed.name,
-        "was_version": deployed.was,
+        "was_version": deployed.previous_version,
         "version": deployed.version,
         "change": deployed.change.to_string(),
         "warnings": planned.map(warning_objects).unwrap_or_default(),
     })
 }
 
-fn report(
-    outcome: &str,
-    tests: Option<&TestRun>,
-    schemas: &[PlannedSchema],
-    libraries: &[Value],
-    undo: Option<&[String]>,
-) -> Value {
-    json!({
-        "outcome": outcome,
-        "tests": tests.map(TestRun::object),
-        "schemas": schemas.iter().map(PlannedSchema::object).collect::<Vec<Value>>(),
-        "libraries": libraries,
-        "undo": undo.unwrap_or_default(),
-    })
+/// Returns the version that `library` gets when it requires `name`.
+fn pinned_version(library: &Library, name: &str) -> Option<u64> {
+    library
+        .requires
+        .iter()
+        .find(|pin| pin.written == name)
+        .map(|pin| pin.version)
 }
 
 /// Returns a library's active version. `active` is the cluster's list of libraries.

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use cirrus_client::v1::Library;
 use sha2::{Digest as _, Sha256};
 
-use super::active_version;
 use super::sources::LocalLibrary;
+use super::{active_version, pinned_version};
 
 /// A library in the directory, compared with the cluster's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,36 +49,18 @@ pub(super) fn plan(local: &[LocalLibrary], active: &[Library]) -> Vec<Planned> {
     let mut changed: BTreeSet<&str> = BTreeSet::new();
     let mut plan = Vec::with_capacity(local.len());
     for library in local {
-        // Ignore requirements with an explicit version, since no deployment changes them.
-        let floating = library
-            .requires
-            .iter()
-            .filter(|required| required.written == required.name);
-        let requires: Vec<String> = floating.map(|required| required.name.clone()).collect();
+        let requires = unversioned_requirements(library);
         let running = active.iter().find(|running| running.name == library.name);
+
         let change = match running {
             None => Change::New,
             Some(running) if running.sha256 != sha256(&library.source) => Change::Source,
-            Some(running) => {
-                let moved = requires.iter().filter(|name| {
-                    let pin = running
-                        .requires
-                        .iter()
-                        .find(|pin| pin.written == **name)
-                        .map(|pin| pin.version);
-                    changed.contains(name.as_str()) || pin != active_version(active, name)
-                });
-                let moved: Vec<String> = moved.cloned().collect();
-                if moved.is_empty() {
-                    Change::None
-                } else {
-                    Change::Requires(moved)
-                }
-            }
+            Some(running) => change_of_requirements(running, &requires, &changed, active),
         };
         if change != Change::None {
             changed.insert(&library.name);
         }
+
         plan.push(Planned {
             name: library.name.clone(),
             source: library.source.clone(),
@@ -88,6 +70,40 @@ pub(super) fn plan(local: &[LocalLibrary], active: &[Library]) -> Vec<Planned> {
         });
     }
     plan
+}
+
+/// Returns the libraries that this one requires without naming a version. No deployment changes the
+/// other requirements.
+fn unversioned_requirements(library: &LocalLibrary) -> Vec<String> {
+    library
+        .requires
+        .iter()
+        .filter(|required| required.written == required.name)
+        .map(|required| required.name.clone())
+        .collect()
+}
+
+/// Finds the required libraries whose pin in a running version is outdated, or will be because they
+/// are among those `changed` by this deployment.
+fn change_of_requirements(
+    running: &Library,
+    requires: &[String],
+    changed: &BTreeSet<&str>,
+    active: &[Library],
+) -> Change {
+    let mut outdated = Vec::new();
+    for name in requires {
+        let pin_is_active = pinned_version(running, name) == active_version(active, name);
+        if !pin_is_active || changed.contains(name.as_str()) {
+            outdated.push(name.clone());
+        }
+    }
+
+    if outdated.is_empty() {
+        Change::None
+    } else {
+        Change::Requires(outdated)
+    }
 }
 
 fn sha256(source: &[u8]) -> String {

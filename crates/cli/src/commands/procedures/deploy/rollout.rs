@@ -8,9 +8,12 @@ use cirrus_client::v1::{
 };
 use cirrus_client::{Client, ClientError};
 
-use super::active_version;
 use super::plan::{Change, Planned};
+use super::{active_version, pinned_version};
 use crate::failure::CommandError;
+
+/// The version that stands for all of a library's versions in a deletion.
+const WHOLE_LIBRARY: u64 = 0;
 
 /// The requests that a rollout sends to the cluster. Tests implement this trait with a fake
 /// cluster.
@@ -44,24 +47,16 @@ impl Registry for Client {
         &self,
         request: ActivateLibraryRequest,
     ) -> Result<LibraryActivation, ClientError> {
-        Ok(self
-            .admin()
-            .activate_library(request)
-            .await?
-            .activation
-            .unwrap_or_default())
+        let answer = self.admin().activate_library(request).await?;
+        Ok(answer.activation.unwrap_or_default())
     }
 
     async fn rollback(
         &self,
         request: RollbackLibraryRequest,
     ) -> Result<LibraryActivation, ClientError> {
-        Ok(self
-            .admin()
-            .rollback_library(request)
-            .await?
-            .activation
-            .unwrap_or_default())
+        let answer = self.admin().rollback_library(request).await?;
+        Ok(answer.activation.unwrap_or_default())
     }
 
     async fn versions(&self, name: &str) -> Result<ListLibraryVersionsResponse, ClientError> {
@@ -79,7 +74,7 @@ pub(super) struct Deployed {
     pub(super) name: String,
     /// The previously active version. `None`: the library is new, and its first version became
     /// active immediately.
-    pub(super) was: Option<u64>,
+    pub(super) previous_version: Option<u64>,
     pub(super) version: u64,
     pub(super) change: Change,
     /// The libraries that it requires without naming a version.
@@ -87,6 +82,12 @@ pub(super) struct Deployed {
 }
 
 impl Deployed {
+    /// Whether the library had no version before this one.
+    fn is_new(&self) -> bool {
+        self.previous_version.is_none()
+    }
+
+    /// Returns NAME@VERSION.
     fn pinned(&self) -> String {
         format!("{}@{}", self.name, self.version)
     }
@@ -101,7 +102,7 @@ pub(super) struct Aborted {
     /// Descriptions of the steps that were undone.
     undone: Vec<String>,
     /// The steps that could not be undone, and how to undo them by hand.
-    left: Vec<String>,
+    not_undone: Vec<String>,
 }
 
 impl From<Aborted> for CommandError {
@@ -110,19 +111,25 @@ impl From<Aborted> for CommandError {
             step,
             error,
             undone,
-            left,
+            not_undone,
         } = aborted;
-        let undone_lines = undone.iter().map(|line| format!("\n  undone: {line}"));
-        let left_lines = left.iter().map(|line| format!("\n  not undone: {line}"));
-        let mut told: String = undone_lines.chain(left_lines).collect();
-        if told.is_empty() {
-            told.push_str("\n  nothing was changed");
+
+        let mut details = String::new();
+        for line in &undone {
+            details += &format!("\n  undone: {line}");
         }
+        for line in &not_undone {
+            details += &format!("\n  not undone: {line}");
+        }
+        if details.is_empty() {
+            details += "\n  nothing was changed";
+        }
+
         error
-            .map_message(|message| format!("{step}: {message}{told}"))
+            .map_message(|message| format!("{step}: {message}{details}"))
             .with("step", step)
             .with("undone", undone.join("; "))
-            .with("not_undone", left.join("; "))
+            .with("not_undone", not_undone.join("; "))
     }
 }
 
@@ -135,26 +142,21 @@ pub(super) async fn roll_out(
 ) -> Result<Vec<Deployed>, Aborted> {
     let mut stored: Vec<Deployed> = Vec::new();
     for library in plan.iter().filter(|library| library.change != Change::None) {
-        let step = || format!("storing {}", library.name);
-        match store(registry, library, &stored, active, author).await {
-            Ok(deployed) => stored.push(deployed),
-            Err((error, deployed)) => {
-                let mut left = Vec::new();
-                if error.is_outcome_unknown() {
-                    left.push(format!(
-                        "whether {0} was stored is not known: cirrus proc versions {0}",
-                        library.name
-                    ));
-                }
-                stored.extend(deployed);
-                return Err(abort(registry, &stored, step(), error, left, author).await);
+        if let Err(error) = store(registry, library, &mut stored, active, author).await {
+            let name = &library.name;
+            let mut not_undone = Vec::new();
+            if error.is_outcome_unknown() {
+                not_undone.push(format!(
+                    "whether {name} was stored is not known: cirrus proc versions {name}"
+                ));
             }
+            let step = format!("storing {name}");
+            return Err(abort(registry, &stored, step, error, not_undone, author).await);
         }
     }
-    for deployed in &stored {
-        if deployed.was.is_none() {
-            continue;
-        }
+
+    // The first version of a new library is active already.
+    for deployed in stored.iter().filter(|deployed| !deployed.is_new()) {
         let request = ActivateLibraryRequest {
             name: deployed.name.clone(),
             version: deployed.version,
@@ -169,85 +171,80 @@ pub(super) async fn roll_out(
     Ok(stored)
 }
 
-/// Stores one version. If the cluster stored it but did not pin the requested versions, the error
-/// comes with the stored version, so that the caller can remove it.
+/// Stores one version, and adds it to `stored`. Fails if the cluster did not pin the requested
+/// versions, but adds it even then, so that the caller can remove it.
 async fn store(
     registry: &impl Registry,
     library: &Planned,
-    stored: &[Deployed],
+    stored: &mut Vec<Deployed>,
     active: &[Library],
     author: &str,
-) -> Result<Deployed, (CommandError, Option<Deployed>)> {
-    let pins: BTreeMap<&str, u64> = library
-        .requires
-        .iter()
-        .filter_map(|name| {
-            let just_stored = stored
-                .iter()
-                .find(|deployed| deployed.name == *name)
-                .map(|deployed| deployed.version);
-            Some((
-                name.as_str(),
-                just_stored.or_else(|| active_version(active, name))?,
-            ))
-        })
-        .collect();
+) -> Result<(), CommandError> {
+    let pins = choose_pins(library, stored, active);
     let request = UploadLibraryRequest {
         name: library.name.clone(),
         source: library.source.clone(),
         stage_only: true,
         uploaded_by: author.to_owned(),
-        pins: pins
-            .iter()
-            .map(|(&name, &version)| LibraryPin {
-                name: name.to_owned(),
-                version,
-            })
-            .collect(),
-        version: 0,
-        request_id: None,
+        pins: pins.clone(),
+        ..Default::default()
     };
-    let answer = registry
-        .upload(request)
-        .await
-        .map_err(|error| (error.into(), None))?;
-    let header = answer.library.unwrap_or_default();
-    let activation = answer.activation.unwrap_or_default();
-    let deployed = Deployed {
+    let answer = registry.upload(request).await?;
+
+    // A library's first version becomes active immediately, so there is no previous one.
+    let uploaded = answer.library.unwrap_or_default();
+    let active_version = answer.activation.unwrap_or_default().active_version;
+    let previous_version = if active_version == uploaded.version {
+        None
+    } else {
+        Some(active_version)
+    };
+    stored.push(Deployed {
         name: library.name.clone(),
-        // A library's first version becomes active immediately, so there is no previous one.
-        was: Some(activation.active_version).filter(|&version| version != header.version),
-        version: header.version,
+        previous_version,
+        version: uploaded.version,
         change: library.change.clone(),
         requires: library.requires.clone(),
-    };
-    let pinned = |name: &str| {
-        header
-            .requires
-            .iter()
-            .find(|pin| pin.written == name)
-            .map(|pin| pin.version)
-    };
-    match pins
-        .iter()
-        .find(|(name, version)| pinned(name) != Some(**version))
-    {
-        None => Ok(deployed),
-        Some((name, version)) => {
-            let problem = format!(
+    });
+
+    for LibraryPin { name, version } in pins {
+        if pinned_version(&uploaded, &name) != Some(version) {
+            return Err(CommandError::local(format!(
                 "the cluster did not pin {name}@{version}: its nodes are of an earlier version"
-            );
-            Err((CommandError::local(problem), Some(deployed)))
+            )));
         }
     }
+    Ok(())
 }
 
+/// Pins each required library to the version that this rollout has stored, or else to its active
+/// one. The pins are sorted by name.
+fn choose_pins(library: &Planned, stored: &[Deployed], active: &[Library]) -> Vec<LibraryPin> {
+    let mut versions = BTreeMap::new();
+    for name in &library.requires {
+        let version = match stored.iter().find(|deployed| deployed.name == *name) {
+            Some(deployed) => Some(deployed.version),
+            None => active_version(active, name),
+        };
+        if let Some(version) = version {
+            versions.insert(name.clone(), version);
+        }
+    }
+
+    versions
+        .into_iter()
+        .map(|(name, version)| LibraryPin { name, version })
+        .collect()
+}
+
+/// Undoes the stored versions after `step` has failed. `not_undone` lists what is already known to
+/// need an operator.
 async fn abort(
     registry: &impl Registry,
     stored: &[Deployed],
     step: String,
     error: CommandError,
-    mut left: Vec<String>,
+    mut not_undone: Vec<String>,
     author: &str,
 ) -> Aborted {
     let mut undone = Vec::new();
@@ -255,15 +252,16 @@ async fn abort(
     // one.
     for deployed in stored.iter().rev() {
         match undo(registry, deployed, author).await {
-            Ok(done) => undone.push(done),
-            Err(problem) => left.push(problem),
+            Ok(description) => undone.push(description),
+            Err(remedy) => not_undone.push(remedy),
         }
     }
+
     Aborted {
         step,
         error,
         undone,
-        left,
+        not_undone,
     }
 }
 
@@ -276,55 +274,81 @@ async fn undo(
 ) -> Result<String, String> {
     let name = &deployed.name;
     let pinned = deployed.pinned();
-    let failed =
-        |error: ClientError, command: String| format!("{pinned} ({}): {command}", error.message);
-    let listed = registry.versions(name).await.map_err(|error| {
-        failed(
-            error,
-            format!("look at it with cirrus proc versions {name}"),
-        )
+    let listing = registry.versions(name).await.map_err(|error| {
+        let advice = format!("look at it with cirrus proc versions {name}");
+        remedy(deployed, &error, &advice)
     })?;
-    let activation = listed.activation.unwrap_or_default();
-    let Some(was) = deployed.was else {
-        if listed
-            .versions
-            .iter()
-            .any(|version| version.version != deployed.version)
-        {
-            return Err(format!(
-                "{name} is new, and somebody else has stored a version of it since"
-            ));
-        }
-        let command = || format!("cirrus proc delete {name}");
-        return match registry.delete(name, 0).await {
-            Ok(_) => Ok(format!("{name}, which is new, was removed")),
-            Err(error) => Err(failed(error, command())),
-        };
+    let Some(previous_version) = deployed.previous_version else {
+        return remove_new_library(registry, deployed, &listing.versions).await;
     };
-    let mut done = format!("{pinned} was removed; calls run version {was} as before");
-    if activation.active_version == deployed.version {
-        let request = RollbackLibraryRequest {
-            name: name.clone(),
-            activated_by: author.to_owned(),
-            request_id: None,
-        };
-        let command = || format!("cirrus proc rollback {name}, then cirrus proc delete {pinned}");
-        let now = registry
-            .rollback(request)
-            .await
-            .map_err(|error| failed(error, command()))?
-            .active_version;
-        done = format!("{pinned} was rolled back and removed; calls run version {now} again");
-    } else if activation.active_version != was {
-        done = format!(
-            "{pinned} was removed; calls run version {}, by somebody else",
-            activation.active_version
-        );
+
+    let active_version = listing.activation.unwrap_or_default().active_version;
+    let description = if active_version == deployed.version {
+        let restored = roll_back(registry, deployed, author).await?;
+        format!("{pinned} was rolled back and removed; calls run version {restored} again")
+    } else if active_version == previous_version {
+        format!("{pinned} was removed; calls run version {previous_version} as before")
+    } else {
+        format!("{pinned} was removed; calls run version {active_version}, by somebody else")
+    };
+
+    if let Err(error) = registry.delete(name, deployed.version).await {
+        let advice = format!("cirrus proc delete {pinned}");
+        return Err(remedy(deployed, &error, &advice));
     }
-    match registry.delete(name, deployed.version).await {
-        Ok(_) => Ok(done),
-        Err(error) => Err(failed(error, format!("cirrus proc delete {pinned}"))),
+    Ok(description)
+}
+
+/// Removes a library that the rollout has created, unless it has further `versions` by now. Returns
+/// the same as [`undo`].
+async fn remove_new_library(
+    registry: &impl Registry,
+    deployed: &Deployed,
+    versions: &[Library],
+) -> Result<String, String> {
+    let name = &deployed.name;
+    let has_other_version = versions
+        .iter()
+        .any(|library| library.version != deployed.version);
+    if has_other_version {
+        return Err(format!(
+            "{name} is new, and somebody else has stored a version of it since"
+        ));
     }
+
+    if let Err(error) = registry.delete(name, WHOLE_LIBRARY).await {
+        let advice = format!("cirrus proc delete {name}");
+        return Err(remedy(deployed, &error, &advice));
+    }
+    Ok(format!("{name}, which is new, was removed"))
+}
+
+/// Undoes a version's activation. Returns the version that is active afterwards or, as the error,
+/// what remains to be done by hand.
+async fn roll_back(
+    registry: &impl Registry,
+    deployed: &Deployed,
+    author: &str,
+) -> Result<u64, String> {
+    let name = &deployed.name;
+    let request = RollbackLibraryRequest {
+        name: name.clone(),
+        activated_by: author.to_owned(),
+        request_id: None,
+    };
+    match registry.rollback(request).await {
+        Ok(activation) => Ok(activation.active_version),
+        Err(error) => {
+            let pinned = deployed.pinned();
+            let advice = format!("cirrus proc rollback {name}, then cirrus proc delete {pinned}");
+            Err(remedy(deployed, &error, &advice))
+        }
+    }
+}
+
+/// Says why a version could not be undone, and what to do about it.
+fn remedy(deployed: &Deployed, error: &ClientError, advice: &str) -> String {
+    format!("{} ({}): {advice}", deployed.pinned(), error.message)
 }
 
 /// Returns the commands that undo a successful rollout, in the order in which to run them.
@@ -332,11 +356,12 @@ pub(super) fn commands_to_undo(deployed: &[Deployed]) -> Vec<String> {
     let is_new = |name: &String| {
         deployed
             .iter()
-            .any(|other| other.name == *name && other.was.is_none())
+            .any(|other| other.name == *name && other.is_new())
     };
+
     let mut commands = Vec::new();
     for library in deployed.iter().rev() {
-        if library.was.is_none() {
+        if library.is_new() {
             commands.push(format!("cirrus proc delete {}", library.name));
             continue;
         }

@@ -1,15 +1,17 @@
 //! The database schemas that are deployed together with a directory's libraries.
 
-use cirrus_proto::internal::v1::StoredSchema;
 use cirrus_client::v1::{SqlPutSchemaRequest, SqlSchema};
 use cirrus_client::{Client, ClientError, Reason};
+use cirrus_proto::internal::v1::StoredSchema;
 use serde_json::{Value, json};
+
+use crate::output;
 
 /// A schema from the directory, compared with the cluster's.
 pub(super) struct PlannedSchema {
     request: SqlPutSchemaRequest,
     /// The version of the dbname's active schema; 0 if it has none.
-    was: u64,
+    active_version: u64,
     pub(super) is_changed: bool,
 }
 
@@ -29,7 +31,7 @@ pub(super) async fn plan(
         let is_changed = !cirrus_catalog::is_unchanged(&current, &request);
         planned.push(PlannedSchema {
             request,
-            was: current.version,
+            active_version: current.version,
             is_changed,
         });
     }
@@ -45,20 +47,22 @@ pub(super) async fn store(client: &Client, planned: &[PlannedSchema]) -> Result<
     Ok(())
 }
 
-impl PlannedSchema {
-    /// Returns a line that describes the result; `None` if the schema has not changed.
-    pub(super) fn line(&self, dry_run: bool) -> Option<String> {
-        let verb = if dry_run { "would store" } else { "stored" };
-        self.is_changed.then(|| {
-            format!(
-                "{verb} schema {} version {}",
-                self.request.dbname,
-                self.was + 1
-            )
-        })
+/// Prints a line for each changed schema, which begins with a verb such as "stored".
+pub(super) fn print_changed(planned: &[PlannedSchema], verb: &str) -> std::io::Result<()> {
+    for schema in planned.iter().filter(|schema| schema.is_changed) {
+        let dbname = &schema.request.dbname;
+        let new_version = schema.active_version + 1;
+        output::line(format!("{verb} schema {dbname} version {new_version}"))?;
     }
+    Ok(())
+}
 
+impl PlannedSchema {
     pub(super) fn object(&self) -> Value {
-        json!({ "dbname": self.request.dbname, "was_version": self.was, "changed": self.is_changed })
+        json!({
+            "dbname": self.request.dbname,
+            "was_version": self.active_version,
+            "changed": self.is_changed,
+        })
     }
 }

@@ -35,24 +35,31 @@ pub(super) struct Sources {
     missing: RefCell<BTreeSet<LibraryReference>>,
 }
 
-/// A library's name and, if a particular version is required, its number.
-type LibraryReference = (String, Option<u64>);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct LibraryReference {
+    name: String,
+    /// `None` if no particular version is required.
+    version: Option<u64>,
+}
 
 impl LibrarySources for Sources {
+    /// Looks in the directory, and then among the fetched sources. Notes a library that is in
+    /// neither, so that it can be fetched for the next attempt.
     fn source(&self, name: &str, version: Option<u64>) -> Result<Bytes, Failure> {
-        let wanted = (name.to_owned(), version);
-        match self.directory.source(name, version) {
-            Err(failure) if failure.reason == Reason::LibraryNotFound => {
-                match self.fetched.get(&wanted) {
-                    Some(source) => Ok(source.clone()),
-                    None => {
-                        self.missing.borrow_mut().insert(wanted);
-                        Err(failure)
-                    }
-                }
-            }
-            other => other,
+        let not_found = match self.directory.source(name, version) {
+            Err(failure) if failure.reason == Reason::LibraryNotFound => failure,
+            outcome => return outcome,
+        };
+
+        let reference = LibraryReference {
+            name: name.to_owned(),
+            version,
+        };
+        if let Some(source) = self.fetched.get(&reference) {
+            return Ok(source.clone());
         }
+        self.missing.borrow_mut().insert(reference);
+        Err(not_found)
     }
 }
 
@@ -70,37 +77,44 @@ pub(super) async fn read(
         );
         return Err(CommandError::local(problem));
     }
+
     let mut sources = Sources {
         directory: directory.clone(),
         fetched: BTreeMap::new(),
         missing: RefCell::default(),
     };
-    let mut asked = BTreeSet::new();
+
+    // The linker cannot wait for the cluster. So it fails, what it lacked is fetched, and it runs
+    // again, until it lacks nothing that has not been requested yet.
+    let mut requested: BTreeSet<LibraryReference> = BTreeSet::new();
     loop {
         let linked = link(&sources, &names);
-        let missing: Vec<LibraryReference> = sources
-            .missing
-            .take()
-            .into_iter()
-            .filter(|wanted| !asked.contains(wanted))
-            .collect();
+        let mut missing = sources.missing.take();
+        missing.retain(|reference| !requested.contains(reference));
         if missing.is_empty() {
             let libraries = linked.map_err(ClientError::from)?;
             return Ok(Local { sources, libraries });
         }
-        for wanted in missing {
-            let (name, version) = &wanted;
-            match client.admin().get_library(name, version.unwrap_or(0)).await {
-                Ok(answer) => {
-                    sources.fetched.insert(wanted.clone(), answer.source);
-                }
-                // Continue if the cluster lacks the library. The linker then reports that it is
-                // missing, and names the library that requires it.
-                Err(error) if error.reason_name() == Reason::LibraryNotFound.as_str() => {}
-                Err(error) => return Err(error.into()),
+
+        for reference in missing {
+            // Continue if the cluster lacks the library. The linker then reports that it is
+            // missing, and names the library that requires it.
+            if let Some(source) = fetch(client, &reference).await? {
+                sources.fetched.insert(reference.clone(), source);
             }
-            asked.insert(wanted);
+            requested.insert(reference);
         }
+    }
+}
+
+/// Returns a library's source from the cluster; `None` if the cluster lacks it.
+async fn fetch(client: &Client, library: &LibraryReference) -> Result<Option<Bytes>, ClientError> {
+    // Version 0 asks for the active one.
+    let version = library.version.unwrap_or(0);
+    match client.admin().get_library(&library.name, version).await {
+        Ok(answer) => Ok(Some(answer.source)),
+        Err(error) if error.reason_name() == Reason::LibraryNotFound.as_str() => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
@@ -111,8 +125,10 @@ fn link(sources: &Sources, names: &[String]) -> Result<Vec<LocalLibrary>, Failur
     for name in names {
         let linked = linker.find(name, None)?;
         for library in linked.required.iter().chain([&linked.source]) {
+            // A library that is required in a numbered version is not the one to deploy.
             let is_local = library.version == 0 && names.contains(&library.name);
-            if is_local && !libraries.iter().any(|known| known.name == library.name) {
+            let is_listed = libraries.iter().any(|listed| listed.name == library.name);
+            if is_local && !is_listed {
                 libraries.push(LocalLibrary {
                     name: library.name.clone(),
                     source: library.source.clone(),

@@ -263,7 +263,7 @@ async fn all_is_stored_before_anything_is_activated() {
     );
     let versions: Vec<_> = deployed
         .iter()
-        .map(|deployed| (deployed.was, deployed.version))
+        .map(|deployed| (deployed.previous_version, deployed.version))
         .collect();
     assert_eq!(versions, [(None, 1), (Some(2), 3), (Some(7), 8)]);
     let undo = commands_to_undo(&deployed);
@@ -289,7 +289,7 @@ async fn whatever_fails_all_is_as_it_was() {
         let aborted = roll_out(&cluster, &plan(), &cluster.active(), "ada")
             .await
             .expect_err("one change fails");
-        assert_eq!(aborted.left, Vec::<String>::new(), "{fails_at}");
+        assert_eq!(aborted.not_undone, Vec::<String>::new(), "{fails_at}");
         assert_eq!(
             cluster.state(),
             before,
@@ -343,7 +343,7 @@ async fn what_cannot_be_undone_is_said() {
         ["shop@8 was removed; calls run version 7 as before"]
     );
     assert_eq!(
-        aborted.left,
+        aborted.not_undone,
         [
             "stock@3 (no leader): cirrus proc rollback stock, then cirrus proc delete stock@3",
             "text@1 (text is required): cirrus proc delete text",
