@@ -1,14 +1,16 @@
 //! Follows the layout, the rights and the feature level in this node's replica of the catalog, and
 //! puts them into force.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_catalog as catalog;
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks};
-use cirrus_proto::{CATALOG_SHARD, Failure};
-use cirrus_replication::Replication;
+use cirrus_proto::internal::v1::{StoredBackups, StoredCluster, StoredLayout};
+use cirrus_proto::{CATALOG_SHARD, Failure, feature_level};
+use cirrus_replication::{Replication, Shard};
 use cirrus_routing::{CatalogSnapshot, ClusterView, Router};
 use tokio::time::Instant;
 
@@ -56,32 +58,18 @@ impl CatalogWatcher {
     /// INTERNAL if the catalog is unreadable, or the data directory cannot be marked with a new
     /// feature level.
     pub async fn refresh(&self) -> Result<(), Failure> {
-        let Some(catalog) = self.replication.shard(CATALOG_SHARD) else {
+        let Some(replica) = self.replication.shard(CATALOG_SHARD) else {
             return Ok(());
         };
-        let applied = || {
-            catalog
-                .state()
-                .applied()
-                .log_id
-                .map_or(0, |applied| applied.index)
-        };
-        if applied() <= self.cluster.read_at() {
+        if applied_index(&replica) <= self.cluster.read_at() {
             return Ok(());
         }
-        let (read_at, layout, backups, member_ids, cluster) = loop {
-            let before = applied();
-            let layout = catalog::layout(&catalog.view())?;
-            let backups = Arc::new(catalog::backups(&catalog.view())?);
-            let member_ids = catalog::nodes(&catalog.view())?.into_keys().collect();
-            let cluster = catalog::cluster(&catalog.view())?.unwrap_or_default();
-            if applied() == before {
-                break (before, layout, backups, member_ids, cluster);
-            }
-        };
+
+        let records = CatalogRecords::read(&replica)?;
+        // Take the rights as the replica has them now, without waiting for any entry.
         self.evaluators.rights().refresh(0, Duration::ZERO)?;
-        let level = cluster.feature_level;
-        let history_id = cluster.history_id;
+
+        let level = records.cluster.feature_level;
         if level > self.replication.feature_level() {
             // Mark the data directory first, so that no older program opens it after the node has
             // used the new level.
@@ -92,25 +80,64 @@ impl CatalogWatcher {
                 "the cluster has reached a feature level"
             );
         }
-        let schedules = match level < cirrus_proto::feature_level::TRANSACTIONS {
-            true => catalog::schedules(&catalog.view())?
-                .into_iter()
-                .filter_map(SpreadSchedule::of)
-                .collect(),
-            false => Arc::default(),
-        };
+        let schedules = schedules_at_risk(&replica, level)?;
+
         // The map comes first, so that it is never older than the layout.
-        self.router.notice_splits(&layout);
+        self.router.notice_splits(&records.layout);
         self.cluster.advance(CatalogSnapshot {
-            layout: Arc::new(layout),
-            backups,
-            read_at,
-            member_ids,
-            history_id,
+            layout: Arc::new(records.layout),
+            backups: records.backups,
+            read_at: records.read_at,
+            member_ids: records.member_ids,
+            history_id: records.cluster.history_id,
             schedules,
         });
         Ok(())
     }
+}
+
+/// What the catalog held at one index of its log.
+struct CatalogRecords {
+    read_at: u64,
+    layout: StoredLayout,
+    backups: Arc<StoredBackups>,
+    member_ids: BTreeSet<u64>,
+    cluster: StoredCluster,
+}
+
+impl CatalogRecords {
+    /// Reads the records. Only each single read is consistent, so this begins again if the replica
+    /// has applied an entry in the meantime.
+    fn read(replica: &Shard) -> Result<CatalogRecords, Failure> {
+        loop {
+            let records = CatalogRecords {
+                read_at: applied_index(replica),
+                layout: catalog::layout(&replica.view())?,
+                backups: Arc::new(catalog::backups(&replica.view())?),
+                member_ids: catalog::nodes(&replica.view())?.into_keys().collect(),
+                cluster: catalog::cluster(&replica.view())?.unwrap_or_default(),
+            };
+            if applied_index(replica) == records.read_at {
+                return Ok(records);
+            }
+        }
+    }
+}
+
+/// Returns the index of the last entry that a replica has applied; 0 if there is none.
+fn applied_index(replica: &Shard) -> u64 {
+    let log_id = replica.state().applied().log_id;
+    log_id.map_or(0, |log_id| log_id.index)
+}
+
+/// Returns the schedules that a split could break by separating their keys. There are none once the
+/// feature level allows transactions across shards.
+fn schedules_at_risk(replica: &Shard, level: u32) -> Result<Arc<[SpreadSchedule]>, Failure> {
+    if level >= feature_level::TRANSACTIONS {
+        return Ok(Arc::default());
+    }
+    let schedules = catalog::schedules(&replica.view())?.into_iter();
+    Ok(schedules.filter_map(SpreadSchedule::of).collect())
 }
 
 struct Watch {
@@ -125,19 +152,21 @@ impl Task for Watch {
 
     async fn run(&mut self) -> Result<Next, Failure> {
         let refreshed = self.watcher.refresh().await;
-        self.watcher
-            .router
-            .notice_splits(&self.watcher.cluster.layout());
+
+        // The new shard of a running split can appear without any change in the catalog.
+        let layout = self.watcher.cluster.layout();
+        self.watcher.router.notice_splits(&layout);
         refreshed.map(|()| Next::Period)
     }
 
     /// New entries are noticed at once. The period is for a replica that is started or replaced.
     async fn wait(&mut self, until: Instant) {
-        let next = self.watcher.cluster.read_at() + 1;
-        if next == self.woken_for {
+        let next_index = self.watcher.cluster.read_at() + 1;
+        if next_index == self.woken_for {
+            // The entry has arrived but was not read, so waiting for it would return at once.
             tokio::time::sleep_until(until).await;
-        } else if self.watcher.cluster.await_catalog(next, until).await {
-            self.woken_for = next;
+        } else if self.watcher.cluster.await_catalog(next_index, until).await {
+            self.woken_for = next_index;
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Checks the data directory of a stopped node, without changing it, and says what to do.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use cirrus_platform::{Disk as _, SystemDisk};
@@ -16,6 +17,9 @@ const REFILL: &str = "If the other nodes have a majority, move the directory asi
                       node with --join: they fill it again. If they have none, keep the \
                       directory, and see `cirrus recover` and `cirrus restore`.";
 
+/// The size of the cache with which the replicas' states are read.
+const BLOCK_CACHE_BYTES: usize = 32 << 20;
+
 /// The result for one part of a directory.
 #[derive(Debug)]
 pub struct Finding {
@@ -25,101 +29,130 @@ pub struct Finding {
     pub outcome: Result<String, String>,
 }
 
+impl Finding {
+    fn new(part: &str, outcome: Result<String, String>) -> Finding {
+        Finding {
+            part: part.to_owned(),
+            outcome,
+        }
+    }
+}
+
 /// Checks a directory, and passes each finding on as soon as it is known. Returns the advice.
 ///
 /// # Errors
 /// INVALID_FIELD if this is no data directory; NODE_CONFLICT if a node is using it.
-pub fn examine(directory: &Path, mut found: impl FnMut(Finding)) -> Result<String, Failure> {
-    let identity = identity::load(&SystemDisk, directory);
-    let Some(identity) = identity.map_err(|failure| failure.message).transpose() else {
-        let hint = if SystemDisk.exists(&directory.join("data/IDENTITY")) {
-            ". Its subdirectory `data` is one"
-        } else {
-            ""
-        };
-        return Err(Failure::invalid_field(
-            "directory",
-            format!(
-                "{} has no file IDENTITY, so it is no data directory{hint}",
-                directory.display()
-            ),
-        ));
-    };
-    if let Some(problem) = identity
-        .as_ref()
-        .err()
-        .filter(|problem| problem.contains("newer version"))
-    {
-        found(Finding {
-            part: "identity".to_owned(),
-            outcome: Err(problem.clone()),
-        });
-        return Ok("Use the newer version, both for this check and for the node.".to_owned());
-    }
-    let log = match SystemDisk
-        .is_directory(&directory.join("log"))
-        .then(|| NodeLog::inspect(&SystemDisk, &directory.join("log")))
-    {
-        Some(Err(StorageError::Refused(why))) => {
-            return Err(Failure::new(
-                Reason::NodeConflict,
-                format!("{why}: stop the node first"),
-            ));
+pub fn examine(directory: &Path, mut report: impl FnMut(Finding)) -> Result<String, Failure> {
+    let identity = match identity::load(&SystemDisk, directory) {
+        Ok(Some(identity)) => Ok(identity),
+        Ok(None) => return Err(not_a_data_directory(directory)),
+        Err(failure) if failure.message.contains("newer version") => {
+            report(Finding::new("identity", Err(failure.message)));
+            return Ok("Use the newer version, both for this check and for the node.".to_owned());
         }
-        Some(log) => log.map_err(|error| error.to_string()),
-        None => Err("its directory is missing. Is a disk not mounted?".to_owned()),
+        Err(failure) => Err(failure.message),
     };
-    let of_log = log
-        .as_ref()
-        .map_err(Clone::clone)
-        .and_then(|log| describe_log(log, identity.as_ref().ok()));
-    let can_start = identity.is_ok() && of_log.is_ok();
-    found(Finding {
-        part: "identity".to_owned(),
-        outcome: identity.map(|identity| describe_identity(&identity)),
-    });
-    found(Finding {
-        part: "log".to_owned(),
-        outcome: of_log,
-    });
+
+    let log = examine_log(directory, identity.as_ref().ok())?;
+    let can_start = identity.is_ok() && log.outcome.is_ok();
+    let identity_outcome = identity.map(|identity| describe_identity(&identity));
+    report(Finding::new("identity", identity_outcome));
+    report(Finding::new("log", log.outcome));
 
     let quarantine = QuarantineFile::examine(&SystemDisk, directory);
     let is_quarantine_damaged = matches!(quarantine, Some(Err(_)));
     if let Some(outcome) = quarantine {
-        found(Finding {
-            part: "quarantine".to_owned(),
-            outcome,
-        });
+        report(Finding::new("quarantine", outcome));
     }
 
-    let resources = SharedResources::new(StorageConfig {
-        block_cache_bytes: 32 << 20,
-        ..StorageConfig::default()
-    })
-    .map_err(Failure::internal)?;
-    let mut damaged = Vec::new();
-    for (shard_id, replica) in log.map(|log| log.replicas).unwrap_or_default() {
-        let state = directory.join("shards").join(shard_id.to_string());
-        let outcome = describe_replica(&state, &replica, &resources);
-        damaged.extend(outcome.is_err().then(|| state.display().to_string()));
-        found(Finding {
-            part: format!("shard {shard_id}"),
-            outcome,
-        });
-    }
-    Ok(match (can_start, &damaged[..]) {
-        (false, _) => format!("The node cannot start on this directory. {REFILL}"),
-        (true, []) if is_quarantine_damaged => "The node can be started. It then knows only the \
-                                                incidents of which other nodes tell it."
-            .to_owned(),
-        (true, []) => "Nothing is wrong. The node can be started.".to_owned(),
-        (true, _) => format!(
+    let damaged_paths = examine_replicas(directory, log.replicas, &mut report)?;
+
+    let advice = if !can_start {
+        format!("The node cannot start on this directory. {REFILL}")
+    } else if !damaged_paths.is_empty() {
+        format!(
             "Move what is left of {} out of the data directory, and start the node. It rebuilds \
              each of these shards from its log, or gets it from the other nodes if they have a \
              majority. If neither works, see `cirrus recover` and `cirrus restore`.",
-            damaged.join(", ")
-        ),
-    })
+            damaged_paths.join(", ")
+        )
+    } else if is_quarantine_damaged {
+        "The node can be started. It then knows only the incidents of which other nodes tell it."
+            .to_owned()
+    } else {
+        "Nothing is wrong. The node can be started.".to_owned()
+    };
+    Ok(advice)
+}
+
+fn not_a_data_directory(directory: &Path) -> Failure {
+    let hint = if SystemDisk.exists(&directory.join("data/IDENTITY")) {
+        ". Its subdirectory `data` is one"
+    } else {
+        ""
+    };
+    let problem = format!(
+        "{} has no file IDENTITY, so it is no data directory{hint}",
+        directory.display()
+    );
+    Failure::invalid_field("directory", problem)
+}
+
+/// The result of checking a node's log.
+struct ExaminedLog {
+    /// What the log holds, or what is wrong with it.
+    outcome: Result<String, String>,
+    /// The replicas by shard. Empty if the log is unreadable.
+    replicas: BTreeMap<u32, LoggedReplica>,
+}
+
+/// Checks the log of a data directory. Fails only if a node is using it.
+fn examine_log(directory: &Path, identity: Option<&NodeIdentity>) -> Result<ExaminedLog, Failure> {
+    let unreadable = |problem: String| ExaminedLog {
+        outcome: Err(problem),
+        replicas: BTreeMap::new(),
+    };
+    let path = directory.join("log");
+    if !SystemDisk.is_directory(&path) {
+        let problem = "its directory is missing. Is a disk not mounted?";
+        return Ok(unreadable(problem.to_owned()));
+    }
+
+    match NodeLog::inspect(&SystemDisk, &path) {
+        Ok(log) => Ok(ExaminedLog {
+            outcome: describe_log(&log, identity),
+            replicas: log.replicas,
+        }),
+        Err(StorageError::Refused(reason)) => {
+            let text = format!("{reason}: stop the node first");
+            Err(Failure::new(Reason::NodeConflict, text))
+        }
+        Err(error) => Ok(unreadable(error.to_string())),
+    }
+}
+
+/// Checks and reports each replica's state. Returns the paths of the damaged ones.
+fn examine_replicas(
+    directory: &Path,
+    replicas: BTreeMap<u32, LoggedReplica>,
+    report: &mut dyn FnMut(Finding),
+) -> Result<Vec<String>, Failure> {
+    let config = StorageConfig {
+        block_cache_bytes: BLOCK_CACHE_BYTES,
+        ..StorageConfig::default()
+    };
+    let resources = SharedResources::new(config).map_err(Failure::internal)?;
+
+    let mut damaged_paths = Vec::new();
+    for (shard_id, replica) in replicas {
+        let path = directory.join("shards").join(shard_id.to_string());
+        let outcome = describe_replica(&path, &replica, &resources);
+        if outcome.is_err() {
+            damaged_paths.push(path.display().to_string());
+        }
+        report(Finding::new(&format!("shard {shard_id}"), outcome));
+    }
+    Ok(damaged_paths)
 }
 
 fn describe_identity(identity: &NodeIdentity) -> String {
@@ -128,19 +161,18 @@ fn describe_identity(identity: &NodeIdentity) -> String {
     } else {
         format!("cluster {}", identity.cluster_id)
     };
+    // In the file, 0 stands for the first level.
+    let level = identity.feature_level.max(1);
     format!(
-        "node {} of {cluster}; format {}, feature level {}",
-        identity.node_id,
-        identity.format_version,
-        identity.feature_level.max(1)
+        "node {} of {cluster}; format {}, feature level {level}",
+        identity.node_id, identity.format_version
     )
 }
 
+/// Describes an intact log. It is wrong all the same if it is not the one that `identity` names.
 fn describe_log(log: &InspectedLog, identity: Option<&NodeIdentity>) -> Result<String, String> {
-    match (
-        identity.and_then(|identity| identity.owner.as_ref()),
-        &log.owner,
-    ) {
+    let expected_owner = identity.and_then(|identity| identity.owner.as_ref());
+    match (expected_owner, &log.owner) {
         (Some(_), None) => Err("is empty".to_owned()),
         (Some(expected), Some(found)) if expected.incarnation != found.incarnation => {
             Err("belongs to another directory".to_owned())
@@ -155,6 +187,7 @@ fn describe_log(log: &InspectedLog, identity: Option<&NodeIdentity>) -> Result<S
     }
 }
 
+/// Describes the state in `directory`, or why it and the log together do not make a whole replica.
 fn describe_replica(
     directory: &Path,
     replica: &LoggedReplica,
@@ -163,6 +196,7 @@ fn describe_replica(
     let index = |log_id: Option<LogId>| log_id.map_or(0, |log_id| log_id.index);
     let purged = index(replica.last_purged);
     let last = index(replica.last.or(replica.last_purged));
+
     if !SystemDisk.exists(directory) {
         return match replica.last_purged {
             None => Ok(format!(
@@ -173,8 +207,10 @@ fn describe_replica(
             )),
         };
     }
+
     let state = ShardState::inspect(directory, resources).map_err(|error| error.to_string())?;
     let applied = index(state.applied);
+    // While nothing is purged, the log alone has all of the replica's entries.
     if state.replica_id != replica.replica_id && replica.last_purged.is_some() {
         return Err(format!(
             "its state belongs to replica {}, and its log to replica {}",

@@ -6,7 +6,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
 
-use crate::membership::registrar::{Registrar, greeted};
+use crate::membership::registrar::{Registrar, parse_node};
 use crate::placement::layout_editor::LayoutEditor;
 
 /// Decides which commands another node may send to a shard that this node leads.
@@ -37,20 +37,19 @@ impl ForwardedCommands {
                 "is proposed by a shard's own leader only",
             ));
         }
+
         if let Some(Kind::RegisterNode(request)) = &command.kind {
-            self.registrar
-                .check_registration(&greeted(request.node.clone())?)
-                .await?;
+            let joining = parse_node(request.node.clone())?;
+            self.registrar.check_registration(&joining).await?;
         }
         if let Some(Kind::ChangeLayout(change)) = &command.kind {
             self.editor.check_forwarded_change(change)?;
         }
-        match properties.shards.include(shard_id) {
-            true => Ok(()),
-            false => Err(Failure::invalid_field(
-                "shard_id",
-                format!("shard {shard_id} takes no such command"),
-            )),
+
+        if !properties.shards.include(shard_id) {
+            let problem = format!("shard {shard_id} takes no such command");
+            return Err(Failure::invalid_field("shard_id", problem));
         }
+        Ok(())
     }
 }

@@ -43,14 +43,12 @@ impl IdentityFile {
     ) -> Result<(Arc<IdentityFile>, Option<NodeIdentity>), Failure> {
         create_directory(&*disk, &data_dir).map_err(Failure::internal)?;
         let identity = load(&*disk, &data_dir)?;
-        Ok((
-            Arc::new(IdentityFile {
-                disk,
-                data_dir,
-                lock: Mutex::new(()),
-            }),
-            identity,
-        ))
+        let file = IdentityFile {
+            disk,
+            data_dir,
+            lock: Mutex::new(()),
+        };
+        Ok((Arc::new(file), identity))
     }
 
     /// Whether the directory was prepared for a node that has never belonged to a cluster.
@@ -80,14 +78,11 @@ impl IdentityFile {
         let change = move || {
             let stored = load(&*disk, &data_dir)?
                 .ok_or_else(|| Failure::internal("the file IDENTITY is missing"))?;
-            store(
-                &*disk,
-                &data_dir,
-                &NodeIdentity {
-                    feature_level,
-                    ..stored
-                },
-            )
+            let changed = NodeIdentity {
+                feature_level,
+                ..stored
+            };
+            store(&*disk, &data_dir, &changed)
         };
         threads::spawn_blocking(change)
             .await
@@ -106,16 +101,13 @@ impl LockedIdentity<'_> {
         let disk = &*self.file.disk;
         let data_dir = &self.file.data_dir;
         let stored = load(disk, data_dir)?.unwrap_or_default();
-        store(
-            disk,
-            data_dir,
-            &NodeIdentity {
-                cluster_id: cluster_id.to_owned(),
-                shard_count,
-                founding,
-                ..stored
-            },
-        )
+        let changed = NodeIdentity {
+            cluster_id: cluster_id.to_owned(),
+            shard_count,
+            founding,
+            ..stored
+        };
+        store(disk, data_dir, &changed)
     }
 }
 
@@ -135,23 +127,33 @@ pub(crate) fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<NodeIdenti
     let bytes = match disk.read(&path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return match disk.exists(&data_dir.join("shards")) {
-                false => Ok(None),
-                true => Err(Failure::new(
-                    Reason::NodeConflict,
-                    format!(
-                        "{} holds a node's data, but {FILE_NAME} is missing. Bring the file back, \
-                         or remove the whole directory and start the node with --join: the other \
-                         nodes fill it again",
-                        data_dir.display()
-                    ),
-                )),
-            };
+            check_has_no_shards(disk, data_dir)?;
+            return Ok(None);
         }
         Err(error) => return Err(Failure::internal(format!("{}: {error}", path.display()))),
     };
+
     let identity: NodeIdentity = unseal(&bytes)
         .map_err(|error| Failure::internal(format!("{}: {error}", path.display())))?;
+    check_is_supported(&identity, &path)?;
+    Ok(Some(identity))
+}
+
+/// Checks that a directory without the file has no data either.
+fn check_has_no_shards(disk: &dyn Disk, data_dir: &Path) -> Result<(), Failure> {
+    if !disk.exists(&data_dir.join("shards")) {
+        return Ok(());
+    }
+    let text = format!(
+        "{} holds a node's data, but {FILE_NAME} is missing. Bring the file back, or remove the \
+         whole directory and start the node with --join: the other nodes fill it again",
+        data_dir.display()
+    );
+    Err(Failure::new(Reason::NodeConflict, text))
+}
+
+/// Checks that this program knows the format and the feature level in the file at `path`.
+fn check_is_supported(identity: &NodeIdentity, path: &Path) -> Result<(), Failure> {
     if !(FIRST_FORMAT_VERSION..=FORMAT_VERSION).contains(&identity.format_version) {
         let age = if identity.format_version > FORMAT_VERSION {
             "a newer"
@@ -165,6 +167,7 @@ pub(crate) fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<NodeIdenti
             identity.format_version
         )));
     }
+
     if identity.feature_level > feature_level::MAX {
         let level = identity.feature_level;
         let supported = feature_level::MAX;
@@ -174,7 +177,7 @@ pub(crate) fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<NodeIdenti
         );
         return Err(Failure::new(Reason::NodeConflict, text));
     }
-    Ok(Some(identity))
+    Ok(())
 }
 
 /// Whether the directory was prepared for a node that has never belonged to a cluster.
@@ -186,6 +189,7 @@ fn is_unused(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentity) -> bool 
 
 /// Writes the identity atomically and durably.
 fn store(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentity) -> Result<(), Failure> {
+    // Until the feature level rises, Cirrus 0.1 must still be able to open the directory.
     let format_version = if identity.feature_level > feature_level::FIRST {
         FORMAT_VERSION
     } else {

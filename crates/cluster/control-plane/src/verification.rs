@@ -37,6 +37,9 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(3600);
 /// request allows more.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
+/// Each node's answer about its replica of a shard: the replica's status, or `None` if it has none.
+type Descriptions = BTreeMap<u64, Result<Option<ShardStatus>, Failure>>;
+
 /// The status of a shard's replicas.
 struct Replicas {
     /// The status of each member's replica, or the reason why it is unknown.
@@ -81,16 +84,10 @@ impl Verifier {
             return DescribeReplicaResponse::default();
         };
         let applied = shard.state().applied();
+        let map = self.router.shard_map().ok();
+        let slots = map.and_then(|map| map.slots_of(shard_id));
         DescribeReplicaResponse {
-            replica: Some(
-                self.status.replica_status(
-                    &shard,
-                    self.router
-                        .shard_map()
-                        .ok()
-                        .and_then(|map| map.slots_of(shard_id)),
-                ),
-            ),
+            replica: Some(self.status.replica_status(&shard, slots)),
             applied: applied.log_id,
             membership: Some(applied.membership),
         }
@@ -117,6 +114,7 @@ impl Verifier {
             )
             .retry_after(BUSY_RETRY_AFTER)
         })?;
+
         let wait = Duration::from_millis(request.wait_ms).min(WAIT_MAX);
         let hashed = shard
             .hash_state(request.log_index, wait, request.bytes_per_second)
@@ -144,36 +142,46 @@ impl Verifier {
             let before = self.replicas(shard_id, silent).await;
             tokio::time::sleep(WATCH).await;
             let replicas = self.replicas(shard_id, silent).await;
-            let grown = replicas.applied_index.saturating_sub(before.applied_index);
-            let log_index = replicas.applied_index + grown * 2 * u64::from(retries.attempt());
-            let asked = replicas
-                .nodes
-                .into_iter()
-                .map(|(node_id, status)| async move {
-                    let hashed = match status {
-                        Ok(_) => {
-                            self.hash_replica_of(node_id, shard_id, log_index, bytes_per_second)
-                                .await
-                        }
-                        Err(failure) => Err(failure),
-                    };
-                    (node_id, hashed)
-                });
-            let hashed = join_all(asked).await;
-            let missed = |hashed: &Result<HashReplicaResponse, Failure>| match hashed {
-                Ok(hashed) => hashed.log_index != log_index,
-                Err(failure) => matches!(
-                    failure.reason,
-                    Reason::DeadlineExceeded | Reason::TooManyRequests
-                ),
-            };
-            if !retries.can_retry() || !hashed.iter().any(|(_, hashed)| missed(hashed)) {
-                return compare(shard_id, log_index, hashed);
+
+            // Aim beyond the end of a growing log, and further with each attempt.
+            let growth = replicas.applied_index.saturating_sub(before.applied_index);
+            let log_index = replicas.applied_index + growth * 2 * u64::from(retries.attempt());
+            let hashes = self
+                .hash_replicas(replicas, shard_id, log_index, bytes_per_second)
+                .await;
+
+            let is_worth_retrying = hashes
+                .iter()
+                .any(|(_, hashed)| has_missed_index(hashed, log_index));
+            if !retries.can_retry() || !is_worth_retrying {
+                return compare(shard_id, log_index, hashes);
             }
             retries.pause().await;
         }
     }
 
+    /// Hashes all replicas at once. Returns each node's id with its hash, or why there is none.
+    async fn hash_replicas(
+        &self,
+        replicas: Replicas,
+        shard_id: u32,
+        log_index: u64,
+        bytes_per_second: u64,
+    ) -> Vec<(u64, Result<HashReplicaResponse, Failure>)> {
+        let nodes = replicas.nodes.into_iter();
+        let requests = nodes.map(|(node_id, status)| async move {
+            if let Err(failure) = status {
+                return (node_id, Err(failure));
+            }
+            let hashed = self
+                .hash_replica_of(node_id, shard_id, log_index, bytes_per_second)
+                .await;
+            (node_id, hashed)
+        });
+        join_all(requests).await
+    }
+
+    /// Asks a node, which may be this one, to hash its replica.
     async fn hash_replica_of(
         &self,
         node_id: u64,
@@ -188,23 +196,20 @@ impl Verifier {
             wait_ms,
             bytes_per_second,
         };
-        let hashed = async {
+        let hashing = async {
             if node_id == self.cluster.node_id() {
                 return self.hash_replica(request).await;
             }
-            self.peers
-                .hash_replica(&self.member(node_id)?, request)
-                .await
+            let node = self.member(node_id)?;
+            self.peers.hash_replica(&node, request).await
         };
-        tokio::time::timeout(HASH_TIMEOUT, hashed)
-            .await
-            .unwrap_or_else(|_| {
-                let text = format!(
-                    "it took longer than {} s; allow more bytes a second",
-                    HASH_TIMEOUT.as_secs()
-                );
-                Err(Failure::new(Reason::OutcomeUnknown, text))
-            })
+
+        let Ok(hashed) = tokio::time::timeout(HASH_TIMEOUT, hashing).await else {
+            let seconds = HASH_TIMEOUT.as_secs();
+            let text = format!("it took longer than {seconds} s; allow more bytes a second");
+            return Err(Failure::new(Reason::OutcomeUnknown, text));
+        };
+        hashed
     }
 
     fn member(&self, node_id: u64) -> Result<Recipient, Failure> {
@@ -214,81 +219,116 @@ impl Verifier {
         })
     }
 
-    /// Asks all nodes except the silent ones for the status of their replicas of a shard.
+    /// Returns the status of each member's replica of a shard. Nodes in `silent` are not asked, and
+    /// those that do not answer are added to it.
     async fn replicas(&self, shard_id: u32, silent: &mut BTreeMap<u64, Failure>) -> Replicas {
-        let known_silent = &*silent;
-        let asked = self
-            .cluster
-            .members()
-            .into_iter()
-            .map(|(node_id, node)| async move {
-                let described = match known_silent.get(&node_id) {
-                    Some(failure) => Err(failure.clone()),
-                    None if node_id == self.cluster.node_id() => Ok(self.local_replica(shard_id)),
-                    None => self.peers.describe_replica(&(&node).into(), shard_id).await,
-                };
-                (node_id, described.map(|described| described.replica))
-            });
-        let answers = join_all(asked).await;
-        let failed = answers
-            .iter()
-            .filter_map(|(node_id, answer)| Some((*node_id, answer.as_ref().err()?.clone())));
-        silent.extend(failed);
-        let known = || {
-            answers
-                .iter()
-                .filter_map(|(_, answer)| answer.as_ref().ok()?.as_ref())
-        };
-        let members_of = |status: &ShardStatus| {
-            [&status.voters[..], &status.learners, &status.lost_voters].concat()
-        };
-        // Trust the newest replica. One that has moved away still lists the earlier members.
-        let newest = known().max_by_key(|status| (status.applied_index, status.role == "leader"));
-        let mut members: BTreeSet<u64> = newest.into_iter().flat_map(members_of).collect();
-        if shard_id == CATALOG_SHARD {
-            // No shard depends on a dead or drained node. It remains a learner of the catalog only
-            // so that it can return.
-            let layout = self.cluster.layout();
-            let is_spare = |id: &u64| {
-                layout
-                    .nodes
-                    .get(id)
-                    .is_some_and(|node| node.state() != NodeState::Active)
-                    && newest.is_some_and(|status| status.learners.contains(id))
-            };
-            members.retain(|id| !(is_spare(id) && silent.contains_key(id)));
+        let descriptions = self.describe_replicas(shard_id, silent).await;
+        for (node_id, description) in &descriptions {
+            if let Err(failure) = description {
+                silent.insert(*node_id, failure.clone());
+            }
         }
-        if members.is_empty() {
-            members.extend(answers.iter().map(|(node_id, _)| *node_id));
-        }
-        let applied_index = known()
+
+        let members = self.members_to_verify(shard_id, &descriptions, silent);
+        let applied_index = statuses(&descriptions)
             .map(|status| status.applied_index)
             .max()
             .unwrap_or(0);
-        let mut nodes: BTreeMap<u64, Result<ShardStatus, Failure>> = BTreeMap::new();
-        for (node_id, answer) in answers {
-            // Skip nodes that are no longer members, since their replicas may never catch up.
-            match answer {
-                Ok(Some(status)) if members.contains(&node_id) => nodes.insert(node_id, Ok(status)),
-                Ok(None) if members.contains(&node_id) => nodes.insert(
-                    node_id,
-                    Err(Failure::new(
-                        Reason::NotReady,
-                        "the node has no replica yet",
-                    )),
-                ),
-                Err(failure) if members.contains(&node_id) => nodes.insert(node_id, Err(failure)),
-                _ => None,
-            };
-        }
+
+        // Nodes that are no longer members are left out, since their replicas may never catch up.
+        let mut nodes = BTreeMap::new();
         for node_id in members {
-            let unknown = || Err(Failure::internal("the node is not in this node's catalog"));
-            nodes.entry(node_id).or_insert_with(unknown);
+            let status = match descriptions.get(&node_id) {
+                Some(Ok(Some(status))) => Ok(status.clone()),
+                Some(Ok(None)) => Err(Failure::new(
+                    Reason::NotReady,
+                    "the node has no replica yet",
+                )),
+                Some(Err(failure)) => Err(failure.clone()),
+                None => Err(Failure::internal("the node is not in this node's catalog")),
+            };
+            nodes.insert(node_id, status);
         }
         Replicas {
             nodes,
             applied_index,
         }
+    }
+
+    /// Asks all nodes about their replicas of a shard. A silent node's earlier failure stands in
+    /// for its answer.
+    async fn describe_replicas(
+        &self,
+        shard_id: u32,
+        silent: &BTreeMap<u64, Failure>,
+    ) -> Descriptions {
+        let nodes = self.cluster.members().into_iter();
+        let requests = nodes.map(|(node_id, node)| async move {
+            let answer = match silent.get(&node_id) {
+                Some(failure) => Err(failure.clone()),
+                None if node_id == self.cluster.node_id() => Ok(self.local_replica(shard_id)),
+                None => self.peers.describe_replica(&(&node).into(), shard_id).await,
+            };
+            (node_id, answer.map(|answer| answer.replica))
+        });
+        join_all(requests).await.into_iter().collect()
+    }
+
+    /// Returns the nodes that should have a replica of a shard; all nodes if no replica names any.
+    fn members_to_verify(
+        &self,
+        shard_id: u32,
+        descriptions: &Descriptions,
+        silent: &BTreeMap<u64, Failure>,
+    ) -> BTreeSet<u64> {
+        // Trust the newest replica. One that has moved away still lists the earlier members.
+        let newest = statuses(descriptions)
+            .max_by_key(|status| (status.applied_index, status.role == "leader"));
+
+        let mut members = BTreeSet::<u64>::new();
+        if let Some(newest) = newest {
+            members.extend(&newest.voters);
+            members.extend(&newest.learners);
+            members.extend(&newest.lost_voters);
+
+            if shard_id == CATALOG_SHARD {
+                // No shard depends on a dead or drained node. It remains a learner of the catalog
+                // only so that it can return.
+                let layout = self.cluster.layout();
+                for node_id in &newest.learners {
+                    let node = layout.nodes.get(node_id);
+                    let is_inactive = node.is_some_and(|node| node.state() != NodeState::Active);
+                    if is_inactive && silent.contains_key(node_id) {
+                        members.remove(node_id);
+                    }
+                }
+            }
+        }
+
+        if members.is_empty() {
+            members.extend(descriptions.keys());
+        }
+        members
+    }
+}
+
+/// Returns the status of each replica that was described.
+fn statuses(descriptions: &Descriptions) -> impl Iterator<Item = &ShardStatus> {
+    descriptions.values().filter_map(|answer| match answer {
+        Ok(Some(status)) => Some(status),
+        Ok(None) | Err(_) => None,
+    })
+}
+
+/// Whether a replica had passed `log_index`, did not reach it in time, or was on a node that was
+/// busy with another hash. Another attempt may then succeed.
+fn has_missed_index(hashed: &Result<HashReplicaResponse, Failure>, log_index: u64) -> bool {
+    match hashed {
+        Ok(hashed) => hashed.log_index != log_index,
+        Err(failure) => matches!(
+            failure.reason,
+            Reason::DeadlineExceeded | Reason::TooManyRequests
+        ),
     }
 }
 
@@ -296,49 +336,58 @@ impl Verifier {
 fn compare(
     shard_id: u32,
     log_index: u64,
-    hashed: Vec<(u64, Result<HashReplicaResponse, Failure>)>,
+    hashes: Vec<(u64, Result<HashReplicaResponse, Failure>)>,
 ) -> VerifyResponse {
-    let mut hashes = BTreeSet::new();
-    let mut complete = !hashed.is_empty();
-    let replica = |(node_id, hashed): (u64, Result<HashReplicaResponse, Failure>)| {
-        let problem = match hashed {
-            Ok(HashReplicaResponse {
-                log_index: found,
-                hash,
-                keys,
-                bytes,
-            }) if found == log_index => {
-                hashes.insert(hash.clone());
-                return VerifiedReplica {
-                    node_id,
-                    hash,
-                    keys,
-                    bytes,
-                    problem: String::new(),
-                };
-            }
-            Ok(other) => format!("hashed at entry {} instead of {log_index}", other.log_index),
-            Err(failure) => format!("{}: {}", failure.reason.as_str(), failure.message),
-        };
-        complete = false;
-        VerifiedReplica {
-            node_id,
-            problem,
-            ..Default::default()
+    let mut replicas = Vec::new();
+    let mut distinct_hashes = BTreeSet::new();
+    let mut is_complete = true;
+    for (node_id, hashed) in hashes {
+        let replica = verified_replica(node_id, hashed, log_index);
+        if replica.problem.is_empty() {
+            distinct_hashes.insert(replica.hash.clone());
+        } else {
+            is_complete = false;
         }
-    };
-    let replicas: Vec<VerifiedReplica> = hashed.into_iter().map(replica).collect();
-    let outcome = match (hashes.len(), complete) {
-        (2.., _) => VerifyOutcome::Different,
-        (1, true) => VerifyOutcome::Identical,
+        replicas.push(replica);
+    }
+
+    let outcome = match distinct_hashes.len() {
+        2.. => VerifyOutcome::Different,
+        1 if is_complete => VerifyOutcome::Identical,
         _ => VerifyOutcome::Incomplete,
     };
-    let log_index = if hashes.is_empty() { 0 } else { log_index };
+    let is_any_hashed = !distinct_hashes.is_empty();
     VerifyResponse {
         shard_id,
         outcome: outcome.into(),
-        log_index,
+        log_index: if is_any_hashed { log_index } else { 0 },
         replicas,
+    }
+}
+
+/// Reports a replica's hash at `log_index`, or the problem that there is none.
+fn verified_replica(
+    node_id: u64,
+    hashed: Result<HashReplicaResponse, Failure>,
+    log_index: u64,
+) -> VerifiedReplica {
+    let problem = match hashed {
+        Ok(hashed) if hashed.log_index == log_index => {
+            return VerifiedReplica {
+                node_id,
+                hash: hashed.hash,
+                keys: hashed.keys,
+                bytes: hashed.bytes,
+                problem: String::new(),
+            };
+        }
+        Ok(other) => format!("hashed at entry {} instead of {log_index}", other.log_index),
+        Err(failure) => format!("{}: {}", failure.reason.as_str(), failure.message),
+    };
+    VerifiedReplica {
+        node_id,
+        problem,
+        ..Default::default()
     }
 }
 

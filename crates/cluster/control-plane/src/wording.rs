@@ -2,11 +2,8 @@
 
 /// Formats node ids as "node 1" or "nodes 1 and 4".
 pub(crate) fn named_nodes(ids: &[u64]) -> String {
-    format!(
-        "node{} {}",
-        if ids.len() == 1 { "" } else { "s" },
-        listed(ids)
-    )
+    let noun = if ids.len() == 1 { "node" } else { "nodes" };
+    format!("{noun} {}", listed(ids))
 }
 
 /// Formats a list of ids as "1, 4 and 7".

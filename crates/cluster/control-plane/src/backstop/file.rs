@@ -51,15 +51,16 @@ impl QuarantineFile {
     /// no file.
     pub(crate) fn examine(disk: &dyn Disk, data_dir: &Path) -> Option<Result<String, String>> {
         let path = data_dir.join(FILE_NAME);
-        disk.exists(&path).then(|| {
-            let list = read(disk, &path).map_err(|failure| failure.message)?;
-            let active = list
-                .incidents
-                .iter()
-                .filter(|incident| !incident.is_lifted)
-                .count();
-            Ok(format!("incidents in force: {active}"))
-        })
+        if !disk.exists(&path) {
+            return None;
+        }
+
+        let incidents = match read(disk, &path) {
+            Ok(list) => list.incidents,
+            Err(failure) => return Some(Err(failure.message)),
+        };
+        let active = incidents.iter().filter(|incident| !incident.is_lifted);
+        Some(Ok(format!("incidents in force: {}", active.count())))
     }
 
     /// Makes the current incidents durable. Blocks the calling thread.

@@ -107,6 +107,7 @@ impl Backstop {
     /// interrupted one.
     fn raise_alarm(self: Arc<Self>, incident: &Incident) {
         let description = describe(incident);
+        // Nothing is sent. Dropping `done` ends the wait below.
         let (done, finished) = mpsc::channel::<()>();
         let alarm = move || {
             let outcome = self.spread_on_own_runtime();
@@ -136,8 +137,8 @@ impl Backstop {
         })
     }
 
-    /// Does both at once, so that a slow disk delays no warning. Only the disk can make it fail,
-    /// since exchanges are repeated anyway.
+    /// Stores the incidents and exchanges them at the same time, so that a slow disk delays no
+    /// warning. Only the disk can make it fail, since exchanges are repeated anyway.
     async fn store_and_spread(&self, peers: &PeerClient) -> Result<(), Failure> {
         let (stored, _) = join(self.store(), self.exchange(peers)).await;
         stored
@@ -157,17 +158,17 @@ impl Backstop {
             .members()
             .into_values()
             .filter(|node| node.node_id != self.cluster.node_id());
-        let exchanges =
-            others.map(|node| async move {
-                let state = self.exchange_with(peers, &node).await.unwrap_or_else(|failure| {
-                tracing::debug!(node = node.node_id, %failure, "has not exchanged incidents");
-                PeerState::Unreachable
-            });
-                Peer {
-                    node_id: node.node_id,
-                    state,
+        let exchanges = others.map(|node| async move {
+            let node_id = node.node_id;
+            let state = match self.exchange_with(peers, &node).await {
+                Ok(state) => state,
+                Err(failure) => {
+                    tracing::debug!(node = node_id, %failure, "has not exchanged incidents");
+                    PeerState::Unreachable
                 }
-            });
+            };
+            Peer { node_id, state }
+        });
         join_all(exchanges).await
     }
 
@@ -176,15 +177,11 @@ impl Backstop {
             incidents: self.quarantine.incidents().all().to_vec(),
         };
         let request = execute_request::Kind::Incidents(list);
-        let answer = match peers
-            .ask(
-                &node.into(),
-                CATALOG_SHARD,
-                request,
-                Instant::now() + EXCHANGE_TIMEOUT,
-            )
-            .await?
-        {
+        let deadline = Instant::now() + EXCHANGE_TIMEOUT;
+        let response = peers
+            .ask(&node.into(), CATALOG_SHARD, request, deadline)
+            .await?;
+        let answer = match response {
             Some(execute_response::Kind::Incidents(answer)) => answer,
             other => return Err(unexpected(other)),
         };
@@ -230,13 +227,7 @@ impl Backstop {
             // This node may have been down when the incident happened.
             self.exchange(&self.peers).await;
             let id = &request.incident_id;
-            if self
-                .quarantine
-                .incidents()
-                .all()
-                .iter()
-                .all(|incident| incident.id != *id)
-            {
+            if !self.knows_incident(id) {
                 let problem =
                     format!("there is no incident \"{id:.40}\". `cirrus status` lists them");
                 return Err(Failure::invalid_field("incident_id", problem));
@@ -255,6 +246,11 @@ impl Backstop {
         })
     }
 
+    fn knows_incident(&self, id: &str) -> bool {
+        let incidents = self.quarantine.incidents();
+        incidents.all().iter().any(|incident| incident.id == id)
+    }
+
     /// Waits until code has been aborted in this process, and it is this node's turn to restart.
     pub fn restart_due(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
@@ -269,17 +265,19 @@ impl Backstop {
                 self.has_claimed_turn.store(true, Ordering::SeqCst);
             }
 
-            let stored = timeout(EXCHANGE_TIMEOUT, self.store())
-                .await
-                .map_err(Failure::internal);
-            if let Err(failure) = stored.and_then(|stored| stored) {
+            let stored = match timeout(EXCHANGE_TIMEOUT, self.store()).await {
+                Ok(stored) => stored,
+                Err(elapsed) => Err(Failure::internal(elapsed)),
+            };
+            if let Err(failure) = stored {
                 tracing::error!(%failure, "restarts although the incident is not stored");
             }
         })
     }
 
-    /// The claim comes before the question, so of two nodes that do this at once, at least one sees
-    /// the other's claim.
+    /// Claims the turn to restart, and withdraws the claim if another node is restarting. The claim
+    /// comes before the question, so of two nodes that do this at once, at least one sees the
+    /// other's claim.
     async fn try_claim_turn(&self) -> bool {
         self.has_claimed_turn.store(true, Ordering::SeqCst);
         let peers = self.exchange(&self.peers).await;
@@ -289,6 +287,8 @@ impl Backstop {
         has_turn
     }
 
+    /// Whether a node says that it is restarting, or does not serve shortly after an incident of
+    /// its own.
     fn is_restarting(&self, peer: &Peer) -> bool {
         match peer.state {
             PeerState::Ready => false,

@@ -45,17 +45,20 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<UploadLibraryResponse, Failure> {
         let source = request.source.clone();
-        match self
+        let answer = self
             .router
             .change_and_fence(Kind::UploadLibrary(request), deadline)
-            .await?
-        {
-            Some(reply::Kind::UploadLibrary(response)) => Ok(UploadLibraryResponse {
-                warnings: lint_warnings(self.quarantine(), source, false).await,
-                ..response
-            }),
-            other => Err(unexpected(other)),
-        }
+            .await?;
+        let response = match answer {
+            Some(reply::Kind::UploadLibrary(response)) => response,
+            other => return Err(unexpected(other)),
+        };
+
+        let warnings = lint_warnings(self.quarantine(), source, SourceKind::Library).await;
+        Ok(UploadLibraryResponse {
+            warnings,
+            ..response
+        })
     }
 
     /// Returns the warnings for a source, and stores nothing.
@@ -70,12 +73,14 @@ impl Definitions {
         self.cluster
             .limits()
             .check_source("source", &request.source)?;
-        match tokio::time::timeout_at(
-            deadline,
-            lint_warnings(self.quarantine(), request.source, request.is_test),
-        )
-        .await
-        {
+
+        let kind = if request.is_test {
+            SourceKind::Test
+        } else {
+            SourceKind::Library
+        };
+        let linting = lint_warnings(self.quarantine(), request.source, kind);
+        match tokio::time::timeout_at(deadline, linting).await {
             Ok(warnings) => Ok(LintLibraryResponse { warnings }),
             Err(_) => Err(Failure::new(
                 Reason::DeadlineExceeded,
@@ -229,10 +234,18 @@ static LINTING: Semaphore = Semaphore::const_new(1);
 /// The linter cannot be stopped. It counts as stalled after this much processor time.
 const LINT_TIME_MAX: Duration = Duration::from_secs(30);
 
+#[derive(Clone, Copy)]
+enum SourceKind {
+    Library,
+    /// A test of a library.
+    Test,
+}
+
+/// Lints a source on another thread. If the linter fails, the only warning says so.
 async fn lint_warnings(
     quarantine: Arc<Quarantine>,
     source: Bytes,
-    is_test: bool,
+    kind: SourceKind,
 ) -> Vec<LintWarning> {
     // This cannot fail, since the semaphore is never closed.
     let permit = LINTING.acquire().await;
@@ -241,33 +254,34 @@ async fn lint_warnings(
         let _permit = permit;
         quarantine.run(&Suspect::definition(&source), || {
             cirrus_guarded_stack::start_time_limit(LINT_TIME_MAX);
-            if is_test {
-                cirrus_lua_tools::lint_test(&source)
-            } else {
-                cirrus_lua_tools::lint(&source)
+            match kind {
+                SourceKind::Library => cirrus_lua_tools::lint(&source),
+                SourceKind::Test => cirrus_lua_tools::lint_test(&source),
             }
         })
     };
-    let linted = threads::spawn_blocking(lint)
-        .await
-        .map_err(Failure::internal);
-    let warnings = match linted.and_then(|linted| linted) {
-        Ok(warnings) => warnings.into_iter(),
-        Err(failure) => {
-            let message = format!("the source was not linted ({})", failure.reason.as_str());
-            return vec![LintWarning {
-                line: 1,
-                column: 0,
-                code: "not-linted".to_owned(),
-                message,
-            }];
-        }
-    };
-    let message = |warning: Warning| LintWarning {
+
+    match threads::spawn_blocking(lint).await {
+        Ok(Ok(warnings)) => warnings.into_iter().map(lint_warning).collect(),
+        Ok(Err(failure)) => vec![not_linted(&failure)],
+        Err(error) => vec![not_linted(&Failure::internal(error))],
+    }
+}
+
+fn lint_warning(warning: Warning) -> LintWarning {
+    LintWarning {
         line: warning.line,
         column: warning.column.unwrap_or(0),
         code: warning.code.to_owned(),
         message: warning.message,
-    };
-    warnings.map(message).collect()
+    }
+}
+
+fn not_linted(failure: &Failure) -> LintWarning {
+    LintWarning {
+        line: 1,
+        column: 0,
+        code: "not-linted".to_owned(),
+        message: format!("the source was not linted ({})", failure.reason.as_str()),
+    }
 }

@@ -71,9 +71,11 @@ impl ScheduleMetrics {
         }
         let late = Duration::from_millis(run.ran_at_ms.saturating_sub(run.due_at_ms));
         metrics::histogram!("cirrus_schedule_lateness_seconds").record(late);
+
         match &run.failure {
             None => {
-                if self.failing.remove(&schedule.id).is_some() {
+                let was_failing = self.failing.remove(&schedule.id).is_some();
+                if was_failing {
                     tracing::info!(
                         schedule = schedule.name,
                         tick = run.tick,
@@ -90,24 +92,27 @@ impl ScheduleMetrics {
     }
 
     /// Forgets schedules that this node no longer runs.
-    pub(crate) fn retain(&mut self, is_there: impl Fn(u64) -> bool) {
-        self.failing.retain(|id, _| is_there(*id));
+    pub(crate) fn retain(&mut self, is_run_here: impl Fn(u64) -> bool) {
+        self.failing.retain(|id, _| is_run_here(*id));
     }
 
+    /// Returns a schedule's label. The first schedules that ask get their names, and keep them.
     fn label(&mut self, name: &str) -> String {
-        if self.known.contains(name)
-            || self.known.len() < SCHEDULES_MAX && self.known.insert(name.to_owned())
-        {
+        if self.known.contains(name) {
             return name.to_owned();
         }
-        OTHER.to_owned()
+        if self.known.len() >= SCHEDULES_MAX {
+            return OTHER.to_owned();
+        }
+        self.known.insert(name.to_owned());
+        name.to_owned()
     }
 
     /// Logs a schedule's first failure, and a failure with a new reason, immediately. Repeated
     /// failures are logged at most once per minute.
     fn log_failure(&mut self, schedule: &Schedule, run: &ScheduleRun, reason: &str, message: &str) {
         let now = Instant::now();
-        let failures = match self.failing.get_mut(&schedule.id) {
+        let unlogged_failures = match self.failing.get_mut(&schedule.id) {
             Some(failing) if failing.reason == reason && now - failing.logged_at < LOG_INTERVAL => {
                 failing.failures += 1;
                 return;
@@ -115,6 +120,7 @@ impl ScheduleMetrics {
             Some(failing) => failing.failures,
             None => 0,
         };
+
         let failing = Failing {
             reason: reason.to_owned(),
             logged_at: now,
@@ -127,7 +133,7 @@ impl ScheduleMetrics {
             tick = run.tick,
             reason,
             message,
-            failures_before = failures,
+            failures_before = unlogged_failures,
             "a scheduled call failed"
         );
     }

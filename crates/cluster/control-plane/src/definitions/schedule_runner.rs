@@ -108,8 +108,10 @@ enum Ended {
 }
 
 struct RunOutcome {
+    /// When the schedule is checked next.
     check_at: Instant,
-    done: Option<ScheduleTurn>,
+    /// The shard's reply, if a turn was proposed and has succeeded.
+    turn: Option<ScheduleTurn>,
 }
 
 impl Task for ScheduleRunner {
@@ -121,9 +123,10 @@ impl Task for ScheduleRunner {
         if let Err(failure) = self.refresh() {
             tracing::error!(%failure, "the catalog's schedules are unreadable");
         }
-        Ok(Next::After(
-            self.begin_jobs().saturating_duration_since(Instant::now()),
-        ))
+
+        let next_round_at = self.begin_jobs();
+        let pause = next_round_at.saturating_duration_since(Instant::now());
+        Ok(Next::After(pause))
     }
 
     async fn wait(&mut self, until: Instant) {
@@ -169,57 +172,62 @@ impl ScheduleRunner {
         // meantime.
         let applied_next = replica.applied_next();
         let shard_count = self.router.shard_count();
-        if (applied_next, shard_count) == (self.known.applied_next, self.known.shard_count)
-            || shard_count == 0
-        {
+        let is_unchanged =
+            applied_next == self.known.applied_next && shard_count == self.known.shard_count;
+        let has_shard_map = shard_count > 0;
+        if is_unchanged || !has_shard_map {
             return Ok(());
         }
-        let mut schedules: BTreeMap<u32, Vec<Arc<Schedule>>> = BTreeMap::new();
+
+        let mut by_shard: BTreeMap<u32, Vec<Arc<Schedule>>> = BTreeMap::new();
         for schedule in catalog::schedules(&replica.view())? {
-            schedules
-                .entry(self.router.shard_of(&schedule.key)?)
-                .or_default()
-                .push(Arc::new(schedule));
+            let shard_id = self.router.shard_of(&schedule.key)?;
+            let in_shard = by_shard.entry(shard_id).or_default();
+            in_shard.push(Arc::new(schedule));
         }
+
         self.known.applied_next = applied_next;
         self.known.shard_count = shard_count;
-        if schedules != self.known.schedules {
-            self.known.schedules = schedules;
-            self.known.edition += 1;
-            let ids: HashSet<u64> = self
-                .known
-                .schedules
-                .values()
-                .flatten()
-                .map(|schedule| schedule.id)
-                .collect();
-            self.checks.retain(|id, _| ids.contains(id));
-            self.metrics.retain(|id| ids.contains(&id));
+        if by_shard != self.known.schedules {
+            self.replace_schedules(by_shard);
         }
         Ok(())
+    }
+
+    /// Takes over changed schedules, and drops what this task remembers about deleted ones.
+    fn replace_schedules(&mut self, by_shard: BTreeMap<u32, Vec<Arc<Schedule>>>) {
+        let schedules = by_shard.values().flatten();
+        let ids: HashSet<u64> = schedules.map(|schedule| schedule.id).collect();
+        self.checks.retain(|id, _| ids.contains(id));
+        self.metrics.retain(|id| ids.contains(&id));
+
+        self.known.schedules = by_shard;
+        self.known.edition += 1;
     }
 
     /// Begins what is due in the shards that this node leads. Returns when to check again.
     fn begin_jobs(&mut self) -> Instant {
         let now = Instant::now();
-        let mut wake = now + Self::CADENCE.period();
+        let mut wake_at = now + Self::CADENCE.period();
         // A restore loads the progress of schedules before the schedules, and these before other
         // definitions.
         if self.cluster.check_not_restoring(None).is_err() {
             self.swept.clear();
-            return wake;
+            return wake_at;
         }
-        let leading = self.replication.shards().into_values();
-        for shard in leading.filter(|shard| shard.id() != CATALOG_SHARD && shard.leads()) {
+
+        for (shard_id, shard) in self.replication.shards() {
+            if shard_id == CATALOG_SHARD || !shard.leads() {
+                continue;
+            }
+
             let mut due = Vec::new();
-            for schedule in self
-                .known
-                .in_shard(shard.id())
-                .iter()
-                .filter(|schedule| !self.running.contains(&schedule.id))
-            {
+            for schedule in self.known.in_shard(shard_id) {
+                if self.running.contains(&schedule.id) {
+                    continue;
+                }
                 match self.checks.get(&schedule.id) {
-                    Some(check_at) if *check_at > now => wake = wake.min(*check_at),
+                    Some(check_at) if *check_at > now => wake_at = wake_at.min(*check_at),
                     _ => due.push(schedule.clone()),
                 }
             }
@@ -229,14 +237,15 @@ impl ScheduleRunner {
                 self.begin_turn(&shard, schedule);
             }
 
-            if !self.sweeping.contains(&shard.id()) && self.is_sweep_due(&shard, now) {
+            if !self.sweeping.contains(&shard_id) && self.is_sweep_due(&shard, now) {
                 self.begin_sweep(shard);
             }
         }
-        wake
+        wake_at
     }
 
-    /// Without a permit, the schedule stays due until another turn has ended.
+    /// Starts a job that runs a schedule's due tick, if it gets a permit. Without one, the schedule
+    /// stays due until another turn has ended.
     fn begin_turn(&mut self, shard: &Arc<Shard>, schedule: Arc<Schedule>) {
         let limiter = self
             .limiters
@@ -249,19 +258,10 @@ impl ScheduleRunner {
         let shard = shard.clone();
         self.running.insert(schedule.id);
         self.jobs.spawn(async move {
-            let outcome = run_due_tick(&shard, &schedule)
-                .await
-                .unwrap_or_else(|failure| {
-                    log_failure(
-                        shard.id(),
-                        format_args!("running the schedule {}", schedule.name),
-                        &failure,
-                    );
-                    RunOutcome {
-                        check_at: Instant::now() + BACKOFF,
-                        done: None,
-                    }
-                });
+            let outcome = match run_due_tick(&shard, &schedule).await {
+                Ok(outcome) => outcome,
+                Err(failure) => back_off(shard.id(), &schedule, &failure),
+            };
             drop(permit);
             Ended::Turn {
                 schedule,
@@ -272,7 +272,7 @@ impl ScheduleRunner {
 
     fn begin_sweep(&mut self, shard: Arc<Shard>) {
         let shard_id = shard.id();
-        let existing = self
+        let existing_ids: HashSet<u64> = self
             .known
             .in_shard(shard_id)
             .iter()
@@ -280,9 +280,10 @@ impl ScheduleRunner {
             .collect();
         self.sweeping.insert(shard_id);
         self.jobs.spawn(async move {
+            let is_complete = forget_deleted(&shard, &existing_ids).await;
             Ended::Sweep {
                 shard_id,
-                is_complete: forget_gone(&shard, &existing).await,
+                is_complete,
             }
         });
     }
@@ -292,8 +293,8 @@ impl ScheduleRunner {
             Ok(Ended::Turn { schedule, outcome }) => {
                 self.running.remove(&schedule.id);
                 self.checks.insert(schedule.id, outcome.check_at);
-                if let Some(done) = &outcome.done {
-                    self.metrics.record(&schedule, done);
+                if let Some(turn) = &outcome.turn {
+                    self.metrics.record(&schedule, turn);
                 }
             }
             Ok(Ended::Sweep {
@@ -321,15 +322,15 @@ impl ScheduleRunner {
     fn is_sweep_due(&mut self, shard: &Shard, now: Instant) -> bool {
         let term = shard.leader().borrow().term;
         let edition = self.known.edition;
-        let anew = || Swept {
+        let new_search = || Swept {
             term,
             edition,
             since: now,
             done: false,
         };
-        let swept = self.swept.entry(shard.id()).or_insert_with(anew);
-        if (swept.term, swept.edition) != (term, edition) {
-            *swept = anew();
+        let swept = self.swept.entry(shard.id()).or_insert_with(new_search);
+        if swept.term != term || swept.edition != edition {
+            *swept = new_search();
         }
         !swept.done && now - swept.since >= KEEP_FORGOTTEN
     }
@@ -337,47 +338,53 @@ impl ScheduleRunner {
 
 /// Runs the schedule's due tick, if any.
 async fn run_due_tick(shard: &Shard, schedule: &Schedule) -> Result<RunOutcome, Failure> {
-    let mut done = None;
-    if let schedules::Next::Run(_) = next(shard, schedule)?.0 {
-        let slots = Some(SlotRange::of_key(&schedule.key));
-        done = Some(
-            propose(
-                shard,
-                routing_key(&schedule.key),
-                RunSchedule {
-                    name: schedule.name.clone(),
-                    slots,
-                    ..Default::default()
-                },
-            )
-            .await?,
-        );
+    let mut turn = None;
+    if time_until_tick(shard, schedule)?.is_none() {
+        let request = RunSchedule {
+            name: schedule.name.clone(),
+            slots: Some(SlotRange::of_key(&schedule.key)),
+            ..Default::default()
+        };
+        let user = routing_key(&schedule.key);
+        turn = Some(propose(shard, user, request).await?);
     }
-    let (next, now_ms) = next(shard, schedule)?;
-    let wait = match next {
-        schedules::Next::Run(_) => Duration::ZERO,
-        schedules::Next::Wait(tick) => {
-            Duration::from_millis(tick.due_at_ms.saturating_sub(now_ms)).min(CHECK_PAUSE_MAX)
-        }
+
+    let pause = match time_until_tick(shard, schedule)? {
+        Some(time) => time.min(CHECK_PAUSE_MAX),
+        None => Duration::ZERO,
     };
     Ok(RunOutcome {
-        check_at: Instant::now() + wait,
-        done,
+        check_at: Instant::now() + pause,
+        turn,
     })
 }
 
-/// Returns the schedule's next step, and the shard's current time.
-fn next(shard: &Shard, schedule: &Schedule) -> Result<(schedules::Next, u64), Failure> {
+/// Returns the time until the schedule's next tick, by the shard's clock; `None` if one is due.
+fn time_until_tick(shard: &Shard, schedule: &Schedule) -> Result<Option<Duration>, Failure> {
     let view = shard.view();
-    let head = shard.clock().head_now(&view)?;
+    let now_ms = shard.clock().head_now(&view)?.clock_ms;
     let progress = schedules::progress(&view, schedule)?;
-    Ok((
-        schedules::next(schedule, progress.as_ref(), head.clock_ms),
-        head.clock_ms,
-    ))
+
+    match schedules::next(schedule, progress.as_ref(), now_ms) {
+        schedules::Next::Run(_) => Ok(None),
+        schedules::Next::Wait(tick) => {
+            let left_ms = tick.due_at_ms.saturating_sub(now_ms);
+            Ok(Some(Duration::from_millis(left_ms)))
+        }
+    }
 }
 
-/// `user` is empty if the turn runs nobody's code.
+/// Logs a failed turn, and returns the outcome that pauses its schedule.
+fn back_off(shard_id: u32, schedule: &Schedule, failure: &Failure) -> RunOutcome {
+    let work = format!("running the schedule {}", schedule.name);
+    log_failure(shard_id, work, failure);
+    RunOutcome {
+        check_at: Instant::now() + BACKOFF,
+        turn: None,
+    }
+}
+
+/// Proposes a turn on behalf of `user`, which is empty if the turn runs nobody's code.
 async fn propose(shard: &Shard, user: &[u8], turn: RunSchedule) -> Result<ScheduleTurn, Failure> {
     let kind = Kind::RunSchedule(turn);
     let executed = shard
@@ -393,31 +400,27 @@ async fn propose(shard: &Shard, user: &[u8], turn: RunSchedule) -> Result<Schedu
 
 /// Makes the shard drop the progress of deleted schedules. Returns whether it has dropped all of
 /// it. Usually there is nothing to drop, since deleting a schedule already does this.
-async fn forget_gone(shard: &Shard, there: &HashSet<u64>) -> bool {
-    let gone = match schedules::recorded(&shard.view()) {
-        Ok(recorded) => recorded.into_iter().filter(|(_, id)| !there.contains(id)),
+async fn forget_deleted(shard: &Shard, existing_ids: &HashSet<u64>) -> bool {
+    let recorded = match schedules::recorded(&shard.view()) {
+        Ok(recorded) => recorded,
         Err(failure) => {
             log_failure(shard.id(), "searching for deleted schedules", &failure);
             return false;
         }
     };
-    for (name, _) in gone {
-        if let Err(failure) = propose(
-            shard,
-            b"",
-            RunSchedule {
-                name: name.clone(),
-                forget: true,
-                ..Default::default()
-            },
-        )
-        .await
-        {
-            log_failure(
-                shard.id(),
-                format_args!("dropping the schedule {name}"),
-                &failure,
-            );
+
+    for (name, id) in recorded {
+        if existing_ids.contains(&id) {
+            continue;
+        }
+        let request = RunSchedule {
+            name: name.clone(),
+            forget: true,
+            ..Default::default()
+        };
+        if let Err(failure) = propose(shard, b"", request).await {
+            let work = format!("dropping the schedule {name}");
+            log_failure(shard.id(), work, &failure);
             return false;
         }
     }

@@ -20,7 +20,7 @@ use cirrus_proto::v1::{
     ReadConsistency, Schedule, ScheduleProcedureRequest, ScheduleProcedureResponse, ScheduleStatus,
     SlotRange,
 };
-use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_proto::{Failure, Reason, ShardMap, feature_level};
 use cirrus_routing::{shard_of_command, unexpected};
 use tokio::time::Instant;
 
@@ -44,35 +44,37 @@ impl Definitions {
         request: ScheduleProcedureRequest,
         deadline: Instant,
     ) -> Result<ScheduleProcedureResponse, Failure> {
-        if self
+        let has_transactions = self
             .cluster
             .check_feature_level(feature_level::TRANSACTIONS)
-            .is_err()
-        {
-            // Until then, the keys must stay together, even in the splits that are already planned.
-            let planned = self
-                .cluster
-                .layout()
-                .shard_map(self.cluster.require_info()?.first_shard_count, usize::MAX)?;
-            shard_of_command(
-                &Command::own(Kind::Call(schedules::call(&request))),
-                &planned,
-            )
-            .map_err(|failure| Failure {
-                message: format!("after the planned splits, {}", failure.message),
-                ..failure
-            })?;
+            .is_ok();
+        if !has_transactions {
+            self.check_keys_stay_together(&request)?;
         }
-        match self
+
+        let executed = self
             .router
             .change_catalog(Kind::ScheduleProcedure(request), deadline)
-            .await?
-            .reply
-            .kind
-        {
+            .await?;
+        match executed.reply.kind {
             Some(reply::Kind::ScheduleProcedure(response)) => Ok(response),
             other => Err(unexpected(other)),
         }
+    }
+
+    /// Checks that a schedule's keys are in one shard, even after the splits that are planned.
+    fn check_keys_stay_together(&self, request: &ScheduleProcedureRequest) -> Result<(), Failure> {
+        let layout = self.cluster.layout();
+        let first_shard_count = self.cluster.require_info()?.first_shard_count;
+        let all_planned_splits = usize::MAX;
+        let map = layout.shard_map(first_shard_count, all_planned_splits)?;
+
+        let call = Command::own(Kind::Call(schedules::call(request)));
+        if let Err(failure) = shard_of_command(&call, &map) {
+            let message = format!("after the planned splits, {}", failure.message);
+            return Err(Failure { message, ..failure });
+        }
+        Ok(())
     }
 
     /// Deletes a schedule, and waits until it can no longer run.
@@ -92,29 +94,13 @@ impl Definitions {
         let Some(reply::Kind::DeleteSchedule(response)) = executed.reply.kind else {
             return Err(unexpected(executed.reply.kind));
         };
-        let forgotten = self
-            .end_schedule(
-                name,
-                response.schedule.as_ref(),
-                executed.applied_index,
-                deadline,
-            )
-            .await;
-        let forgotten = forgotten.map_err(|failure| {
-            let text = format!(
-                "the catalog has no such schedule any more, but its shard may still run it: \
-                 {failure}"
-            );
-            Failure {
-                reason: Reason::OutcomeUnknown,
-                message: text,
-                ..failure
-            }
-        })?;
-        let progress = response
-            .schedule
-            .as_ref()
-            .and_then(|schedule| schedules::of_schedule(forgotten, schedule));
+
+        let deleted = response.schedule.as_ref();
+        let last_record = self
+            .end_schedule(name, deleted, executed.applied_index, deadline)
+            .await
+            .map_err(may_still_run)?;
+        let progress = deleted.and_then(|schedule| schedules::of_schedule(last_record, schedule));
         Ok(DeleteScheduleResponse {
             progress,
             ..response
@@ -123,7 +109,7 @@ impl Definitions {
 
     /// Makes the schedule's shard forget the schedule, so that it no longer runs. If the schedule
     /// had already been deleted, its shard is unknown. In that case, makes every shard wait for a
-    /// catalog that no longer contains the schedule.
+    /// catalog that no longer contains the schedule. Returns the progress that was forgotten.
     async fn end_schedule(
         &self,
         name: String,
@@ -132,12 +118,10 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<Option<StoredScheduleProgress>, Failure> {
         let Some(schedule) = deleted else {
-            return self
-                .router
-                .fence(catalog_index, deadline)
-                .await
-                .map(|()| None);
+            self.router.fence(catalog_index, deadline).await?;
+            return Ok(None);
         };
+
         let shard_id = self.router.shard_of(&schedule.key)?;
         let turn = RunSchedule {
             name,
@@ -147,9 +131,10 @@ impl Definitions {
         };
         let command = Command::own(Kind::RunSchedule(turn));
 
+        let may_forward = true;
         let send = || {
             self.router
-                .command(shard_id, command.clone(), deadline, true)
+                .command(shard_id, command.clone(), deadline, may_forward)
         };
         // NOT_READY means that the leader's catalog does not have the change yet.
         let routed = CATALOG_RETRY
@@ -175,78 +160,100 @@ impl Definitions {
         _: ListSchedulesRequest,
         deadline: Instant,
     ) -> Result<ListSchedulesResponse, Failure> {
-        let schedules = match self
-            .router
-            .ask_catalog(
-                query::Kind::ListSchedules(ListSchedulesRequest {}),
-                deadline,
-            )
-            .await?
-        {
+        let query = query::Kind::ListSchedules(ListSchedulesRequest {});
+        let schedules = match self.router.ask_catalog(query, deadline).await? {
             Some(query_result::Kind::ListSchedules(list)) => list.schedules,
             other => return Err(unexpected(other)),
         };
         let map = self.router.shard_map()?;
-        let mut names: BTreeMap<u32, Vec<String>> = BTreeMap::new();
-        for schedule in &schedules {
-            names
-                .entry(map.shard_of(&schedule.key))
-                .or_default()
-                .push(schedule.name.clone());
-        }
-        let asked = names.into_iter().map(async |(shard_id, names)| {
-            // A shard without a leader must not use up all the time until the deadline.
-            let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
-            let query = ScheduleProgressQuery {
-                names,
-                slots: map.slots_of(shard_id),
-            };
-            let answered = self
-                .schedule_progress(shard_id, query, Instant::now() + timeout.min(SHARD_TIMEOUT))
-                .await;
-            (shard_id, answered)
-        });
+
         let mut response = ListSchedulesResponse::default();
-        let mut progress: BTreeMap<u32, ScheduleProgressResult> = BTreeMap::new();
-        for (shard_id, answered) in futures::future::join_all(asked).await {
-            match answered {
-                Ok(result) => {
-                    progress.insert(shard_id, result);
+        let mut progress_by_shard: BTreeMap<u32, ScheduleProgressResult> = BTreeMap::new();
+        for (shard_id, answer) in self.ask_shards(&schedules, &map, deadline).await {
+            match answer {
+                Ok(progress) => {
+                    progress_by_shard.insert(shard_id, progress);
                 }
+                // A shard was split in the meantime, so begin again.
                 Err(failure) if self.router.has_newer_map(&map, &failure) => {
                     return Box::pin(self.list_schedules(ListSchedulesRequest {}, deadline)).await;
                 }
                 Err(failure) => {
-                    tracing::debug!(shard = shard_id, %failure, "does not say how far its schedules got");
+                    tracing::debug!(
+                        shard = shard_id,
+                        %failure,
+                        "does not say how far its schedules got"
+                    );
                     response.unreachable_shard_ids.push(shard_id);
                 }
             }
         }
+
         for schedule in schedules {
             let shard_id = map.shard_of(&schedule.key);
-            let of_shard = progress.get_mut(&shard_id);
-            response.schedules.push(match of_shard {
-                Some(result) => {
-                    let stored = result.progress.remove(&schedule.name);
-                    let progress = schedules::of_schedule(stored, &schedule);
-                    let next =
-                        schedules::next(&schedule, progress.as_ref(), self.cluster.now_ms()).tick();
-                    ScheduleStatus {
-                        schedule: Some(schedule),
-                        shard_id,
-                        progress: Some(progress.unwrap_or_default()),
-                        next_tick: next.number,
-                        next_due_at_ms: next.due_at_ms,
-                    }
-                }
-                None => ScheduleStatus {
-                    schedule: Some(schedule),
-                    shard_id,
-                    ..Default::default()
-                },
-            });
+            let reported = progress_by_shard.get_mut(&shard_id);
+            let status = self.schedule_status(schedule, shard_id, reported);
+            response.schedules.push(status);
         }
         Ok(response)
+    }
+
+    /// Returns a schedule's status, with the progress that its shard has `reported`, if it has.
+    fn schedule_status(
+        &self,
+        schedule: Schedule,
+        shard_id: u32,
+        reported: Option<&mut ScheduleProgressResult>,
+    ) -> ScheduleStatus {
+        let Some(reported) = reported else {
+            return ScheduleStatus {
+                schedule: Some(schedule),
+                shard_id,
+                ..Default::default()
+            };
+        };
+
+        let stored = reported.progress.remove(&schedule.name);
+        let progress = schedules::of_schedule(stored, &schedule);
+        let next = schedules::next(&schedule, progress.as_ref(), self.cluster.now_ms()).tick();
+        ScheduleStatus {
+            schedule: Some(schedule),
+            shard_id,
+            progress: Some(progress.unwrap_or_default()),
+            next_tick: next.number,
+            next_due_at_ms: next.due_at_ms,
+        }
+    }
+
+    /// Asks the shards of these schedules for their progress. Returns each shard's id and answer.
+    async fn ask_shards(
+        &self,
+        schedules: &[Schedule],
+        map: &ShardMap,
+        deadline: Instant,
+    ) -> Vec<(u32, Result<ScheduleProgressResult, Failure>)> {
+        let mut names_by_shard: BTreeMap<u32, Vec<String>> = BTreeMap::new();
+        for schedule in schedules {
+            let shard_id = map.shard_of(&schedule.key);
+            let names = names_by_shard.entry(shard_id).or_default();
+            names.push(schedule.name.clone());
+        }
+
+        let mut queries = Vec::new();
+        for (shard_id, names) in names_by_shard {
+            let query = ScheduleProgressQuery {
+                names,
+                slots: map.slots_of(shard_id),
+            };
+            queries.push(async move {
+                // A shard without a leader must not use up all the time until the deadline.
+                let half_time = deadline.saturating_duration_since(Instant::now()) / 2;
+                let until = Instant::now() + half_time.min(SHARD_TIMEOUT);
+                let answer = self.schedule_progress(shard_id, query, until).await;
+                (shard_id, answer)
+            });
+        }
+        futures::future::join_all(queries).await
     }
 
     async fn schedule_progress(
@@ -259,17 +266,28 @@ impl Definitions {
             query::Kind::ScheduleProgress(query),
             ReadConsistency::Linearizable,
         );
-        match self
+        let may_forward = true;
+        let answer = self
             .router
-            .query(shard_id, &query, deadline, true)
-            .await?
-            .value
-            .kind
-        {
+            .query(shard_id, &query, deadline, may_forward)
+            .await?;
+        match answer.value.kind {
             Some(query_result::Kind::ScheduleProgress(result)) => Ok(result),
             other => Err(Failure::internal(format!(
                 "shard {shard_id} answered with {other:?}"
             ))),
         }
+    }
+}
+
+/// Converts a failure to end a deleted schedule in its shard into one for the client.
+fn may_still_run(failure: Failure) -> Failure {
+    let message = format!(
+        "the catalog has no such schedule any more, but its shard may still run it: {failure}"
+    );
+    Failure {
+        reason: Reason::OutcomeUnknown,
+        message,
+        ..failure
     }
 }

@@ -10,8 +10,8 @@ use cirrus_catalog::offers_dbfile;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, StoredSchema, query, query_result, reply};
 use cirrus_proto::v1::{
-    SqlDatabaseInfo, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest,
-    SqlListSchemasRequest, SqlListSchemasResponse, SqlPutSchemaRequest, SqlPutSchemaResponse,
+    SqlDatabase, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest, SqlListSchemasRequest,
+    SqlListSchemasResponse, SqlPutSchemaRequest, SqlPutSchemaResponse,
     SqlPutSphivedbSettingsRequest, SqlPutSphivedbSettingsResponse, SqlRollout, SqlRolloutState,
     SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlVersionCount,
 };
@@ -23,10 +23,13 @@ use tokio::time::Instant;
 use super::Definitions;
 
 /// Maximum number of failures that a schema's status lists.
-const FAILURES_TOLD: usize = 100;
+const LISTED_FAILURES_MAX: usize = 100;
 
 /// Time limit for listing a page of databases.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often a migration reports its progress within a page.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Progress of a migration, which examines all databases of a dbname and upgrades the outdated
 /// ones.
@@ -52,10 +55,9 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<SqlPutSchemaResponse, Failure> {
         // A catalog's leader of version 0.2 would ignore these.
-        if request.foreign_keys == Some(true)
-            || request.rollout.is_some()
-            || request.ddl.trim().is_empty()
-        {
+        let has_new_options = request.foreign_keys == Some(true) || request.rollout.is_some();
+        let has_no_ddl = request.ddl.trim().is_empty();
+        if has_new_options || has_no_ddl {
             self.cluster
                 .check_feature_level(cirrus_proto::feature_level::TRANSACTIONS)?;
         }
@@ -133,46 +135,44 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<SqlSchemaStatusResponse, Failure> {
         let dbname = request.dbname;
-        let schema = self
-            .get_schema(
-                SqlGetSchemaRequest {
-                    dbname: dbname.clone(),
-                },
-                deadline,
-            )
-            .await?;
-        let current_version = schema.schema.map_or(0, |schema| schema.version);
-        let mut versions: BTreeMap<u64, u64> = BTreeMap::new();
+        let schema = self.stored_schema(dbname.clone(), deadline).await?;
         let mut status = SqlSchemaStatusResponse {
-            current_version,
+            current_version: schema.version,
             rollout: self.rollout(&dbname, deadline).await?,
             ..Default::default()
         };
+
+        let mut counts_by_version: BTreeMap<u64, u64> = BTreeMap::new();
         let mut page_token = Bytes::new();
         loop {
+            let listing = list_request(&dbname, page_token);
             let page = self
                 .databases
-                .list_databases(Principal::Cluster, of_dbname(&dbname, page_token), deadline)
+                .list_databases(Principal::Cluster, listing, deadline)
                 .await?;
             for info in page.databases {
-                *versions.entry(info.schema_version).or_default() += 1;
+                *counts_by_version.entry(info.schema_version).or_default() += 1;
                 if info.upgrade_failure.is_some() {
                     status.failed += 1;
-                    if status.failures.len() < FAILURES_TOLD {
+                    if status.failures.len() < LISTED_FAILURES_MAX {
                         status.failures.push(info);
                     }
                 }
             }
+
             page_token = page.next_page_token;
             if page_token.is_empty() {
                 break;
             }
         }
-        let count = |(version, databases)| SqlVersionCount { version, databases };
-        status.versions = versions.into_iter().map(count).collect();
+
+        for (version, databases) in counts_by_version {
+            status.versions.push(SqlVersionCount { version, databases });
+        }
         Ok(status)
     }
 
+    /// Returns the latest rollout of a dbname's schema, if there has been one.
     async fn rollout(
         &self,
         dbname: &str,
@@ -201,72 +201,75 @@ impl Definitions {
         databases_per_second: u32,
         progress: impl Fn(MigrationProgress) -> BoxFuture<'static, bool> + Send,
     ) -> Result<MigrationProgress, Failure> {
-        let bound = || Instant::now() + STEP_TIMEOUT;
-        let schema = self
-            .get_schema(
-                SqlGetSchemaRequest {
-                    dbname: dbname.to_owned(),
-                },
-                bound(),
-            )
-            .await?;
-        let current_version = schema.schema.map_or(0, |schema| schema.version);
-        if self
-            .rollout(dbname, bound())
+        let step_deadline = || Instant::now() + STEP_TIMEOUT;
+        let current_version = self
+            .stored_schema(dbname.to_owned(), step_deadline())
             .await?
-            .is_some_and(|rollout| rollout.state() != SqlRolloutState::Done)
-        {
+            .version;
+        let rollout = self.rollout(dbname, step_deadline()).await?;
+        if rollout.is_some_and(|rollout| rollout.state() != SqlRolloutState::Done) {
             return Err(Failure::new(
                 Reason::ChangeRefused,
                 "the schema has an unfinished rollout: resume or finish that",
             ));
         }
+
         let mut ticks = tokio::time::interval(Duration::from_secs(1) / databases_per_second.max(1));
         // After a long upgrade, do not catch up on missed ticks, since the rate is an upper limit.
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut told = Instant::now();
-        let mut made = MigrationProgress::default();
+
+        let mut reported_at = Instant::now();
+        let mut totals = MigrationProgress::default();
         let mut page_token = Bytes::new();
         loop {
+            let listing = list_request(dbname, page_token);
             let page = self
                 .databases
-                .list_databases(Principal::Cluster, of_dbname(dbname, page_token), bound())
+                .list_databases(Principal::Cluster, listing, step_deadline())
                 .await?;
-            for SqlDatabaseInfo {
-                database,
-                schema_version,
-                ..
-            } in page.databases
-            {
-                made.examined += 1;
-                let Some(database) = database.filter(|_| schema_version < current_version) else {
-                    continue;
+            for info in page.databases {
+                totals.examined += 1;
+                let database = match info.database {
+                    Some(database) if info.schema_version < current_version => database,
+                    _ => continue,
                 };
                 ticks.tick().await;
-                match self.databases.upgrade(database, false).await {
-                    Ok(()) => made.upgraded += 1,
-                    // The database was removed in the meantime, or is being imported. In the latter
-                    // case, the first request after the import upgrades it.
-                    Err(failure)
-                        if matches!(
-                            failure.reason,
-                            Reason::DatabaseNotFound | Reason::DatabaseBusy
-                        ) => {}
-                    Err(failure) => {
-                        tracing::warn!(dbname, %failure, "a database was not upgraded");
-                        made.failed += 1;
-                    }
-                }
-                if told.elapsed() >= Duration::from_secs(1) {
-                    told = Instant::now();
-                    if !progress(made).await {
-                        return Ok(made);
+                self.migrate_database(dbname, database, &mut totals).await;
+
+                if reported_at.elapsed() >= PROGRESS_INTERVAL {
+                    reported_at = Instant::now();
+                    if !progress(totals).await {
+                        return Ok(totals);
                     }
                 }
             }
+
             page_token = page.next_page_token;
-            if page_token.is_empty() || !progress(made).await {
-                return Ok(made);
+            if page_token.is_empty() || !progress(totals).await {
+                return Ok(totals);
+            }
+        }
+    }
+
+    /// Upgrades one database, and counts the outcome.
+    async fn migrate_database(
+        &self,
+        dbname: &str,
+        database: SqlDatabase,
+        totals: &mut MigrationProgress,
+    ) {
+        let is_rollout = false;
+        let Err(failure) = self.databases.upgrade(database, is_rollout).await else {
+            totals.upgraded += 1;
+            return;
+        };
+        match failure.reason {
+            // The database was removed in the meantime, or is being imported. In the latter case,
+            // the first request after the import upgrades it.
+            Reason::DatabaseNotFound | Reason::DatabaseBusy => {}
+            _ => {
+                tracing::warn!(dbname, %failure, "a database was not upgraded");
+                totals.failed += 1;
             }
         }
     }
@@ -303,36 +306,30 @@ impl Definitions {
         dbname: &str,
         deadline: Instant,
     ) -> Result<(bool, bool), Failure> {
-        let here = self.evaluators.sphivedb_offers(dbfile, dbname);
-        if here == Ok((true, true)) {
-            return here;
+        let local_answer = self.evaluators.sphivedb_offers(dbfile, dbname);
+        let are_both_offered = local_answer == Ok((true, true));
+        if are_both_offered {
+            return local_answer;
         }
-        let settings = self
-            .router
-            .ask_catalog(query::Kind::SqlGetSphivedbSettings(pb::Done {}), deadline)
-            .await?;
-        let Some(query_result::Kind::SqlGetSphivedbSettings(settings)) = settings else {
-            return Err(unexpected(settings));
+
+        let query = query::Kind::SqlGetSphivedbSettings(pb::Done {});
+        let answer = self.router.ask_catalog(query, deadline).await?;
+        let Some(query_result::Kind::SqlGetSphivedbSettings(settings)) = answer else {
+            return Err(unexpected(answer));
         };
-        let schema = self
-            .get_schema(
-                SqlGetSchemaRequest {
-                    dbname: dbname.to_owned(),
-                },
-                deadline,
-            )
-            .await;
-        match schema {
-            Ok(_) => Ok((offers_dbfile(&settings, dbfile), true)),
-            Err(failure) if failure.reason == Reason::SchemaNotFound => {
-                Ok((offers_dbfile(&settings, dbfile), false))
-            }
-            Err(failure) => Err(failure),
-        }
+
+        // A dbname is offered if it has a schema.
+        let offers_dbname = match self.stored_schema(dbname.to_owned(), deadline).await {
+            Ok(_) => true,
+            Err(failure) if failure.reason == Reason::SchemaNotFound => false,
+            Err(failure) => return Err(failure),
+        };
+        Ok((offers_dbfile(&settings, dbfile), offers_dbname))
     }
 }
 
-pub(crate) fn of_dbname(dbname: &str, page_token: Bytes) -> SqlListRequest {
+/// Returns the request for a page of a dbname's databases. An empty token stands for the first one.
+pub(crate) fn list_request(dbname: &str, page_token: Bytes) -> SqlListRequest {
     SqlListRequest {
         dbname: Some(dbname.to_owned()),
         page_token,

@@ -18,9 +18,8 @@ use std::time::Duration;
 
 use cirrus_catalog as catalog;
 use cirrus_platform::tasks::{Cadence, Next, Task};
-use cirrus_proto::internal::v1::{GreetRequest, JoinRequest, JoinResponse, NodeIdentity};
+use cirrus_proto::internal::v1::{Founding, GreetRequest, JoinRequest, JoinResponse, NodeIdentity};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, counted, feature_level};
-use cirrus_replication::Node;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
@@ -50,14 +49,16 @@ impl Membership {
         }
         self.cluster
             .belong(&identity.cluster_id, identity.shard_count);
-        let started = self
-            .replication
-            .stored_shards()
-            .into_iter()
-            .map(|shard_id| self.replication.start_shard(shard_id));
-        let started = futures::stream::iter(started).buffer_unordered(OPENED_AT_ONCE);
-        started.try_for_each(|_| async { Ok(()) }).await?;
+
+        let shard_ids = self.replication.stored_shards().into_iter();
+        let starts = shard_ids.map(|shard_id| self.replication.start_shard(shard_id));
+        futures::stream::iter(starts)
+            .buffer_unordered(OPENED_AT_ONCE)
+            .try_for_each(|_| async { Ok(()) })
+            .await?;
         self.check_is_not_alone(data_dir)?;
+
+        // The node may have stopped before the founding was complete.
         if let Some(founding) = identity.founding {
             self.complete(founding);
         }
@@ -72,7 +73,9 @@ impl Membership {
                  cluster: leave it out"
             );
         }
-        self.tasks.start(Registering(self.clone()));
+        self.tasks.start(Registering {
+            membership: self.clone(),
+        });
         Ok(())
     }
 
@@ -89,7 +92,8 @@ impl Membership {
     /// for it.
     fn check_is_not_alone(&self, data_dir: &Path) -> Result<(), Failure> {
         let config = &self.config;
-        if config.closed || (config.join.is_empty() && config.expected_nodes <= 1) {
+        let expects_others = !config.join.is_empty() || config.expected_nodes > 1;
+        if config.closed || !expects_others {
             return Ok(());
         }
         let Some(catalog) = self.replication.shard(CATALOG_SHARD) else {
@@ -107,93 +111,69 @@ impl Membership {
         Err(Failure::new(Reason::NodeConflict, text))
     }
 
+    /// Makes one attempt to create or join a cluster.
     async fn attempt(self: &Arc<Self>) -> Result<(), Failure> {
         let config = &self.config;
-        let own = self.replication.node();
         if config.join.is_empty() {
-            return self
-                .adopt(self.founding(vec![own.clone()], config.closed, self.founding_level())?)
-                .await;
+            let nodes = vec![self.replication.node().clone()];
+            let founding = Founding {
+                closed: config.closed,
+                ..self.founding(nodes, self.founding_level())?
+            };
+            return self.adopt(founding).await;
         }
+
         let request = GreetRequest {
             from: Some(self.replication.greeting()),
             expected_nodes: config.expected_nodes,
             founding: None,
         };
         let found = Discovery::ask(&self.peers, &config.join, request).await;
-        match found.cluster_id(config.encrypts)? {
-            None => self.found_with(&found).await,
-            Some(_) => {
-                self.joined_cluster(self.ask_to_join(found.members()).await?)
-                    .await
-            }
+        if found.cluster_id(config.encrypts)?.is_none() {
+            return self.found_with(&found).await;
         }
+
+        let joined = self.ask_to_join(found.members()).await?;
+        self.enter_cluster(joined).await
     }
 
     /// Returns the highest feature level at which this node creates a cluster.
     pub(super) fn founding_level(&self) -> u32 {
-        feature_level::MAX - u32::from(self.config.preserve_downgrade)
+        if self.config.preserve_downgrade {
+            feature_level::MAX - 1
+        } else {
+            feature_level::MAX
+        }
     }
 
     /// Creates a cluster with the nodes that answered, if all expected ones did and this node has
     /// the lowest id.
     async fn found_with(self: &Arc<Self>, found: &Discovery) -> Result<(), Failure> {
-        let own = self.replication.node();
         let expected = self.config.expected_nodes;
-        let silent = found.silent();
-        let hint = found.tls_hint();
-        let waits = |why: String| Err(Failure::new(Reason::NotReady, why));
-        if expected == 0 {
-            return waits(format!(
-                "none of the nodes that --join names belongs to a cluster ({} do not \
-                 answer){hint}. If these nodes never had one, `cirrus cluster init` creates it",
-                silent.len()
-            ));
-        }
-        if !silent.is_empty() {
-            return waits(format!(
-                "waits for {expected} nodes to create a cluster with; no answer from {}{hint}",
-                silent.join(", ")
-            ));
-        }
-        if let Some((address, answer)) = found
-            .answers()
-            .find(|(_, answer)| answer.expected_nodes != expected)
-        {
-            return waits(format!(
-                "the node at {address} has --expect {}, this one {expected}",
-                answer.expected_nodes
-            ));
-        }
-        let nodes = found.nodes(own)?;
+        check_all_expect(found, expected)?;
+
+        let local = self.replication.node();
+        let nodes = found.nodes(local)?;
         let ids: Vec<u64> = nodes.iter().map(|node| node.node_id).collect();
+        // The other nodes get this list in answers to their greetings, and compare it with theirs.
         self.found_nodes.lock().clone_from(&ids);
         if nodes.len() != expected as usize {
-            return waits(format!(
+            return Err(waiting(format!(
                 "--expect {expected}, but --join names {}, with this one",
                 counted(nodes.len(), "node")
-            ));
+            )));
         }
-        // If the nodes did not all find the same set of nodes, they could create two clusters.
-        for (address, answer) in found.answers() {
-            let theirs = &answer.found_node_ids;
-            if theirs.is_empty() {
-                return waits(format!(
-                    "waits until the node at {address} has found all others"
-                ));
-            }
-            if *theirs != ids {
-                return waits(format!(
-                    "the node at {address} found nodes {theirs:?}, this one {ids:?}: --join must \
-                     name the same"
-                ));
-            }
+        check_all_have_found(found, &ids)?;
+
+        let lowest_id = ids[0];
+        if lowest_id != local.node_id {
+            let text = format!("waits for node {lowest_id} to create the cluster");
+            return Err(waiting(text));
         }
-        if ids[0] != own.node_id {
-            return waits(format!("waits for node {} to create the cluster", ids[0]));
-        }
-        self.adopt(self.founding(nodes, false, found.feature_level(self.founding_level()))?)
-            .await
+
+        let feature_level = found.feature_level(self.founding_level());
+        let founding = self.founding(nodes, feature_level)?;
+        self.adopt(founding).await
     }
 
     /// Asks the nodes, one by one, to register this node. If all fail, a refusal takes precedence
@@ -202,21 +182,23 @@ impl Membership {
         &self,
         addresses: impl Iterator<Item = &str>,
     ) -> Result<JoinResponse, Failure> {
-        let mut why = Failure::new(Reason::NoLeader, "no other node is known");
+        let mut last_failure = Failure::new(Reason::NoLeader, "no other node is known");
         for address in addresses {
             let request = JoinRequest {
                 from: Some(self.replication.greeting()),
             };
             match self.peers.join(address, request, COMMAND_TIMEOUT).await {
                 Ok(joined) => return Ok(joined),
-                Err(failure) if why.reason != Reason::NodeConflict => why = failure,
-                Err(_) => {}
+                Err(_) if last_failure.reason == Reason::NodeConflict => {}
+                Err(failure) => last_failure = failure,
             }
         }
-        Err(why)
+        Err(last_failure)
     }
 
-    async fn joined_cluster(self: &Arc<Self>, joined: JoinResponse) -> Result<(), Failure> {
+    /// Records the cluster that has admitted this node, unless the node has entered one in the
+    /// meantime.
+    async fn enter_cluster(self: &Arc<Self>, joined: JoinResponse) -> Result<(), Failure> {
         let identity = self.identity.lock().await;
         if self.cluster.info().is_some() {
             return Ok(());
@@ -247,23 +229,80 @@ impl Membership {
             // Ignore the answer: the greeting only has to deliver this node's address.
             let _ = self.peers.greet(address, request, GREET_TIMEOUT).await;
         }
-        let own = self.replication.node();
+
+        let local = self.replication.node();
         let members = self.cluster.members();
-        let others: Vec<&Node> = members
-            .values()
-            .filter(|member| member.node_id != own.node_id)
-            .collect();
-        let known = others.iter().map(|other| other.address.clone());
+        let mut addresses = Vec::new();
+        for member in members.values() {
+            if member.node_id != local.node_id {
+                addresses.push(member.address.clone());
+            }
+        }
+        let is_only_member = addresses.is_empty() && members.contains_key(&local.node_id);
+        if is_only_member {
+            return self.registrar.register(local.clone()).await;
+        }
+
         // Without the catalog, a node knows only the addresses that it was started with.
-        let addresses: Vec<String> = known.chain(self.config.join.iter().cloned()).collect();
-        match members.contains_key(&own.node_id) && others.is_empty() {
-            true => self.registrar.register(own.clone()).await,
-            false => self
-                .ask_to_join(addresses.iter().map(String::as_str))
-                .await
-                .map(|_| ()),
+        addresses.extend_from_slice(&self.config.join);
+        self.ask_to_join(addresses.iter().map(String::as_str))
+            .await?;
+        Ok(())
+    }
+}
+
+/// Creates the failure that says what a node waits for before it can be in a cluster.
+fn waiting(text: String) -> Failure {
+    Failure::new(Reason::NotReady, text)
+}
+
+/// Checks that this node has an `--expect`, and that all nodes have answered with the same one.
+fn check_all_expect(found: &Discovery, expected: u32) -> Result<(), Failure> {
+    let silent = found.silent();
+    let hint = found.tls_hint();
+    if expected == 0 {
+        return Err(waiting(format!(
+            "none of the nodes that --join names belongs to a cluster ({} do not answer){hint}. \
+             If these nodes never had one, `cirrus cluster init` creates it",
+            silent.len()
+        )));
+    }
+    if !silent.is_empty() {
+        return Err(waiting(format!(
+            "waits for {expected} nodes to create a cluster with; no answer from {}{hint}",
+            silent.join(", ")
+        )));
+    }
+
+    for (address, answer) in found.answers() {
+        if answer.expected_nodes != expected {
+            return Err(waiting(format!(
+                "the node at {address} has --expect {}, this one {expected}",
+                answer.expected_nodes
+            )));
         }
     }
+    Ok(())
+}
+
+/// Checks that all nodes have found the nodes with these ids. If they had found different sets,
+/// they could create two clusters.
+fn check_all_have_found(found: &Discovery, ids: &[u64]) -> Result<(), Failure> {
+    for (address, answer) in found.answers() {
+        let their_ids = answer.found_node_ids.as_slice();
+        if their_ids.is_empty() {
+            return Err(waiting(format!(
+                "waits until the node at {address} has found all others"
+            )));
+        }
+        if their_ids != ids {
+            return Err(waiting(format!(
+                "the node at {address} found nodes {their_ids:?}, this one {ids:?}: --join must \
+                 name the same"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Creates or joins a cluster, retrying until that works. Gives up if another node keeps running
@@ -271,7 +310,20 @@ impl Membership {
 /// stopped.
 struct Joining {
     membership: Arc<Membership>,
+    /// Since when all attempts have failed because the node's id is taken.
     refused_since: Option<Instant>,
+}
+
+impl Joining {
+    /// Notes why an attempt has failed. Returns how long the id has been taken; zero if it is not.
+    fn note_refusal(&mut self, failure: &Failure) -> Duration {
+        if !failure.metadata.contains_key(TAKEN_ID) {
+            self.refused_since = None;
+            return Duration::ZERO;
+        }
+        let since = self.refused_since.get_or_insert_with(Instant::now);
+        since.elapsed()
+    }
 }
 
 impl Task for Joining {
@@ -285,13 +337,9 @@ impl Task for Joining {
         let Err(failure) = self.membership.attempt().await else {
             return Ok(Next::Period);
         };
-        let is_taken = failure.metadata.contains_key(TAKEN_ID);
-        self.refused_since = is_taken.then(|| self.refused_since.unwrap_or_else(Instant::now));
-        if failure.metadata.contains_key(HOLDER_ANSWERS)
-            || self
-                .refused_since
-                .is_some_and(|since| since.elapsed() > REFUSED_MAX)
-        {
+
+        let refused_for = self.note_refusal(&failure);
+        if failure.metadata.contains_key(HOLDER_ANSWERS) || refused_for > REFUSED_MAX {
             tracing::error!(reason = failure.message, "gives up joining the cluster");
             self.membership.cluster.set_waits_for(format!(
                 "{}. It does not try again until it is restarted",
@@ -304,7 +352,7 @@ impl Task for Joining {
 
     /// Logs each reason only once, since it may persist until somebody starts another node.
     fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {
-        if let Some(failure) = failure.filter(|_| has_changed) {
+        if has_changed && let Some(failure) = failure {
             tracing::warn!(reason = failure.message, "not in a cluster yet");
             self.membership
                 .cluster
@@ -314,14 +362,17 @@ impl Task for Joining {
 }
 
 /// Registers the start of a node that returns to its cluster.
-struct Registering(Arc<Membership>);
+struct Registering {
+    membership: Arc<Membership>,
+}
 
 impl Task for Registering {
     const NAME: &str = "registering this start";
     const CADENCE: Cadence = Cadence::every_ms(1000).at_once();
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        self.0.register_start().await.map(|()| Next::Done)
+        self.membership.register_start().await?;
+        Ok(Next::Done)
     }
 
     fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {

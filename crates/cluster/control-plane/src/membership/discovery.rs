@@ -2,15 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{GreetRequest, GreetResponse};
-use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Node;
 use cirrus_routing::PeerClient;
 
-use super::registrar::{GREET_TIMEOUT, greeted};
+use super::registrar::{GREET_TIMEOUT, conflict, parse_node};
 
 /// The answer from each address.
-pub(super) struct Discovery(Vec<(String, Result<GreetResponse, Failure>)>);
+pub(super) struct Discovery {
+    probes: Vec<Probe>,
+}
+
+/// The outcome of greeting one address.
+struct Probe {
+    address: String,
+    answer: Result<GreetResponse, Failure>,
+}
 
 impl Discovery {
     pub(super) async fn ask(
@@ -21,45 +29,51 @@ impl Discovery {
         let asked = addresses.iter().map(|address| {
             let request = request.clone();
             async move {
-                (
-                    address.clone(),
-                    peers.greet(address, request, GREET_TIMEOUT).await,
-                )
+                let answer = peers.greet(address, request, GREET_TIMEOUT).await;
+                Probe {
+                    address: address.clone(),
+                    answer,
+                }
             }
         });
-        Discovery(futures::future::join_all(asked).await)
+        let probes = futures::future::join_all(asked).await;
+        Discovery { probes }
     }
 
     /// Forgets all other addresses.
     pub(super) fn retain(&mut self, addresses: &[String]) {
-        self.0.retain(|(address, _)| addresses.contains(address));
+        self.probes
+            .retain(|probe| addresses.contains(&probe.address));
     }
 
+    /// Returns each address at which a node has answered, with its answer.
     pub(super) fn answers(&self) -> impl Iterator<Item = (&str, &GreetResponse)> {
-        self.0
-            .iter()
-            .filter_map(|(address, answer)| Some((address.as_str(), answer.as_ref().ok()?)))
+        self.probes.iter().filter_map(|probe| {
+            let answer = probe.answer.as_ref().ok()?;
+            Some((probe.address.as_str(), answer))
+        })
     }
 
+    /// Returns the addresses at which no node has answered.
     pub(super) fn silent(&self) -> Vec<&str> {
-        self.0
+        self.probes
             .iter()
-            .filter(|(_, answer)| answer.is_err())
-            .map(|(address, _)| address.as_str())
+            .filter(|probe| probe.answer.is_err())
+            .map(|probe| probe.address.as_str())
             .collect()
     }
 
     /// Returns the end of a message about silent nodes: the reason if that is TLS, and otherwise
     /// nothing.
     pub(super) fn tls_hint(&self) -> String {
-        let mut failures = self
-            .0
-            .iter()
-            .filter_map(|(_, answer)| answer.as_ref().err());
-        let about_tls = failures.find(|failure| failure.message.contains("TLS"));
-        about_tls
-            .map(|failure| format!(": {}", failure.message))
-            .unwrap_or_default()
+        for probe in &self.probes {
+            if let Err(failure) = &probe.answer
+                && failure.message.contains("TLS")
+            {
+                return format!(": {}", failure.message);
+            }
+        }
+        String::new()
     }
 
     /// Returns the addresses of the nodes that belong to a cluster.
@@ -75,69 +89,66 @@ impl Discovery {
     /// # Errors
     /// NODE_CONFLICT if they and this node cannot be in one cluster.
     pub(super) fn cluster_id(&self, encrypts: bool) -> Result<Option<&str>, Failure> {
-        let conflict = |text: String| Err(Failure::new(Reason::NodeConflict, text));
-        if let Some((address, _)) = self
-            .answers()
-            .find(|(_, answer)| answer.encrypts != encrypts)
-        {
-            return conflict(format!(
-                "only one of this node and the node at {address} has the section [encryption]: \
-                 all nodes need it, or none"
-            ));
+        let mut clusters = BTreeSet::new();
+        for (address, answer) in self.answers() {
+            if answer.encrypts != encrypts {
+                return Err(conflict(format!(
+                    "only one of this node and the node at {address} has the section \
+                     [encryption]: all nodes need it, or none"
+                )));
+            }
+            if let Some(cluster_id) = cluster_of(answer) {
+                clusters.insert(cluster_id);
+            }
         }
-        let clusters: BTreeSet<&str> = self
-            .answers()
-            .filter_map(|(_, answer)| cluster_of(answer))
-            .collect();
-        match clusters.len() {
-            0 | 1 => Ok(clusters.first().copied()),
-            _ => conflict(format!(
+
+        if clusters.len() > 1 {
+            return Err(conflict(format!(
                 "--join names nodes of several clusters: {clusters:?}"
-            )),
+            )));
         }
+        Ok(clusters.first().copied())
     }
 
     /// Returns the nodes that have answered, and this one, in the order of their ids.
     ///
     /// # Errors
     /// NODE_CONFLICT if two of them have the same id or address.
-    pub(super) fn nodes(&self, own: &Node) -> Result<Vec<Node>, Failure> {
-        let conflict = |text: String| Err(Failure::new(Reason::NodeConflict, text));
-        let mut nodes = BTreeMap::from([(own.node_id, own.clone())]);
+    pub(super) fn nodes(&self, local: &Node) -> Result<Vec<Node>, Failure> {
+        let mut nodes = BTreeMap::from([(local.node_id, local.clone())]);
         for (address, answer) in self.answers() {
-            let other = greeted(answer.from.clone().unwrap_or_default().node)?;
+            let other = parse_node(answer.from.clone().unwrap_or_default().node)?;
+
+            // The same node may answer at several addresses, and may be this one.
             if let Some(known) = nodes.get(&other.node_id)
                 && known.incarnation != other.incarnation
             {
-                return conflict(format!(
+                return Err(conflict(format!(
                     "the nodes at {} and {address} both have --node-id {}",
                     known.address, known.node_id
-                ));
+                )));
             }
-            if let Some(known) = nodes
-                .values()
-                .find(|known| known.address == other.address && known.node_id != other.node_id)
-            {
-                let a = known.node_id;
-                let b = other.node_id;
-                return conflict(format!(
-                    "nodes {a} and {b} both have --advertise {}",
-                    other.address
-                ));
+            for known in nodes.values() {
+                if known.address == other.address && known.node_id != other.node_id {
+                    return Err(conflict(format!(
+                        "nodes {} and {} both have --advertise {}",
+                        known.node_id, other.node_id, other.address
+                    )));
+                }
             }
             nodes.insert(other.node_id, other);
         }
         Ok(nodes.into_values().collect())
     }
 
-    /// Returns the highest feature level, up to `own`, that all nodes support.
-    pub(super) fn feature_level(&self, own: u32) -> u32 {
+    /// Returns the highest feature level, up to `level_max`, that all nodes support.
+    pub(super) fn feature_level(&self, level_max: u32) -> u32 {
         let greetings = self
             .answers()
             .filter_map(|(_, answer)| answer.from.as_ref());
         greetings
             .map(|greeting| greeting.feature_level_max)
-            .fold(own, u32::min)
+            .fold(level_max, u32::min)
     }
 }
 

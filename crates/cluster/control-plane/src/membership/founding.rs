@@ -13,12 +13,13 @@ use cirrus_catalog as catalog;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, CreateCluster, Founding, GreetRequest};
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
+use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::{Malformed, Node, Shard, WantedReplica};
 use futures::StreamExt as _;
 use tokio::time::Instant;
 
 use super::Membership;
+use super::registrar::{conflict, has_same_data};
 use crate::planning::first_voters_max;
 
 const GREET_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,6 +35,8 @@ const TAKE_OVER_DELAY: Duration = Duration::from_secs(3);
 pub(crate) const OPENED_AT_ONCE: usize = 8;
 /// How long to wait for links to the other founders before starting the groups anyway.
 const LINKS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often these links are checked in the meantime.
+const LINKS_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns the founders, in the order of their ids.
 fn founders(founding: &Founding) -> Result<Vec<Node>, Failure> {
@@ -51,13 +54,18 @@ fn holders(founders: &[Node], shard_id: u32) -> &[Node] {
     &founders[..founders.len().min(first_voters_max(shard_id))]
 }
 
+/// Returns the id of the holder that starts a shard's group. The holders take turns.
+fn responsible_id(holders: &[Node], shard_id: u32) -> Option<u64> {
+    let position = (shard_id as usize).checked_rem(holders.len())?;
+    Some(holders[position].node_id)
+}
+
 impl Membership {
-    /// Returns the plan for a cluster of these nodes, which must include this one and be sorted by
-    /// id.
+    /// Returns the plan for a cluster of these nodes, which others may join later. The nodes must
+    /// include this one and be sorted by id.
     pub(super) fn founding(
         &self,
         nodes: Vec<Node>,
-        closed: bool,
         feature_level: u32,
     ) -> Result<Founding, Failure> {
         let certified_id = self.config.certificate.cluster_id()?;
@@ -65,7 +73,7 @@ impl Membership {
             cluster_id: certified_id.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>())),
             shard_count: self.config.shard_count,
             nodes: nodes.into_iter().map(Into::into).collect(),
-            closed,
+            closed: false,
             feature_level,
         })
     }
@@ -74,29 +82,27 @@ impl Membership {
     pub(super) async fn adopt(self: &Arc<Self>, founding: Founding) -> Result<(), Failure> {
         let identity = self.identity.lock().await;
         if let Some(membership) = self.cluster.info() {
-            return match membership.cluster_id == founding.cluster_id {
-                true => Ok(()),
-                false => Err(Failure::new(
-                    Reason::NodeConflict,
-                    format!(
-                        "node {} belongs to cluster {}",
-                        self.cluster.node_id(),
-                        membership.cluster_id
-                    ),
-                )),
-            };
+            if membership.cluster_id == founding.cluster_id {
+                return Ok(());
+            }
+            return Err(conflict(format!(
+                "node {} belongs to cluster {}",
+                self.cluster.node_id(),
+                membership.cluster_id
+            )));
         }
-        let own = self.replication.node();
-        let is_own = |founder: &Node| {
-            (founder.node_id, founder.incarnation) == (own.node_id, own.incarnation)
-        };
-        if !founders(&founding)?.iter().any(is_own) {
-            let text = format!(
+
+        let local = self.replication.node();
+        let is_founder = founders(&founding)?
+            .iter()
+            .any(|founder| has_same_data(founder, local));
+        if !is_founder {
+            return Err(conflict(format!(
                 "cluster {} was created without node {}",
-                founding.cluster_id, own.node_id
-            );
-            return Err(Failure::new(Reason::NodeConflict, text));
+                founding.cluster_id, local.node_id
+            )));
         }
+
         identity.store_cluster(
             &founding.cluster_id,
             founding.shard_count,
@@ -114,6 +120,7 @@ impl Membership {
         }
         self.cluster
             .belong(&founding.cluster_id, founding.shard_count);
+
         // Do the rest in the background, since the caller may not wait long enough for this node's
         // disk.
         self.complete(founding);
@@ -124,78 +131,64 @@ impl Membership {
     async fn begin_replicas(&self, founders: &[Node], shard_count: u32) -> Result<(), Failure> {
         let stored = self.replication.stored_shards();
         let missing = (CATALOG_SHARD..=shard_count).filter(|shard_id| !stored.contains(shard_id));
-        let begun = missing.map(|shard_id| async move {
-            match holders(founders, shard_id)
-                .iter()
-                .position(|holder| holder.node_id == self.cluster.node_id())
-            {
-                Some(nth) => self
-                    .replication
-                    .begin_replica(WantedReplica::founding(shard_id, nth))
-                    .await
-                    .map(drop),
-                None => Ok(()),
-            }
-        });
+        let creations = missing.map(|shard_id| self.begin_first_replica(founders, shard_id));
+
         // Try to create all missing replicas, even if one of them fails.
-        let begun: Vec<Result<(), Failure>> = futures::stream::iter(begun)
+        let outcomes: Vec<Result<(), Failure>> = futures::stream::iter(creations)
             .buffer_unordered(OPENED_AT_ONCE)
             .collect()
             .await;
-        begun.into_iter().collect()
+        outcomes.into_iter().collect()
     }
 
+    /// Creates this node's replica of a shard, if it is one of the shard's first holders.
+    async fn begin_first_replica(&self, founders: &[Node], shard_id: u32) -> Result<(), Failure> {
+        let position = holders(founders, shard_id)
+            .iter()
+            .position(|holder| holder.node_id == self.cluster.node_id());
+        if let Some(nth) = position {
+            let wanted = WantedReplica::founding(shard_id, nth);
+            self.replication.begin_replica(wanted).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether the catalog describes the cluster, and every group on this node has a leader.
     fn is_created(&self) -> bool {
-        let catalog = self.replication.shard(CATALOG_SHARD);
-        catalog.is_some_and(|catalog| {
-            catalog::cluster(&catalog.view()).is_ok_and(|cluster| cluster.is_some())
-        }) && self
-            .replication
-            .shards()
+        let Some(replica) = self.replication.shard(CATALOG_SHARD) else {
+            return false;
+        };
+        let is_described = matches!(catalog::cluster(&replica.view()), Ok(Some(_)));
+        if !is_described {
+            return false;
+        }
+
+        let shards = self.replication.shards();
+        shards
             .values()
             .all(|shard| shard.leader().borrow().leader.is_some())
     }
 
+    /// Takes each step of a founding once. All of them may be repeated.
     async fn advance(&self, founding: &Founding, began: Instant) -> Result<(), Failure> {
         let founders = founders(founding)?;
         self.begin_replicas(&founders, founding.shard_count).await?;
-        let others = founders
-            .iter()
-            .filter(|other| other.node_id != self.cluster.node_id());
-        let invited = others.clone().map(|other| async move {
-            let request = GreetRequest {
-                from: Some(self.replication.greeting()),
-                expected_nodes: self.config.expected_nodes,
-                founding: Some(founding.clone()),
-            };
-            self.peers
-                .greet(&other.address, request, GREET_TIMEOUT)
-                .await
-        });
-        for failure in futures::future::join_all(invited)
-            .await
-            .into_iter()
-            .filter_map(Result::err)
-        {
-            tracing::debug!(%failure, "a founding node does not answer");
+
+        let mut others = founders.clone();
+        others.retain(|other| other.node_id != self.cluster.node_id());
+        self.invite(&others, founding).await;
+        while began.elapsed() < LINKS_TIMEOUT && !self.connect_to_all(&others) {
+            tokio::time::sleep(LINKS_CHECK_INTERVAL).await;
         }
-        let linked = |other: &&Node| self.replication.connect(other);
-        while began.elapsed() < LINKS_TIMEOUT && !others.clone().all(|other| linked(&other)) {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+
         // A shard that was split off has its members already, even if its replica here is still
         // empty.
-        for (shard_id, shard) in self
-            .replication
-            .shards()
-            .into_iter()
-            .filter(|(id, _)| *id <= founding.shard_count)
-        {
+        let mut shards = self.replication.shards();
+        shards.retain(|shard_id, _| *shard_id <= founding.shard_count);
+        for (shard_id, shard) in shards {
             let holders = holders(&founders, shard_id);
-            let begins_it = holders
-                .get(shard_id as usize % holders.len().max(1))
-                .map(|first| first.node_id);
-            if begins_it == Some(self.cluster.node_id()) || began.elapsed() > TAKE_OVER_DELAY {
+            let is_responsible = responsible_id(holders, shard_id) == Some(self.cluster.node_id());
+            if is_responsible || began.elapsed() > TAKE_OVER_DELAY {
                 shard.initialize(holders).await?;
             }
             if shard_id == CATALOG_SHARD {
@@ -203,6 +196,31 @@ impl Membership {
             }
         }
         Ok(())
+    }
+
+    /// Sends the plan to the other founders. Those that do not answer get it in the next round.
+    async fn invite(&self, others: &[Node], founding: &Founding) {
+        let mut greetings = Vec::new();
+        for other in others {
+            let request = GreetRequest {
+                from: Some(self.replication.greeting()),
+                expected_nodes: self.config.expected_nodes,
+                founding: Some(founding.clone()),
+            };
+            greetings.push(self.peers.greet(&other.address, request, GREET_TIMEOUT));
+        }
+
+        for answer in futures::future::join_all(greetings).await {
+            if let Err(failure) = answer {
+                tracing::debug!(%failure, "a founding node does not answer");
+            }
+        }
+    }
+
+    /// Opens the links to these nodes, up to the first that does not work yet. Returns whether all
+    /// of them work.
+    fn connect_to_all(&self, nodes: &[Node]) -> bool {
+        nodes.iter().all(|node| self.replication.connect(node))
     }
 
     /// Starts the task that takes the remaining steps.

@@ -4,9 +4,10 @@
 
 use std::sync::Arc;
 
-use cirrus_proto::internal::v1::GreetRequest;
+use cirrus_proto::internal::v1::{Founding, GreetRequest};
 use cirrus_proto::v1::{InitClusterRequest, InitClusterResponse};
 use cirrus_proto::{Failure, Reason};
+use cirrus_replication::Node;
 
 use super::discovery::Discovery;
 use super::registrar::COMMAND_TIMEOUT;
@@ -27,82 +28,107 @@ impl Membership {
         self: &Arc<Self>,
         request: InitClusterRequest,
     ) -> Result<InitClusterResponse, Failure> {
-        let exists = |cluster_id: &str| {
-            Ok(InitClusterResponse {
-                cluster_id: cluster_id.to_owned(),
-                created: false,
-            })
-        };
         if let Some(cluster) = self.cluster.info() {
-            return exists(&cluster.cluster_id);
+            return Ok(existing_cluster(&cluster.cluster_id));
         }
         check_founders(&request.founders)
             .map_err(|problem| Failure::invalid_field("founders", problem))?;
-        let config = &self.config;
-        let own = self.replication.node();
         let founders = if request.founders.is_empty() {
-            &config.join
+            &self.config.join
         } else {
             &request.founders
-        };
-        let greeting = |founding| GreetRequest {
-            from: Some(self.replication.greeting()),
-            expected_nodes: 0,
-            founding,
         };
 
         // The other nodes in `--join` need not answer, but one that does may show that the cluster
         // exists.
-        let others = config
-            .join
-            .iter()
-            .filter(|address| !founders.contains(address));
-        let addresses: Vec<String> = founders.iter().chain(others).cloned().collect();
-        let mut found = Discovery::ask(&self.peers, &addresses, greeting(None)).await;
-        if let Some(cluster_id) = found.cluster_id(config.encrypts)? {
-            return exists(cluster_id);
+        let mut addresses = founders.clone();
+        for address in &self.config.join {
+            if !founders.contains(address) {
+                addresses.push(address.clone());
+            }
+        }
+        let mut found = Discovery::ask(&self.peers, &addresses, self.init_greeting(None)).await;
+        if let Some(cluster_id) = found.cluster_id(self.config.encrypts)? {
+            return Ok(existing_cluster(cluster_id));
         }
         found.retain(founders);
-        if !found.silent().is_empty() {
-            let text = format!(
-                "node {} gets no answer from {}",
-                own.node_id,
-                found.silent().join(", ")
-            );
-            return Err(Failure::new(Reason::NotReady, text + &found.tls_hint()));
-        }
-        let nodes = found.nodes(own)?;
-        let mut expected = found
-            .answers()
-            .map(|(_, answer)| answer.expected_nodes)
-            .chain([config.expected_nodes]);
-        if let Some(expected) = expected.find(|expected| !may_found(*expected, nodes.len())) {
-            let text = format!(
-                "one of these {} nodes has --expect {expected}: restart it without",
-                nodes.len()
-            );
-            return Err(Failure::new(Reason::NodeConflict, text));
-        }
+        let nodes = self.willing_founders(&found)?;
 
         // The founder with the lowest id gets the plan first, and passes it on. It accepts only
         // one, even if several requests run at once.
         let first = nodes[0].clone();
-        let founding = self.founding(nodes, false, found.feature_level(self.founding_level()))?;
+        let feature_level = found.feature_level(self.founding_level());
+        let founding = self.founding(nodes, feature_level)?;
         let cluster_id = founding.cluster_id.clone();
-        let adopted = match first.node_id == own.node_id {
-            true => self.adopt(founding).await,
-            false => self
-                .peers
-                .greet(&first.address, greeting(Some(founding)), COMMAND_TIMEOUT)
-                .await
-                .map(drop),
-        };
-        // If another request came first, the retry finds its cluster.
-        adopted.map_err(|failure| Failure::new(Reason::NotReady, failure.message))?;
+        if let Err(failure) = self.offer_founding(&first, founding).await {
+            // If another request came first, the retry finds its cluster.
+            return Err(Failure::new(Reason::NotReady, failure.message));
+        }
+
         Ok(InitClusterResponse {
             cluster_id,
             created: true,
         })
+    }
+
+    fn init_greeting(&self, founding: Option<Founding>) -> GreetRequest {
+        GreetRequest {
+            from: Some(self.replication.greeting()),
+            expected_nodes: 0,
+            founding,
+        }
+    }
+
+    /// Returns the founders with this node, in the order of their ids. Fails unless all have
+    /// answered, and accept a cluster of that size.
+    fn willing_founders(&self, found: &Discovery) -> Result<Vec<Node>, Failure> {
+        let local = self.replication.node();
+        let silent = found.silent();
+        if !silent.is_empty() {
+            let text = format!(
+                "node {} gets no answer from {}{}",
+                local.node_id,
+                silent.join(", "),
+                found.tls_hint()
+            );
+            return Err(Failure::new(Reason::NotReady, text));
+        }
+
+        let nodes = found.nodes(local)?;
+        let count = nodes.len();
+        let expectations = found.answers().map(|(_, answer)| answer.expected_nodes);
+        for expected in expectations.chain([self.config.expected_nodes]) {
+            if !may_found(expected, count) {
+                let text = format!(
+                    "one of these {count} nodes has --expect {expected}: restart it without"
+                );
+                return Err(Failure::new(Reason::NodeConflict, text));
+            }
+        }
+        Ok(nodes)
+    }
+
+    /// Asks a founder, which may be this node, to adopt the plan.
+    async fn offer_founding(
+        self: &Arc<Self>,
+        founder: &Node,
+        founding: Founding,
+    ) -> Result<(), Failure> {
+        if founder.node_id == self.replication.node().node_id {
+            return self.adopt(founding).await;
+        }
+        let request = self.init_greeting(Some(founding));
+        self.peers
+            .greet(&founder.address, request, COMMAND_TIMEOUT)
+            .await?;
+        Ok(())
+    }
+}
+
+fn existing_cluster(cluster_id: &str) -> InitClusterResponse {
+    InitClusterResponse {
+        cluster_id: cluster_id.to_owned(),
+        created: false,
     }
 }
 

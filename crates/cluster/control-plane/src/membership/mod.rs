@@ -13,7 +13,7 @@ pub(crate) mod registrar;
 use std::sync::Arc;
 
 use cirrus_platform::tasks::Tasks;
-use cirrus_proto::internal::v1::{GreetRequest, GreetResponse};
+use cirrus_proto::internal::v1::{GreetRequest, GreetResponse, Greeting};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Replication;
 use cirrus_routing::{ClusterView, PeerClient};
@@ -97,28 +97,16 @@ impl Membership {
     /// NODE_CONFLICT if the two nodes cannot belong to the same cluster.
     pub async fn greet(self: &Arc<Self>, request: GreetRequest) -> Result<GreetResponse, Failure> {
         if let Some(founding) = request.founding {
-            if !may_found(self.config.expected_nodes, founding.nodes.len())
-                && self.cluster.info().is_none()
-            {
+            let is_expected = may_found(self.config.expected_nodes, founding.nodes.len());
+            if !is_expected && self.cluster.info().is_none() {
                 let text = format!("node {} waits for no such cluster", self.cluster.node_id());
                 return Err(Failure::new(Reason::NodeConflict, text));
             }
             self.adopt(founding).await?;
-        } else if let Some(greeting) = request.from
-            // The greeting may come from this node itself, since its `--join` may contain its own
-            // address.
-            && greeting.node.as_ref().is_some_and(|node| node.node_id != self.cluster.node_id())
-            && self.cluster.info().is_some_and(|membership| membership.cluster_id == greeting.cluster_id)
-        {
-            // Only log a refusal, and answer anyway. A greeting just reports an address; nodes
-            // check each other's identity when they open links.
-            if let Err(failure) = self.replication.admit(&greeting) {
-                tracing::warn!(
-                    why = failure.message,
-                    "a node greets this one and is refused"
-                );
-            }
+        } else if let Some(greeting) = request.from {
+            self.learn_address(&greeting);
         }
+
         Ok(GreetResponse {
             from: Some(self.replication.greeting()),
             expected_nodes: self.config.expected_nodes,
@@ -127,9 +115,32 @@ impl Membership {
             encrypts: self.config.encrypts,
         })
     }
+
+    /// Stores the address in a greeting, if it comes from another node of this cluster.
+    fn learn_address(&self, greeting: &Greeting) {
+        // The greeting may come from this node itself, since its `--join` may contain its own
+        // address.
+        let sender = greeting.node.as_ref();
+        let is_other_node = sender.is_some_and(|node| node.node_id != self.cluster.node_id());
+        let cluster = self.cluster.info();
+        let is_same_cluster = cluster.is_some_and(|info| info.cluster_id == greeting.cluster_id);
+        if !is_other_node || !is_same_cluster {
+            return;
+        }
+
+        // Only log a refusal, and answer anyway. A greeting just reports an address; nodes check
+        // each other's identity when they open links.
+        if let Err(failure) = self.replication.admit(greeting) {
+            tracing::warn!(
+                why = failure.message,
+                "a node greets this one and is refused"
+            );
+        }
+    }
 }
 
-/// Whether a node with this `--expect` takes part in creating a cluster of so many nodes.
+/// Whether a node with this `--expect` takes part in creating a cluster of so many nodes. One
+/// without it, which is 0, accepts any number.
 fn may_found(expected_nodes: u32, founders: usize) -> bool {
     expected_nodes == 0 || expected_nodes as usize == founders
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    Command, GreetRequest, GreetResponse, JoinRequest, JoinResponse, RegisterNode,
+    Command, GreetRequest, GreetResponse, JoinRequest, JoinResponse, MemberNode, RegisterNode,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::{Node, Replication};
@@ -62,18 +62,21 @@ impl Registrar {
     pub async fn join(&self, request: JoinRequest) -> Result<JoinResponse, Failure> {
         let membership = self.cluster.require_info()?;
         let greeting = request.from.unwrap_or_default();
-        let conflict = |text: String| Err(Failure::new(Reason::NodeConflict, text));
-        if !greeting.cluster_id.is_empty() && greeting.cluster_id != membership.cluster_id {
-            return conflict(format!(
+        let has_cluster = !greeting.cluster_id.is_empty();
+        if has_cluster && greeting.cluster_id != membership.cluster_id {
+            return Err(conflict(format!(
                 "the node belongs to cluster {}, not to {}",
                 greeting.cluster_id, membership.cluster_id
-            ));
+            )));
         }
-        let joining = greeted(greeting.node.clone())?;
+
+        let joining = parse_node(greeting.node.clone())?;
         self.cluster.check_accepts_nodes()?;
         self.replication.check_may_take_part(&joining, &greeting)?;
         self.check_registration(&joining).await?;
-        if !greeting.cluster_id.is_empty() && joining.node_id != self.cluster.node_id() {
+
+        let is_returning_peer = has_cluster && joining.node_id != self.cluster.node_id();
+        if is_returning_peer {
             self.replication.admit(&greeting)?;
         }
         self.register(joining).await?;
@@ -89,62 +92,86 @@ impl Registrar {
     /// # Errors
     /// NODE_CONFLICT.
     pub(crate) async fn check_registration(&self, joining: &Node) -> Result<(), Failure> {
-        let conflict = |text: String| Err(Failure::new(Reason::NodeConflict, text));
-        let is = |one: &Node, other: &Node| {
-            (one.node_id, one.incarnation) == (other.node_id, other.incarnation)
-        };
-        let mut holders = vec![self.replication.node().clone()];
-        // Use the registered address. The latest known one may come from the joining node itself.
-        holders.extend(
-            self.cluster
-                .known_nodes()
-                .remove(&joining.node_id)
-                .map(|known| known.node),
-        );
+        let holders = self.holders_of(joining.node_id);
+
         // The joining node may be this one, since the catalog's leader registers its own start
         // through another node.
-        let is_own = joining == self.replication.node();
-        let has_the_id =
-            |holder: &&Node| !is_own && holder.node_id == joining.node_id && *holder != joining;
-        for holder in holders.iter().filter(has_the_id) {
-            // Also ask the other nodes, since the holder of the id may be running although this
-            // node cannot reach it. If the holder has the joining node's data, it is an earlier
-            // process of that node. Such a process has ended, unless somebody has started a copy of
-            // the data.
-            let answers = holder.node_id == self.cluster.node_id()
-                || self
-                    .greet_at(&holder.address)
-                    .await
-                    .is_ok_and(|reached| is(&reached, holder) && reached != *joining);
-            if answers || !is(holder, joining) && self.is_linked_anywhere(holder.node_id).await {
-                let text = format!(
-                    "node {} runs at {} already, so the node at {} needs another --node-id",
-                    holder.node_id, holder.address, joining.address
-                );
-                let failure =
-                    Failure::new(Reason::NodeConflict, text).with(TAKEN_ID, holder.node_id);
-                return Err(if answers {
-                    failure.with(HOLDER_ANSWERS, true)
-                } else {
-                    failure
-                });
+        if joining != self.replication.node() {
+            for holder in &holders {
+                if holder != joining {
+                    self.check_has_ended(holder, joining).await?;
+                }
             }
         }
+        self.check_answers_at_its_address(joining).await?;
+
+        let has_lost_data = holders.iter().any(|holder| !has_same_data(holder, joining));
+        if has_lost_data {
+            self.check_data_may_be_given_up(joining.node_id).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns who is known to have an id: this node, the one in the catalog, both or neither.
+    fn holders_of(&self, node_id: u64) -> Vec<Node> {
+        let mut holders = vec![self.replication.node().clone()];
+        // Use the registered address. The latest known one may come from the joining node itself.
+        if let Some(registered) = self.cluster.known_nodes().remove(&node_id) {
+            holders.push(registered.node);
+        }
+        holders.retain(|holder| holder.node_id == node_id);
+        holders
+    }
+
+    /// Checks that an earlier holder of the joining node's id no longer runs.
+    async fn check_has_ended(&self, holder: &Node, joining: &Node) -> Result<(), Failure> {
+        let id_is_taken = || {
+            let text = format!(
+                "node {} runs at {} already, so the node at {} needs another --node-id",
+                holder.node_id, holder.address, joining.address
+            );
+            conflict(text).with(TAKEN_ID, holder.node_id)
+        };
+        if self.holder_answers(holder, joining).await {
+            return Err(id_is_taken().with(HOLDER_ANSWERS, true));
+        }
+
+        // If the holder has the joining node's data, it is an earlier process of that node. Such a
+        // process has ended, unless somebody has started a copy of the data.
+        if has_same_data(holder, joining) {
+            return Ok(());
+        }
+
+        // Also ask the other nodes, since the holder of the id may be running although this node
+        // cannot reach it.
+        if self.is_linked_anywhere(holder.node_id).await {
+            return Err(id_is_taken());
+        }
+        Ok(())
+    }
+
+    /// Whether the holder of an id is this node, or answers at its address. The joining node does
+    /// not count, since it may have the same address.
+    async fn holder_answers(&self, holder: &Node, joining: &Node) -> bool {
+        if holder.node_id == self.cluster.node_id() {
+            return true;
+        }
+        let reached = self.greet_at(&holder.address).await;
+        reached.is_ok_and(|reached| has_same_data(&reached, holder) && reached != *joining)
+    }
+
+    async fn check_answers_at_its_address(&self, joining: &Node) -> Result<(), Failure> {
         let id = joining.node_id;
         let address = &joining.address;
-        let has_other_data = |holder: &Node| holder.node_id == id && !is(holder, joining);
         match self.greet_at(address).await {
-            Ok(reached) if reached == *joining && holders.iter().any(has_other_data) => {
-                self.check_data_may_be_given_up(id).await
-            }
             Ok(reached) if reached == *joining => Ok(()),
-            Ok(reached) => conflict(format!(
+            Ok(reached) => Err(conflict(format!(
                 "{reached} answers at the address that node {id} gives as its own: check its \
                  --advertise"
-            )),
-            Err(failure) => conflict(format!(
+            ))),
+            Err(failure) => Err(conflict(format!(
                 "node {id} is not reached at {address}, which it gives as its address: {failure}"
-            )),
+            ))),
         }
     }
 
@@ -169,7 +196,8 @@ impl Registrar {
 
     /// Greets the node at an address, and returns its identity.
     async fn greet_at(&self, address: &str) -> Result<Node, Failure> {
-        greeted(self.ask_who(address).await?.from.unwrap_or_default().node)
+        let answer = self.ask_who(address).await?;
+        parse_node(answer.from.unwrap_or_default().node)
     }
 
     async fn ask_who(&self, address: &str) -> Result<GreetResponse, Failure> {
@@ -205,36 +233,40 @@ impl Registrar {
             node: Some(node.into()),
         });
         let deadline = Instant::now() + COMMAND_TIMEOUT;
+        let may_forward = true;
         self.router
-            .command(CATALOG_SHARD, Command::own(command), deadline, true)
-            .await
-            .map(drop)
+            .command(CATALOG_SHARD, Command::own(command), deadline, may_forward)
+            .await?;
+        Ok(())
     }
 }
 
-pub(crate) fn greeted(
-    node: Option<cirrus_proto::internal::v1::MemberNode>,
-) -> Result<Node, Failure> {
+pub(super) fn conflict(text: String) -> Failure {
+    Failure::new(Reason::NodeConflict, text)
+}
+
+/// Whether two processes run as the same node, on the same data directory or a copy of it.
+pub(super) fn has_same_data(one: &Node, other: &Node) -> bool {
+    one.node_id == other.node_id && one.incarnation == other.incarnation
+}
+
+/// Checks and converts the identity that another node has sent.
+pub(crate) fn parse_node(node: Option<MemberNode>) -> Result<Node, Failure> {
     let node = node.ok_or_else(|| Failure::invalid_field("node", "is missing"))?;
-    for (field, address) in [
-        ("address", &node.address),
-        ("http_address", &node.http_address),
-    ] {
-        if address.len() > ADDRESS_BYTES_MAX {
-            return Err(Failure::invalid_field(
-                field,
-                format!(
-                    "has {} bytes, the limit is {ADDRESS_BYTES_MAX}",
-                    address.len()
-                ),
-            ));
-        }
-        if address.contains(char::is_control) {
-            return Err(Failure::invalid_field(
-                field,
-                format!("{address:?} contains a control character"),
-            ));
-        }
-    }
+    check_stated_address("address", &node.address)?;
+    check_stated_address("http_address", &node.http_address)?;
     Node::try_from(node).map_err(|error| Failure::invalid_field("node", error.to_string()))
+}
+
+fn check_stated_address(field: &str, address: &str) -> Result<(), Failure> {
+    let bytes = address.len();
+    if bytes > ADDRESS_BYTES_MAX {
+        let problem = format!("has {bytes} bytes, the limit is {ADDRESS_BYTES_MAX}");
+        return Err(Failure::invalid_field(field, problem));
+    }
+    if address.contains(char::is_control) {
+        let problem = format!("{address:?} contains a control character");
+        return Err(Failure::invalid_field(field, problem));
+    }
+    Ok(())
 }

@@ -23,39 +23,36 @@ pub(super) struct FailedHandOvers {
 }
 
 impl FailedHandOvers {
-    /// Records the result of a step.
-    pub(super) fn note(&mut self, step: Step, has_succeeded: bool, now: Instant) {
-        let (Step::HandOver(node_id) | Step::Resign(node_id)) = step else {
-            return;
-        };
-        if has_succeeded {
+    /// Forgets the failures of a node that has taken over in this step.
+    pub(super) fn note_success(&mut self, step: Step) {
+        if let Step::HandOver(node_id) | Step::Resign(node_id) = step {
             self.handed_over.remove(&node_id);
             self.stepped_aside.remove(&node_id);
-            return;
-        }
-        self.handed_over
-            .entry(node_id)
-            .or_default()
-            .fail(now, HAND_OVER_PAUSE);
-        if matches!(step, Step::Resign(_)) {
-            self.stepped_aside
-                .entry(node_id)
-                .or_default()
-                .fail(now, STEP_ASIDE_PAUSE);
         }
     }
 
-    /// Returns the nodes that get no [`Step::HandOver`] for now, and those that get no
-    /// [`Step::Resign`].
-    pub(super) fn paused(&self, now: Instant) -> (BTreeSet<u64>, BTreeSet<u64>) {
-        let pausing = |failed: &BTreeMap<u64, Cooldown>| {
-            failed
-                .iter()
-                .filter(|(_, cooldown)| cooldown.is_pausing(now))
-                .map(|(node_id, _)| *node_id)
-                .collect()
+    /// Begins a pause for a node that has failed to take over in this step.
+    pub(super) fn note_failure(&mut self, step: Step, now: Instant) {
+        let (Step::HandOver(node_id) | Step::Resign(node_id)) = step else {
+            return;
         };
-        (pausing(&self.handed_over), pausing(&self.stepped_aside))
+        let cooldown = self.handed_over.entry(node_id).or_default();
+        cooldown.fail(now, HAND_OVER_PAUSE);
+
+        if matches!(step, Step::Resign(_)) {
+            let cooldown = self.stepped_aside.entry(node_id).or_default();
+            cooldown.fail(now, STEP_ASIDE_PAUSE);
+        }
+    }
+
+    /// Returns the nodes that get no [`Step::HandOver`] for now.
+    pub(super) fn paused(&self, now: Instant) -> BTreeSet<u64> {
+        pausing(&self.handed_over, now)
+    }
+
+    /// Returns the nodes that get no [`Step::Resign`] for now.
+    pub(super) fn paused_aside(&self, now: Instant) -> BTreeSet<u64> {
+        pausing(&self.stepped_aside, now)
     }
 
     /// Drops steps, so that a node which has failed is tried with a single shard.
@@ -63,11 +60,20 @@ impl FailedHandOvers {
         let mut tried = BTreeSet::new();
         steps.retain(|(_, step)| match step {
             Step::HandOver(node_id) if self.handed_over.contains_key(node_id) => {
+                // This is true only for the first step with that node.
                 tried.insert(*node_id)
             }
             _ => true,
         });
     }
+}
+
+fn pausing(cooldowns: &BTreeMap<u64, Cooldown>, now: Instant) -> BTreeSet<u64> {
+    cooldowns
+        .iter()
+        .filter(|(_, cooldown)| cooldown.is_pausing(now))
+        .map(|(node_id, _)| *node_id)
+        .collect()
 }
 
 #[cfg(test)]
@@ -80,13 +86,12 @@ mod tests {
         let mut now = Instant::now();
         for seconds in [8, 16, 32, 64, 64] {
             // Several shards that fail together count once.
-            (0..3).for_each(|_| failed.note(Step::HandOver(2), false, now));
+            (0..3).for_each(|_| failed.note_failure(Step::HandOver(2), now));
             now += Duration::from_secs(seconds);
-            assert_eq!(
-                failed.paused(now - Duration::from_millis(1)),
-                (BTreeSet::from([2]), BTreeSet::new())
-            );
-            assert!(failed.paused(now).0.is_empty());
+            let just_before = now - Duration::from_millis(1);
+            assert_eq!(failed.paused(just_before), BTreeSet::from([2]));
+            assert!(failed.paused_aside(just_before).is_empty());
+            assert!(failed.paused(now).is_empty());
         }
         let offered = |failed: &FailedHandOvers| {
             let mut steps = [2, 2, 3, 3]
@@ -96,7 +101,7 @@ mod tests {
             steps.len()
         };
         assert_eq!(offered(&failed), 3);
-        failed.note(Step::HandOver(2), true, now);
+        failed.note_success(Step::HandOver(2));
         assert_eq!(offered(&failed), 4);
     }
 }

@@ -27,6 +27,34 @@ const BRANCH_BYTES_MAX: usize = 16 * 1024;
 const RETRY: RetryPolicy =
     RetryPolicy::fixed(Duration::from_millis(100)).with_margin(Duration::from_secs(1));
 
+/// What happens to an edited layout.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum EditMode {
+    /// The catalog stores it.
+    Store,
+    /// It is dropped.
+    DryRun,
+}
+
+impl EditMode {
+    /// Returns the mode for a request's field `dry_run`.
+    pub(crate) fn of_request(dry_run: bool) -> EditMode {
+        if dry_run {
+            EditMode::DryRun
+        } else {
+            EditMode::Store
+        }
+    }
+}
+
+/// Whether a change may go to another node that leads the catalog.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Forwarding {
+    Allowed,
+    /// The change is one that only the catalog's leader may make.
+    Forbidden,
+}
+
 /// The only way in which this node changes the layout.
 pub struct LayoutEditor {
     cluster: Arc<ClusterView>,
@@ -63,49 +91,47 @@ impl LayoutEditor {
             "the feature level has risen to {}",
             feature_level::MAX
         )];
-        let layout = Some((*self.cluster.layout()).clone());
-        self.submit_change(
-            ChangeLayout {
-                layout,
-                events,
-                feature_level: feature_level::MAX,
-            },
-            deadline,
-            true,
-        )
-        .await
+        let change = ChangeLayout {
+            layout: Some((*self.cluster.layout()).clone()),
+            events,
+            feature_level: feature_level::MAX,
+        };
+        self.submit_change(change, deadline, Forwarding::Allowed)
+            .await
     }
 
     pub(crate) async fn store_layout(
         &self,
         draft: &Draft,
         deadline: Instant,
-        may_forward: bool,
+        forwarding: Forwarding,
     ) -> Result<(), Failure> {
         let change = ChangeLayout {
             layout: Some(draft.layout.clone()),
             events: draft.events.clone(),
+            // This leaves the level as it is.
             feature_level: 0,
         };
-        self.submit_change(change, deadline, may_forward).await
+        self.submit_change(change, deadline, forwarding).await
     }
 
+    /// Commits a change in the catalog, and logs its events.
     async fn submit_change(
         &self,
         change: ChangeLayout,
         deadline: Instant,
-        may_forward: bool,
+        forwarding: Forwarding,
     ) -> Result<(), Failure> {
         let events = change.events.clone();
+        let command = Command::own(Kind::ChangeLayout(change));
+        let may_forward = forwarding == Forwarding::Allowed;
         self.router
-            .command(
-                CATALOG_SHARD,
-                Command::own(Kind::ChangeLayout(change)),
-                deadline,
-                may_forward,
-            )
+            .command(CATALOG_SHARD, command, deadline, may_forward)
             .await?;
-        events.iter().for_each(|event| tracing::info!("{event}"));
+
+        for event in events {
+            tracing::info!("{event}");
+        }
         Ok(())
     }
 
@@ -113,15 +139,12 @@ impl LayoutEditor {
     /// move replicas and complete removals, since it acts on what the shards' leaders have reported
     /// to it.
     pub(crate) fn check_forwarded_change(&self, change: &ChangeLayout) -> Result<(), Failure> {
-        let shard = self
-            .replication
-            .shard(CATALOG_SHARD)
-            .filter(|shard| shard.leads());
-        let before = catalog::layout(
-            &shard
-                .ok_or_else(|| self.router.elsewhere(CATALOG_SHARD))?
-                .view(),
-        )?;
+        let replica = self.replication.shard(CATALOG_SHARD);
+        let Some(replica) = replica.filter(|replica| replica.leads()) else {
+            return Err(self.router.elsewhere(CATALOG_SHARD));
+        };
+        let before = catalog::layout(&replica.view())?;
+
         let after = change
             .layout
             .as_ref()
@@ -133,10 +156,12 @@ impl LayoutEditor {
                 "another change to the cluster came first",
             ));
         }
-        if after.shards != before.shards
-            || after.removed_node_ids != before.removed_node_ids
-            || (&after.splits, after.running_split()) != (&before.splits, before.running_split())
-        {
+
+        let moves_replicas = after.shards != before.shards;
+        let removes_nodes = after.removed_node_ids != before.removed_node_ids;
+        let runs_splits =
+            after.splits != before.splits || after.running_split() != before.running_split();
+        if moves_replicas || removes_nodes || runs_splits {
             return Err(Failure::invalid_field(
                 "layout",
                 "only the catalog's leader moves replicas, runs splits and removes nodes",
@@ -149,7 +174,7 @@ impl LayoutEditor {
     /// Begins again if another change came first.
     pub(crate) async fn change_layout<T: Send + 'static>(
         &self,
-        dry_run: bool,
+        mode: EditMode,
         deadline: Instant,
         change: impl Fn(&mut Draft) -> Result<T, Failure> + Clone + Send + 'static,
     ) -> Result<T, Failure> {
@@ -160,6 +185,7 @@ impl LayoutEditor {
             let before = self.cluster.layout();
             let mut draft = Draft::new((*before).clone(), self.surveyor.observe(&survey));
             let change = change.clone();
+
             // A forecast for many shards takes too long for the runtime's thread, so it gets
             // another one.
             let permit = self.forecasting.clone().lock_owned().await;
@@ -167,17 +193,19 @@ impl LayoutEditor {
                 let _permit = permit;
                 change(&mut draft).map(|answer| (answer, draft))
             });
-            let result = match changing.await.map_err(Failure::internal)? {
+            let changed = changing.await.map_err(Failure::internal)?;
+
+            let result = match changed {
+                Err(failure) => Err(failure),
+                Ok((answer, _)) if mode == EditMode::DryRun => Ok(answer),
                 // Store even a layout that has not changed. Only the catalog's leader can confirm
                 // that it is the current one.
-                Ok((answer, mut draft)) if !dry_run => {
+                Ok((answer, mut draft)) => {
                     // In a new cluster, leave it to the planner to enter the shards.
                     draft.layout.shards.clone_from(&before.shards);
-                    self.store_layout(&draft, deadline, true)
-                        .await
-                        .map(|()| answer)
+                    let storing = self.store_layout(&draft, deadline, Forwarding::Allowed);
+                    storing.await.map(|()| answer)
                 }
-                other => other.map(|(answer, _)| answer),
             };
             match result {
                 Err(failure) if survey.may_pass(&failure) && retries.can_retry() => {
@@ -200,66 +228,52 @@ impl LayoutEditor {
             .ok_or_else(|| self.router.elsewhere(CATALOG_SHARD))?;
         catalog.read_barrier(deadline).await?;
         self.watcher.refresh().await?;
+
         let before = self.cluster.layout();
-        let mut draft = Draft::new(
-            (*before).clone(),
-            self.surveyor.observe(&self.surveyor.survey().await),
-        );
+        let survey = self.surveyor.survey().await;
+        let mut draft = Draft::new((*before).clone(), self.surveyor.observe(&survey));
         change(&mut draft);
         if draft.layout == *before {
-            Ok(())
-        } else {
-            self.store_layout(&draft, deadline, false).await
+            return Ok(());
         }
+        self.store_layout(&draft, deadline, Forwarding::Forbidden)
+            .await
     }
 }
 
 /// Applies the limits of operators' requests. A layout that somebody has filled to its maximum size
 /// could never be changed again.
 fn check_sizes(layout: &StoredLayout) -> Result<(), String> {
-    let reason_bytes = layout
-        .planned_splits
-        .iter()
-        .map(|split| split.reason.len())
-        .max()
-        .unwrap_or(0);
-    for (what, actual, limit) in [
-        (
-            "expected nodes",
-            layout.expected_nodes.len(),
-            EXPECTED_NODES_MAX,
-        ),
-        (
-            "versions of the settings",
-            layout.settings.len(),
-            VERSIONS_KEPT,
-        ),
-        (
-            "bytes about restores",
-            layout
-                .branch
-                .as_ref()
-                .map_or(0, prost::Message::encoded_len),
-            BRANCH_BYTES_MAX,
-        ),
-        (
-            "bytes in the reason for a split",
-            reason_bytes,
-            SPLIT_REASON_BYTES_MAX,
-        ),
-    ] {
-        if actual > limit {
-            return Err(format!("has {actual} {what}, the limit is {limit}"));
-        }
+    let expected_nodes = layout.expected_nodes.len();
+    check_limit(expected_nodes, "expected nodes", EXPECTED_NODES_MAX)?;
+
+    let versions = layout.settings.len();
+    check_limit(versions, "versions of the settings", VERSIONS_KEPT)?;
+
+    let branch = layout.branch.as_ref();
+    let branch_bytes = branch.map_or(0, prost::Message::encoded_len);
+    check_limit(branch_bytes, "bytes about restores", BRANCH_BYTES_MAX)?;
+
+    let splits = layout.planned_splits.iter();
+    let reason_bytes = splits.map(|split| split.reason.len()).max().unwrap_or(0);
+    check_limit(
+        reason_bytes,
+        "bytes in the reason for a split",
+        SPLIT_REASON_BYTES_MAX,
+    )?;
+
+    for address in layout.expected_nodes.values() {
+        check_address(address).map_err(|problem| format!("an address {problem}"))?;
     }
-    layout
-        .expected_nodes
-        .values()
-        .try_for_each(|address| check_address(address))
-        .map_err(|problem| format!("an address {problem}"))?;
-    layout
-        .nodes
-        .values()
-        .try_for_each(|node| check_zone(&node.zone))
-        .map_err(|problem| format!("a zone {problem}"))
+    for node in layout.nodes.values() {
+        check_zone(&node.zone).map_err(|problem| format!("a zone {problem}"))?;
+    }
+    Ok(())
+}
+
+fn check_limit(count: usize, unit: &str, limit: usize) -> Result<(), String> {
+    if count > limit {
+        return Err(format!("has {count} {unit}, the limit is {limit}"));
+    }
+    Ok(())
 }

@@ -14,12 +14,14 @@ pub(crate) mod planner;
 pub(crate) mod reconciler;
 mod settings;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_catalog as catalog;
 use cirrus_proto::v1::{
     FinalizeUpgradeRequest, FinalizeUpgradeResponse, ListEventsRequest, ListEventsResponse,
+    NodeStatus,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
 use cirrus_replication::Replication;
@@ -86,19 +88,7 @@ impl Placement {
         let survey = self.surveyor.catch_up(deadline).await?;
         if self.replication.feature_level() < feature_level::MAX {
             for node in survey.merged().nodes {
-                let problem = match node.details {
-                    Some(details) if details.feature_level_max >= feature_level::MAX => continue,
-                    Some(details) => {
-                        format!("still runs version {}: upgrade it first", details.version)
-                    }
-                    None => "does not answer, so its version is unknown: start it, if necessary \
-                             with an empty directory"
-                        .to_owned(),
-                };
-                return Err(Failure::new(
-                    Reason::ChangeRefused,
-                    format!("node {} {problem}", node.node_id),
-                ));
+                check_is_upgraded(&node)?;
             }
             self.editor.raise_feature_level(deadline).await?;
         }
@@ -111,13 +101,23 @@ impl Placement {
     /// continues as a follower.
     pub async fn hand_over(&self, bound: Duration) {
         let layout = self.cluster.layout();
-        let preferred = |shard_id, voters: &_| {
-            layout
-                .shards
-                .get(&shard_id)
-                .map(|shard| shard.leader)
-                .or_else(|| default_leader(shard_id, voters))
+        let preferred = |shard_id: u32, voters: &BTreeSet<u64>| match layout.shards.get(&shard_id) {
+            Some(shard) => Some(shard.leader),
+            None => default_leader(shard_id, voters),
         };
         self.replication.hand_over(bound, preferred).await;
     }
+}
+
+/// Checks that a node has answered, and supports the highest feature level.
+fn check_is_upgraded(node: &NodeStatus) -> Result<(), Failure> {
+    let problem = match &node.details {
+        Some(details) if details.feature_level_max >= feature_level::MAX => return Ok(()),
+        Some(details) => format!("still runs version {}: upgrade it first", details.version),
+        None => "does not answer, so its version is unknown: start it, if necessary with an empty \
+                 directory"
+            .to_owned(),
+    };
+    let text = format!("node {} {problem}", node.node_id);
+    Err(Failure::new(Reason::ChangeRefused, text))
 }

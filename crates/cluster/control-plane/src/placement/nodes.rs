@@ -2,17 +2,20 @@
 //! moves.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU16;
 
+use cirrus_proto::internal::v1::StoredLayout;
 use cirrus_proto::v1::{
     AddNodeRequest, AddNodeResponse, DrainNodeRequest, DrainNodeResponse, GetPlanRequest,
-    GetPlanResponse, PauseMovesRequest, PauseMovesResponse, RemoveNodeRequest, RemoveNodeResponse,
-    SplitShardsRequest, SplitShardsResponse,
+    GetPlanResponse, PauseMovesRequest, PauseMovesResponse, Plan, RemoveNodeRequest,
+    RemoveNodeResponse, SplitShardsRequest, SplitShardsResponse,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Node;
 use tokio::time::Instant;
 
 use super::Placement;
+use super::layout_editor::EditMode;
 use crate::membership::registrar::ADDRESS_BYTES_MAX;
 use crate::planning::{Departure, Draft, NodeFacts, check_zone};
 
@@ -48,32 +51,21 @@ impl Placement {
         let absent_ids = self.surveyor.absent_from(&address).await;
         let cluster = self.cluster.clone();
         self.editor
-            .change_layout(dry_run, deadline, move |draft| {
+            .change_layout(EditMode::of_request(dry_run), deadline, move |draft| {
                 // The expected node may join at any moment, which ends its reservation. So the
                 // members must be newer than the draft.
                 let mut running: Vec<Node> = cluster.members().into_values().collect();
-                running.retain(|node| {
-                    let facts = draft.observed.nodes.get(&node.node_id);
-                    let is_linked = facts.is_some_and(|facts| facts.silent_for.is_none());
-                    let is_present = node.address == address && !absent_ids.contains(&node.node_id);
-                    (is_linked || is_present)
-                        && !draft.layout.removed_node_ids.contains(&node.node_id)
-                });
+                running.retain(|node| is_running(node, draft, &address, &absent_ids));
 
                 let join = running.iter().map(|node| node.address.clone()).collect();
                 let node_id = match running.iter().find(|node| node.address == address) {
                     Some(node) => node.node_id,
                     None => reserve_id(draft, &address),
                 };
-                let mut observed = draft.observed.clone();
-                observed
-                    .nodes
-                    .entry(node_id)
-                    .or_insert_with(|| NodeFacts::fresh(&zone));
                 Ok(AddNodeResponse {
                     node_id,
                     join,
-                    plan: Some(Draft::new(draft.layout.clone(), observed).plan()),
+                    plan: Some(plan_with_node(draft, node_id, &zone)),
                 })
             })
             .await
@@ -95,14 +87,15 @@ impl Placement {
             cancel,
         } = request;
         self.editor
-            .change_layout(dry_run, deadline, move |draft| {
-                match cancel {
-                    true => draft.stay(node_id)?,
-                    false => draft.depart(Departure {
+            .change_layout(EditMode::of_request(dry_run), deadline, move |draft| {
+                if cancel {
+                    draft.stay(node_id)?;
+                } else {
+                    draft.depart(Departure {
                         node_id,
                         accept_fewer_replicas,
                         ..Departure::default()
-                    })?,
+                    })?;
                 }
                 Ok(DrainNodeResponse {
                     plan: Some(draft.plan()),
@@ -127,7 +120,7 @@ impl Placement {
             replacement_node_id,
         } = request;
         self.editor
-            .change_layout(dry_run, deadline, move |draft| {
+            .change_layout(EditMode::of_request(dry_run), deadline, move |draft| {
                 draft.depart(Departure {
                     node_id,
                     is_final: true,
@@ -150,11 +143,13 @@ impl Placement {
         request: SplitShardsRequest,
         deadline: Instant,
     ) -> Result<SplitShardsResponse, Failure> {
+        let mode = EditMode::of_request(request.dry_run);
         self.editor
-            .change_layout(request.dry_run, deadline, move |draft| {
-                match request.cancel {
-                    true => draft.cancel_splits(),
-                    false => draft.plan_splits(request)?,
+            .change_layout(mode, deadline, move |draft| {
+                if request.cancel {
+                    draft.cancel_splits();
+                } else {
+                    draft.plan_splits(request)?;
                 }
                 Ok(SplitShardsResponse {
                     plan: Some(draft.plan()),
@@ -173,7 +168,7 @@ impl Placement {
         deadline: Instant,
     ) -> Result<GetPlanResponse, Failure> {
         self.editor
-            .change_layout(true, deadline, |draft| {
+            .change_layout(EditMode::DryRun, deadline, |draft| {
                 Ok(GetPlanResponse {
                     plan: Some(draft.plan()),
                 })
@@ -191,13 +186,12 @@ impl Placement {
         deadline: Instant,
     ) -> Result<PauseMovesResponse, Failure> {
         self.editor
-            .change_layout(false, deadline, move |draft| {
-                if draft.layout.paused == request.resume {
-                    draft.layout.paused = !request.resume;
-                    draft.events.push(format!(
-                        "moves were {}",
-                        if request.resume { "resumed" } else { "paused" }
-                    ));
+            .change_layout(EditMode::Store, deadline, move |draft| {
+                let should_pause = !request.resume;
+                if draft.layout.paused != should_pause {
+                    draft.layout.paused = should_pause;
+                    let verb = if should_pause { "paused" } else { "resumed" };
+                    draft.events.push(format!("moves were {verb}"));
                 }
                 Ok(PauseMovesResponse {})
             })
@@ -205,15 +199,50 @@ impl Placement {
     }
 }
 
+/// Whether a member runs, and has not been removed. A node that has just joined has no links yet,
+/// so one at `address` also counts, unless it was found to be absent from there.
+fn is_running(node: &Node, draft: &Draft, address: &str, absent_ids: &[u64]) -> bool {
+    if draft.layout.removed_node_ids.contains(&node.node_id) {
+        return false;
+    }
+    let facts = draft.observed.nodes.get(&node.node_id);
+    let is_linked = facts.is_some_and(|facts| facts.silent_for.is_none());
+    let is_present = node.address == address && !absent_ids.contains(&node.node_id);
+    is_linked || is_present
+}
+
+/// Returns the plan for the time when a node has joined.
+fn plan_with_node(draft: &Draft, node_id: u64, zone: &str) -> Plan {
+    let mut observed = draft.observed.clone();
+    observed
+        .nodes
+        .entry(node_id)
+        .or_insert_with(|| NodeFacts::fresh(zone));
+    Draft::new(draft.layout.clone(), observed).plan()
+}
+
+/// Returns the id that is reserved for an address, and first reserves one if there is none.
 fn reserve_id(draft: &mut Draft, address: &str) -> u64 {
     let layout = &mut draft.layout;
-    if let Some((node_id, _)) = layout
-        .expected_nodes
-        .iter()
-        .find(|(_, expected)| *expected == address)
-    {
-        return *node_id;
+    for (node_id, expected_address) in &layout.expected_nodes {
+        if expected_address == address {
+            return *node_id;
+        }
     }
+
+    let node_id = unused_id(layout);
+    if layout.expected_nodes.len() >= EXPECTED_NODES_MAX {
+        layout.expected_nodes.pop_first();
+    }
+    layout.expected_nodes.insert(node_id, address.to_owned());
+    draft
+        .events
+        .push(format!("node {node_id} is expected at {address}"));
+    node_id
+}
+
+/// Returns an id that no present, removed or expected node has.
+fn unused_id(layout: &StoredLayout) -> u64 {
     let taken: BTreeSet<u64> = layout
         .nodes
         .keys()
@@ -229,13 +258,6 @@ fn reserve_id(draft: &mut Draft, address: &str) -> u64 {
     while taken.contains(&node_id) {
         node_id += 1;
     }
-    if layout.expected_nodes.len() >= EXPECTED_NODES_MAX {
-        layout.expected_nodes.pop_first();
-    }
-    layout.expected_nodes.insert(node_id, address.to_owned());
-    draft
-        .events
-        .push(format!("node {node_id} is expected at {address}"));
     node_id
 }
 
@@ -247,29 +269,25 @@ pub(crate) fn check_address(address: &str) -> Result<(), String> {
             address.len()
         ));
     }
-    let is_host = |host: &str| {
-        !host.is_empty()
-            && host
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"-_.:[]".contains(&byte))
-    };
+
     match address.rsplit_once(':') {
         Some(("0.0.0.0" | "[::]", _)) => Err(format!(
             "other nodes cannot reach {address}: name the machine"
         )),
-        Some((host, port)) if is_host(host) && port.parse::<std::num::NonZeroU16>().is_ok() => {
-            Ok(())
-        }
+        Some((host, port)) if is_host(host) && port.parse::<NonZeroU16>().is_ok() => Ok(()),
         _ => Err(format!(
             "{address:?} does not have the form host:port, with a port from 1 to 65535"
         )),
     }
 }
 
+fn is_host(host: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:[]".contains(&byte);
+    !host.is_empty() && host.bytes().all(is_allowed)
+}
+
 #[cfg(test)]
 mod tests {
-    use cirrus_proto::internal::v1::StoredLayout;
-
     use super::*;
     use crate::planning::Observed;
 

@@ -6,16 +6,15 @@ use std::time::Duration;
 
 use cirrus_catalog as catalog;
 use cirrus_platform::tasks::{Cadence, Next, Task};
-use cirrus_proto::v1::NodeDetails;
 use cirrus_proto::{CATALOG_SHARD, Failure, feature_level};
 use cirrus_replication::Replication;
 use cirrus_routing::{ClusterView, Router};
 use tokio::time::Instant;
 
-use super::layout_editor::LayoutEditor;
+use super::layout_editor::{Forwarding, LayoutEditor};
 use crate::catalog_watcher::CatalogWatcher;
-use crate::planning::Draft;
-use crate::status::survey::Surveyor;
+use crate::planning::{Draft, Observed};
+use crate::status::survey::{Survey, Surveyor};
 
 /// The time between two surveys while nothing moves, and the catalog does not change.
 const QUIET_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,9 +34,9 @@ pub struct Planner {
     /// dead.
     silent_since: BTreeMap<u64, Instant>,
     /// When the next survey follows if the catalog does not change.
-    due: Instant,
+    next_survey_at: Instant,
     /// How far the catalog was applied at the last survey.
-    seen: u64,
+    applied_at_survey: u64,
 }
 
 impl Planner {
@@ -58,71 +57,80 @@ impl Planner {
             watcher: watcher.clone(),
             editor: editor.clone(),
             silent_since: BTreeMap::new(),
-            due: Instant::now(),
-            seen: 0,
+            next_survey_at: Instant::now(),
+            applied_at_survey: 0,
         }
     }
 
     /// Returns how far the catalog is applied, if this node leads it and the cluster has been
     /// created.
-    fn leading(&self) -> Option<u64> {
-        let shard = self
-            .replication
-            .shard(CATALOG_SHARD)
-            .filter(|shard| shard.leads())?;
-        (!matches!(catalog::cluster(&shard.view()), Ok(None))).then(|| shard.applied_next())
+    fn applied_as_leader(&self) -> Option<u64> {
+        let shard = self.replication.shard(CATALOG_SHARD)?;
+        if !shard.leads() {
+            return None;
+        }
+
+        // If the catalog is unreadable, go on, so that planning reports the failure.
+        let is_not_created = matches!(catalog::cluster(&shard.view()), Ok(None));
+        if is_not_created {
+            return None;
+        }
+        Some(shard.applied_next())
     }
 
-    /// Returns whether moves or a split are running.
+    /// Surveys the nodes, and then raises the feature level and advances the layout as far as
+    /// possible. Returns whether moves or a split are running.
     async fn plan(&mut self) -> Result<bool, Failure> {
         // Read the layout first, so that all reports are newer than it.
         self.watcher.refresh().await?;
         let before = self.cluster.layout();
         let survey = self.surveyor.survey().await;
+
         let level = self.replication.feature_level();
-        if level < feature_level::MAX {
-            let agrees = |details: &NodeDetails| {
-                details.feature_level_max >= feature_level::MAX && !details.preserve_downgrade
-            };
-            if survey
-                .merged()
-                .nodes
-                .iter()
-                .all(|node| node.details.as_ref().is_some_and(agrees))
-            {
-                self.editor
-                    .raise_feature_level(Instant::now() + COMMAND_TIMEOUT)
-                    .await?;
-            }
+        if level < feature_level::MAX && all_accept_highest_level(&survey) {
+            let deadline = Instant::now() + COMMAND_TIMEOUT;
+            self.editor.raise_feature_level(deadline).await?;
         }
         if level < feature_level::LAYOUT {
             return Ok(false);
         }
+
         let mut observed = self.surveyor.observe(&survey);
-        let silent_since = &mut self.silent_since;
-        silent_since.retain(|id, _| {
-            observed
-                .nodes
-                .get(id)
-                .is_some_and(|facts| facts.silent_for.is_some())
-        });
-        for (node_id, facts) in &mut observed.nodes {
-            facts.silent_for = facts.silent_for.map(|_| {
-                silent_since
-                    .entry(*node_id)
-                    .or_insert_with(Instant::now)
-                    .elapsed()
-            });
-        }
+        self.measure_silence(&mut observed);
         let mut draft = Draft::new((*before).clone(), observed);
         draft.advance();
         if draft.layout != *before {
+            let deadline = Instant::now() + COMMAND_TIMEOUT;
             self.editor
-                .store_layout(&draft, Instant::now() + COMMAND_TIMEOUT, false)
+                .store_layout(&draft, deadline, Forwarding::Forbidden)
                 .await?;
         }
         Ok(draft.running().next().is_some() || draft.layout.running_split().is_some())
     }
+
+    /// Fills in how long each silent node has been so. A single survey only shows that it is.
+    fn measure_silence(&mut self, observed: &mut Observed) {
+        let previous = std::mem::take(&mut self.silent_since);
+        for (node_id, facts) in &mut observed.nodes {
+            if facts.silent_for.is_none() {
+                continue;
+            }
+            let since = previous.get(node_id).copied().unwrap_or_else(Instant::now);
+            self.silent_since.insert(*node_id, since);
+            facts.silent_for = Some(since.elapsed());
+        }
+    }
+}
+
+/// Whether every node has answered, supports the highest feature level, and does not hold it back.
+fn all_accept_highest_level(survey: &Survey) -> bool {
+    let nodes = survey.merged().nodes;
+    nodes.iter().all(|node| match &node.details {
+        Some(details) => {
+            details.feature_level_max >= feature_level::MAX && !details.preserve_downgrade
+        }
+        None => false,
+    })
 }
 
 impl Task for Planner {
@@ -130,17 +138,22 @@ impl Task for Planner {
     const CADENCE: Cadence = Cadence::every_ms(250);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let Some(applied) = self.leading() else {
+        let Some(applied) = self.applied_as_leader() else {
             self.silent_since.clear();
             return Ok(Next::Period);
         };
-        if applied != self.seen || Instant::now() >= self.due {
-            self.due =
-                Instant::now() + QUIET_INTERVAL + QUIET_PER_SHARD * self.router.shard_count();
-            self.seen = applied;
-            if self.plan().await? {
-                self.due = Instant::now();
-            }
+        let has_catalog_changed = applied != self.applied_at_survey;
+        if !has_catalog_changed && Instant::now() < self.next_survey_at {
+            return Ok(Next::Period);
+        }
+
+        let quiet_interval = QUIET_INTERVAL + QUIET_PER_SHARD * self.router.shard_count();
+        self.next_survey_at = Instant::now() + quiet_interval;
+        self.applied_at_survey = applied;
+
+        let is_moving = self.plan().await?;
+        if is_moving {
+            self.next_survey_at = Instant::now();
         }
         Ok(Next::Period)
     }

@@ -1,6 +1,6 @@
 //! Takes the steps that bring the shards which this node leads in line with the layout.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, RequireCatalog, SplitShard};
 use cirrus_proto::{Failure, feature_level};
-use cirrus_replication::{MemoryView, Replication, Shard, ShardReport, StateView};
+use cirrus_replication::{MemoryView, Node, Replication, Shard, ShardReport, StateView};
 use cirrus_routing::{CatalogSnapshot, ClusterView, Router};
 use tokio::time::Instant;
 
@@ -37,7 +37,14 @@ pub struct Reconciler {
     hand_over_from: BTreeMap<u32, Instant>,
     failed: FailedHandOvers,
     /// What the last round was based on, if it found nothing to do.
-    at_rest: Option<(u64, NodeObservations)>,
+    at_rest: Option<RoundInputs>,
+}
+
+/// What a round is based on, apart from the shards' reports.
+struct RoundInputs {
+    /// The index at which the catalog was read.
+    read_at: u64,
+    observations: NodeObservations,
 }
 
 impl Reconciler {
@@ -59,119 +66,160 @@ impl Reconciler {
         }
     }
 
-    fn observe_nodes(&mut self, known: &CatalogSnapshot) -> NodeObservations {
-        let own_id = self.cluster.node_id();
+    /// Connects to all members, and returns what this node then knows about them.
+    fn observe_nodes(&mut self, catalog: &CatalogSnapshot) -> NodeObservations {
         let members = self.cluster.learn_members();
-        // Connect even if no shard needs the link. Nodes report their last log records over links,
-        // which reveals a node that runs on an older copy of its data.
-        let reached = members
-            .values()
-            .filter(|member| member.node_id != own_id && self.replication.connect(member));
-        let since = |id| {
-            (
-                id,
-                self.connected_since
-                    .get(&id)
-                    .copied()
-                    .unwrap_or_else(Instant::now),
-            )
-        };
-        self.connected_since = reached
-            .map(|member| member.node_id)
-            .chain([own_id])
-            .map(since)
-            .collect();
-        let leaving = known
-            .layout
-            .nodes
-            .iter()
-            .filter(|(_, node)| node.state().is_leaving())
-            .map(|(id, _)| *id);
-        let (paused, paused_aside) = self.failed.paused(Instant::now());
-        let is_mutual = |id: u64| id == own_id || self.replication.is_called_by(id);
+        self.connect_to(&members);
+
+        let mut unfit = self.replication.unfit_to_lead();
+        for (node_id, node) in &catalog.layout.nodes {
+            if node.state().is_leaving() {
+                unfit.insert(*node_id);
+            }
+        }
+
+        let now = Instant::now();
         NodeObservations {
-            own_id,
+            own_id: self.cluster.node_id(),
             members,
             reached: self.connected_since.keys().copied().collect(),
-            settled: self
-                .connected_since
-                .iter()
-                .filter(|(id, since)| {
-                    since.elapsed() >= LEADER_SETTLE && is_mutual(**id) && !paused.contains(*id)
-                })
-                .map(|(id, _)| *id)
-                .collect(),
-            unfit: leaving.chain(self.replication.unfit_to_lead()).collect(),
+            settled: self.settled_nodes(now),
+            unfit,
             links: self.replication.connectivity(),
-            paused_aside,
+            paused_aside: self.failed.paused_aside(now),
         }
     }
 
+    /// Opens the links to the members, and notes since when each has been working.
+    fn connect_to(&mut self, members: &BTreeMap<u64, Node>) {
+        let own_id = self.cluster.node_id();
+        let mut reached = vec![own_id];
+        // Connect even if no shard needs the link. Nodes report their last log records over links,
+        // which reveals a node that runs on an older copy of its data.
+        for member in members.values() {
+            if member.node_id != own_id && self.replication.connect(member) {
+                reached.push(member.node_id);
+            }
+        }
+
+        let previous = std::mem::take(&mut self.connected_since);
+        for node_id in reached {
+            let since = previous.get(&node_id).copied().unwrap_or_else(Instant::now);
+            self.connected_since.insert(node_id, since);
+        }
+    }
+
+    /// Returns the nodes for [`NodeObservations::settled`].
+    fn settled_nodes(&self, now: Instant) -> BTreeSet<u64> {
+        let own_id = self.cluster.node_id();
+        let paused = self.failed.paused(now);
+
+        let mut settled = BTreeSet::new();
+        for (&node_id, since) in &self.connected_since {
+            if since.elapsed() < LEADER_SETTLE || paused.contains(&node_id) {
+                continue;
+            }
+            if node_id == own_id || self.replication.is_called_by(node_id) {
+                settled.insert(node_id);
+            }
+        }
+        settled
+    }
+
+    /// Returns the shards that this node leads. While nothing changes, most rounds leave out those
+    /// that sleep.
+    fn shards_to_check(
+        &mut self,
+        catalog: &CatalogSnapshot,
+        observations: &NodeObservations,
+    ) -> BTreeMap<u32, Arc<Shard>> {
+        let checks_all = self.round.is_multiple_of(SLEEPING_ROUNDS);
+        self.round += 1;
+
+        let mut shards = self.replication.shards();
+        shards.retain(|_, shard| shard.leads() && shard.successor().is_none());
+        self.hand_over_from
+            .retain(|shard_id, _| shards.contains_key(shard_id));
+
+        let is_unchanged = self.at_rest.as_ref().is_some_and(|last| {
+            last.read_at == catalog.read_at && last.observations == *observations
+        });
+        if is_unchanged && !checks_all {
+            shards.retain(|_, shard| !shard.is_asleep());
+        }
+        shards
+    }
+
+    /// Whether this node has led a shard for [`LEADER_SETTLE`], counted from the first call.
+    fn may_hand_over(&mut self, shard_id: u32) -> bool {
+        let now = Instant::now();
+        let earliest = self.hand_over_from.entry(shard_id);
+        *earliest.or_insert(now + LEADER_SETTLE) <= now
+    }
+
+    /// Returns a shard's next step; `None` if there is nothing to do now.
     async fn step_of(
         &self,
         shard: &Shard,
-        known: &CatalogSnapshot,
+        catalog: &CatalogSnapshot,
         observations: &NodeObservations,
     ) -> Option<Step> {
         let report = shard.report();
-        if let Some(split) = self
-            .announced_split(shard, known)
-            .filter(|_| !report.is_changing)
+        if let Some(split) = self.announced_split(shard, catalog)
+            && !report.is_changing
         {
             return Some(Step::Split(split));
         }
-        let step = next_step(
-            shard.id(),
-            &report,
-            &self.goal(shard.id(), &report, known, observations),
-            observations,
-        )?;
-        // A leader whose catalog lags would undo what an earlier leader has done. Reading the head
-        // rarely needs the disk.
-        let in_memory = ShardHead::load(&MemoryView::new(shard.state()));
-        let head = match in_memory {
-            Ok(head) => Ok(head),
-            Err(_) => load_head(shard).await,
-        };
-        match head
-            .inspect_err(|failure| tracing::warn!(shard = shard.id(), %failure, "placement: the state is unreadable"))
-        {
-            Ok(head) if head.catalog_index <= known.read_at => Some(step),
-            _ => next_step(shard.id(), &report, &Goal::unchanged(&report), observations),
+
+        let goal = self.goal(shard.id(), &report, catalog, observations);
+        let step = next_step(shard.id(), &report, &goal, observations)?;
+
+        // A leader whose catalog lags would undo what an earlier leader has done. So unless the
+        // catalog is known to be new enough, the shard stays on its nodes.
+        match load_head(shard).await {
+            Ok(head) if head.catalog_index <= catalog.read_at => return Some(step),
+            Ok(_) => {}
+            Err(failure) => {
+                tracing::warn!(shard = shard.id(), %failure, "placement: the state is unreadable");
+            }
         }
+        next_step(shard.id(), &report, &Goal::unchanged(&report), observations)
     }
 
     /// Returns the running split if it concerns this shard, and the new shard does not exist yet.
-    fn announced_split(&self, shard: &Shard, known: &CatalogSnapshot) -> Option<SplitShard> {
-        let new_shard_id = known
-            .layout
-            .running_split()
-            .filter(|split| split.shard_id == shard.id())?
-            .new_shard_id;
-        let map = self
-            .router
-            .shard_map()
-            .ok()
-            .filter(|map| map.shard_count() < new_shard_id)?;
-        let is_due = shard
-            .own_slots()
-            .ok()?
-            .is_none_or(|own| own.shard_count < new_shard_id)
-            && !self.replication.disk().hangs();
-        is_due.then(|| SplitShard {
+    fn announced_split(&self, shard: &Shard, catalog: &CatalogSnapshot) -> Option<SplitShard> {
+        let split = catalog.layout.running_split()?;
+        if split.shard_id != shard.id() {
+            return None;
+        }
+
+        // The id of the new shard is the number of shards after the split.
+        let new_shard_id = split.new_shard_id;
+        let map = self.router.shard_map().ok()?;
+        if map.shard_count() >= new_shard_id {
+            return None;
+        }
+        let slots = shard.own_slots().ok()?;
+        let is_applied = slots.is_some_and(|slots| slots.shard_count >= new_shard_id);
+        if is_applied || self.replication.disk().hangs() {
+            return None;
+        }
+
+        Some(SplitShard {
             new_shard_id,
             slots: map.slots_of(shard.id()),
         })
     }
 
+    /// Returns where a shard belongs. One that the layout does not have yet stays where it is.
     fn goal(
         &self,
         shard_id: u32,
         report: &ShardReport,
-        known: &CatalogSnapshot,
+        catalog: &CatalogSnapshot,
         observations: &NodeObservations,
     ) -> Goal {
-        match known.layout.shards.get(&shard_id) {
+        match catalog.layout.shards.get(&shard_id) {
             Some(wanted) => Goal {
                 voters: wanted.voters.iter().copied().collect(),
                 leader: Some(wanted.leader),
@@ -189,69 +237,67 @@ impl Task for Reconciler {
     const CADENCE: Cadence = Cadence::every_ms(200);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let checks_all = self.round.is_multiple_of(SLEEPING_ROUNDS);
-        self.round += 1;
-        let known = self.cluster.snapshot();
-        let observations = self.observe_nodes(&known);
-        let mut shards = self.replication.shards();
-        shards.retain(|_, shard| shard.leads() && shard.successor().is_none());
-        self.hand_over_from
-            .retain(|shard_id, _| shards.contains_key(shard_id));
-        let is_unchanged = self
-            .at_rest
-            .as_ref()
-            .is_some_and(|(read_at, before)| *read_at == known.read_at && observations == *before);
-        shards.retain(|_, shard| !is_unchanged || checks_all || !shard.is_asleep());
+        let catalog = self.cluster.snapshot();
+        let observations = self.observe_nodes(&catalog);
+        let shards = self.shards_to_check(&catalog, &observations);
+
         let mut steps = Vec::new();
         let mut has_work = false;
         for (shard_id, shard) in &shards {
-            let is_settled = *self
-                .hand_over_from
-                .entry(*shard_id)
-                .or_insert_with(|| Instant::now() + LEADER_SETTLE)
-                <= Instant::now();
-            let step = self.step_of(shard, &known, &observations).await;
-            has_work |= step.is_some();
-            steps.extend(
-                step.filter(|step| is_settled || !matches!(step, Step::HandOver(_)))
-                    .map(|step| (shard, step)),
-            );
-        }
-        self.failed.thin_out(&mut steps);
-        let taken = futures::future::join_all(
-            steps
-                .iter()
-                .map(|(shard, step)| take(shard, *step, &known, &observations)),
-        )
-        .await;
-        self.at_rest = (!has_work).then_some((known.read_at, observations));
-        for ((shard, step), result) in steps.into_iter().zip(taken) {
-            self.failed.note(step, result.is_ok(), Instant::now());
-            if let Err(failure) = result {
-                tracing::warn!(shard = shard.id(), ?step, %failure, "placement: will try again");
+            let may_hand_over = self.may_hand_over(*shard_id);
+            let Some(step) = self.step_of(shard, &catalog, &observations).await else {
+                continue;
+            };
+            // A hand-over that has to wait is work, too, so that the next round checks it again.
+            has_work = true;
+            if may_hand_over || !matches!(step, Step::HandOver(_)) {
+                steps.push((shard, step));
             }
         }
+        self.failed.thin_out(&mut steps);
+
+        let mut taking = Vec::new();
+        for (shard, step) in &steps {
+            taking.push(take_step(shard, *step, &catalog, &observations));
+        }
+        let outcomes = futures::future::join_all(taking).await;
+
+        for ((shard, step), outcome) in steps.into_iter().zip(outcomes) {
+            let Err(failure) = outcome else {
+                self.failed.note_success(step);
+                continue;
+            };
+            self.failed.note_failure(step, Instant::now());
+            tracing::warn!(shard = shard.id(), ?step, %failure, "placement: will try again");
+        }
+        self.at_rest = (!has_work).then_some(RoundInputs {
+            read_at: catalog.read_at,
+            observations,
+        });
         Ok(Next::Period)
     }
 }
 
-/// Gives up soon, since a node whose disk hangs must still hand over its shards.
+/// Reads a shard's head, which rarely needs the disk. Gives up soon, since a node whose disk hangs
+/// must still hand over its shards.
 async fn load_head(shard: &Shard) -> Result<ShardHead, Failure> {
+    let in_memory = ShardHead::load(&MemoryView::new(shard.state()));
+    if in_memory.is_ok() {
+        return in_memory;
+    }
+
     let state = shard.state().clone();
-    let loading = tokio::time::timeout(
-        Reconciler::CADENCE.period(),
-        threads::spawn_blocking(move || ShardHead::load(&StateView(&state))),
-    );
-    loading
-        .await
-        .map_err(Failure::internal)?
-        .map_err(Failure::internal)?
+    let loading = threads::spawn_blocking(move || ShardHead::load(&StateView(&state)));
+    match tokio::time::timeout(Reconciler::CADENCE.period(), loading).await {
+        Ok(joined) => joined.map_err(Failure::internal)?,
+        Err(elapsed) => Err(Failure::internal(elapsed)),
+    }
 }
 
-async fn take(
+async fn take_step(
     shard: &Shard,
     step: Step,
-    known: &CatalogSnapshot,
+    catalog: &CatalogSnapshot,
     observations: &NodeObservations,
 ) -> Result<(), Failure> {
     tracing::info!(shard = shard.id(), ?step, "placement");
@@ -262,6 +308,7 @@ async fn take(
             .cloned()
             .ok_or_else(|| Failure::internal(format!("node {id} is unknown")))
     };
+
     let follows_layout = matches!(
         step,
         Step::AddLearner(_)
@@ -270,16 +317,18 @@ async fn take(
             | Step::RemoveLearner(_)
             | Step::Split(_)
     );
-    if follows_layout && known.layout.version > 0 {
+    let has_layout = catalog.layout.version > 0;
+    if follows_layout && has_layout {
         // Record in the shard on which layout the step is based, for the check in `step_of`.
         let require = Kind::RequireCatalog(RequireCatalog {
-            catalog_index: known.read_at,
+            catalog_index: catalog.read_at,
             ..Default::default()
         });
         shard
             .execute(Command::own(require), Instant::now() + CHANGE_TIMEOUT)
             .await?;
     }
+
     match step {
         Step::AddLearner(id) => shard.add_learner(member(id)?, CHANGE_TIMEOUT).await,
         Step::CompleteChange => shard.complete_change(CHANGE_TIMEOUT).await,
@@ -288,13 +337,12 @@ async fn take(
         Step::RemoveLearner(id) => shard.remove_learner(id, CHANGE_TIMEOUT).await,
         Step::RemoveIdleLearners => shard.remove_idle_learners(CHANGE_TIMEOUT).await,
         Step::UpdateNode(id) => shard.update_node(member(id)?, CHANGE_TIMEOUT).await,
-        Step::Split(split) => shard
-            .execute(
-                Command::own(Kind::SplitShard(split)),
-                Instant::now() + CHANGE_TIMEOUT,
-            )
-            .await
-            .map(drop),
+        Step::Split(split) => {
+            let command = Command::own(Kind::SplitShard(split));
+            let deadline = Instant::now() + CHANGE_TIMEOUT;
+            shard.execute(command, deadline).await?;
+            Ok(())
+        }
         Step::HandOver(id) | Step::Resign(id) => shard.transfer_leader(id, HAND_OVER_TIMEOUT).await,
     }
 }

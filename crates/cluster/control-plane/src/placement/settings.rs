@@ -11,6 +11,7 @@ use cirrus_proto::{Failure, Reason, settings};
 use tokio::time::Instant;
 
 use super::Placement;
+use super::layout_editor::EditMode;
 use crate::planning::Draft;
 
 pub(super) const VERSIONS_KEPT: usize = 20;
@@ -46,7 +47,9 @@ impl Placement {
         let now_ms = self.cluster.now_ms();
         let settings = self
             .editor
-            .change_layout(false, deadline, move |draft| apply(draft, &change, now_ms))
+            .change_layout(EditMode::Store, deadline, move |draft| {
+                apply(draft, &change, now_ms)
+            })
             .await?;
         Ok(ChangeSettingsResponse {
             settings: Some(settings),
@@ -63,9 +66,12 @@ fn versions(layout: &StoredLayout) -> Vec<ClusterSettings> {
     }
 }
 
+/// Adds a version with the change to the draft, unless it changes nothing. Returns the version that
+/// is then the current one.
 fn apply(draft: &mut Draft, change: &Change, now_ms: u64) -> Result<ClusterSettings, Failure> {
     let mut versions = versions(&draft.layout);
     let current = versions.last().cloned().unwrap_or_default();
+
     let mut values = current.values.clone();
     let event = match change {
         Change::Set(Setting { name, value }) => {
@@ -78,17 +84,12 @@ fn apply(draft: &mut Draft, change: &Change, now_ms: u64) -> Result<ClusterSetti
             format!("{name} has its default again")
         }
         Change::RollbackTo(version) => {
-            let earlier = versions
-                .iter()
-                .find(|kept| kept.version == *version)
-                .ok_or_else(|| {
-                    let first = versions[0].version;
-                    let last = current.version;
-                    Failure::invalid_field(
-                        "rollback_to",
-                        format!("must be a kept version, {first} to {last}, not {version}"),
-                    )
-                })?;
+            let Some(earlier) = versions.iter().find(|earlier| earlier.version == *version) else {
+                let first = versions[0].version;
+                let last = current.version;
+                let problem = format!("must be a kept version, {first} to {last}, not {version}");
+                return Err(Failure::invalid_field("rollback_to", problem));
+            };
             values.clone_from(&earlier.values);
             format!("the values of version {version} apply again")
         }
@@ -96,15 +97,10 @@ fn apply(draft: &mut Draft, change: &Change, now_ms: u64) -> Result<ClusterSetti
     if values == current.values {
         return Ok(current);
     }
-    let nodes = draft.layout.staying_nodes() as u64;
-    let factor = values.get(REPLICATION_FACTOR.name).copied().unwrap_or(0);
-    if factor > nodes.max(draft.layout.setting(&REPLICATION_FACTOR)) {
-        let text = format!(
-            "{factor} replicas need {factor} nodes, and the cluster has {nodes}: `cirrus cluster \
-             add`"
-        );
-        return Err(Failure::new(Reason::ChangeRefused, text));
+    if let Some(factor) = values.get(REPLICATION_FACTOR.name) {
+        check_replication_factor(*factor, &draft.layout)?;
     }
+
     let next = ClusterSettings {
         version: current.version.saturating_add(1),
         changed_at_ms: now_ms,
@@ -114,6 +110,22 @@ fn apply(draft: &mut Draft, change: &Change, now_ms: u64) -> Result<ClusterSetti
         .events
         .push(format!("settings, version {}: {event}", next.version));
     versions.push(next.clone());
-    draft.layout.settings = versions.split_off(versions.len().saturating_sub(VERSIONS_KEPT));
+    let surplus = versions.len().saturating_sub(VERSIONS_KEPT);
+    draft.layout.settings = versions.split_off(surplus);
     Ok(next)
+}
+
+/// Refuses to raise the replication factor above the number of nodes. The current factor may be
+/// above it already, and may stay or be lowered.
+fn check_replication_factor(factor: u64, layout: &StoredLayout) -> Result<(), Failure> {
+    let nodes = layout.staying_nodes() as u64;
+    let is_raised = factor > layout.setting(&REPLICATION_FACTOR);
+    if is_raised && factor > nodes {
+        let text = format!(
+            "{factor} replicas need {factor} nodes, and the cluster has {nodes}: `cirrus cluster \
+             add`"
+        );
+        return Err(Failure::new(Reason::ChangeRefused, text));
+    }
+    Ok(())
 }

@@ -1,10 +1,10 @@
 //! Begins to drain or remove a node, unless that would endanger data.
 
-use cirrus_proto::internal::v1::LostNodes;
+use cirrus_proto::internal::v1::{LostNodes, ShardLayout};
 use cirrus_proto::v1::NodeState;
 use cirrus_proto::{Failure, Reason, counted};
 
-use super::Draft;
+use super::{Draft, NO_NODE};
 use crate::wording::listed;
 
 /// Far more versions of one schema, or schedules, than a cluster ever has.
@@ -17,7 +17,7 @@ pub(crate) struct Departure {
     /// Whether the node is removed afterwards.
     pub(crate) is_final: bool,
     pub(crate) accept_fewer_replicas: bool,
-    /// 0: none.
+    /// The node that should get its replicas, or [`NO_NODE`].
     pub(crate) replacement_node_id: u64,
 }
 
@@ -39,27 +39,11 @@ impl Draft {
             return Ok(());
         }
         self.check_member("node_id", node_id)?;
-        if replacement_node_id != 0 {
-            let with_remedy = |failure: Failure| Failure {
-                message: format!("{}. Add it first: `cirrus cluster add`", failure.message),
-                ..failure
-            };
-            self.check_member("replacement_node_id", replacement_node_id)
-                .map_err(with_remedy)?;
-            if replacement_node_id == node_id
-                || !self.is_active(replacement_node_id)
-                || !self.works(replacement_node_id)
-            {
-                return refused(format!(
-                    "node {replacement_node_id} cannot replace node {node_id}: that takes another \
-                     node that is active and running"
-                ));
-            }
-            self.layout
-                .nodes
-                .entry(node_id)
-                .and_modify(|node| node.replacement_node_id = replacement_node_id);
+        if replacement_node_id != NO_NODE {
+            self.check_replacement(node_id, replacement_node_id)?;
+            self.set_replacement(node_id, replacement_node_id);
         }
+
         let was_leaving = self.state(node_id).is_leaving();
         let replicas_before = self.layout.replicas_wanted();
         if is_final {
@@ -67,10 +51,33 @@ impl Draft {
         } else if !was_leaving {
             self.set_state(node_id, NodeState::Draining, "is being drained");
         }
+
+        // A node that was leaving already has been checked before.
         if was_leaving {
-            Ok(())
-        } else {
-            self.check_departure(departure, replicas_before)
+            return Ok(());
+        }
+        self.check_departure(departure, replicas_before)
+    }
+
+    fn check_replacement(&self, node_id: u64, replacement_id: u64) -> Result<(), Failure> {
+        if let Err(failure) = self.check_member("replacement_node_id", replacement_id) {
+            let message = format!("{}. Add it first: `cirrus cluster add`", failure.message);
+            return Err(Failure { message, ..failure });
+        }
+
+        let is_usable = self.is_active(replacement_id) && self.works(replacement_id);
+        if replacement_id == node_id || !is_usable {
+            return refused(format!(
+                "node {replacement_id} cannot replace node {node_id}: that takes another node \
+                 that is active and running"
+            ));
+        }
+        Ok(())
+    }
+
+    fn set_replacement(&mut self, node_id: u64, replacement_id: u64) {
+        if let Some(node) = self.layout.nodes.get_mut(&node_id) {
+            node.replacement_node_id = replacement_id;
         }
     }
 
@@ -78,10 +85,7 @@ impl Draft {
     pub(crate) fn stay(&mut self, node_id: u64) -> Result<(), Failure> {
         self.check_member("node_id", node_id)?;
         if self.state(node_id).is_leaving() {
-            self.layout
-                .nodes
-                .entry(node_id)
-                .and_modify(|node| node.replacement_node_id = 0);
+            self.set_replacement(node_id, NO_NODE);
             self.set_state(node_id, NodeState::Active, "is active again");
         }
         Ok(())
@@ -90,51 +94,33 @@ impl Draft {
     /// The first half of a recovery: takes all replicas from the lost nodes, and begins a new
     /// branch of the history. The catalog then stops all backups.
     pub(crate) fn give_up(&mut self, lost: &LostNodes) {
-        let node_ids = &lost.node_ids;
-        let known: Vec<u64> = node_ids
-            .iter()
-            .copied()
-            .filter(|id| self.layout.nodes.contains_key(id))
-            .collect();
-        known
-            .into_iter()
-            .for_each(|node_id| self.set_state(node_id, NodeState::Removing, "is lost"));
-        let survivors: Vec<u64> = self
-            .layout
-            .nodes
-            .keys()
-            .copied()
-            .filter(|id| !node_ids.contains(id))
-            .collect();
-        // Somebody must stay, even if the only survivors were being drained.
-        if self.layout.staying_nodes() == 0 {
-            survivors
-                .iter()
-                .for_each(|node_id| self.set_state(*node_id, NodeState::Active, "is active again"));
+        let lost_ids = &lost.node_ids;
+        for node_id in lost_ids {
+            self.set_state(*node_id, NodeState::Removing, "is lost");
         }
-        for shard in self.layout.shards.values_mut() {
-            shard.voters.retain(|id| !node_ids.contains(id));
-            shard
-                .voters
-                .extend(survivors.first().filter(|_| shard.voters.is_empty()));
-            shard.moving.take_if(|moving| {
-                node_ids.contains(&moving.from_node_id) || node_ids.contains(&moving.to_node_id)
-            });
-            if !shard.voters.contains(&shard.leader) {
-                shard.leader = shard.voters.first().copied().unwrap_or(0);
+
+        // Somebody must stay, even if the only survivors were being drained.
+        let mut survivors: Vec<u64> = self.layout.nodes.keys().copied().collect();
+        survivors.retain(|id| !lost_ids.contains(id));
+        if self.layout.staying_nodes() == 0 {
+            for node_id in &survivors {
+                self.set_state(*node_id, NodeState::Active, "is active again");
             }
+        }
+
+        for shard in self.layout.shards.values_mut() {
+            take_from_lost_nodes(shard, lost_ids, survivors.first().copied());
         }
         // The data shards may have made these splits, or others with the same ids.
         self.cancel_splits();
+
         let branch = self.layout.branch_mut();
         branch.running_recovery = Some(lost.clone());
         // A database that has the number of a lost schema would skip the upgrade to another one
         // with that number. And a new schedule would go on at the tick of a lost one.
-        branch.number_floor += if lost.catalog_is_behind {
-            LOST_NUMBERS_MAX
-        } else {
-            0
-        };
+        if lost.catalog_is_behind {
+            branch.number_floor += LOST_NUMBERS_MAX;
+        }
         branch.recoveries = branch.recoveries.saturating_add(1);
         self.events.push(
             "an operator has recovered the cluster from a minority; acknowledged writes may be \
@@ -166,6 +152,8 @@ impl Draft {
         ))
     }
 
+    /// Checks that the data is safe without a node that this draft already marks as leaving.
+    /// `replicas_before` is the number of replicas that each shard should have with it.
     fn check_departure(&self, departure: Departure, replicas_before: usize) -> Result<(), Failure> {
         let node_id = departure.node_id;
         let replicas = self.layout.replicas_wanted();
@@ -193,7 +181,30 @@ impl Draft {
                 counted(replicas, "replica")
             ));
         }
-        let (_, end) = self.forecast();
-        end.stranded_on(node_id).map_or(Ok(()), refused)
+
+        match self.forecast().end.stranded_on(node_id) {
+            Some(problem) => refused(problem),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Removes the lost nodes from a shard's voters, its move and its leadership. A shard that is left
+/// without voters gets the node `fallback`.
+fn take_from_lost_nodes(shard: &mut ShardLayout, lost_ids: &[u64], fallback: Option<u64>) {
+    shard.voters.retain(|id| !lost_ids.contains(id));
+    if shard.voters.is_empty()
+        && let Some(node_id) = fallback
+    {
+        shard.voters.push(node_id);
+    }
+
+    if let Some(moving) = &shard.moving
+        && (lost_ids.contains(&moving.from_node_id) || lost_ids.contains(&moving.to_node_id))
+    {
+        shard.moving = None;
+    }
+    if !shard.voters.contains(&shard.leader) {
+        shard.leader = shard.voters.first().copied().unwrap_or(NO_NODE);
     }
 }

@@ -16,99 +16,109 @@ const MOVES_PER_SHARD_MAX: usize = 16;
 /// What to do if no node can take a replica.
 const REMEDY: &str = "start the nodes that are down, free some space, or `cirrus cluster add`";
 
+/// What would happen if each move were completed at once.
+pub(super) struct Forecast {
+    /// The running moves, and then the coming ones.
+    moves: Vec<Move>,
+    /// The state after them.
+    pub(super) end: Draft,
+}
+
 impl Draft {
     /// Returns the running and the coming moves, and what is in their way.
     pub(crate) fn plan(&self) -> Plan {
-        let (moves, end) = self.forecast();
+        let forecast = self.forecast();
+        let nodes = self.layout.nodes.iter();
+        let silent = self
+            .observed
+            .nodes
+            .iter()
+            .filter(|(_, facts)| !facts.has_answered());
+        Plan {
+            seconds_left: self.seconds_left(&forecast.moves),
+            obstacles: self.obstacles(&forecast),
+            moves: forecast.moves,
+            nodes: nodes.map(|(id, node)| (*id, node.state)).collect(),
+            removed_node_ids: self.layout.removed_node_ids.clone(),
+            splits: self.layout.planned_splits.clone(),
+            shard_count: self.observed.first_shard_count + self.layout.splits.len() as u32,
+            silent_node_ids: silent.map(|(id, _)| *id).collect(),
+            expected_nodes: self.layout.expected_nodes.clone(),
+            incomplete: self.leaderless().is_some(),
+        }
+    }
+
+    /// Estimates how long these moves and the planned splits take.
+    fn seconds_left(&self, moves: &[Move]) -> u64 {
         let bytes = moves
             .iter()
             .map(|next| next.bytes)
             .fold(0, u64::saturating_add);
+        let copying_seconds = (bytes >> 20) / self.layout.setting(&TRANSFER_MIB_PER_SECOND);
+
+        // Several moves run at once, and splits one at a time.
         let rounds = (moves.len() as u64).div_ceil(self.layout.setting(&MOVES_MAX));
+        let splits = self.layout.planned_splits.len() as u64;
+        let overhead_ms = rounds * MOVE_OVERHEAD_MS + splits * SPLIT_MS;
+        copying_seconds + overhead_ms.div_ceil(1000)
+    }
+
+    /// Describes what holds up the moves and splits now, and what will still be wrong after them.
+    fn obstacles(&self, forecast: &Forecast) -> Vec<String> {
         let mut obstacles = Vec::new();
         if self.layout.paused {
             obstacles.push("moves are paused: `cirrus cluster resume`".to_owned());
         }
         obstacles.extend(self.leaderless());
         obstacles.extend(self.waiting_split());
-        obstacles.extend(
-            self.layout
-                .nodes
-                .keys()
-                .filter(|id| !self.is_active(**id))
-                .filter_map(|id| end.stranded_on(*id)),
-        );
-        obstacles.extend(end.short_of_replicas());
-        obstacles.extend(
-            self.observed
-                .nodes
-                .keys()
-                .filter_map(|id| self.unusable(*id)),
-        );
-        if !moves.is_empty() {
+
+        for &node_id in self.layout.nodes.keys() {
+            if !self.is_active(node_id) {
+                obstacles.extend(forecast.end.stranded_on(node_id));
+            }
+        }
+        obstacles.extend(forecast.end.short_of_replicas());
+
+        for &node_id in self.observed.nodes.keys() {
+            obstacles.extend(self.unusable(node_id));
+        }
+        if !forecast.moves.is_empty() {
             obstacles.extend(self.leftovers());
         }
-        let is_cut_off = |next: &&Move| {
-            self.facts(next.shard_id)
-                .is_some_and(|facts| facts.unreached.contains(&next.to_node_id))
-        };
-        if let Some(Move {
-            shard_id,
-            to_node_id,
-            ..
-        }) = moves.iter().find(is_cut_off)
-        {
-            obstacles.push(format!(
-                "the leader of shard {shard_id} does not reach node {to_node_id}"
-            ));
-        }
-        Plan {
-            seconds_left: (bytes >> 20) / self.layout.setting(&TRANSFER_MIB_PER_SECOND)
-                + (rounds * MOVE_OVERHEAD_MS + self.layout.planned_splits.len() as u64 * SPLIT_MS)
-                    .div_ceil(1000),
-            nodes: self
-                .layout
-                .nodes
-                .iter()
-                .map(|(id, node)| (*id, node.state))
-                .collect(),
-            removed_node_ids: self.layout.removed_node_ids.clone(),
-            moves,
-            obstacles,
-            splits: self.layout.planned_splits.clone(),
-            shard_count: self.observed.first_shard_count + self.layout.splits.len() as u32,
-            silent_node_ids: self
-                .observed
-                .nodes
-                .iter()
-                .filter(|(_, facts)| !facts.has_answered())
-                .map(|(id, _)| *id)
-                .collect(),
-            expected_nodes: self.layout.expected_nodes.clone(),
-            incomplete: self.leaderless().is_some(),
-        }
+        obstacles.extend(self.unreached_destination(&forecast.moves));
+        obstacles
     }
 
-    /// Returns all moves, and the state after them.
-    pub(super) fn forecast(&self) -> (Vec<Move>, Draft) {
+    /// Describes the first move whose destination has no link from the shard's leader.
+    fn unreached_destination(&self, moves: &[Move]) -> Option<String> {
+        for next in moves {
+            if let Some(facts) = self.facts(next.shard_id)
+                && facts.unreached.contains(&next.to_node_id)
+            {
+                return Some(format!(
+                    "the leader of shard {} does not reach node {}",
+                    next.shard_id, next.to_node_id
+                ));
+            }
+        }
+        None
+    }
+
+    /// Plans ahead on a copy, until no move is left.
+    pub(super) fn forecast(&self) -> Forecast {
         let mut ahead = self.clone();
         // Splits and their leftovers only delay moves.
         ahead.layout.planned_splits.clear();
-        ahead
-            .observed
-            .shards
-            .values_mut()
-            .flatten()
-            .for_each(|facts| facts.has_leftovers = false);
-        // Links to a node that has just started are usually a moment away.
-        ahead
-            .observed
-            .shards
-            .values_mut()
-            .flatten()
-            .for_each(|facts| facts.unreached.clear());
+        for facts in ahead.observed.shards.values_mut().flatten() {
+            facts.has_leftovers = false;
+            // Links to a node that has just started are usually a moment away.
+            facts.unreached.clear();
+        }
+
         let mut moves: Vec<Move> = self.running().cloned().collect();
-        moves.iter().for_each(|moving| ahead.complete(moving));
+        for moving in &moves {
+            ahead.complete(moving);
+        }
         while moves.len() < self.layout.shards.len() * MOVES_PER_SHARD_MAX
             && let Some(next) = ahead.next_move()
         {
@@ -116,9 +126,10 @@ impl Draft {
             ahead.complete(&next);
             moves.push(next);
         }
-        (moves, ahead)
+        Forecast { moves, end: ahead }
     }
 
+    /// Pretends that a move is complete, and that the nodes have reported that.
     fn complete(&mut self, moving: &Move) {
         if let Some(shard) = self.layout.shards.get_mut(&moving.shard_id)
             && let Some(Some(facts)) = self.observed.shards.get_mut(&moving.shard_id)
@@ -133,77 +144,79 @@ impl Draft {
 
     /// Describes the shards without a leader, if there are any.
     pub(super) fn leaderless(&self) -> Option<String> {
-        let shard_ids: Vec<u32> = self
-            .observed
-            .shards
-            .keys()
-            .copied()
-            .filter(|id| self.facts(*id).is_none())
-            .collect();
-        (!shard_ids.is_empty())
-            .then(|| format!("no leader answers for {}", named_shards(&shard_ids)))
+        let mut shard_ids: Vec<u32> = self.observed.shards.keys().copied().collect();
+        shard_ids.retain(|id| self.facts(*id).is_none());
+
+        let shards = name_if_any(&shard_ids)?;
+        Some(format!("no leader answers for {shards}"))
     }
 
     /// Describes why an active node gets no replicas now, if it does not.
     fn unusable(&self, node_id: u64) -> Option<String> {
-        let facts = self
-            .observed
-            .nodes
-            .get(&node_id)
-            .filter(|_| self.is_active(node_id))?;
+        let facts = self.observed.nodes.get(&node_id)?;
+        if !self.is_active(node_id) {
+            return None;
+        }
+
         if !self.works(node_id) {
             return Some(format!(
                 "node {node_id} is down, so its shards are not balanced until it returns or is \
                  replaced"
             ));
         }
-        facts
-            .refuses_replicas
-            .then(|| format!("node {node_id} cannot store further replicas: see `cirrus status`"))
+        if facts.refuses_replicas {
+            return Some(format!(
+                "node {node_id} cannot store further replicas: see `cirrus status`"
+            ));
+        }
+        None
     }
 
     /// Describes the shards that still contain another shard's data, if there are any.
     fn leftovers(&self) -> Option<String> {
         let mut shard_ids: Vec<u32> = self.observed.shards.keys().copied().collect();
         shard_ids.retain(|id| self.facts(*id).is_some_and(|facts| facts.has_leftovers));
-        (!shard_ids.is_empty()).then(|| {
-            format!(
-                "balancing waits until a split's leftovers are deleted in {}",
-                named_shards(&shard_ids)
-            )
-        })
+
+        let shards = name_if_any(&shard_ids)?;
+        Some(format!(
+            "balancing waits until a split's leftovers are deleted in {shards}"
+        ))
     }
 
     /// At the end of a forecast: describes the shards that still have too few replicas, if there
-    /// are any.
+    /// are any. Those without a leader are left out, since they wait for a leader, not for space.
     fn short_of_replicas(&self) -> Option<String> {
-        let short = self
-            .layout
-            .shards
-            .iter()
-            .filter(|(id, shard)| shard.voters.len() < self.voters_wanted(**id));
-        let shard_ids: Vec<u32> = short
-            .map(|(id, _)| *id)
-            .filter(|id| self.facts(*id).is_some())
-            .collect();
-        (!shard_ids.is_empty()).then(|| {
-            format!(
-                "no running node with enough space can take a further replica of {}: {REMEDY}",
-                named_shards(&shard_ids)
-            )
-        })
+        let mut shard_ids = Vec::new();
+        for (&shard_id, shard) in &self.layout.shards {
+            let is_short = shard.voters.len() < self.voters_wanted(shard_id);
+            if is_short && self.facts(shard_id).is_some() {
+                shard_ids.push(shard_id);
+            }
+        }
+
+        let shards = name_if_any(&shard_ids)?;
+        Some(format!(
+            "no running node with enough space can take a further replica of {shards}: {REMEDY}"
+        ))
     }
 
     /// At the end of a forecast: describes the replicas that could not be moved off a node, if
-    /// there are any.
+    /// there are any. Shards without a leader are left out here, too.
     pub(super) fn stranded_on(&self, node_id: u64) -> Option<String> {
         let mut shard_ids = self.shards_on(node_id);
         shard_ids.retain(|id| self.facts(*id).is_some());
-        (!shard_ids.is_empty()).then(|| {
-            let shards = named_shards(&shard_ids);
-            format!(
-                "no running node with enough space can take {shards} from node {node_id}: {REMEDY}"
-            )
-        })
+
+        let shards = name_if_any(&shard_ids)?;
+        Some(format!(
+            "no running node with enough space can take {shards} from node {node_id}: {REMEDY}"
+        ))
     }
+}
+
+/// Names shards in a sentence; `None` if there are none.
+fn name_if_any(shard_ids: &[u32]) -> Option<String> {
+    if shard_ids.is_empty() {
+        return None;
+    }
+    Some(named_shards(shard_ids))
 }

@@ -14,6 +14,7 @@ pub(crate) mod steps;
 #[cfg(test)]
 mod tests;
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +35,9 @@ pub(crate) const FIRST_DATA_VOTERS_MAX: usize = 3;
 /// How long a move waits for a destination that has fallen silent. This is enough for a restart.
 const DESTINATION_SILENCE_MAX: Duration = Duration::from_secs(30);
 const ZONE_BYTES_MAX: usize = 63;
+/// Stands for none where the layout has a node's id. A move from it adds a replica to a shard, and
+/// a move to it takes one away.
+const NO_NODE: u64 = 0;
 
 /// Returns the maximum number of a shard's voters before the cluster has a layout.
 pub(crate) fn first_voters_max(shard_id: u32) -> usize {
@@ -47,10 +51,8 @@ pub(crate) fn first_voters_max(shard_id: u32) -> usize {
 /// Returns the voter that should lead if the layout names none. The choice spreads the leaders over
 /// the nodes.
 pub(crate) fn default_leader(shard_id: u32, voters: &BTreeSet<u64>) -> Option<u64> {
-    voters
-        .iter()
-        .nth(shard_id as usize % voters.len().max(1))
-        .copied()
+    let position = (shard_id as usize).checked_rem(voters.len())?;
+    voters.iter().nth(position).copied()
 }
 
 /// Checks the name of a zone, which may be empty.
@@ -64,15 +66,14 @@ pub fn check_zone(zone: &str) -> Result<(), String> {
             zone.len()
         ));
     }
-    match zone
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
-    {
-        true => Ok(()),
-        false => Err(format!(
+
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    if !zone.bytes().all(is_allowed) {
+        return Err(format!(
             "{zone:?} may only contain letters, digits, '-', '_' and '.'"
-        )),
+        ));
     }
+    Ok(())
 }
 
 /// What the nodes report.
@@ -158,54 +159,67 @@ pub(crate) struct Draft {
 impl Draft {
     /// Begins a change. Adds the nodes and shards that the layout does not contain yet, as they
     /// are.
-    pub(crate) fn new(mut layout: StoredLayout, observed: Observed) -> Draft {
-        let mut events = Vec::new();
-        for (node_id, facts) in observed
-            .nodes
-            .iter()
-            .filter(|(id, _)| !layout.removed_node_ids.contains(id))
-        {
-            let node = layout.nodes.entry(*node_id).or_insert_with(|| {
-                events.push(format!("node {node_id} has joined"));
-                NodeLayout {
-                    state: NodeState::Active.into(),
-                    ..NodeLayout::default()
-                }
-            });
-            if let Some(zone) = facts
-                .zone
-                .as_ref()
-                .filter(|zone| **zone != node.zone && check_zone(zone).is_ok())
-            {
-                events.push(match zone.is_empty() {
-                    true => format!("node {node_id} no longer has a zone"),
-                    false => format!("node {node_id} is in zone {zone}"),
-                });
-                node.zone.clone_from(zone);
-            }
-            layout.expected_nodes.remove(node_id);
-        }
-        for (shard_id, facts) in &observed.shards {
-            if let Some(facts) = facts
-                .as_ref()
-                .filter(|_| !layout.shards.contains_key(shard_id))
-            {
-                let voters = &facts.voters | &facts.lost_voters;
-                let leader = default_leader(*shard_id, &voters).unwrap_or(0);
-                layout.shards.insert(
-                    *shard_id,
-                    ShardLayout {
-                        voters: voters.into_iter().collect(),
-                        leader,
-                        moving: None,
-                    },
-                );
-            }
-        }
-        Draft {
+    pub(crate) fn new(layout: StoredLayout, observed: Observed) -> Draft {
+        let mut draft = Draft {
             layout,
             observed,
-            events,
+            events: Vec::new(),
+        };
+        draft.enter_nodes();
+        draft.enter_shards();
+        draft
+    }
+
+    /// Adds the new nodes to the layout, and takes over the zones that the nodes report.
+    fn enter_nodes(&mut self) {
+        for (node_id, facts) in &self.observed.nodes {
+            if self.layout.removed_node_ids.contains(node_id) {
+                continue;
+            }
+            self.layout.expected_nodes.remove(node_id);
+
+            let node = match self.layout.nodes.entry(*node_id) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(unknown) => {
+                    self.events.push(format!("node {node_id} has joined"));
+                    unknown.insert(NodeLayout {
+                        state: NodeState::Active.into(),
+                        ..NodeLayout::default()
+                    })
+                }
+            };
+
+            if let Some(zone) = &facts.zone
+                && *zone != node.zone
+                && check_zone(zone).is_ok()
+            {
+                node.zone.clone_from(zone);
+                self.events.push(if zone.is_empty() {
+                    format!("node {node_id} no longer has a zone")
+                } else {
+                    format!("node {node_id} is in zone {zone}")
+                });
+            }
+        }
+    }
+
+    /// Adds the new shards to the layout, with the voters that their leaders report.
+    fn enter_shards(&mut self) {
+        for (shard_id, facts) in &self.observed.shards {
+            let Some(facts) = facts else {
+                continue;
+            };
+            if self.layout.shards.contains_key(shard_id) {
+                continue;
+            }
+
+            let voters = &facts.voters | &facts.lost_voters;
+            let shard = ShardLayout {
+                leader: default_leader(*shard_id, &voters).unwrap_or(NO_NODE),
+                voters: voters.into_iter().collect(),
+                moving: None,
+            };
+            self.layout.shards.insert(*shard_id, shard);
         }
     }
 
@@ -215,14 +229,7 @@ impl Draft {
         self.end_moves();
         self.release_nodes();
         self.advance_splits();
-        // A move in a shard without a leader uses no bandwidth, and must not keep the other shards
-        // from being repaired.
-        while !self.layout.paused
-            && (self
-                .running()
-                .filter(|moving| self.facts(moving.shard_id).is_some())
-                .count() as u64)
-                < self.layout.setting(&MOVES_MAX)
+        while self.may_start_move()
             && let Some(next) = self.next_move()
         {
             self.start(next);
@@ -230,6 +237,17 @@ impl Draft {
         self.choose_leaders();
     }
 
+    fn may_start_move(&self) -> bool {
+        // A move in a shard without a leader uses no bandwidth, and must not keep the other shards
+        // from being repaired.
+        let progressing = self
+            .running()
+            .filter(|moving| self.facts(moving.shard_id).is_some())
+            .count() as u64;
+        !self.layout.paused && progressing < self.layout.setting(&MOVES_MAX)
+    }
+
+    /// Returns the moves that have begun.
     pub(crate) fn running(&self) -> impl Iterator<Item = &Move> {
         self.layout
             .shards
@@ -237,10 +255,16 @@ impl Draft {
             .filter_map(|shard| shard.moving.as_ref())
     }
 
+    fn data_shards(&self) -> impl Iterator<Item = (&u32, &ShardLayout)> {
+        self.layout.shards.range(CATALOG_SHARD + 1..)
+    }
+
+    /// Returns what a shard's leader has reported; `None` if no leader has.
     fn facts(&self, shard_id: u32) -> Option<&ShardFacts> {
         self.observed.shards.get(&shard_id)?.as_ref()
     }
 
+    /// Returns a node's state. One that the layout does not have counts as being removed.
     fn state(&self, node_id: u64) -> NodeState {
         self.layout
             .nodes
@@ -259,28 +283,24 @@ impl Draft {
             .is_some_and(|facts| facts.silent_for.is_none())
     }
 
+    /// Changes a node's state and records the event, unless the node has that state already.
     fn set_state(&mut self, node_id: u64, state: NodeState, event: &str) {
-        if let Some(node) = self
-            .layout
-            .nodes
-            .get_mut(&node_id)
-            .filter(|node| node.state() != state)
+        if let Some(node) = self.layout.nodes.get_mut(&node_id)
+            && node.state() != state
         {
             node.set_state(state);
             self.events.push(format!("node {node_id} {event}"));
         }
     }
 
+    /// Declares the nodes dead that have been silent for too long, and revives those that are back.
     fn note_silence(&mut self) {
         let limit = self.layout.setting(&REPLACE_AFTER_SECONDS);
         for (node_id, facts) in self.observed.nodes.clone() {
             match (self.state(node_id), facts.silent_for) {
                 (NodeState::Active, Some(silence)) if silence.as_secs() >= limit => {
-                    self.set_state(
-                        node_id,
-                        NodeState::Dead,
-                        &format!("has been silent for {limit} s, and counts as dead"),
-                    );
+                    let event = format!("has been silent for {limit} s, and counts as dead");
+                    self.set_state(node_id, NodeState::Dead, &event);
                 }
                 (NodeState::Dead, None) => {
                     self.set_state(node_id, NodeState::Active, "has returned")
@@ -304,65 +324,90 @@ impl Draft {
 
     /// Ends the moves that are complete, and takes back those that cannot be completed.
     fn end_moves(&mut self) {
-        for moving in self.running().cloned().collect::<Vec<_>>() {
-            let Some(facts) = self
-                .facts(moving.shard_id)
-                .filter(|facts| !facts.is_changing)
-            else {
+        let moves: Vec<Move> = self.running().cloned().collect();
+        for moving in moves {
+            let Some(facts) = self.facts(moving.shard_id) else {
                 continue;
             };
-            let from = moving.from_node_id;
-            let to = moving.to_node_id;
-            let is_done = if to == 0 {
-                !facts.counts(from)
+            // During a change of voters, it is not known yet which of them will count.
+            if facts.is_changing {
+                continue;
+            }
+
+            let is_complete = if moving.to_node_id == NO_NODE {
+                !facts.counts(moving.from_node_id)
             } else {
-                facts.counts(to)
+                facts.counts(moving.to_node_id)
             };
-            if !is_done && !self.should_cancel(&moving, facts) {
-                continue;
+            if is_complete {
+                self.finish(&moving);
+            } else if self.should_cancel(&moving, facts) {
+                self.cancel(&moving);
             }
-            self.events.push(format!(
-                "{} {}",
-                describe(&moving),
-                if is_done {
-                    "is complete"
-                } else {
-                    "was cancelled"
-                }
-            ));
-            if let Some(shard) = self.layout.shards.get_mut(&moving.shard_id) {
-                shard.moving = None;
-                if !is_done {
-                    exchange(shard, to, from);
-                }
-            }
+        }
+    }
+
+    fn finish(&mut self, moving: &Move) {
+        let event = format!("{} is complete", describe(moving));
+        self.events.push(event);
+        if let Some(shard) = self.layout.shards.get_mut(&moving.shard_id) {
+            shard.moving = None;
+        }
+    }
+
+    /// Ends a move, and gives the shard its earlier voters again.
+    fn cancel(&mut self, moving: &Move) {
+        let event = format!("{} was cancelled", describe(moving));
+        self.events.push(event);
+        if let Some(shard) = self.layout.shards.get_mut(&moving.shard_id) {
+            shard.moving = None;
+            exchange(shard, moving.to_node_id, moving.from_node_id);
         }
     }
 
     /// Whether a move cannot be completed, or is in the way of a repair.
     fn should_cancel(&self, moving: &Move, facts: &ShardFacts) -> bool {
-        let to = moving.to_node_id;
-        if to == 0 {
-            let voters = self
-                .layout
-                .shards
-                .get(&moving.shard_id)
-                .map_or(&[][..], |shard| &shard.voters);
-            return voters.len() < self.voters_wanted(moving.shard_id)
-                || !self.has_majority(voters.iter());
+        if moving.to_node_id == NO_NODE {
+            return self.needs_further_voter(moving.shard_id);
         }
-        let is_unusable = |node: &NodeFacts| {
-            node.refuses_replicas || node.silent_for > Some(DESTINATION_SILENCE_MAX)
+
+        // A replica on an active node is in no danger, so its move can wait.
+        let blocks_repair = self.is_active(moving.from_node_id) && self.needs_repair();
+        blocks_repair || self.is_bad_destination(moving.to_node_id, facts)
+    }
+
+    /// Whether a shard's voters in the layout are too few, or most of them do not work.
+    fn needs_further_voter(&self, shard_id: u32) -> bool {
+        let voters: &[u64] = match self.layout.shards.get(&shard_id) {
+            Some(shard) => &shard.voters,
+            None => &[],
         };
-        !self.is_active(to)
-            || self.observed.nodes.get(&to).is_some_and(is_unusable)
-            || self.works(to) && facts.unreached.contains(&to)
-            || self.is_active(moving.from_node_id) && self.needs_repair()
+        voters.len() < self.voters_wanted(shard_id) || !self.has_majority(voters.iter())
+    }
+
+    /// Whether a running move of a shard should stop waiting for this node.
+    fn is_bad_destination(&self, node_id: u64, shard: &ShardFacts) -> bool {
+        if !self.is_active(node_id) {
+            return true;
+        }
+        let Some(node) = self.observed.nodes.get(&node_id) else {
+            return false;
+        };
+        if node.refuses_replicas {
+            return true;
+        }
+
+        match node.silent_for {
+            Some(silence) => silence > DESTINATION_SILENCE_MAX,
+            // The node works, but the shard's leader may have no link to it.
+            None => shard.unreached.contains(&node_id),
+        }
     }
 
     /// Whether most of these voters work.
     fn has_majority<'a>(&self, voters: impl Iterator<Item = &'a u64> + Clone) -> bool {
-        voters.clone().filter(|id| self.works(**id)).count() * 2 > voters.count()
+        let working = voters.clone().filter(|id| self.works(**id)).count();
+        working * 2 > voters.count()
     }
 
     /// Whether the layout has a voter on a node that is down, and dead or leaving.
@@ -382,19 +427,9 @@ impl Draft {
                     self.set_state(node_id, NodeState::Drained, "is drained, and safe to stop");
                 }
                 // A leader that had not yet learnt that a move was cancelled may have completed it.
-                NodeState::Drained
-                    if self
-                        .observed
-                        .shards
-                        .values()
-                        .flatten()
-                        .any(|facts| facts.counts(node_id)) =>
-                {
-                    self.set_state(
-                        node_id,
-                        NodeState::Draining,
-                        "has become a voter again, and is being drained",
-                    );
+                NodeState::Drained if self.is_reported_as_voter(node_id) => {
+                    let event = "has become a voter again, and is being drained";
+                    self.set_state(node_id, NodeState::Draining, event);
                 }
                 NodeState::Removing if self.is_vacated(node_id) => {
                     self.layout.nodes.remove(&node_id);
@@ -406,21 +441,40 @@ impl Draft {
         }
     }
 
-    /// Whether every shard's leader confirms that the shard does without the node.
+    /// Whether the node counts for the majority of any shard, according to that shard's leader.
+    fn is_reported_as_voter(&self, node_id: u64) -> bool {
+        let mut reports = self.observed.shards.values().flatten();
+        reports.any(|facts| facts.counts(node_id))
+    }
+
+    /// Whether the layout no longer uses a node, and every shard's leader confirms that.
     fn is_vacated(&self, node_id: u64) -> bool {
-        let does_without = |(shard_id, facts): (&u32, &Option<ShardFacts>)| {
-            facts.as_ref().is_some_and(|facts| {
-                let learns = *shard_id != CATALOG_SHARD && facts.learners.contains(&node_id);
-                !facts.is_changing && !facts.counts(node_id) && !learns
-            })
+        let is_voter = !self.shards_on(node_id).is_empty();
+        let is_source_of_move = self.running().any(|moving| moving.from_node_id == node_id);
+        if is_voter || is_source_of_move {
+            return false;
+        }
+
+        // The voters of a new shard are unknown until it has entered the layout.
+        if let Some(split) = self.layout.running_split()
+            && !self.layout.shards.contains_key(&split.new_shard_id)
+        {
+            return false;
+        }
+
+        let mut shard_ids = self.observed.shards.keys();
+        shard_ids.all(|shard_id| self.does_without(*shard_id, node_id))
+    }
+
+    /// Whether a shard's leader confirms that the shard does without the node.
+    fn does_without(&self, shard_id: u32, node_id: u64) -> bool {
+        let Some(facts) = self.facts(shard_id) else {
+            return false;
         };
-        self.shards_on(node_id).is_empty()
-            && self
-                .layout
-                .running_split()
-                .is_none_or(|split| self.layout.shards.contains_key(&split.new_shard_id))
-            && !self.running().any(|moving| moving.from_node_id == node_id)
-            && self.observed.shards.iter().all(does_without)
+        // Every node stays a learner of the catalog.
+        let is_learner = shard_id != CATALOG_SHARD && facts.learners.contains(&node_id);
+        let is_member = facts.counts(node_id) || is_learner;
+        !is_member && !facts.is_changing
     }
 
     /// Returns the shards in which the layout makes the node a voter.
@@ -434,18 +488,20 @@ impl Draft {
     }
 }
 
-/// Replaces one voter with another. Either may be 0, which stands for none.
+/// Replaces one voter with another. Either may be [`NO_NODE`].
 fn exchange(shard: &mut ShardLayout, from: u64, to: u64) {
     shard.voters.retain(|id| *id != from && *id != to);
-    shard.voters.extend((to != 0).then_some(to));
+    if to != NO_NODE {
+        shard.voters.push(to);
+    }
     shard.voters.sort_unstable();
 }
 
 fn describe(moving: &Move) -> String {
     let shard_id = moving.shard_id;
     match (moving.from_node_id, moving.to_node_id) {
-        (0, to) => format!("shard {shard_id}: the copy to node {to}"),
-        (from, 0) => format!("shard {shard_id}: the removal from node {from}"),
+        (NO_NODE, to) => format!("shard {shard_id}: the copy to node {to}"),
+        (from, NO_NODE) => format!("shard {shard_id}: the removal from node {from}"),
         (from, to) => format!("shard {shard_id}: the move from node {from} to node {to}"),
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use cirrus_proto::CATALOG_SHARD;
 use cirrus_proto::v1::Move;
 
-use super::{CATALOG_VOTERS_MAX, Draft, ShardFacts};
+use super::{CATALOG_VOTERS_MAX, Draft, NO_NODE, NodeFacts, ShardFacts};
 
 /// The weight of an empty, idle replica. A replica of average size weighs as much again, and so
 /// does one with an average load.
@@ -14,8 +14,12 @@ const UNIT: f64 = 1000.0;
 /// Smaller averages count as these, so that differences between small or quiet shards move nothing.
 const AVERAGE_BYTES_MIN: f64 = (64 << 20) as f64;
 const AVERAGE_ENTRIES_PER_SECOND_MIN: f64 = 500.0;
+/// The number of the catalog's voters if the cluster is too small for [`CATALOG_VOTERS_MAX`]. Four
+/// voters survive no more failures than three.
+const CATALOG_VOTERS_SMALL: usize = 3;
 
 /// How much the data shards burden the nodes.
+#[derive(Default)]
 struct Weights {
     shards: BTreeMap<u32, u64>,
     nodes: BTreeMap<u64, u64>,
@@ -25,40 +29,30 @@ struct Weights {
 
 impl Weights {
     fn of(draft: &Draft) -> Weights {
-        let data = || {
-            draft
-                .layout
-                .shards
-                .iter()
-                .filter(|(shard_id, _)| **shard_id != CATALOG_SHARD)
-        };
-        let average = |of: fn(&ShardFacts) -> f64| {
-            data()
-                .filter_map(|(id, _)| draft.facts(*id))
-                .map(of)
-                .sum::<f64>()
-                / data().count() as f64
-        };
-        let bytes = average(|facts| facts.bytes as f64).max(AVERAGE_BYTES_MIN);
-        let load = average(|facts| facts.entries_per_second).max(AVERAGE_ENTRIES_PER_SECOND_MIN);
-        let mut weights = Weights {
-            shards: BTreeMap::new(),
-            nodes: BTreeMap::new(),
-            arriving_bytes: BTreeMap::new(),
-        };
-        for moving in draft.running() {
-            let arriving = weights.arriving_bytes.entry(moving.to_node_id).or_default();
-            *arriving = arriving.saturating_add(moving.bytes);
-        }
-        for (shard_id, shard) in data() {
-            let share = draft.facts(*shard_id).map_or(0.0, |facts| {
-                facts.bytes as f64 / bytes + facts.entries_per_second / load
-            });
-            let weight = u64::from((UNIT * (1.0 + share.max(0.0))) as u32);
+        let average_bytes = average(draft, |facts| facts.bytes as f64).max(AVERAGE_BYTES_MIN);
+        let average_load =
+            average(draft, |facts| facts.entries_per_second).max(AVERAGE_ENTRIES_PER_SECOND_MIN);
+
+        let mut weights = Weights::default();
+        for (shard_id, shard) in draft.data_shards() {
+            let burden = match draft.facts(*shard_id) {
+                Some(facts) => {
+                    facts.bytes as f64 / average_bytes + facts.entries_per_second / average_load
+                }
+                None => 0.0,
+            };
+            // Whatever a node has reported, the weight stays in a range whose sums cannot overflow.
+            let weight = u64::from((UNIT * (1.0 + burden.max(0.0))) as u32);
+
             weights.shards.insert(*shard_id, weight);
             for node_id in &shard.voters {
                 *weights.nodes.entry(*node_id).or_default() += weight;
             }
+        }
+
+        for moving in draft.running() {
+            let arriving = weights.arriving_bytes.entry(moving.to_node_id).or_default();
+            *arriving = arriving.saturating_add(moving.bytes);
         }
         weights
     }
@@ -66,6 +60,21 @@ impl Weights {
     fn node(&self, node_id: u64) -> u64 {
         self.nodes.get(&node_id).copied().unwrap_or(0)
     }
+
+    /// Whether a node can store a further replica of this size, besides those that are arriving.
+    fn has_room(&self, node_id: u64, node: &NodeFacts, bytes: u64) -> bool {
+        let arriving_bytes = self.arriving_bytes.get(&node_id).copied().unwrap_or(0);
+        let free_bytes = node.free_bytes.saturating_sub(arriving_bytes);
+        // Compactions and the log need space, too.
+        !node.refuses_replicas && free_bytes / 2 > bytes
+    }
+}
+
+/// Returns the average of a measure over the data shards. One without a report counts as 0.
+fn average(draft: &Draft, measure: fn(&ShardFacts) -> f64) -> f64 {
+    let reports = draft.data_shards().filter_map(|(id, _)| draft.facts(*id));
+    let total: f64 = reports.map(measure).sum();
+    total / draft.data_shards().count() as f64
 }
 
 /// A shard that has a leader, and no running move.
@@ -78,7 +87,8 @@ struct Candidate<'a> {
 
 impl Candidate<'_> {
     fn moved(self, from_node_id: u64, to_node_id: u64, reason: String) -> Move {
-        let bytes = if to_node_id == 0 || self.shard_id == CATALOG_SHARD {
+        // A removal copies nothing, and every node has a replica of the catalog already.
+        let bytes = if to_node_id == NO_NODE || self.shard_id == CATALOG_SHARD {
             0
         } else {
             self.facts.bytes
@@ -94,57 +104,77 @@ impl Candidate<'_> {
     }
 }
 
+/// A move that would even out two nodes.
+struct Balancing<'a> {
+    shard: Candidate<'a>,
+    from: u64,
+    to: u64,
+    /// How much heavier `from` is than `to`.
+    gap: u64,
+}
+
 impl Draft {
+    /// Returns the most urgent move; `None` if none is needed or possible now.
     pub(super) fn next_move(&self) -> Option<Move> {
         let weights = Weights::of(self);
+        let mut shards = self.candidates();
+
+        // The shard with the fewest working voters is repaired first.
+        shards.sort_by_cached_key(|shard| self.working_voters(*shard));
+        for shard in &shards {
+            if let Some(repair) = self.repair(*shard, &weights) {
+                return Some(repair);
+            }
+        }
+
+        // The other moves can wait, so they leave weakened shards alone.
+        if self.needs_repair() || !self.are_weights_reliable() {
+            return None;
+        }
+        shards.retain(|shard| self.working_voters(*shard) == shard.voters.len());
+        for shard in &shards {
+            if let Some(spreading) = self.spread(*shard, &weights) {
+                return Some(spreading);
+            }
+        }
+        self.balance(&shards, &weights)
+    }
+
+    /// Returns the shards that may begin a move.
+    fn candidates(&self) -> Vec<Candidate<'_>> {
         // A shard that is being split stays on its nodes, since each of them has to begin the new
         // shard.
         let splitting = self.layout.running_split().map(|split| split.shard_id);
-        let idle = self
-            .layout
-            .shards
-            .iter()
-            .filter(|(id, shard)| shard.moving.is_none() && splitting != Some(**id));
-        let mut shards: Vec<Candidate<'_>> = idle
-            .filter_map(|(id, shard)| {
-                Some(Candidate {
-                    shard_id: *id,
+
+        let mut candidates = Vec::new();
+        for (&shard_id, shard) in &self.layout.shards {
+            let is_idle = shard.moving.is_none() && splitting != Some(shard_id);
+            if is_idle && let Some(facts) = self.facts(shard_id) {
+                candidates.push(Candidate {
+                    shard_id,
                     voters: &shard.voters,
-                    facts: self.facts(*id)?,
-                })
-            })
-            .collect();
-        let working = |shard: &Candidate<'_>| {
-            shard
-                .voters
-                .iter()
-                .filter(|id| self.works(**id) && shard.facts.voters.contains(id))
-                .count()
+                    facts,
+                });
+            }
+        }
+        candidates
+    }
+
+    /// Counts the layout's voters that work, and do vote in the shard.
+    fn working_voters(&self, shard: Candidate<'_>) -> usize {
+        let voters = shard.voters.iter();
+        voters
+            .filter(|id| self.works(**id) && shard.facts.voters.contains(id))
+            .count()
+    }
+
+    /// Whether all shards have reported, and no split or its leftovers distort their sizes.
+    fn are_weights_reliable(&self) -> bool {
+        let is_reliable = |report: &Option<ShardFacts>| match report {
+            Some(facts) => !facts.has_leftovers,
+            None => false,
         };
-        shards.sort_by_cached_key(working);
-        if let Some(repair) = shards
-            .iter()
-            .find_map(|shard| self.repair(*shard, &weights))
-        {
-            return Some(repair);
-        }
-        // The other moves can wait, so they leave weakened shards alone. The weights need all
-        // reports, and shards without leftovers.
-        shards.retain(|shard| working(shard) == shard.voters.len());
-        if self.needs_repair()
-            || splitting.is_some()
-            || self
-                .observed
-                .shards
-                .values()
-                .any(|facts| facts.as_ref().is_none_or(|facts| facts.has_leftovers))
-        {
-            return None;
-        }
-        shards
-            .iter()
-            .find_map(|shard| self.spread(*shard, &weights))
-            .or_else(|| self.balance(&shards, &weights))
+        self.layout.running_split().is_none() && self.observed.shards.values().all(is_reliable)
     }
 
     /// Returns the number of voters that a shard should have.
@@ -157,148 +187,171 @@ impl Draft {
         if replicas >= CATALOG_VOTERS_MAX {
             return CATALOG_VOTERS_MAX;
         }
-        let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
-        for (_, node) in self
-            .layout
-            .nodes
-            .iter()
-            .filter(|(id, _)| self.is_active(**id))
-        {
-            *zones.entry(&node.zone).or_default() += 1;
+        if self.catalog_voters_possible() >= CATALOG_VOTERS_MAX {
+            return CATALOG_VOTERS_MAX;
         }
-        // With three zones, the catalog must survive the loss of one. Four voters survive no more
-        // failures than three.
-        let per_zone_max = if zones.len() >= 3 {
+        self.layout.staying_nodes().min(CATALOG_VOTERS_SMALL)
+    }
+
+    /// Returns how many active nodes may vote in a catalog with [`CATALOG_VOTERS_MAX`] voters.
+    fn catalog_voters_possible(&self) -> usize {
+        let mut nodes_by_zone: BTreeMap<&str, usize> = BTreeMap::new();
+        for (node_id, node) in &self.layout.nodes {
+            if self.is_active(*node_id) {
+                *nodes_by_zone.entry(&node.zone).or_default() += 1;
+            }
+        }
+
+        // With three zones, the catalog must survive the loss of one.
+        let per_zone_max = if nodes_by_zone.len() >= 3 {
             CATALOG_VOTERS_MAX / 2
         } else {
             usize::MAX
         };
-        let usable: usize = zones.values().map(|nodes| per_zone_max.min(*nodes)).sum();
-        if usable >= CATALOG_VOTERS_MAX {
-            CATALOG_VOTERS_MAX
-        } else {
-            self.layout.staying_nodes().min(3)
-        }
+        let node_counts = nodes_by_zone.into_values();
+        node_counts.map(|count| count.min(per_zone_max)).sum()
     }
 
     /// Brings a shard to the right number of voters, all on active nodes.
     fn repair(&self, shard: Candidate<'_>, weights: &Weights) -> Option<Move> {
         let count = shard.voters.len();
         let wanted = self.voters_wanted(shard.shard_id);
-        let miscount = || format!("the shard has {count} of {wanted} replicas");
         if count < wanted
-            && let Some(to) = self.destination(shard, 0, weights)
+            && let Some(to) = self.destination(shard, NO_NODE, weights)
         {
-            return Some(shard.moved(0, to, miscount()));
+            let reason = format!("the shard has {count} of {wanted} replicas");
+            return Some(shard.moved(NO_NODE, to, reason));
         }
-        let dispensable = |id: &u64| {
-            (
-                !self.is_active(*id),
-                !self.works(*id),
-                self.crowding(shard, *id, *id),
-                weights.node(*id),
-            )
-        };
-        let has_surplus = count > wanted.max(1);
-        let may_go = |from: &u64| {
-            !has_surplus || self.has_majority(shard.voters.iter().filter(|id| *id != from))
-        };
-        let from = shard
-            .voters
-            .iter()
-            .copied()
-            .filter(may_go)
-            .max_by_key(dispensable)?;
-        let reason = || match self.is_active(from) {
-            true => format!("the shard needs only {wanted} voters"),
-            false if self.state(from).is_leaving() => format!("node {from} is leaving"),
-            false => format!("node {from} is dead"),
-        };
-        if has_surplus {
-            return Some(shard.moved(from, 0, reason()));
+
+        // The last voter always stays, and a voter that a majority needs stays for now.
+        let mut voters = shard.voters.to_vec();
+        if count > wanted.max(1) {
+            voters.retain(|from| self.has_majority(shard.voters.iter().filter(|id| *id != from)));
+            let from = self.most_dispensable(shard, voters, weights)?;
+            return Some(shard.moved(from, NO_NODE, self.reason_to_leave(from, wanted)));
         }
+
+        let from = self.most_dispensable(shard, voters, weights)?;
         if self.is_active(from) {
             return None;
         }
-        Some(shard.moved(from, self.destination(shard, from, weights)?, reason()))
+        let to = self.destination(shard, from, weights)?;
+        Some(shard.moved(from, to, self.reason_to_leave(from, wanted)))
+    }
+
+    /// Returns the one of these voters that the shard should give up first.
+    fn most_dispensable(
+        &self,
+        shard: Candidate<'_>,
+        voters: Vec<u64>,
+        weights: &Weights,
+    ) -> Option<u64> {
+        voters.into_iter().max_by_key(|&node_id| {
+            let is_inactive = !self.is_active(node_id);
+            let is_down = !self.works(node_id);
+            let crowding = self.crowding(shard, node_id, node_id);
+            (is_inactive, is_down, crowding, weights.node(node_id))
+        })
+    }
+
+    /// Says why a repair takes a replica from a node.
+    fn reason_to_leave(&self, node_id: u64, voters_wanted: usize) -> String {
+        if self.is_active(node_id) {
+            format!("the shard needs only {voters_wanted} voters")
+        } else if self.state(node_id).is_leaving() {
+            format!("node {node_id} is leaving")
+        } else {
+            format!("node {node_id} is dead")
+        }
     }
 
     /// Moves a replica out of a zone that has more of the shard's replicas than necessary.
     fn spread(&self, shard: Candidate<'_>, weights: &Weights) -> Option<Move> {
+        // Choose the heaviest node in the most crowded zone.
         let from = shard
             .voters
             .iter()
             .copied()
             .max_by_key(|id| (self.crowding(shard, *id, *id), weights.node(*id)))?;
         let to = self.destination(shard, from, weights)?;
-        (self.crowding(shard, from, to) < self.crowding(shard, from, from)).then(|| {
-            shard.moved(
-                from,
-                to,
-                format!("node {from} shares its zone with another replica"),
-            )
-        })
+
+        let crowding_before = self.crowding(shard, from, from);
+        let crowding_after = self.crowding(shard, from, to);
+        if crowding_after >= crowding_before {
+            return None;
+        }
+        let reason = format!("node {from} shares its zone with another replica");
+        Some(shard.moved(from, to, reason))
     }
 
-    /// Moves a replica from a heavy node to a light one, if this clearly evens them out. The margin
-    /// keeps replicas from moving back and forth as sizes and loads vary.
+    /// Moves a replica from a heavy node to a light one. Chooses the nodes that differ most.
     fn balance(&self, shards: &[Candidate<'_>], weights: &Weights) -> Option<Move> {
-        let mut best: Option<(u64, Candidate<'_>, u64, u64)> = None;
+        let mut best: Option<Balancing<'_>> = None;
         for shard in shards {
-            let Some(weight) = weights.shards.get(&shard.shard_id) else {
-                continue;
-            };
             for &from in shard.voters {
-                let Some(to) = self.destination(*shard, from, weights) else {
+                let Some(balancing) = self.balancing(*shard, from, weights) else {
                     continue;
                 };
-                let gap = weights.node(from).saturating_sub(weights.node(to));
-                let margin = (weight / 2).max(weights.node(from) / 20);
-                let keeps_spread =
-                    self.crowding(*shard, from, to) <= self.crowding(*shard, from, from);
-                if gap > weight + margin
-                    && keeps_spread
-                    && best.is_none_or(|(widest, ..)| gap > widest)
-                {
-                    best = Some((gap, *shard, from, to));
+                if best.as_ref().is_none_or(|best| balancing.gap > best.gap) {
+                    best = Some(balancing);
                 }
             }
         }
-        best.map(|(_, shard, from, to)| {
-            shard.moved(from, to, format!("node {from} carries more than node {to}"))
+
+        let best = best?;
+        let reason = format!("node {} carries more than node {}", best.from, best.to);
+        Some(best.shard.moved(best.from, best.to, reason))
+    }
+
+    /// Returns a move of the replica on `from`, if it clearly evens out two nodes, and crowds no
+    /// zone more than before.
+    fn balancing<'a>(
+        &self,
+        shard: Candidate<'a>,
+        from: u64,
+        weights: &Weights,
+    ) -> Option<Balancing<'a>> {
+        // The catalog has no weight, and is not balanced.
+        let weight = *weights.shards.get(&shard.shard_id)?;
+        let to = self.destination(shard, from, weights)?;
+
+        // The margin keeps replicas from moving back and forth as sizes and loads vary.
+        let gap = weights.node(from).saturating_sub(weights.node(to));
+        let margin = (weight / 2).max(weights.node(from) / 20);
+        let keeps_spread = self.crowding(shard, from, to) <= self.crowding(shard, from, from);
+        if gap <= weight + margin || !keeps_spread {
+            return None;
+        }
+        Some(Balancing {
+            shard,
+            from,
+            to,
+            gap,
         })
     }
 
     /// Returns the best node for the replica that is now on `from`, or for a further replica if
-    /// `from` is 0.
+    /// `from` is [`NO_NODE`].
     fn destination(&self, shard: Candidate<'_>, from: u64, weights: &Weights) -> Option<u64> {
-        let replacement = self
-            .layout
-            .nodes
-            .get(&from)
-            .map(|node| node.replacement_node_id);
-        // Compactions and the log need space, too.
-        let roomy = self.observed.nodes.iter().filter(|(id, facts)| {
-            let free_bytes = facts
-                .free_bytes
-                .saturating_sub(weights.arriving_bytes.get(id).copied().unwrap_or(0));
-            !facts.refuses_replicas && free_bytes / 2 > shard.facts.bytes
-        });
-        roomy
-            .map(|(id, _)| *id)
-            .filter(|id| {
-                !shard.voters.contains(id)
-                    && !shard.facts.unreached.contains(id)
-                    && self.is_active(*id)
-                    && self.works(*id)
-            })
-            .min_by_key(|id| {
-                (
-                    Some(*id) != replacement,
-                    self.crowding(shard, from, *id),
-                    weights.node(*id),
-                )
-            })
+        let is_possible = |node_id: u64, node: &NodeFacts| {
+            let is_usable = self.is_active(node_id) && self.works(node_id);
+            let is_new = !shard.voters.contains(&node_id);
+            let is_reached = !shard.facts.unreached.contains(&node_id);
+            is_usable && is_new && is_reached && weights.has_room(node_id, node, shard.facts.bytes)
+        };
+        let nodes = self.observed.nodes.iter();
+        let possible = nodes
+            .filter(|(node_id, node)| is_possible(**node_id, node))
+            .map(|(node_id, _)| *node_id);
+
+        // Prefer the replacement that an operator has named, then an empty zone, then a light node.
+        let source = self.layout.nodes.get(&from);
+        let replacement = source.map(|node| node.replacement_node_id);
+        possible.min_by_key(|&node_id| {
+            let is_not_replacement = Some(node_id) != replacement;
+            let crowding = self.crowding(shard, from, node_id);
+            (is_not_replacement, crowding, weights.node(node_id))
+        })
     }
 
     /// Returns how many of the shard's voters, apart from `without`, are in the zone of `node_id`.

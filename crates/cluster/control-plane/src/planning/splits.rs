@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use cirrus_proto::v1::{SlotRange, Split, SplitShardsRequest};
-use cirrus_proto::{Failure, Reason, SHARDS_MAX, counted};
+use cirrus_proto::{Failure, Reason, SHARDS_MAX, ShardMap, counted};
 
 use super::{Draft, ShardFacts};
 
@@ -13,71 +13,32 @@ const LAG_MAX: u64 = 1000;
 pub(crate) const SPLIT_REASON_BYTES_MAX: usize = 64;
 const UPGRADE_REMEDY: &str =
     "complete the upgrade, which allows requests across shards (`cirrus upgrade status`)";
+/// In a request, leaves the choice of the shards to the planner.
+const ANY_SHARD: u32 = 0;
+
+fn refused(text: String) -> Result<(), Failure> {
+    Err(Failure::new(Reason::ChangeRefused, text))
+}
 
 impl Draft {
     /// Adds the splits that an operator asks for, unless they are planned or complete.
     pub(crate) fn plan_splits(&mut self, request: SplitShardsRequest) -> Result<(), Failure> {
-        let SplitShardsRequest {
-            shard_id,
-            shard_count,
-            ..
-        } = request;
-        let mut map = self
-            .layout
-            .shard_map(self.observed.first_shard_count, usize::MAX)?;
-        let before = map.shard_count();
-        let wanted = if shard_id != 0 && shard_count == 0 && request.dry_run {
-            before + 1
-        } else {
-            shard_count
-        };
-        let refused = |text: String| Err(Failure::new(Reason::ChangeRefused, text));
-        if shard_id == 0 && wanted > SHARDS_MAX || wanted == 0 {
-            return Err(Failure::invalid_field(
-                "shard_count",
-                format!("must be {before} to {SHARDS_MAX}, not {wanted}"),
-            ));
-        }
-        if self.knows_split(shard_id, wanted) || shard_id == 0 && wanted == before {
+        let shard_id = request.shard_id;
+        let mut map = self.map_after_planned_splits()?;
+        let planned = map.shard_count();
+        let wanted = wanted_shard_count(&request, planned)?;
+
+        let has_count_already = shard_id == ANY_SHARD && wanted == planned;
+        if has_count_already || self.knows_split(shard_id, wanted) {
             return Ok(());
         }
-        if shard_id != 0 && wanted != before + 1 {
-            return refused(format!(
-                "this split would make {} shards, not {wanted}; another one may have come first",
-                before + 1
-            ));
-        }
-        if wanted < before {
-            return refused(match self.layout.planned_splits.is_empty() {
-                true => {
-                    format!("the cluster has {before} shards already, and shards cannot be merged")
-                }
-                false => format!(
-                    "{before} shards are planned already: `cirrus cluster split --cancel` drops \
-                     the waiting splits"
-                ),
-            });
-        }
-        if before == 1 && shard_id <= 1 && !self.observed.has_transactions {
-            return refused(format!(
-                "the cluster has one shard, so batches, procedures and schedules may use any keys \
-                 together. At its feature level, they would fail with CROSS_SHARD after a split: \
-                 {UPGRADE_REMEDY}"
-            ));
-        }
+        self.check_may_grow(shard_id, planned, wanted)?;
+
         while map.shard_count() < wanted {
-            let bytes = |id| self.facts(id).map_or(0, |facts| facts.bytes >> 20);
-            // Slots that do not divide evenly make no shard wider than another.
-            let widest = map.shards().max_by_key(|(id, slots)| {
-                (
-                    (slots.last - slots.first).checked_ilog2(),
-                    bytes(*id),
-                    Reverse(*id),
-                )
-            });
-            let chosen = widest
-                .filter(|_| shard_id == 0)
-                .map_or(shard_id, |(id, _)| id);
+            let chosen = match shard_id {
+                ANY_SHARD => self.widest_shard(&map).unwrap_or(ANY_SHARD),
+                named => named,
+            };
             if let Some(harm) = self.harm_to_schedules(map.slots_of(chosen)) {
                 return refused(format!("shard {chosen}: {harm}"));
             }
@@ -87,30 +48,86 @@ impl Draft {
                 ..split
             });
         }
-        self.events.push(format!(
-            "an operator asked for {}",
-            counted((wanted - before) as usize, "split")
-        ));
+
+        let splits = counted((wanted - planned) as usize, "split");
+        self.events.push(format!("an operator asked for {splits}"));
         Ok(())
+    }
+
+    fn map_after_complete_splits(&self) -> Result<ShardMap, Failure> {
+        self.layout.shard_map(self.observed.first_shard_count, 0)
+    }
+
+    fn map_after_planned_splits(&self) -> Result<ShardMap, Failure> {
+        self.layout
+            .shard_map(self.observed.first_shard_count, usize::MAX)
+    }
+
+    /// Checks that splitting `shard_id`, which may be [`ANY_SHARD`], can take the cluster from
+    /// `planned` to `wanted` shards.
+    fn check_may_grow(&self, shard_id: u32, planned: u32, wanted: u32) -> Result<(), Failure> {
+        if shard_id != ANY_SHARD && wanted != planned + 1 {
+            return refused(format!(
+                "this split would make {} shards, not {wanted}; another one may have come first",
+                planned + 1
+            ));
+        }
+
+        if wanted < planned {
+            let text = if self.layout.planned_splits.is_empty() {
+                format!("the cluster has {planned} shards already, and shards cannot be merged")
+            } else {
+                format!(
+                    "{planned} shards are planned already: `cirrus cluster split --cancel` drops \
+                     the waiting splits"
+                )
+            };
+            return refused(text);
+        }
+
+        let splits_only_shard = planned == 1 && matches!(shard_id, ANY_SHARD | 1);
+        if splits_only_shard && !self.observed.has_transactions {
+            return refused(format!(
+                "the cluster has one shard, so batches, procedures and schedules may use any keys \
+                 together. At its feature level, they would fail with CROSS_SHARD after a split: \
+                 {UPGRADE_REMEDY}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the shard with the most slots. Among equals, that is the largest one, and then the
+    /// one with the lowest id.
+    fn widest_shard(&self, map: &ShardMap) -> Option<u32> {
+        let (shard_id, _) = map.shards().max_by_key(|(shard_id, slots)| {
+            // Slots that do not divide evenly make no shard wider than another.
+            let width_log2 = (slots.last - slots.first).checked_ilog2();
+            let size_mib = self.facts(*shard_id).map_or(0, |facts| facts.bytes >> 20);
+            (width_log2, size_mib, Reverse(*shard_id))
+        })?;
+        Some(shard_id)
     }
 
     /// Whether a split of the shard is planned, or has created `new_shard_id`.
     fn knows_split(&self, shard_id: u32, new_shard_id: u32) -> bool {
-        let mut complete = (self.observed.first_shard_count + 1..).zip(&self.layout.splits);
-        complete.any(|split| split == (new_shard_id, &shard_id))
-            || self
-                .layout
-                .planned_splits
-                .iter()
-                .any(|split| split.shard_id == shard_id)
+        // The layout lists the parent of each complete split, whose new shard got the next id.
+        let child_ids = self.observed.first_shard_count + 1..;
+        let is_complete = child_ids
+            .zip(&self.layout.splits)
+            .any(|(child_id, parent_id)| child_id == new_shard_id && *parent_id == shard_id);
+
+        let mut planned = self.layout.planned_splits.iter();
+        is_complete || planned.any(|split| split.shard_id == shard_id)
     }
 
+    /// Drops the planned splits, except for one that is running.
     pub(crate) fn cancel_splits(&mut self) {
         let running = usize::from(self.layout.running_split().is_some());
-        let waiting = self.layout.planned_splits.split_off(running).len();
-        self.events.extend(
-            (waiting > 0).then(|| format!("an operator cancelled {}", counted(waiting, "split"))),
-        );
+        let cancelled = self.layout.planned_splits.split_off(running);
+        if !cancelled.is_empty() {
+            let splits = counted(cancelled.len(), "split");
+            self.events.push(format!("an operator cancelled {splits}"));
+        }
     }
 
     /// During a recovery: makes a split that has happened the running one, unless another one is
@@ -121,19 +138,22 @@ impl Draft {
             new_shard_id,
             ..
         } = split;
-        let is_next =
-            new_shard_id == self.observed.first_shard_count + self.layout.splits.len() as u32 + 1;
-        if is_next && self.layout.is_recovering() && self.layout.running_split().is_none() {
-            let reason = "the catalog had lost it".to_owned();
-            self.events.push(format!(
-                "shard {shard_id}: the split into shard {new_shard_id} is adopted: {reason}"
-            ));
-            self.layout.planned_splits = vec![Split {
-                running: true,
-                reason,
-                ..split
-            }];
+        let shard_count = self.observed.first_shard_count + self.layout.splits.len() as u32;
+        let is_next = new_shard_id == shard_count + 1;
+        let may_adopt = self.layout.is_recovering() && self.layout.running_split().is_none();
+        if !is_next || !may_adopt {
+            return;
         }
+
+        let reason = "the catalog had lost it".to_owned();
+        self.events.push(format!(
+            "shard {shard_id}: the split into shard {new_shard_id} is adopted: {reason}"
+        ));
+        self.layout.planned_splits = vec![Split {
+            running: true,
+            reason,
+            ..split
+        }];
     }
 
     /// Completes the running split, and begins the next one.
@@ -153,72 +173,72 @@ impl Draft {
                 "shard {shard_id}: the split into shard {new_shard_id} is complete"
             ));
         }
-        if self.layout.paused || self.layout.restore_token() != 0 || self.layout.is_recovering() {
+
+        let is_restoring = self.layout.restore_token() != 0;
+        if self.layout.paused || is_restoring || self.layout.is_recovering() {
             return;
         }
-        if self.layout.planned_splits.is_empty() {
-            self.layout.planned_splits.extend(self.due_split());
-        }
-        if self
-            .layout
-            .planned_splits
-            .first()
-            .is_some_and(|next| self.split_obstacle(next.shard_id).is_none())
+
+        if self.layout.planned_splits.is_empty()
+            && let Some(split) = self.automatic_split()
         {
-            let Split {
-                shard_id,
-                new_shard_id,
-                reason,
-                running,
-                ..
-            } = &mut self.layout.planned_splits[0];
-            *running = true;
-            self.events.push(format!(
-                "shard {shard_id}: the split into shard {new_shard_id} has begun: {reason}"
-            ));
+            self.layout.planned_splits.push(split);
         }
+        self.begin_next_split();
+    }
+
+    /// Begins the first planned split, unless something is in its way.
+    fn begin_next_split(&mut self) {
+        let Some(next) = self.layout.planned_splits.first() else {
+            return;
+        };
+        if self.split_obstacle(next.shard_id).is_some() {
+            return;
+        }
+
+        self.events.push(format!(
+            "shard {}: the split into shard {} has begun: {}",
+            next.shard_id, next.new_shard_id, next.reason
+        ));
+        self.layout.planned_splits[0].running = true;
     }
 
     /// Describes the splits that cannot begin, and the schedules that earlier splits have broken.
     pub(crate) fn split_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.waiting_split());
-        warnings.extend(self.overgrown().filter_map(|(shard_id, facts)| {
-            let obstacle = self.automatic_split_obstacle(shard_id, facts)?;
-            Some(format!(
-                "shard {shard_id} should be split, since {}, but {obstacle}",
-                facts.split_reason
-            ))
-        }));
+        for (shard_id, facts) in self.overgrown() {
+            if let Some(obstacle) = self.automatic_split_obstacle(shard_id, facts) {
+                warnings.push(format!(
+                    "shard {shard_id} should be split, since {}, but {obstacle}",
+                    facts.split_reason
+                ));
+            }
+        }
+
         // The catalog stores no layout without a valid map.
-        if let Ok(map) = self.layout.shard_map(self.observed.first_shard_count, 0) {
-            warnings.extend(
-                self.observed
-                    .schedules
-                    .iter()
-                    .filter(|schedule| !schedule.works_with(&map))
-                    .map(|schedule| {
-                        format!(
-                            "a split has separated the keys of the schedule {}: {UPGRADE_REMEDY}",
-                            schedule.name
-                        )
-                    }),
-            );
+        let Ok(map) = self.map_after_complete_splits() else {
+            return warnings;
+        };
+        for schedule in self.observed.schedules.iter() {
+            if !schedule.works_with(&map) {
+                warnings.push(format!(
+                    "a split has separated the keys of the schedule {}: {UPGRADE_REMEDY}",
+                    schedule.name
+                ));
+            }
         }
         warnings
     }
 
     /// Describes what the next planned split waits for.
     pub(super) fn waiting_split(&self) -> Option<String> {
-        let shard_id = self
-            .layout
-            .planned_splits
-            .first()
-            .filter(|next| !next.running)?
-            .shard_id;
-        Some(format!(
-            "the split of shard {shard_id} waits: {}",
-            self.split_obstacle(shard_id)?
-        ))
+        let next = self.layout.planned_splits.first()?;
+        if next.running {
+            return None;
+        }
+        let shard_id = next.shard_id;
+        let obstacle = self.split_obstacle(shard_id)?;
+        Some(format!("the split of shard {shard_id} waits: {obstacle}"))
     }
 
     /// Returns the shards whose leaders ask for a split.
@@ -231,16 +251,14 @@ impl Draft {
         reported.filter(|(_, facts)| !facts.split_reason.is_empty())
     }
 
+    /// Names a schedule that would break if the shard with these slots were split.
     fn harm_to_schedules(&self, slots: Option<SlotRange>) -> Option<String> {
         let slots = slots?;
-        let name = &self
-            .observed
-            .schedules
-            .iter()
-            .find(|schedule| schedule.breaks_if_split(slots))?
-            .name;
+        let mut schedules = self.observed.schedules.iter();
+        let schedule = schedules.find(|schedule| schedule.breaks_if_split(slots))?;
         Some(format!(
-            "a split would separate the keys of the schedule {name}: {UPGRADE_REMEDY}"
+            "a split would separate the keys of the schedule {}: {UPGRADE_REMEDY}",
+            schedule.name
         ))
     }
 
@@ -250,28 +268,30 @@ impl Draft {
     }
 
     /// Returns a split that a shard's leader asks for, and that can begin now.
-    fn due_split(&self) -> Option<Split> {
-        let mut due = self
-            .overgrown()
-            .filter(|(id, facts)| self.automatic_split_obstacle(*id, facts).is_none());
-        due.find_map(|(shard_id, facts)| {
-            let mut map = self
-                .layout
-                .shard_map(self.observed.first_shard_count, 0)
-                .ok()?;
-            // The report may be older than the shard's last split. And at the limit, shards just
-            // keep growing.
-            let split = (map.slots_of(shard_id) == facts.slots)
-                .then(|| map.split(shard_id))?
-                .ok()?;
-            let length = facts
-                .split_reason
-                .floor_char_boundary(SPLIT_REASON_BYTES_MAX);
-            Some(Split {
-                reason: facts.split_reason[..length].to_owned(),
+    fn automatic_split(&self) -> Option<Split> {
+        for (shard_id, facts) in self.overgrown() {
+            if self.automatic_split_obstacle(shard_id, facts).is_some() {
+                continue;
+            }
+
+            let mut map = self.map_after_complete_splits().ok()?;
+            // The report may be older than the shard's last split.
+            if map.slots_of(shard_id) != facts.slots {
+                continue;
+            }
+            // At the limit, shards just keep growing.
+            let Ok(split) = map.split(shard_id) else {
+                continue;
+            };
+
+            let reason = &facts.split_reason;
+            let length = reason.floor_char_boundary(SPLIT_REASON_BYTES_MAX);
+            return Some(Split {
+                reason: reason[..length].to_owned(),
                 ..split
-            })
-        })
+            });
+        }
+        None
     }
 
     /// Returns why a shard should not be split now.
@@ -280,35 +300,63 @@ impl Draft {
         else {
             return Some("it has no leader".to_owned());
         };
-        let of_node = |id: &u64| match self
-            .observed
-            .nodes
-            .get(id)
-            .filter(|node| node.has_answered())
-        {
-            _ if self.state(*id).is_leaving() => Some(format!("node {id} is leaving")),
-            // Both shards rewrite the files that they share at first.
-            Some(node) if node.free_bytes <= facts.bytes => Some(format!(
-                "node {id} has less free space than the shard's size"
-            )),
-            Some(node) if !node.is_ready => Some(format!("node {id} is not ready")),
-            Some(_) if self.works(*id) && !facts.unreached.contains(id) => None,
-            _ => Some(format!("node {id} is down")),
-        };
-        let is_settled = wanted.moving.is_none()
-            && wanted.voters.iter().eq(&facts.voters)
-            && !facts.is_changing
-            && facts.learners.is_empty()
-            && facts.lost_voters.is_empty();
-        wanted
-            .voters
-            .iter()
-            .find_map(of_node)
-            .or_else(|| match is_settled {
-                true => {
-                    (facts.lag_entries > LAG_MAX).then(|| "a replica is catching up".to_owned())
-                }
-                false => Some("a replica is being moved or filled".to_owned()),
-            })
+
+        for node_id in &wanted.voters {
+            if let Some(problem) = self.voter_problem(*node_id, facts) {
+                return Some(format!("node {node_id} {problem}"));
+            }
+        }
+
+        let is_as_laid_out = wanted.moving.is_none() && wanted.voters.iter().eq(&facts.voters);
+        let has_only_voters = facts.learners.is_empty() && facts.lost_voters.is_empty();
+        if !is_as_laid_out || !has_only_voters || facts.is_changing {
+            return Some("a replica is being moved or filled".to_owned());
+        }
+        if facts.lag_entries > LAG_MAX {
+            return Some("a replica is catching up".to_owned());
+        }
+        None
     }
+
+    /// Returns why a voter's node cannot take part in splitting a shard now.
+    fn voter_problem(&self, node_id: u64, shard: &ShardFacts) -> Option<&'static str> {
+        if self.state(node_id).is_leaving() {
+            return Some("is leaving");
+        }
+        let node = match self.observed.nodes.get(&node_id) {
+            Some(node) if node.has_answered() => node,
+            _ => return Some("is down"),
+        };
+
+        // Both shards rewrite the files that they share at first.
+        if node.free_bytes <= shard.bytes {
+            return Some("has less free space than the shard's size");
+        }
+        if !node.is_ready {
+            return Some("is not ready");
+        }
+        if !self.works(node_id) || shard.unreached.contains(&node_id) {
+            return Some("is down");
+        }
+        None
+    }
+}
+
+/// Returns the number of shards that a request asks for, if `planned` ones exist or are planned.
+fn wanted_shard_count(request: &SplitShardsRequest, planned: u32) -> Result<u32, Failure> {
+    let names_shard = request.shard_id != ANY_SHARD;
+    let wanted = request.shard_count;
+
+    // A dry run for one shard may leave the number out, in order to learn it.
+    if names_shard && request.dry_run && wanted == 0 {
+        return Ok(planned + 1);
+    }
+
+    // With a named shard, only one number is right, which a later check names.
+    let is_too_high = !names_shard && wanted > SHARDS_MAX;
+    if wanted == 0 || is_too_high {
+        let problem = format!("must be {planned} to {SHARDS_MAX}, not {wanted}");
+        return Err(Failure::invalid_field("shard_count", problem));
+    }
+    Ok(wanted)
 }

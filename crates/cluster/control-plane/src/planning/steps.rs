@@ -68,6 +68,11 @@ pub(crate) struct Goal {
 }
 
 impl Goal {
+    /// Whether a node should have a replica of the shard. Every node has one of the catalog.
+    fn wants_replica_on(&self, shard_id: u32, node_id: u64) -> bool {
+        shard_id == CATALOG_SHARD || self.voters.contains(&node_id)
+    }
+
     /// Keeps a shard on its present nodes.
     pub(crate) fn unchanged(report: &ShardReport) -> Goal {
         Goal {
@@ -84,18 +89,22 @@ impl Goal {
         observations: &NodeObservations,
     ) -> Goal {
         let mut voters = Goal::unchanged(report).voters;
+        // Nodes that already have a learner come first.
         for node_id in report.learners.iter().chain(observations.members.keys()) {
             if voters.len() < first_voters_max(shard_id) {
                 voters.insert(*node_id);
             }
         }
+
+        let fit_voters = &report.voters - &observations.unfit;
         Goal {
             voters,
-            leader: default_leader(shard_id, &(&report.voters - &observations.unfit)),
+            leader: default_leader(shard_id, &fit_voters),
         }
     }
 }
 
+/// Returns the most urgent step towards the goal; `None` if there is nothing to do now.
 pub(crate) fn next_step(
     shard_id: u32,
     report: &ShardReport,
@@ -105,110 +114,162 @@ pub(crate) fn next_step(
     if report.is_changing {
         return Some(Step::CompleteChange);
     }
-    if let Some(id) = better_connected(shard_id, report, goal, observations) {
-        return Some(Step::Resign(id));
+    if let Some(node_id) = better_connected(shard_id, report, goal, observations) {
+        return Some(Step::Resign(node_id));
     }
-    let should_hold = |id: &u64| shard_id == CATALOG_SHARD || goal.voters.contains(id);
-    if let Some(id) = observations
-        .members
-        .keys()
-        .find(|id| should_hold(id) && !report.nodes.contains_key(id))
-    {
-        return Some(Step::AddLearner(*id));
+    for &node_id in observations.members.keys() {
+        if goal.wants_replica_on(shard_id, node_id) && !report.nodes.contains_key(&node_id) {
+            return Some(Step::AddLearner(node_id));
+        }
     }
+
+    // A leader never removes itself, so one that should leave hands over first. Any other leader
+    // hands over last.
     let hand_over = better_leader(shard_id, report, goal, observations).map(Step::HandOver);
-    if hand_over.is_some() && !goal.voters.contains(&observations.own_id) {
+    let should_leave = !goal.voters.contains(&observations.own_id);
+    if should_leave && hand_over.is_some() {
         return hand_over;
     }
+
     if let Some(step) = change_of_voters(report, goal, observations) {
         return Some(step);
     }
     if report.has_idle_learners {
         return Some(Step::RemoveIdleLearners);
     }
-    // Only a goal with a leader is a decision. Without one, the node does not know the current
-    // layout.
-    let is_surplus = |id: &&u64| {
-        goal.leader.is_some()
-            && (!should_hold(id)
-                || shard_id == CATALOG_SHARD && !observations.members.contains_key(id))
-    };
-    if let Some(id) = report.learners.iter().find(is_surplus) {
-        return Some(Step::RemoveLearner(*id));
+    if let Some(node_id) = surplus_learner(shard_id, report, goal, observations) {
+        return Some(Step::RemoveLearner(node_id));
     }
-    let moved = |(id, node): &(&u64, &Node)| {
-        observations.members.get(id).is_some_and(|known| {
-            known.incarnation == node.incarnation && known.address != node.address
-        })
-    };
-    if let Some((id, _)) = report.nodes.iter().find(moved) {
-        return Some(Step::UpdateNode(*id));
+    if let Some(node_id) = node_with_new_address(report, observations) {
+        return Some(Step::UpdateNode(node_id));
     }
     hand_over
 }
 
+/// Returns a node whose learner the shard no longer needs.
+fn surplus_learner(
+    shard_id: u32,
+    report: &ShardReport,
+    goal: &Goal,
+    observations: &NodeObservations,
+) -> Option<u64> {
+    // Only a goal with a leader is a decision. Without one, the node does not know the current
+    // layout.
+    let is_decided = goal.leader.is_some();
+    if !is_decided {
+        return None;
+    }
+
+    let is_needed = |node_id: &u64| {
+        if shard_id == CATALOG_SHARD {
+            observations.members.contains_key(node_id)
+        } else {
+            goal.voters.contains(node_id)
+        }
+    };
+    report.learners.iter().copied().find(|id| !is_needed(id))
+}
+
+/// Returns a node that still has the same data, but another address than the shard knows.
+fn node_with_new_address(report: &ShardReport, observations: &NodeObservations) -> Option<u64> {
+    for (node_id, in_shard) in &report.nodes {
+        if let Some(latest) = observations.members.get(node_id)
+            && latest.incarnation == in_shard.incarnation
+            && latest.address != in_shard.address
+        {
+            return Some(*node_id);
+        }
+    }
+    None
+}
+
+/// Returns a promotion or a demotion that is safe now, and brings the voters closer to the goal.
 fn change_of_voters(
     report: &ShardReport,
     goal: &Goal,
     observations: &NodeObservations,
 ) -> Option<Step> {
-    let keeps_up = |id: &u64| {
-        observations.reached.contains(id)
-            && report.matched.contains_key(id)
-            && report.lag(*id) <= PROMOTION_LAG_MAX
-    };
-    let works = |id: &u64| keeps_up(id) && report.voters.contains(id);
-    // A few entries may be most of the data, and only new entries are sent without a budget.
-    let has_data = |id: &u64| report.matched.get(id) >= Some(&report.membership_index);
+    let is_working_voter =
+        |id: &u64| report.voters.contains(id) && keeps_up(*id, report, observations);
     let counted = &report.voters | &report.lost_voters;
-    // A leader never removes itself. It hands over first.
-    let surplus = counted
+
+    // Of the voters that should go, one that does not work goes first. A leader never removes
+    // itself. It hands over first.
+    let surplus_voter = counted
         .difference(&goal.voters)
         .copied()
         .filter(|id| *id != observations.own_id)
-        .min_by_key(works);
-    if let Some(&learner) = report
-        .learners
-        .intersection(&goal.voters)
-        .find(|id| keeps_up(id) && has_data(id))
-    {
-        return Some(match surplus {
-            Some(voter) if !counted.contains(&learner) && counted.len() >= goal.voters.len() => {
-                Step::Demote {
-                    voter,
-                    successor: Some(learner),
-                }
-            }
-            _ => Step::Promote(learner),
-        });
+        .min_by_key(is_working_voter);
+
+    if let Some(learner) = promotable_learner(report, goal, observations) {
+        let replaces_lost_replica = counted.contains(&learner);
+        let is_short_of_voters = counted.len() < goal.voters.len();
+        return match surplus_voter {
+            Some(voter) if !replaces_lost_replica && !is_short_of_voters => Some(Step::Demote {
+                voter,
+                successor: Some(learner),
+            }),
+            _ => Some(Step::Promote(learner)),
+        };
     }
+
+    let voter = surplus_voter?;
+    if counted.len() <= goal.voters.len() {
+        return None;
+    }
+
     // A change that no majority can acknowledge would stop the shard.
-    let keeps_majority = |voter: &u64| {
-        counted
-            .iter()
-            .filter(|id| *id != voter && works(id))
-            .count()
-            * 2
-            > counted.len() - 1
-    };
-    surplus
-        .filter(|voter| counted.len() > goal.voters.len() && keeps_majority(voter))
-        .map(|voter| Step::Demote {
-            voter,
-            successor: None,
-        })
+    let remaining = counted.iter().filter(|id| **id != voter);
+    let working = remaining.filter(|id| is_working_voter(id)).count();
+    let keeps_majority = working * 2 > counted.len() - 1;
+    keeps_majority.then_some(Step::Demote {
+        voter,
+        successor: None,
+    })
 }
 
-/// Rates a leader that is cut off from these nodes. Less is better. The shard's replicas count
+/// Whether a node is reached, and its replica is close enough behind the leader to vote.
+fn keeps_up(node_id: u64, report: &ShardReport, observations: &NodeObservations) -> bool {
+    observations.reached.contains(&node_id)
+        && report.matched.contains_key(&node_id)
+        && report.lag(node_id) <= PROMOTION_LAG_MAX
+}
+
+/// Returns a learner that should vote, and has caught up.
+fn promotable_learner(
+    report: &ShardReport,
+    goal: &Goal,
+    observations: &NodeObservations,
+) -> Option<u64> {
+    // A small lag is not enough. A few entries may be most of the data, and only new entries are
+    // sent without a budget.
+    let has_old_entries = |id: &u64| {
+        let matched = report.matched.get(id);
+        matched.is_some_and(|index| *index >= report.membership_index)
+    };
+    report
+        .learners
+        .intersection(&goal.voters)
+        .copied()
+        .find(|id| keeps_up(*id, report, observations) && has_old_entries(id))
+}
+
+/// Rates a leader by the nodes from which it is cut off. Less is better. The shard's replicas count
 /// first, since they fall behind, whereas other nodes only need a detour for their requests.
-fn handicap(report: &ShardReport, cut_off: &BTreeSet<u64>) -> (usize, usize) {
-    (
-        cut_off
-            .iter()
-            .filter(|id| report.nodes.contains_key(*id))
-            .count(),
-        cut_off.len(),
-    )
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Handicap {
+    replicas: usize,
+    nodes: usize,
+}
+
+impl Handicap {
+    fn of(report: &ShardReport, cut_off: &BTreeSet<u64>) -> Handicap {
+        let replicas = cut_off.iter().filter(|id| report.nodes.contains_key(*id));
+        Handicap {
+            replicas: replicas.count(),
+            nodes: cut_off.len(),
+        }
+    }
 }
 
 /// Returns the other voters that stay, and have caught up.
@@ -217,13 +278,13 @@ fn possible_leaders(
     goal: &Goal,
     observations: &NodeObservations,
 ) -> BTreeSet<u64> {
-    let keeps_up =
+    let has_caught_up =
         |id: &u64| report.matched.contains_key(id) && report.lag(*id) <= HAND_OVER_LAG_MAX;
     report
         .voters
         .intersection(&goal.voters)
         .copied()
-        .filter(|id| *id != observations.own_id && keeps_up(id))
+        .filter(|id| *id != observations.own_id && has_caught_up(id))
         .collect()
 }
 
@@ -231,17 +292,12 @@ fn possible_leaders(
 fn best_of(
     shard_id: u32,
     nodes: &BTreeSet<u64>,
-    handicap: impl Fn(u64) -> (usize, usize),
+    handicap: impl Fn(u64) -> Handicap,
 ) -> Option<u64> {
     let least = nodes.iter().map(|id| handicap(*id)).min()?;
-    default_leader(
-        shard_id,
-        &nodes
-            .iter()
-            .copied()
-            .filter(|id| handicap(*id) == least)
-            .collect(),
-    )
+    let mut best = nodes.clone();
+    best.retain(|id| handicap(*id) == least);
+    default_leader(shard_id, &best)
 }
 
 /// Returns a voter that is known to have fewer broken links than this node, and can win an
@@ -252,61 +308,76 @@ fn better_connected(
     goal: &Goal,
     observations: &NodeObservations,
 ) -> Option<u64> {
-    let own = Some(observations.links.cut_off_from(observations.own_id))
-        .filter(|cut_off| !cut_off.is_empty())?;
-    let is_better = |id: &u64| {
-        let cut_off = observations.links.possibly_cut_off_from(*id);
-        let electors = report
-            .voters
-            .iter()
-            .filter(|voter| observations.reached.contains(*voter) && !cut_off.contains(*voter));
-        handicap(report, &cut_off) < handicap(report, &own)
-            && electors.count() * 2 > report.voters.len() + report.lost_voters.len()
-    };
-    let may_lead = |id: &u64| {
-        observations.reached.contains(id)
-            && !observations.unfit.contains(id)
-            && !observations.paused_aside.contains(id)
-    };
-    let better = possible_leaders(report, goal, observations)
-        .into_iter()
-        .filter(may_lead)
-        .filter(is_better)
-        .collect();
-    best_of(shard_id, &better, |id| {
-        handicap(report, &observations.links.possibly_cut_off_from(id))
-    })
+    let links = &observations.links;
+    let cut_off_here = links.cut_off_from(observations.own_id);
+    if cut_off_here.is_empty() {
+        return None;
+    }
+    let handicap_here = Handicap::of(report, &cut_off_here);
+    let worst_handicap = |id| Handicap::of(report, &links.possibly_cut_off_from(id));
+
+    let mut candidates = &possible_leaders(report, goal, observations) & &observations.reached;
+    candidates
+        .retain(|id| !observations.unfit.contains(id) && !observations.paused_aside.contains(id));
+    candidates.retain(|id| worst_handicap(*id) < handicap_here);
+    candidates.retain(|id| can_win_election(*id, report, observations));
+    best_of(shard_id, &candidates, worst_handicap)
 }
 
+/// Whether a majority of the voters runs, and is certain to have a link to the node.
+fn can_win_election(node_id: u64, report: &ShardReport, observations: &NodeObservations) -> bool {
+    let cut_off = observations.links.possibly_cut_off_from(node_id);
+    let electors = report
+        .voters
+        .intersection(&observations.reached)
+        .filter(|voter| !cut_off.contains(*voter));
+    electors.count() * 2 > report.voters.len() + report.lost_voters.len()
+}
+
+/// Returns the voter that should take over: the goal's leader if that one can, or any other if this
+/// node should not lead.
 fn better_leader(
     shard_id: u32,
     report: &ShardReport,
     goal: &Goal,
     observations: &NodeObservations,
 ) -> Option<u64> {
-    let own_id = observations.own_id;
-    let links = &observations.links;
     let ready = &possible_leaders(report, goal, observations) & &observations.settled;
     let fit = &ready - &observations.unfit;
-    let now = |id| handicap(report, &links.cut_off_from(id));
-    let recently = |id| handicap(report, &links.recently_cut_off_from(id));
-    let is_no_worse = |id: u64| {
-        now(id) <= now(own_id)
-            && recently(id) <= recently(own_id)
-            && !links.recently_cut_off_from(id).contains(&own_id)
-    };
-    match goal
-        .leader
-        .filter(|id| fit.contains(id) && is_no_worse(*id))
+    if let Some(preferred) = goal.leader
+        && fit.contains(&preferred)
+        && is_as_well_connected(preferred, report, observations)
     {
-        Some(preferred) => Some(preferred),
-        // The move cannot end while this node leads, so even an unfit voter will do.
-        None if !goal.voters.contains(&own_id) => {
-            best_of(shard_id, &fit, now).or(ready.first().copied())
-        }
-        None if observations.unfit.contains(&own_id) => best_of(shard_id, &fit, now),
-        None => None,
+        return Some(preferred);
     }
+
+    let handicap = |id| Handicap::of(report, &observations.links.cut_off_from(id));
+    if !goal.voters.contains(&observations.own_id) {
+        // The move cannot end while this node leads, so even an unfit voter will do.
+        return best_of(shard_id, &fit, handicap).or(ready.first().copied());
+    }
+    if observations.unfit.contains(&observations.own_id) {
+        return best_of(shard_id, &fit, handicap);
+    }
+    None
+}
+
+/// Whether a node's links are, and recently were, no worse than this node's, and the link between
+/// the two has not been broken.
+fn is_as_well_connected(
+    node_id: u64,
+    report: &ShardReport,
+    observations: &NodeObservations,
+) -> bool {
+    let own_id = observations.own_id;
+    let links = &observations.links;
+    let handicap_now = |id| Handicap::of(report, &links.cut_off_from(id));
+    let recent_handicap = |id| Handicap::of(report, &links.recently_cut_off_from(id));
+
+    let is_no_worse_now = handicap_now(node_id) <= handicap_now(own_id);
+    let was_no_worse = recent_handicap(node_id) <= recent_handicap(own_id);
+    let was_cut_off_from_here = links.recently_cut_off_from(node_id).contains(&own_id);
+    is_no_worse_now && was_no_worse && !was_cut_off_from_here
 }
 
 #[cfg(test)]

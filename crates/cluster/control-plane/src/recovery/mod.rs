@@ -20,7 +20,7 @@ use std::time::Duration;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::recovery_request::Kind;
 use cirrus_proto::internal::v1::{
-    ArchiveEnd, BackupTarget, Blank, LostNodes, Membership, ShardLayout, Survivor, VoterSet,
+    ArchiveEnd, BackupTarget, Blank, LogId, LostNodes, Membership, StoredLayout, Survivor, VoterSet,
 };
 use cirrus_proto::v1::{RecoverRequest, RecoverResponse, ShardRecovery};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
@@ -31,19 +31,49 @@ use tokio::time::Instant;
 
 use self::peers::RecoveryPeers;
 use self::reconciliation::{Heads, Reconciliation};
-use crate::placement::layout_editor::LayoutEditor;
+use crate::placement::layout_editor::{EditMode, LayoutEditor};
 use crate::wording::{listed, named_shards};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(50);
 const RETRY: RetryPolicy = RetryPolicy::fixed(PAUSE);
 
+/// The surviving replicas of each shard, each with the id of its node.
+type SurvivorsByShard = BTreeMap<u32, Vec<(u64, Survivor)>>;
+
 /// A shard without a majority.
 struct Broken {
     shard_id: u32,
-    /// The node with the most complete replica, that replica, and the members with which it goes
-    /// on.
-    best: Option<(u64, Survivor, Membership)>,
+    /// `None` if no replica has survived.
+    best: Option<BestReplica>,
+}
+
+/// The most complete surviving replica of a shard.
+struct BestReplica {
+    node_id: u64,
+    survivor: Survivor,
+    /// The members with which the shard goes on.
+    members: Membership,
+}
+
+impl Broken {
+    /// Describes the shard for the operator.
+    fn describe(&self, archive_end: &ArchiveEnd) -> ShardRecovery {
+        let mut recovery = ShardRecovery {
+            shard_id: self.shard_id,
+            ..ShardRecovery::default()
+        };
+        let mut last_index = 0;
+        if let Some(best) = &self.best {
+            recovery.node_id = best.node_id;
+            recovery.last_change_at_ms = best.survivor.clock_ms;
+            last_index = best.survivor.last_log_id.map_or(0, |last| last.index);
+        }
+
+        let archived = archive_end.shards.get(&self.shard_id);
+        recovery.archive_is_ahead = archived.is_some_and(|end| end.index > last_index);
+        recovery
+    }
 }
 
 /// What the nodes that answer have.
@@ -63,74 +93,152 @@ struct Findings {
 
 impl Findings {
     fn check_all_survived(&self) -> Result<(), Failure> {
-        let gone = self.broken.iter().filter(|shard| shard.best.is_none());
-        let gone: Vec<u32> = gone.map(|shard| shard.shard_id).collect();
-        if gone.is_empty() {
+        let without_survivor = self.broken.iter().filter(|shard| shard.best.is_none());
+        let shard_ids: Vec<u32> = without_survivor.map(|shard| shard.shard_id).collect();
+        if shard_ids.is_empty() {
             return Ok(());
         }
-        let shards = named_shards(&gone);
+        let shards = named_shards(&shard_ids);
         Err(refused(format!(
             "no replica of {shards} has survived: start one of the lost nodes, or restore a backup"
         )))
+    }
+
+    /// Notes the last entry and the voters of the most complete of the catalog's replicas.
+    fn note_catalog(&mut self, replicas: &[(u64, Survivor)]) {
+        let survivors = replicas.iter().map(|(_, survivor)| survivor);
+        let Some(best) = survivors.max_by_key(|survivor| log_position(survivor)) else {
+            return;
+        };
+        self.catalog_index = best.last_log_id.map_or(0, |last| last.index);
+
+        let Some(members) = &best.membership else {
+            return;
+        };
+        for voters in &members.configurations {
+            let replica_ids = voters.replica_ids.iter();
+            let nodes = replica_ids.filter_map(|id| members.nodes.get(id));
+            self.catalog_voters.extend(nodes.map(|node| node.node_id));
+        }
+    }
+
+    /// Whether an earlier recovery has begun, and is not complete.
+    fn shows_interruption(&self, layout: &StoredLayout) -> bool {
+        if layout.is_recovering() {
+            return true;
+        }
+
+        // Until the layout records the recovery, only the catalog's voters show that its first step
+        // was taken: they lack half of those in the layout, or more.
+        let Some(catalog) = layout.shards.get(&CATALOG_SHARD) else {
+            return false;
+        };
+        // The layout lists the destination of a move before it votes.
+        let arriving = catalog.moving.as_ref().map(|moving| moving.to_node_id);
+        let mut voters = catalog.voters.clone();
+        voters.retain(|id| Some(*id) != arriving);
+
+        let dropped = voters
+            .iter()
+            .filter(|id| self.silent.contains(id) && !self.catalog_voters.contains(id))
+            .count();
+        dropped > 0 && 2 * dropped >= voters.len()
     }
 }
 
 /// Returns how a shard can go on; `None` if a majority of its voters has survived. `survivors` has
 /// each replica with its node.
 fn assess(shard_id: u32, survivors: &[(u64, Survivor)]) -> Option<Broken> {
-    // Only a leader notices that it has no majority. Its followers still hear from it.
-    let position = |(_, survivor): &&(u64, Survivor)| {
-        (
-            survivor.last_log_id.map(|last| (last.term, last.index)),
-            survivor.was_leader,
-        )
-    };
-    let is_member = |(_, survivor): &&(u64, Survivor)| {
-        survivor
-            .membership
-            .as_ref()
-            .is_some_and(|members| members.nodes.contains_key(&survivor.replica_id))
-    };
-    let Some((node_id, best)) = survivors.iter().filter(is_member).max_by_key(position) else {
+    // Among equal logs, the last leader wins. Only a leader notices that it has no majority. Its
+    // followers still hear from it.
+    let most_complete = survivors
+        .iter()
+        .filter(|(_, survivor)| is_member(survivor))
+        .max_by_key(|(_, survivor)| (log_position(survivor), survivor.was_leader));
+    let Some((node_id, survivor)) = most_complete else {
         return Some(Broken {
             shard_id,
             best: None,
         });
     };
-    let mut members = best.membership.clone().unwrap_or_default();
-    members.nodes.retain(|id, node| {
-        survivors
-            .iter()
-            .any(|(node_id, survivor)| (survivor.replica_id, *node_id) == (*id, node.node_id))
-    });
-    let surviving = |voters: &VoterSet| {
-        voters
-            .replica_ids
-            .iter()
-            .filter(|id| members.nodes.contains_key(id))
-            .count()
-    };
-    if members
-        .configurations
-        .iter()
-        .all(|voters| 2 * surviving(voters) > voters.replica_ids.len())
-    {
+
+    let mut members = survivor.membership.clone().unwrap_or_default();
+    members
+        .nodes
+        .retain(|replica_id, node| has_survived(*replica_id, node.node_id, survivors));
+    if has_majority(&members) {
         return None;
     }
-    let votes = |id: &u64| {
-        *id == best.replica_id
-            || members
-                .configurations
-                .iter()
-                .any(|voters| voters.replica_ids.contains(id))
+
+    // The surviving voters stay voters. The best replica votes even if it was a learner.
+    let mut replica_ids: Vec<u64> = members.nodes.keys().copied().collect();
+    replica_ids.retain(|id| *id == survivor.replica_id || is_voter(&members, *id));
+    members.configurations = vec![VoterSet { replica_ids }];
+
+    let best = BestReplica {
+        node_id: *node_id,
+        survivor: survivor.clone(),
+        members,
     };
-    members.configurations = vec![VoterSet {
-        replica_ids: members.nodes.keys().copied().filter(votes).collect(),
-    }];
     Some(Broken {
         shard_id,
-        best: Some((*node_id, best.clone(), members)),
+        best: Some(best),
     })
+}
+
+/// Returns the term and the index of a replica's last entry, which tell how complete its log is.
+fn log_position(survivor: &Survivor) -> Option<(u64, u64)> {
+    let LogId { term, index } = survivor.last_log_id?;
+    Some((term, index))
+}
+
+/// Whether a replica's own log lists it as a member. That of an empty replica does not.
+fn is_member(survivor: &Survivor) -> bool {
+    let members = survivor.membership.as_ref();
+    members.is_some_and(|members| members.nodes.contains_key(&survivor.replica_id))
+}
+
+fn has_survived(replica_id: u64, node_id: u64, survivors: &[(u64, Survivor)]) -> bool {
+    survivors
+        .iter()
+        .any(|(holder_id, survivor)| *holder_id == node_id && survivor.replica_id == replica_id)
+}
+
+/// Whether the replicas that are left in `members.nodes` are a majority in each set of voters.
+fn has_majority(members: &Membership) -> bool {
+    members.configurations.iter().all(|voters| {
+        let replica_ids = &voters.replica_ids;
+        let left = replica_ids
+            .iter()
+            .filter(|id| members.nodes.contains_key(id));
+        2 * left.count() > replica_ids.len()
+    })
+}
+
+fn is_voter(members: &Membership, replica_id: u64) -> bool {
+    let mut voter_sets = members.configurations.iter();
+    voter_sets.any(|voters| voters.replica_ids.contains(&replica_id))
+}
+
+/// Returns the nodes that the survivors' memberships name, except for those in `known_ids`.
+fn unknown_members(
+    shards: &SurvivorsByShard,
+    known_ids: &BTreeSet<u64>,
+) -> BTreeMap<u64, Recipient> {
+    let survivors = shards.values().flatten();
+    let memberships = survivors.filter_map(|(_, survivor)| survivor.membership.as_ref());
+
+    let mut unknown = BTreeMap::new();
+    for node in memberships.flat_map(|members| members.nodes.values()) {
+        if !known_ids.contains(&node.node_id) {
+            let recipient = Recipient {
+                node_id: node.node_id,
+                address: node.address.as_str().into(),
+            };
+            unknown.insert(node.node_id, recipient);
+        }
+    }
+    unknown
 }
 
 fn refused(text: String) -> Failure {
@@ -192,45 +300,21 @@ impl Recovery {
         self.cluster.check_has_history()?;
         let found = self.find_broken().await;
         let response = self.describe_recovery(&found).await;
-        let lost_node_ids = found.silent.clone();
-        if !request.accept_data_loss || (found.broken.is_empty() && !response.was_interrupted) {
+        let has_work = !found.broken.is_empty() || response.was_interrupted;
+        if !request.accept_data_loss || !has_work {
             return Ok(response);
         }
-        let mut named = request.lost_node_ids;
-        // An interrupted recovery may have removed them already.
-        named.retain(|node_id| {
-            !self.cluster.layout().removed_node_ids.contains(node_id)
-                || lost_node_ids.contains(node_id)
-        });
-        named.sort_unstable();
-        if named != lost_node_ids {
-            let silent = if lost_node_ids.is_empty() {
-                "none".to_owned()
-            } else {
-                listed(&lost_node_ids)
-            };
-            return Err(refused(format!(
-                "the lost nodes must be exactly those that do not answer: {silent}"
-            )));
-        }
-        let links = self.replication.connectivity();
-        let runs = |id: u64| self.replication.can_call(id) || !links.cut_off_from(id).is_empty();
-        if let Some(node_id) = named.iter().find(|id| runs(**id)) {
-            return Err(refused(format!("node {node_id} is running")));
-        }
+        self.check_lost_nodes(request.lost_node_ids, &found.silent)?;
         found.check_all_survived()?;
-        let recoveries = self.cluster.layout().recoveries();
+
+        // The catalog goes first, so that the lost nodes are removed before any data shard goes on.
+        let recoveries_before = self.cluster.layout().recoveries();
         self.force(&found, |shard_id| shard_id == CATALOG_SHARD, deadline)
             .await?;
-        let RecoverResponse {
-            catalog_is_behind,
-            rights_are_behind,
-            ..
-        } = response;
         let lost = LostNodes {
-            node_ids: lost_node_ids,
-            catalog_is_behind,
-            rights_are_behind,
+            node_ids: found.silent.clone(),
+            catalog_is_behind: response.catalog_is_behind,
+            rights_are_behind: response.rights_are_behind,
         };
         let give_up_nodes = || {
             self.survivors
@@ -241,10 +325,45 @@ impl Recovery {
             .run(give_up_nodes, |failure| !failure.is_permanent())
             .await?;
         self.survivors
-            .await_nodes(deadline, |answer| answer.recoveries > recoveries)
+            .await_nodes(deadline, |answer| answer.recoveries > recoveries_before)
             .await;
-        // Any step may have to wait for an election or for the catalog, and a shard that gets a
-        // leader may still apply a split.
+
+        self.finish_with_retries(deadline).await?;
+        self.cluster.check_not_restoring(None)?;
+        Ok(response)
+    }
+
+    /// Checks that the operator has named exactly the silent nodes, and that none of them runs.
+    fn check_lost_nodes(&self, mut named: Vec<u64>, silent: &[u64]) -> Result<(), Failure> {
+        // An interrupted recovery may have removed some of the named nodes already.
+        let layout = self.cluster.layout();
+        named.retain(|id| !layout.removed_node_ids.contains(id) || silent.contains(id));
+        named.sort_unstable();
+        if named != silent {
+            let expected = if silent.is_empty() {
+                "none".to_owned()
+            } else {
+                listed(silent)
+            };
+            return Err(refused(format!(
+                "the lost nodes must be exactly those that do not answer: {expected}"
+            )));
+        }
+
+        let links = self.replication.connectivity();
+        for node_id in named {
+            // Only a node that runs can have a broken link.
+            let has_broken_link = !links.cut_off_from(node_id).is_empty();
+            if self.replication.can_call(node_id) || has_broken_link {
+                return Err(refused(format!("node {node_id} is running")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Repeats the last steps until they work. Any of them may have to wait for an election or for
+    /// the catalog, and a shard that gets a leader may still apply a split.
+    async fn finish_with_retries(&self, deadline: Instant) -> Result<(), Failure> {
         let mut retries = RETRY.with_margin(ANSWER_TIMEOUT).start_until(deadline);
         while let Err(failure) = self.finish_recovery(deadline).await {
             if !retries.can_retry() {
@@ -256,8 +375,7 @@ impl Recovery {
             }
             retries.pause().await;
         }
-        self.cluster.check_not_restoring(None)?;
-        Ok(response)
+        Ok(())
     }
 
     /// Makes the data shards go on, and agree with the catalog. Each step may be repeated.
@@ -273,88 +391,32 @@ impl Recovery {
         steps.check_slots().await?;
         steps.repeat_erasures().await?;
         steps.replace_fences(deadline).await?;
+
         self.editor
-            .change_layout(false, deadline, |draft| {
-                let was_recovering = draft.layout.branch_mut().running_recovery.take().is_some();
-                draft
-                    .events
-                    .extend(was_recovering.then(|| "the recovery is complete".to_owned()));
+            .change_layout(EditMode::Store, deadline, |draft| {
+                let recovery = draft.layout.branch_mut().running_recovery.take();
+                if recovery.is_some() {
+                    draft.events.push("the recovery is complete".to_owned());
+                }
                 Ok(())
             })
             .await
     }
 
-    /// Asks the catalog's nodes, and then those that only the shards' memberships know.
+    /// Asks all nodes for their replicas, and finds the shards that have no majority.
     async fn find_broken(&self) -> Findings {
         let mut found = Findings::default();
-        let mut shards = BTreeMap::<u32, Vec<(u64, Survivor)>>::new();
-        let mut asked: BTreeSet<u64> = self
-            .cluster
-            .layout()
-            .removed_node_ids
-            .iter()
-            .copied()
-            .collect();
-        let mut next = self.survivors.recipients();
-        while !next.is_empty() {
-            asked.extend(next.keys());
-            let question = Kind::DescribeNode(Blank {});
-            let deadline = Instant::now() + ANSWER_TIMEOUT;
-            for (node_id, answer) in self
-                .survivors
-                .ask_each(next.clone(), question, deadline)
-                .await
-            {
-                let Ok(answer) = answer else {
-                    found.silent.push(node_id);
-                    continue;
-                };
-                found.answering.extend(next.remove_entry(&node_id));
-                for survivor in answer.survivors {
-                    found.heads.add(&survivor);
-                    shards
-                        .entry(survivor.shard_id)
-                        .or_default()
-                        .push((node_id, survivor));
-                }
-            }
-            let memberships = shards
-                .values()
-                .flatten()
-                .filter_map(|(_, survivor)| survivor.membership.as_ref());
-            let unknown = memberships.flat_map(|members| members.nodes.values());
-            let unknown = unknown.filter(|node| !asked.contains(&node.node_id));
-            next = unknown
-                .map(|node| {
-                    (
-                        node.node_id,
-                        Recipient {
-                            node_id: node.node_id,
-                            address: node.address.as_str().into(),
-                        },
-                    )
-                })
-                .collect();
-        }
-        for shard_id in 0..=self.router.shard_count().max(found.heads.shard_count()) {
+        let mut shards = self.collect_survivors(&mut found).await;
+        found.silent.sort_unstable();
+
+        // A shard that no node has reported is broken, too. The data shards may know of splits that
+        // the catalog has lost.
+        let shard_count = self.router.shard_count().max(found.heads.shard_count());
+        for shard_id in CATALOG_SHARD..=shard_count {
             shards.entry(shard_id).or_default();
         }
-        let catalogs = shards[&CATALOG_SHARD].iter().map(|(_, survivor)| survivor);
-        if let Some(best) =
-            catalogs.max_by_key(|survivor| survivor.last_log_id.map(|last| (last.term, last.index)))
-        {
-            found.catalog_index = best.last_log_id.map_or(0, |last| last.index);
-            let members = best.membership.clone().unwrap_or_default();
-            let voters = members
-                .configurations
-                .iter()
-                .flat_map(|voters| &voters.replica_ids);
-            found.catalog_voters = voters
-                .filter_map(|id| members.nodes.get(id))
-                .map(|node| node.node_id)
-                .collect();
-        }
-        found.silent.sort_unstable();
+
+        found.note_catalog(&shards[&CATALOG_SHARD]);
         found.broken = shards
             .iter()
             .filter_map(|(shard_id, survivors)| assess(*shard_id, survivors))
@@ -362,73 +424,82 @@ impl Recovery {
         found
     }
 
-    async fn describe_recovery(&self, found: &Findings) -> RecoverResponse {
-        let target = self.cluster.backups().archive().cloned();
-        let reading = async {
-            let Some(target) = &target else {
-                return Ok(None);
-            };
-            self.archive.end(target).await
-        };
-        let (end, archive_problem) = match tokio::time::timeout(ANSWER_TIMEOUT, reading).await {
-            Ok(Ok(end)) => (end.unwrap_or_default(), String::new()),
-            Ok(Err(failure)) => (ArchiveEnd::default(), failure.message),
-            Err(_) => (
-                ArchiveEnd::default(),
-                format!("no answer in {} s", ANSWER_TIMEOUT.as_secs()),
-            ),
-        };
-        let describe = |Broken { shard_id, best }: &Broken| {
-            let (node_id, survivor, _) = best.clone().unwrap_or_default();
-            let archive_is_ahead = end
-                .shards
-                .get(shard_id)
-                .is_some_and(|end| end.index > survivor.last_log_id.map_or(0, |last| last.index));
-            ShardRecovery {
-                shard_id: *shard_id,
-                node_id,
-                last_change_at_ms: survivor.clock_ms,
-                archive_is_ahead,
+    /// Asks the catalog's nodes, and then those that only the shards' memberships know. Notes in
+    /// `found` which of them answer, and what their replicas know.
+    async fn collect_survivors(&self, found: &mut Findings) -> SurvivorsByShard {
+        let mut shards = SurvivorsByShard::new();
+        // Old memberships may still name removed nodes, which are not asked.
+        let mut known_ids = BTreeSet::from_iter(self.cluster.layout().removed_node_ids.clone());
+        let mut to_ask = self.survivors.recipients();
+        while !to_ask.is_empty() {
+            known_ids.extend(to_ask.keys());
+            let question = Kind::DescribeNode(Blank {});
+            let deadline = Instant::now() + ANSWER_TIMEOUT;
+            let asking = self.survivors.ask_each(to_ask.clone(), question, deadline);
+
+            for (node_id, answer) in asking.await {
+                let Ok(answer) = answer else {
+                    found.silent.push(node_id);
+                    continue;
+                };
+                if let Some(recipient) = to_ask.remove(&node_id) {
+                    found.answering.insert(node_id, recipient);
+                }
+                for survivor in answer.survivors {
+                    found.heads.add(&survivor);
+                    let survivors = shards.entry(survivor.shard_id).or_default();
+                    survivors.push((node_id, survivor));
+                }
             }
-        };
-        let archive_url = target.map(|target| target.url).unwrap_or_default();
-        // Until the layout records the recovery, only the catalog's voters show that its first step
-        // was taken.
-        let layout = self.cluster.layout();
-        let ShardLayout {
-            mut voters, moving, ..
-        } = layout
-            .shards
-            .get(&CATALOG_SHARD)
-            .cloned()
-            .unwrap_or_default();
-        voters.retain(|id| {
-            moving
-                .as_ref()
-                .is_none_or(|moving| moving.to_node_id != *id)
-        });
-        let is_dropped =
-            |id: &&u64| found.silent.contains(id) && !found.catalog_voters.contains(id);
-        let dropped = voters.iter().filter(is_dropped).count();
-        let was_interrupted =
-            layout.is_recovering() || (dropped > 0 && 2 * dropped >= voters.len());
-        let earlier = layout
-            .branch
-            .as_ref()
-            .and_then(|branch| branch.running_recovery.clone())
-            .unwrap_or_default();
-        let is_lost = |index: u64| {
-            (was_interrupted || !found.broken.is_empty()) && found.catalog_index < index
-        };
-        RecoverResponse {
+            to_ask = unknown_members(&shards, &known_ids);
+        }
+        shards
+    }
+
+    /// Tells the operator what a recovery would do, and what may be lost.
+    async fn describe_recovery(&self, found: &Findings) -> RecoverResponse {
+        let mut response = RecoverResponse {
             lost_node_ids: found.silent.clone(),
-            shards: found.broken.iter().map(describe).collect(),
-            archive_url,
-            archive_problem,
-            was_interrupted,
-            catalog_is_behind: earlier.catalog_is_behind || is_lost(found.heads.catalog_index),
-            rights_are_behind: earlier.rights_are_behind || is_lost(found.heads.security_index),
-            torn: None,
+            ..RecoverResponse::default()
+        };
+
+        let mut archive_end = ArchiveEnd::default();
+        let archive = self.cluster.backups().archive().cloned();
+        if let Some(target) = archive {
+            match self.read_archive_end(&target).await {
+                Ok(end) => archive_end = end,
+                Err(problem) => response.archive_problem = problem,
+            }
+            response.archive_url = target.url;
+        }
+        for shard in &found.broken {
+            response.shards.push(shard.describe(&archive_end));
+        }
+
+        // The catalog has lost entries if the data shards know of later ones than its last.
+        let layout = self.cluster.layout();
+        response.was_interrupted = found.shows_interruption(&layout);
+        if response.was_interrupted || !found.broken.is_empty() {
+            response.catalog_is_behind = found.catalog_index < found.heads.catalog_index;
+            response.rights_are_behind = found.catalog_index < found.heads.security_index;
+        }
+
+        // What an interrupted recovery has found still holds, although the catalog has grown since.
+        if let Some(branch) = &layout.branch
+            && let Some(earlier) = &branch.running_recovery
+        {
+            response.catalog_is_behind |= earlier.catalog_is_behind;
+            response.rights_are_behind |= earlier.rights_are_behind;
+        }
+        response
+    }
+
+    /// Returns how far the archive reaches, or the reason why that is unknown.
+    async fn read_archive_end(&self, target: &BackupTarget) -> Result<ArchiveEnd, String> {
+        match tokio::time::timeout(ANSWER_TIMEOUT, self.archive.end(target)).await {
+            Ok(Ok(end)) => Ok(end.unwrap_or_default()),
+            Ok(Err(failure)) => Err(failure.message),
+            Err(_) => Err(format!("no answer in {} s", ANSWER_TIMEOUT.as_secs())),
         }
     }
 
@@ -443,18 +514,13 @@ impl Recovery {
             if !is_wanted(*shard_id) {
                 continue;
             }
-            let best = best
-                .as_ref()
-                .and_then(|(node_id, _, members)| Some((found.answering.get(node_id)?, members)));
-            let (node, members) = best
-                .ok_or_else(|| refused(format!("no replica of shard {shard_id} has survived")))?;
+            let no_survivor = || refused(format!("no replica of shard {shard_id} has survived"));
+            let best = best.as_ref().ok_or_else(no_survivor)?;
+            let node = found.answering.get(&best.node_id).ok_or_else(no_survivor)?;
+
+            let request = Kind::ForceMembers(best.members.clone());
             self.survivors
-                .ask_survivor(
-                    node,
-                    *shard_id,
-                    Kind::ForceMembers(members.clone()),
-                    deadline,
-                )
+                .ask_survivor(node, *shard_id, request, deadline)
                 .await?;
         }
         Ok(())
@@ -465,7 +531,7 @@ impl Recovery {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use cirrus_proto::internal::v1::{LogId, MemberNode};
+    use cirrus_proto::internal::v1::MemberNode;
 
     use super::*;
 
@@ -505,9 +571,10 @@ mod tests {
     }
 
     fn new_voters(survivors: &[(u64, Survivor)]) -> Option<(u64, Vec<u64>)> {
-        let (node_id, _, mut members) = assess(1, survivors)?.best.unwrap();
+        let best = assess(1, survivors)?.best.unwrap();
+        let mut members = best.members;
         members.configurations[0].replica_ids.sort_unstable();
-        Some((node_id, members.configurations.remove(0).replica_ids))
+        Some((best.node_id, members.configurations.remove(0).replica_ids))
     }
 
     #[test]

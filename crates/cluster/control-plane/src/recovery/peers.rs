@@ -55,22 +55,12 @@ impl RecoveryPeers {
         deadline: Instant,
     ) -> Result<RecoveryAnswer, Failure> {
         self.cluster.check_has_history()?;
-        let mut answer = RecoveryAnswer::default();
-        match request
-            .kind
-            .ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?
-        {
-            Kind::DescribeNode(_) => {
-                let layout = self.cluster.layout();
-                answer.recoveries = layout.recoveries();
-                answer.restore_token = layout.restore_token();
-                answer.survivors = self
-                    .replication
-                    .shards()
-                    .values()
-                    .map(|shard| shard.survivor())
-                    .collect();
-            }
+        let Some(kind) = request.kind else {
+            return Err(Failure::invalid_field("kind", "one must be set"));
+        };
+
+        match kind {
+            Kind::DescribeNode(_) => return Ok(self.describe_node()),
             Kind::ForceMembers(members) => self.force_members(shard_id, members).await?,
             Kind::AdoptSplit(split) => {
                 self.editor
@@ -79,7 +69,18 @@ impl RecoveryPeers {
             }
             Kind::GiveUp(lost) => self.give_up(&lost, deadline).await?,
         }
-        Ok(answer)
+        Ok(RecoveryAnswer::default())
+    }
+
+    /// Returns this node's replicas, and what its layout says about recoveries and restores.
+    fn describe_node(&self) -> RecoveryAnswer {
+        let layout = self.cluster.layout();
+        let shards = self.replication.shards();
+        RecoveryAnswer {
+            recoveries: layout.recoveries(),
+            restore_token: layout.restore_token(),
+            survivors: shards.values().map(|shard| shard.survivor()).collect(),
+        }
     }
 
     /// Asks a node, which may be this one.
@@ -94,16 +95,13 @@ impl RecoveryPeers {
         if node.node_id == self.cluster.node_id() {
             return Box::pin(self.answer_recovery(shard_id, request, deadline)).await;
         }
-        match self
+
+        let remote_request = execute_request::Kind::Recovery(request);
+        let response = self
             .peers
-            .ask(
-                node,
-                shard_id,
-                execute_request::Kind::Recovery(request),
-                deadline,
-            )
-            .await?
-        {
+            .ask(node, shard_id, remote_request, deadline)
+            .await?;
+        match response {
             Some(execute_response::Kind::Recovery(answer)) => Ok(answer),
             _ => Err(Failure::internal(format!(
                 "{node} answered with something else"
@@ -132,6 +130,7 @@ impl RecoveryPeers {
             .collect()
     }
 
+    /// Asks several nodes at once. Returns each node's id with its answer.
     pub(super) async fn ask_each(
         &self,
         nodes: BTreeMap<u64, Recipient>,
@@ -141,11 +140,8 @@ impl RecoveryPeers {
         let ask = |(node_id, node): (u64, Recipient)| {
             let kind = kind.clone();
             async move {
-                (
-                    node_id,
-                    self.ask_survivor(&node, CATALOG_SHARD, kind, deadline)
-                        .await,
-                )
+                let asking = self.ask_survivor(&node, CATALOG_SHARD, kind, deadline);
+                (node_id, asking.await)
             }
         };
         futures::future::join_all(nodes.into_iter().map(ask).collect::<Vec<_>>()).await
@@ -159,22 +155,24 @@ impl RecoveryPeers {
         knows: impl Fn(&RecoveryAnswer) -> bool,
     ) {
         while Instant::now() < deadline {
-            let answers = self
-                .ask_each(
-                    self.recipients(),
-                    Kind::DescribeNode(Blank {}),
-                    deadline.min(Instant::now() + ANSWER_TIMEOUT),
-                )
-                .await;
-            if answers.iter().flat_map(|(_, answer)| answer).all(&knows) {
+            let nodes = self.recipients();
+            let question = Kind::DescribeNode(Blank {});
+            let round_deadline = deadline.min(Instant::now() + ANSWER_TIMEOUT);
+            let outcomes = self.ask_each(nodes, question, round_deadline).await;
+
+            let is_known = outcomes
+                .iter()
+                .filter_map(|(_, outcome)| outcome.as_ref().ok())
+                .all(&knows);
+            if is_known {
                 return;
             }
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    /// Runs in a task of its own, since a group that has been stopped must be started again even if
-    /// the caller leaves.
+    /// Makes a replica go on with these members. Runs in a task of its own, since a group that has
+    /// been stopped must be started again even if the caller leaves.
     async fn force_members(&self, shard_id: u32, members: Membership) -> Result<(), Failure> {
         let replication = self.replication.clone();
         tokio::spawn(async move { replication.force_members(shard_id, members).await })

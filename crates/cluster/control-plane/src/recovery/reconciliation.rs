@@ -34,13 +34,12 @@ impl Heads {
     pub(super) fn add(&mut self, survivor: &Survivor) {
         self.catalog_index = self.catalog_index.max(survivor.catalog_index);
         self.security_index = self.security_index.max(survivor.security_index);
-        if let Some(own) = survivor.own_slots {
-            let known = self.slots.entry(survivor.shard_id).or_insert(own);
-            *known = if own.shard_count > known.shard_count {
-                own
-            } else {
-                *known
-            };
+
+        if let Some(slots) = survivor.own_slots {
+            let latest = self.slots.entry(survivor.shard_id).or_insert(slots);
+            if slots.shard_count > latest.shard_count {
+                *latest = slots;
+            }
         }
     }
 
@@ -49,29 +48,38 @@ impl Heads {
     pub(super) fn shard_count(&self) -> u32 {
         self.slots
             .values()
-            .map(|own| own.shard_count)
+            .map(|slots| slots.shard_count)
             .max()
             .unwrap_or(0)
     }
 
-    /// Returns the splits that a map lacks, in their order. A new shard keeps its first slot for
-    /// ever, which tells where it came from.
+    /// Returns the splits that a map lacks, in their order.
     pub(super) fn splits_after(&self, mut map: ShardMap) -> Result<Vec<Split>, Failure> {
         let first_unknown = map.shard_count() + 1;
-        let split = |shard_id: u32| {
-            let first = self.slots.get(&shard_id).map(|own| own.first);
-            let split = first.and_then(|first| map.split(map.find(first).0).ok());
-            split
-                .filter(|split| split.slots.map(|slots| slots.first) == first)
-                .ok_or_else(|| {
-                    let text = format!(
-                        "shard {shard_id} was split off, and its data has not survived: start one \
-                         of the lost nodes, or restore a backup"
-                    );
-                    Failure::new(Reason::ChangeRefused, text)
-                })
-        };
-        (first_unknown..=self.shard_count()).map(split).collect()
+        let mut splits = Vec::new();
+        for shard_id in first_unknown..=self.shard_count() {
+            let Some(split) = self.replay_split(shard_id, &mut map) else {
+                let text = format!(
+                    "shard {shard_id} was split off, and its data has not survived: start one of \
+                     the lost nodes, or restore a backup"
+                );
+                return Err(Failure::new(Reason::ChangeRefused, text));
+            };
+            splits.push(split);
+        }
+        Ok(splits)
+    }
+
+    /// Applies the split that has created a shard to the map. Returns `None` if the shard's slots
+    /// are unknown, or no split of the map leads to them.
+    fn replay_split(&self, new_shard_id: u32, map: &mut ShardMap) -> Option<Split> {
+        // A new shard keeps its first slot for ever, which tells where it came from.
+        let first_slot = self.slots.get(&new_shard_id)?.first;
+        let (parent_id, _) = map.find(first_slot);
+        let split = map.split(parent_id).ok()?;
+
+        let is_same_shard = split.slots?.first == first_slot;
+        is_same_shard.then_some(split)
     }
 }
 
@@ -117,20 +125,22 @@ impl Reconciliation {
     /// The planner completes it.
     pub(super) async fn adopt_splits(&self, heads: &Heads) -> Result<(), Failure> {
         let layout = self.cluster.layout();
-        let begun = usize::from(layout.running_split().is_some());
-        let map = layout.shard_map(self.cluster.require_info()?.first_shard_count, begun)?;
+        let first_shard_count = self.cluster.require_info()?.first_shard_count;
+        let running_splits = usize::from(layout.running_split().is_some());
+        let map = layout.shard_map(first_shard_count, running_splits)?;
+
         if let Some(split) = heads.splits_after(map)?.into_iter().next() {
             self.survivors
                 .ask_catalog_leader(recovery_request::Kind::AdoptSplit(split))
                 .await?;
         }
-        match heads.shard_count() {
-            count if count <= self.router.shard_count() => Ok(()),
-            count => Err(Failure::new(
-                Reason::NotReady,
-                format!("the catalog does not have shard {count} yet"),
-            )),
+
+        let shard_count = heads.shard_count();
+        if shard_count > self.router.shard_count() {
+            let text = format!("the catalog does not have shard {shard_count} yet");
+            return Err(Failure::new(Reason::NotReady, text));
         }
+        Ok(())
     }
 
     /// Checks that the shards' leaders, which have applied all that they will, have exactly the

@@ -11,8 +11,12 @@ use cirrus_routing::{ClusterView, REQUEST_TIMEOUT};
 use tokio::time::Instant;
 
 use super::peers::RecoveryPeers;
-use crate::placement::layout_editor::LayoutEditor;
+use crate::placement::layout_editor::{EditMode, LayoutEditor};
+use crate::planning::Draft;
 use crate::status::survey::Surveyor;
+
+/// The token in the layout while no restore holds the lock.
+const NO_TOKEN: u64 = 0;
 
 /// The lock that a restore holds on the whole cluster.
 pub struct RestoreLock {
@@ -64,28 +68,8 @@ impl RestoreLock {
     ) -> Result<(), Failure> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         self.editor
-            .change_layout(false, deadline, move |draft| {
-                let refused = |text: &str| Err(Failure::new(Reason::ChangeRefused, text));
-                if ![from, to].contains(&draft.layout.restore_token()) {
-                    return refused("another restore has begun");
-                }
-                if from == 0 && !draft.layout.planned_splits.is_empty() {
-                    return refused(
-                        "shards are being split: wait until `cirrus cluster plan` shows no splits",
-                    );
-                }
-                draft.events.extend(match &origin {
-                    Some(Origin { url, at_ms, .. }) => Some(format!(
-                        "restored from {url}, up to {}",
-                        time_with_ms(*at_ms)
-                    )),
-                    None if from == 0 => Some("a restore has begun".to_owned()),
-                    None => (to == 0).then(|| "the restore was undone".to_owned()),
-                });
-                let branch = draft.layout.branch_mut();
-                branch.restore_token = to;
-                branch.origin = origin.clone().or(branch.origin.take());
-                Ok(())
+            .change_layout(EditMode::Store, deadline, move |draft| {
+                replace_token(draft, from, to, origin.as_ref())
             })
             .await?;
         self.survivors
@@ -93,4 +77,39 @@ impl RestoreLock {
             .await;
         Ok(())
     }
+}
+
+/// Makes the change of [`RestoreLock::change_token`] in a draft.
+fn replace_token(
+    draft: &mut Draft,
+    from: u64,
+    to: u64,
+    origin: Option<&Origin>,
+) -> Result<(), Failure> {
+    let refused = |text: &str| Err(Failure::new(Reason::ChangeRefused, text));
+    // The new token is there already if this change is a repetition.
+    let current = draft.layout.restore_token();
+    if current != from && current != to {
+        return refused("another restore has begun");
+    }
+    if from == NO_TOKEN && !draft.layout.planned_splits.is_empty() {
+        return refused("shards are being split: wait until `cirrus cluster plan` shows no splits");
+    }
+
+    if let Some(origin) = origin {
+        let time = time_with_ms(origin.at_ms);
+        let event = format!("restored from {}, up to {time}", origin.url);
+        draft.events.push(event);
+    } else if from == NO_TOKEN {
+        draft.events.push("a restore has begun".to_owned());
+    } else if to == NO_TOKEN {
+        draft.events.push("the restore was undone".to_owned());
+    }
+
+    let branch = draft.layout.branch_mut();
+    branch.restore_token = to;
+    if let Some(origin) = origin {
+        branch.origin = Some(origin.clone());
+    }
+    Ok(())
 }

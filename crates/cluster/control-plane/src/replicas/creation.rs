@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_platform::tasks::Tasks;
+use cirrus_proto::Failure;
 use cirrus_proto::v1::NodeDetails;
 use cirrus_replication::{Replication, WantedReplica};
 use cirrus_routing::Router;
@@ -19,12 +20,25 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How long a failure is reported. Only another attempt can show that its cause is gone.
 const REPORTED_FOR: Duration = Duration::from_secs(30);
 
+/// A failed attempt to create a replica. Later attempts compare as greater.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct FailedAttempt {
+    at: Instant,
+    problem: String,
+}
+
+impl FailedAttempt {
+    fn is_recent(&self) -> bool {
+        self.at.elapsed() < REPORTED_FOR
+    }
+}
+
 /// Creates the replicas that leaders ask for.
 pub struct ReplicaCreator {
     router: Arc<Router>,
     replication: Arc<Replication>,
     /// The last failure of each shard whose replica could not be created.
-    failures: Mutex<BTreeMap<u32, (Instant, String)>>,
+    failures: Mutex<BTreeMap<u32, FailedAttempt>>,
 }
 
 impl ReplicaCreator {
@@ -55,17 +69,24 @@ impl ReplicaCreator {
                 self.failures.lock().remove(&shard_id);
                 continue;
             };
-            let before = self
-                .failures
-                .lock()
-                .insert(shard_id, (Instant::now(), failure.message.clone()));
-            if before.is_none_or(|(at, problem)| {
-                problem != failure.message || at.elapsed() >= REPORTED_FOR
-            }) {
-                tracing::error!(shard = shard_id, %failure, "cannot create a replica");
-            }
+            self.report_failure(shard_id, &failure);
             // Pause, since the leader repeats its request many times a second.
             tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Remembers a failure, and logs it unless it only repeats a recent one.
+    fn report_failure(&self, shard_id: u32, failure: &Failure) {
+        let attempt = FailedAttempt {
+            at: Instant::now(),
+            problem: failure.message.clone(),
+        };
+        let previous = self.failures.lock().insert(shard_id, attempt);
+
+        let is_repeated = previous
+            .is_some_and(|previous| previous.problem == failure.message && previous.is_recent());
+        if !is_repeated {
+            tracing::error!(shard = shard_id, %failure, "cannot create a replica");
         }
     }
 }
@@ -73,10 +94,9 @@ impl ReplicaCreator {
 impl HealthSource for ReplicaCreator {
     fn describe(&self, details: &mut NodeDetails) {
         let latest = self.failures.lock().values().max().cloned();
-        details.new_replica_problem = latest
-            .filter(|(at, _)| at.elapsed() < REPORTED_FOR)
-            .unzip()
-            .1
-            .unwrap_or_default();
+        details.new_replica_problem = match latest {
+            Some(attempt) if attempt.is_recent() => attempt.problem,
+            _ => String::new(),
+        };
     }
 }

@@ -46,16 +46,22 @@ impl Task for ExpirySweep {
     async fn run(&mut self) -> Result<Next, Failure> {
         let checks_all = self.round.is_multiple_of(SLEEPING_ROUNDS);
         self.round += 1;
+
         let mut shards = self.replication.shards();
         let limits = self.cluster.limits();
-        shards.retain(|_, shard| checks_all || !shard.is_asleep());
+        if !checks_all {
+            shards.retain(|_, shard| !shard.is_asleep());
+        }
+
         // Check all shards on one thread, since changing threads costs more than checking an idle
-        // shard. `sweep` reports any failure.
-        let due = threads::spawn_blocking(move || {
+        // shard. A shard whose check fails is swept, too, since `sweep` reports any failure.
+        let checking = threads::spawn_blocking(move || {
             shards.retain(|_, shard| shard.leads() && is_due(shard, &limits).unwrap_or(true));
             shards
         });
-        for (shard_id, shard) in due.await.map_err(Failure::internal)? {
+        let due_shards = checking.await.map_err(Failure::internal)?;
+
+        for (shard_id, shard) in due_shards {
             if let Err(failure) = sweep(&shard).await {
                 log_failure(shard_id, "removing expired data", &failure);
             }
@@ -64,6 +70,7 @@ impl Task for ExpirySweep {
     }
 }
 
+/// Proposes sweeps until all of a shard's expired data is removed.
 async fn sweep(shard: &Shard) -> Result<(), Failure> {
     loop {
         let outcome = shard

@@ -43,34 +43,34 @@ impl LeftoverSweep {
         }
     }
 
+    /// Deletes the pages that nothing uses, step by step.
     async fn sweep_pages(&self, shard: &Arc<Shard>) -> Result<(), Failure> {
         // A restore of the cluster loads sets that look abandoned, before the entries that publish
         // them.
         while self.cluster.check_not_restoring(None).is_ok() {
-            // Trying the sweep on the applied state first keeps it out of an idle shard's log.
             let began = Instant::now();
-            let tried = shard.clone();
-            let limits = self.cluster.limits();
-            let trying = threads::spawn_blocking(move || {
-                let view = tried.view();
-                cirrus_evaluator::sweep_pages(&mut Transaction::new(
-                    &view,
-                    tried.clock().head_now(&view)?,
-                    &limits,
-                ))
-            });
-            if trying.await.map_err(Failure::internal)??.removed == 0 {
+            if !self.has_unused_pages(shard.clone()).await? {
                 return Ok(());
             }
-            shard
-                .execute(
-                    Command::own(Kind::SweepPages(Done {})),
-                    began + COMMAND_TIMEOUT,
-                )
-                .await?;
+
+            let command = Command::own(Kind::SweepPages(Done {}));
+            shard.execute(command, began + COMMAND_TIMEOUT).await?;
             throttle(began, PAUSE_MAX).await;
         }
         Ok(())
+    }
+
+    /// Tries a sweep on the applied state, and discards its effects. This keeps sweeps out of an
+    /// idle shard's log.
+    async fn has_unused_pages(&self, shard: Arc<Shard>) -> Result<bool, Failure> {
+        let limits = self.cluster.limits();
+        let trying = threads::spawn_blocking(move || {
+            let view = shard.view();
+            let head = shard.clock().head_now(&view)?;
+            cirrus_evaluator::sweep_pages(&mut Transaction::new(&view, head, &limits))
+        });
+        let outcome = trying.await.map_err(Failure::internal)??;
+        Ok(outcome.removed != 0)
     }
 }
 
@@ -84,12 +84,16 @@ impl Task for LeftoverSweep {
             let Some(shard) = self.replication.shard(shard_id) else {
                 continue;
             };
-            if let Err(failure) = sweep(&shard).await {
+            if let Err(failure) = sweep_split_leftovers(&shard).await {
                 log_failure(shard_id, "deleting the leftovers of a split", &failure);
             }
-            let is_due =
-                (self.round + u64::from(shard_id)).is_multiple_of(PAGE_ROUNDS) && shard.leads();
-            if is_due && let Err(failure) = self.sweep_pages(&shard).await {
+
+            // Adding the id spreads the shards over the rounds.
+            let has_turn = (self.round + u64::from(shard_id)).is_multiple_of(PAGE_ROUNDS);
+            if !has_turn || !shard.leads() {
+                continue;
+            }
+            if let Err(failure) = self.sweep_pages(&shard).await {
                 log_failure(shard_id, "deleting replaced pages", &failure);
             }
         }
@@ -97,24 +101,21 @@ impl Task for LeftoverSweep {
     }
 }
 
-async fn sweep(shard: &Shard) -> Result<(), Failure> {
-    let is_due = || {
-        shard
-            .own_slots()
-            .map(|own| own.is_some_and(|own| own.has_leftovers) && shard.leads())
-    };
-    if is_due()? {
+/// Deletes the data that a split has given to another shard, step by step.
+async fn sweep_split_leftovers(shard: &Shard) -> Result<(), Failure> {
+    if leads_with_leftovers(shard)? {
         tracing::info!(shard = shard.id(), "split: deletes the leftovers");
     }
-    while is_due()? {
+    while leads_with_leftovers(shard)? {
         let began = Instant::now();
-        shard
-            .execute(
-                Command::own(Kind::SweepLeftovers(Done {})),
-                began + COMMAND_TIMEOUT,
-            )
-            .await?;
+        let command = Command::own(Kind::SweepLeftovers(Done {}));
+        shard.execute(command, began + COMMAND_TIMEOUT).await?;
         throttle(began, PAUSE_MAX).await;
     }
     Ok(())
+}
+
+fn leads_with_leftovers(shard: &Shard) -> Result<bool, Failure> {
+    let has_leftovers = shard.own_slots()?.is_some_and(|slots| slots.has_leftovers);
+    Ok(has_leftovers && shard.leads())
 }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use cirrus_platform::tasks::{Cadence, Next, Task};
+use cirrus_proto::internal::v1::StoredLayout;
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::Replication;
 use cirrus_routing::{ClusterView, PeerClient};
@@ -29,7 +30,24 @@ impl ReplicaRemoval {
         }
     }
 
-    async fn check(&self, shard_id: u32) -> Result<(), Failure> {
+    /// Whether there is a sign that a shard no longer counts this node's replica as a member.
+    fn may_be_excluded(&self, shard_id: u32, layout: &StoredLayout) -> bool {
+        // A shard may have left and returned while this node was down. The old replica is then in
+        // the way of the new one.
+        let is_abandoned = match self.replication.shard(shard_id) {
+            Some(shard) => shard.leader().borrow().is_overdue,
+            None => true,
+        };
+
+        // Every node has a replica of the catalog, whether or not it votes.
+        let wanted = layout.shards.get(&shard_id);
+        let has_moved = shard_id != CATALOG_SHARD
+            && wanted.is_some_and(|wanted| !wanted.voters.contains(&self.cluster.node_id()));
+        is_abandoned || has_moved
+    }
+
+    /// Deletes this node's replica if the shard's leader proves that it is no longer a member.
+    async fn remove_if_excluded(&self, shard_id: u32) -> Result<(), Failure> {
         let Some((_, leader)) = self.replication.reported_leader(shard_id) else {
             return Ok(());
         };
@@ -52,24 +70,19 @@ impl Task for ReplicaRemoval {
         if self.replication.outdated().is_some() || self.replication.failed().is_some() {
             return Ok(Next::Done);
         }
+
         let layout = self.cluster.layout();
         for shard_id in self.replication.stored_shards() {
-            // A shard may have left and returned while this node was down. The old replica is then
-            // in the way of the new one.
-            let is_abandoned = self
-                .replication
-                .shard(shard_id)
-                .is_none_or(|shard| shard.leader().borrow().is_overdue);
-            let has_moved = layout
-                .shards
-                .get(&shard_id)
-                .is_some_and(|wanted| !wanted.voters.contains(&self.cluster.node_id()));
-            let is_doubtful = is_abandoned || has_moved && shard_id != CATALOG_SHARD;
-            if is_doubtful
-                && self.replication.stores_replica(shard_id)
-                && let Err(failure) = self.check(shard_id).await
-            {
-                tracing::warn!(shard = shard_id, %failure, "a replica that may have moved away is kept for now");
+            let is_doubtful = self.may_be_excluded(shard_id, &layout);
+            if !is_doubtful || !self.replication.stores_replica(shard_id) {
+                continue;
+            }
+            if let Err(failure) = self.remove_if_excluded(shard_id).await {
+                tracing::warn!(
+                    shard = shard_id,
+                    %failure,
+                    "a replica that may have moved away is kept for now"
+                );
             }
         }
         Ok(Next::Period)

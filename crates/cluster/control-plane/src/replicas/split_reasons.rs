@@ -25,14 +25,37 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// A shard must be busy for this many ticks in a row.
 const BUSY_TICKS: u32 = 6;
 
+/// The lower and the upper half of a shard's slots.
 type Halves = [SlotRange; 2];
+
+/// A shard's slots, as the key of a map.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct SlotsKey {
+    first: u32,
+    last: u32,
+}
+
+impl SlotsKey {
+    fn of_halves([lower, upper]: Halves) -> SlotsKey {
+        SlotsKey {
+            first: lower.first,
+            last: upper.last,
+        }
+    }
+}
+
+/// A shard that this node leads, and that may split by itself.
+struct Candidate {
+    shard: Arc<Shard>,
+    halves: Halves,
+}
 
 /// The measurements. They are stored by the slots, so that they no longer count after a split.
 #[derive(Default)]
 struct Measurements {
     /// For how many ticks in a row each shard has been too busy.
-    busy_ticks: BTreeMap<(u32, u32), u32>,
-    sizes: BTreeMap<(u32, u32), Size>,
+    busy_ticks: BTreeMap<SlotsKey, u32>,
+    sizes: BTreeMap<SlotsKey, Size>,
 }
 
 struct Size {
@@ -47,10 +70,6 @@ struct Size {
 /// never exceeded.
 fn exceeds([lower, upper]: [u64; 2], limit: u64) -> bool {
     limit > 0 && lower + upper > limit && lower.min(upper) >= (lower + upper) / 10
-}
-
-fn key_of([lower, upper]: Halves) -> (u32, u32) {
-    (lower.first, upper.last)
 }
 
 /// Knows which of the shards that this node leads should be split.
@@ -82,147 +101,181 @@ impl SplitReasons {
             reasons: self.clone(),
             since: Instant::now(),
         });
-        tasks.start(SizeWatch(self.clone()));
+        tasks.start(SizeWatch {
+            reasons: self.clone(),
+        });
     }
 
     /// Returns why the shard with these slots should be split, if it should.
     pub(crate) fn of(&self, slots: SlotRange, layout: &StoredLayout) -> Option<String> {
         let measured = self.measured.lock();
-        let key = (slots.first, slots.last);
-        let mib = layout.split_mib();
-        let percent = layout.setting(&SPLIT_BUSY_PERCENT);
-        if measured.sizes.get(&key).is_some_and(|size| {
-            size.stored_bytes > mib << 20 && exceeds(size.live_bytes, mib << 20)
-        }) {
-            return Some(format!("it is larger than {mib} MiB"));
+        let key = SlotsKey {
+            first: slots.first,
+            last: slots.last,
+        };
+
+        let limit_mib = layout.split_mib();
+        let limit_bytes = limit_mib << 20;
+        if let Some(size) = measured.sizes.get(&key)
+            && size.stored_bytes > limit_bytes
+            && exceeds(size.live_bytes, limit_bytes)
+        {
+            return Some(format!("it is larger than {limit_mib} MiB"));
         }
+
+        let percent = layout.setting(&SPLIT_BUSY_PERCENT);
+        let splits_busy_shards = percent > 0;
         // With more shards, the processors are the limit, and all shards look busy.
         let has_room = layout.shards.len() <= layout.nodes.len() * SHARDS_PER_NODE;
-        (percent > 0 && has_room && measured.busy_ticks.get(&key) >= Some(&BUSY_TICKS))
-            .then(|| format!("it is busy for more than {percent} % of the time"))
+        let busy_ticks = measured.busy_ticks.get(&key).copied().unwrap_or(0);
+        if splits_busy_shards && has_room && busy_ticks >= BUSY_TICKS {
+            return Some(format!("it is busy for more than {percent} % of the time"));
+        }
+        None
     }
 
     /// Notes the shards that were too busy in the last period.
     fn measure_load(&self, period: Duration) {
-        let limit_us =
-            period.as_micros() as u64 * self.cluster.layout().setting(&SPLIT_BUSY_PERCENT) / 100;
-        let busy: Vec<_> = (1..=self.router.shard_count())
-            .filter_map(|shard_id| self.candidate(shard_id))
-            .filter(|(shard, [_, upper])| {
-                exceeds(
-                    shard
-                        .load()
-                        .take(*upper)
-                        .map(|time| time.as_micros() as u64),
-                    limit_us,
-                )
-            })
-            .map(|(_, halves)| key_of(halves))
-            .collect();
-        let ticks = &mut self.measured.lock().busy_ticks;
-        *ticks = busy
-            .into_iter()
-            .map(|key| (key, ticks.get(&key).unwrap_or(&0) + 1))
-            .collect();
+        let percent = self.cluster.layout().setting(&SPLIT_BUSY_PERCENT);
+        let limit_us = period.as_micros() as u64 * percent / 100;
+
+        let mut busy_keys = Vec::new();
+        for shard_id in 1..=self.router.shard_count() {
+            let Some(Candidate { shard, halves }) = self.candidate(shard_id) else {
+                continue;
+            };
+            let [_, upper] = halves;
+            let times = shard.load().take(upper);
+            if exceeds(times.map(|time| time.as_micros() as u64), limit_us) {
+                busy_keys.push(SlotsKey::of_halves(halves));
+            }
+        }
+
+        // A shard that was not busy loses its count.
+        let mut measured = self.measured.lock();
+        let previous = std::mem::take(&mut measured.busy_ticks);
+        for key in busy_keys {
+            let ticks = previous.get(&key).copied().unwrap_or(0) + 1;
+            measured.busy_ticks.insert(key, ticks);
+        }
     }
 
     /// Measures the shards whose files are above the limit. Repeats that whenever their size has
     /// changed by a tenth.
     async fn measure_sizes(&self) {
-        let mut large = Vec::new();
+        let mut large_keys = Vec::new();
         for shard_id in 1..=self.router.shard_count() {
-            let Some((sizes, halves)) = self
-                .candidate(shard_id)
-                .map(|(shard, halves)| (shard.state().statistics(), halves))
-            else {
+            let Some(Candidate { shard, halves }) = self.candidate(shard_id) else {
                 continue;
             };
+            let sizes = shard.state().statistics();
+            // A measurement takes long, and the replica may be removed in the meantime.
+            drop(shard);
+
+            // With a limit of 0, no shard is split for its size.
             let stored_bytes = sizes.disk_bytes + sizes.memory_bytes;
-            let limit = self.cluster.layout().split_mib() << 20;
-            if limit == 0 || stored_bytes <= limit {
+            let limit_bytes = self.cluster.layout().split_mib() << 20;
+            if limit_bytes == 0 || stored_bytes <= limit_bytes {
                 continue;
             }
-            let key = key_of(halves);
-            large.push(key);
-            let before = self
-                .measured
-                .lock()
-                .sizes
-                .get(&key)
-                .map_or(0, |size| size.stored_bytes);
-            if stored_bytes.abs_diff(before) > before / 10 {
-                match self.measure(shard_id, halves).await {
-                    Ok(Some(live_bytes)) => {
-                        self.measured.lock().sizes.insert(
-                            key,
-                            Size {
-                                stored_bytes,
-                                live_bytes,
-                            },
-                        );
-                    }
-                    Ok(None) => {}
-                    Err(failure) => {
-                        tracing::error!(shard = shard_id, %failure, "the shard cannot be measured")
-                    }
-                }
+
+            let key = SlotsKey::of_halves(halves);
+            large_keys.push(key);
+            if self.is_size_outdated(key, stored_bytes) {
+                self.update_size(shard_id, halves, stored_bytes).await;
             }
         }
-        self.measured
-            .lock()
-            .sizes
-            .retain(|key, _| large.contains(key));
+
+        let mut measured = self.measured.lock();
+        measured.sizes.retain(|key, _| large_keys.contains(key));
+    }
+
+    /// Whether a shard was never measured, or its files have changed by a tenth since then.
+    fn is_size_outdated(&self, key: SlotsKey, stored_bytes: u64) -> bool {
+        let measured = self.measured.lock();
+        let before = measured.sizes.get(&key).map_or(0, |size| size.stored_bytes);
+        stored_bytes.abs_diff(before) > before / 10
+    }
+
+    /// Measures a shard's live data, and stores the result.
+    async fn update_size(&self, shard_id: u32, halves: Halves, stored_bytes: u64) {
+        match self.measure_live_bytes(shard_id, halves).await {
+            Ok(Some(live_bytes)) => {
+                let size = Size {
+                    stored_bytes,
+                    live_bytes,
+                };
+                let key = SlotsKey::of_halves(halves);
+                self.measured.lock().sizes.insert(key, size);
+            }
+            Ok(None) => {}
+            Err(failure) => {
+                tracing::error!(shard = shard_id, %failure, "the shard cannot be measured");
+            }
+        }
     }
 
     /// Returns a shard and its halves, if this node leads it and it may split by itself. The only
     /// shard of a cluster may not, since scripts may rely on what they have put into the stash, and
     /// on `@reach shard` for all users.
-    fn candidate(&self, shard_id: u32) -> Option<(Arc<Shard>, Halves)> {
-        let shard = self
-            .replication
-            .shard(shard_id)
-            .filter(|shard| shard.leads())?;
-        let slots = self
-            .router
-            .shard_map()
-            .ok()?
-            .slots_of(shard_id)
-            .filter(|slots| *slots != SlotRange::ALL)?;
-        shard
-            .own_slots()
-            .ok()?
-            .is_none_or(|own| !own.has_leftovers)
-            .then_some((shard, slots.halves()?))
+    fn candidate(&self, shard_id: u32) -> Option<Candidate> {
+        let shard = self.replication.shard(shard_id)?;
+        if !shard.leads() {
+            return None;
+        }
+
+        let slots = self.router.shard_map().ok()?.slots_of(shard_id)?;
+        if slots == SlotRange::ALL {
+            return None;
+        }
+
+        // The leftovers of the last split would count as the shard's data.
+        let after_last_split = shard.own_slots().ok()?;
+        if after_last_split.is_some_and(|slots| slots.has_leftovers) {
+            return None;
+        }
+
+        let halves = slots.halves()?;
+        Some(Candidate { shard, halves })
     }
 
-    /// Reads the whole shard, with pauses. Returns `None` if it is split or gets another leader in
-    /// the meantime.
-    async fn measure(&self, shard_id: u32, halves: Halves) -> Result<Option<[u64; 2]>, Failure> {
-        let mut bytes = [0; 2];
+    /// Reads the whole shard, with pauses, and returns the size of the lower and the upper half.
+    /// Returns `None` if it is split or gets another leader in the meantime.
+    async fn measure_live_bytes(
+        &self,
+        shard_id: u32,
+        halves: Halves,
+    ) -> Result<Option<[u64; 2]>, Failure> {
+        let [_, upper] = halves;
+        let mut lower_bytes = 0;
+        let mut upper_bytes = 0;
         let mut position = Some(StatePosition::default());
         while let Some(from) = position {
-            let Some((shard, _)) = self.candidate(shard_id).filter(|(_, now)| *now == halves)
-            else {
-                return Ok(None);
+            let shard = match self.candidate(shard_id) {
+                Some(candidate) if candidate.halves == halves => candidate.shard,
+                _ => return Ok(None),
             };
+
             let began = Instant::now();
             let limits = self.cluster.limits();
-            let step = move || {
-                split::walk(
-                    &Transaction::new(&shard.view(), ShardHead::default(), &limits),
-                    &from,
-                )
-            };
-            let (items, next) = threads::spawn_blocking(step)
-                .await
-                .map_err(Failure::internal)??;
+            let step = threads::spawn_blocking(move || {
+                let view = shard.view();
+                let transaction = Transaction::new(&view, ShardHead::default(), &limits);
+                split::walk(&transaction, &from)
+            });
+            let (items, next_position) = step.await.map_err(Failure::internal)??;
+
             for item in items {
-                bytes[usize::from(halves[1].covers(item.slot))] += item.bytes as u64;
+                if upper.covers(item.slot) {
+                    upper_bytes += item.bytes as u64;
+                } else {
+                    lower_bytes += item.bytes as u64;
+                }
             }
-            position = next;
+            position = next_position;
             throttle(began, PAUSE_MAX).await;
         }
-        Ok(Some(bytes))
+        Ok(Some([lower_bytes, upper_bytes]))
     }
 }
 
@@ -242,14 +295,16 @@ impl Task for LoadWatch {
     }
 }
 
-struct SizeWatch(Arc<SplitReasons>);
+struct SizeWatch {
+    reasons: Arc<SplitReasons>,
+}
 
 impl Task for SizeWatch {
     const NAME: &str = "measuring the shards' size";
     const CADENCE: Cadence = Cadence::every_ms(5000);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        self.0.measure_sizes().await;
+        self.reasons.measure_sizes().await;
         Ok(Next::Period)
     }
 }

@@ -15,9 +15,10 @@ use crate::health::HealthSource;
 
 /// A load is averaged over about this many ticks, which are five minutes.
 const LOAD_TICKS: f64 = 60.0;
-/// A forecast looks back for up to an hour. It needs ten minutes, since compactions make the free
-/// space vary.
-const DISK_TICKS: std::ops::Range<usize> = 120..720;
+/// A forecast needs ten minutes, since compactions make the free space vary.
+const DISK_TICKS_MIN: usize = 120;
+/// A forecast looks back for up to an hour.
+const DISK_TICKS_MAX: usize = 720;
 
 /// The load of this node's replicas, and how fast its disk fills.
 pub struct Trends {
@@ -39,6 +40,28 @@ impl Trends {
     pub(crate) fn entries_per_second(&self, shard_id: u32) -> f64 {
         self.samples.lock().entries_per_second(shard_id)
     }
+
+    /// Notes how far each voter on this node has applied its log, if its shard has a leader.
+    fn sample_loads(&self) {
+        let shards = self.replication.shards().into_values();
+        let applied = shards
+            .filter(|shard| shard.is_established() && shard.leader().borrow().leader.is_some())
+            .map(|shard| (shard.id(), shard.applied_next()));
+        self.samples.lock().note_applied(applied);
+    }
+
+    /// Notes the size of the disk and its free space, if they can be read.
+    async fn sample_disk(&self) {
+        let read_usage = self.read_usage.clone();
+        let Ok(Some(usage)) = threads::spawn_blocking(move || read_usage()).await else {
+            return;
+        };
+
+        metrics::gauge!("cirrus_disk_size_bytes").set(usage.total as f64);
+        let mut samples = self.samples.lock();
+        samples.disk_total_bytes = usage.total;
+        samples.note_free(usage.free);
+    }
 }
 
 /// Takes the measurements for the trends.
@@ -50,22 +73,8 @@ impl Task for TrendSampler {
 
     async fn run(&mut self) -> Result<Next, Failure> {
         let TrendSampler(trends) = self;
-        let voters = trends
-            .replication
-            .shards()
-            .into_values()
-            .filter(|shard| shard.is_established() && shard.leader().borrow().leader.is_some());
-        trends
-            .samples
-            .lock()
-            .note_applied(voters.map(|shard| (shard.id(), shard.applied_next())));
-        let read_usage = trends.read_usage.clone();
-        if let Ok(Some(usage)) = threads::spawn_blocking(move || read_usage()).await {
-            metrics::gauge!("cirrus_disk_size_bytes").set(usage.total as f64);
-            let mut samples = trends.samples.lock();
-            samples.disk_total_bytes = usage.total;
-            samples.note_free(usage.free);
-        }
+        trends.sample_loads();
+        trends.sample_disk().await;
         Ok(Next::Period)
     }
 }
@@ -89,12 +98,30 @@ struct Samples {
     free_bytes: VecDeque<u64>,
 }
 
+#[derive(Default)]
 struct Load {
     /// How far the replica was applied at the last tick.
     applied: u64,
     entries_per_second: f64,
     /// The number of ticks that the average covers.
     ticks: f64,
+}
+
+impl Load {
+    /// Returns the load one tick later, when the replica has been applied up to `applied`.
+    fn after_tick(&self, applied: u64) -> Load {
+        let entries = applied.saturating_sub(self.applied) as f64;
+        let latest = entries / TrendSampler::CADENCE.period().as_secs_f64();
+
+        // This is the mean of all ticks at first, and a moving average from `LOAD_TICKS` on.
+        let ticks = (self.ticks + 1.0).min(LOAD_TICKS);
+        let change = (latest - self.entries_per_second) / ticks;
+        Load {
+            applied,
+            entries_per_second: self.entries_per_second + change,
+            ticks,
+        }
+    }
 }
 
 impl Samples {
@@ -108,50 +135,41 @@ impl Samples {
         self.free_bytes.back().copied().unwrap_or(0)
     }
 
+    /// Returns when the disk will be full if it goes on filling as it has. Returns `None` if it is
+    /// not filling, or there are too few samples.
     fn disk_full_in_seconds(&self) -> Option<u64> {
-        let used = self
-            .free_bytes
-            .front()?
-            .checked_sub(self.disk_free_bytes())?;
-        let seconds =
-            (self.free_bytes.len() - 1) as f64 * TrendSampler::CADENCE.period().as_secs_f64();
-        (used > 0 && self.free_bytes.len() >= DISK_TICKS.start)
-            .then(|| (self.disk_free_bytes() as f64 / used as f64 * seconds).ceil() as u64)
+        let free_at_first = *self.free_bytes.front()?;
+        let free_now = self.disk_free_bytes();
+        if self.free_bytes.len() < DISK_TICKS_MIN || free_now >= free_at_first {
+            return None;
+        }
+
+        let used = free_at_first - free_now;
+        let periods = (self.free_bytes.len() - 1) as f64;
+        let seconds = periods * TrendSampler::CADENCE.period().as_secs_f64();
+        Some((free_now as f64 / used as f64 * seconds).ceil() as u64)
     }
 
     fn note_free(&mut self, bytes: u64) {
-        if self.free_bytes.len() == DISK_TICKS.end {
+        if self.free_bytes.len() == DISK_TICKS_MAX {
             self.free_bytes.pop_front();
         }
         self.free_bytes.push_back(bytes);
     }
 
-    fn note_applied(&mut self, applied: impl Iterator<Item = (u32, u64)>) {
-        let averaged = |(shard_id, applied): (u32, u64)| {
-            let Some(before) = self.loads.get(&shard_id) else {
-                return (
-                    shard_id,
-                    Load {
-                        applied,
-                        entries_per_second: 0.0,
-                        ticks: 0.0,
-                    },
-                );
-            };
-            let latest = applied.saturating_sub(before.applied) as f64
-                / TrendSampler::CADENCE.period().as_secs_f64();
-            let ticks = (before.ticks + 1.0).min(LOAD_TICKS);
-            (
-                shard_id,
-                Load {
+    /// Updates the loads from each shard's id and applied index. Forgets all other shards.
+    fn note_applied(&mut self, applied_by_shard: impl Iterator<Item = (u32, u64)>) {
+        let previous = std::mem::take(&mut self.loads);
+        for (shard_id, applied) in applied_by_shard {
+            let load = match previous.get(&shard_id) {
+                Some(load) => load.after_tick(applied),
+                None => Load {
                     applied,
-                    ticks,
-                    entries_per_second: before.entries_per_second
-                        + (latest - before.entries_per_second) / ticks,
+                    ..Load::default()
                 },
-            )
-        };
-        self.loads = applied.map(averaged).collect();
+            };
+            self.loads.insert(shard_id, load);
+        }
     }
 }
 

@@ -11,8 +11,9 @@ use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Query, SqlTryUpgrade, StoredSchema, query, query_result, reply};
 use cirrus_proto::v1::{
-    ReadConsistency, SqlChangeRolloutRequest, SqlChangeRolloutResponse, SqlDatabaseInfo,
-    SqlPutSchemaRequest, SqlTrySchemaRequest, SqlTrySchemaResponse,
+    ReadConsistency, SqlChangeRolloutRequest, SqlChangeRolloutResponse, SqlDatabase,
+    SqlDatabaseInfo, SqlPutSchemaRequest, SqlTrySchemaRequest, SqlTrySchemaResponse,
+    SqlUpgradeTrial,
 };
 use cirrus_proto::{Failure, Principal, Reason, feature_level};
 use cirrus_quarantine::Suspect;
@@ -21,7 +22,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use crate::definitions::Definitions;
-use crate::definitions::schemas::of_dbname;
+use crate::definitions::schemas::list_request;
 
 const SAMPLE_DEFAULT: u32 = 100;
 const SAMPLE_MAX: u32 = 1000;
@@ -85,54 +86,56 @@ impl Rollouts {
     ) -> Result<SqlTrySchemaResponse, Failure> {
         self.cluster
             .check_feature_level(feature_level::TRANSACTIONS)?;
-        let size = match request.sample {
-            0 => SAMPLE_DEFAULT,
-            size @ ..=SAMPLE_MAX => size,
-            size => {
-                return Err(Failure::invalid_field(
-                    "sample",
-                    format!("{size} is above the limit of {SAMPLE_MAX}"),
-                ));
-            }
+        let size = sample_size(request.sample)?;
+        let last_start = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
+        let Some(change) = request.schema else {
+            return Err(Failure::invalid_field("schema", "must be set"));
         };
-        let until = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
-        let schema = self
-            .candidate(
-                request
-                    .schema
-                    .ok_or_else(|| Failure::invalid_field("schema", "must be set"))?,
-                deadline,
-            )
-            .await?;
-        let (databases, sample) = self.sample(&schema, size as usize, deadline).await?;
-        let schema = Bytes::from(schema.encode_to_vec());
+
+        let schema = self.candidate(change, deadline).await?;
+        let sample = self.sample(&schema, size, deadline).await?;
+        let encoded_schema = Bytes::from(schema.encode_to_vec());
+
         let mut trials = Vec::new();
-        for database in sample.into_iter().filter_map(|info| info.database) {
-            let shard_id = self.router.shard_of_user(&database.user)?;
-            let trial = query::Kind::SqlTryUpgrade(SqlTryUpgrade {
-                database: Some(database),
-                schema: schema.clone(),
-            });
-            match self
-                .router
-                .query(
-                    shard_id,
-                    &Query::own(trial, ReadConsistency::Linearizable),
-                    deadline,
-                    true,
-                )
-                .await?
-                .value
-                .kind
-            {
-                Some(query_result::Kind::SqlTryUpgrade(trial)) => trials.push(*trial),
-                other => return Err(unexpected(other)),
-            }
-            if Instant::now() >= until {
+        for info in sample.databases {
+            let Some(database) = info.database else {
+                continue;
+            };
+            let trial = self.try_upgrade(database, encoded_schema.clone(), deadline);
+            trials.push(trial.await?);
+            if Instant::now() >= last_start {
                 break;
             }
         }
-        Ok(SqlTrySchemaResponse { databases, trials })
+        Ok(SqlTrySchemaResponse {
+            databases: sample.offered as u64,
+            trials,
+        })
+    }
+
+    /// Asks a database's shard to upgrade a private copy of it to an encoded [`StoredSchema`].
+    async fn try_upgrade(
+        &self,
+        database: SqlDatabase,
+        schema: Bytes,
+        deadline: Instant,
+    ) -> Result<SqlUpgradeTrial, Failure> {
+        let shard_id = self.router.shard_of_user(&database.user)?;
+        let kind = query::Kind::SqlTryUpgrade(SqlTryUpgrade {
+            database: Some(database),
+            schema,
+        });
+        let query = Query::own(kind, ReadConsistency::Linearizable);
+
+        let may_forward = true;
+        let answer = self
+            .router
+            .query(shard_id, &query, deadline, may_forward)
+            .await?;
+        match answer.value.kind {
+            Some(query_result::Kind::SqlTryUpgrade(trial)) => Ok(*trial),
+            other => Err(unexpected(other)),
+        }
     }
 
     /// Returns the version that the request would leave as the current one.
@@ -147,13 +150,12 @@ impl Rollouts {
             Err(failure) if failure.reason == Reason::SchemaNotFound => None,
             Err(failure) => return Err(failure),
         };
+
         let limits = *self.cluster.sql_limits();
+        // After a recovery, versions go on above those that may have been lost.
         let floor = self.cluster.layout().number_floor();
-        let version = current
-            .as_ref()
-            .map_or(0, |current| current.version)
-            .max(floor)
-            + 1;
+        let current_version = current.as_ref().map_or(0, |current| current.version);
+        let version = current_version.max(floor) + 1;
         let source = request.encode_to_vec();
         let plan = move || match current {
             Some(current) if is_unchanged(&current, &request) => Ok(current),
@@ -166,48 +168,78 @@ impl Rollouts {
             .map_err(Failure::internal)?
     }
 
-    /// Counts the outdated databases. Returns the largest one, and random others.
+    /// Samples the databases that the schema would upgrade.
     async fn sample(
         &self,
         schema: &StoredSchema,
         size: usize,
         deadline: Instant,
-    ) -> Result<(u64, Vec<SqlDatabaseInfo>), Failure> {
-        let mut count = 0;
-        let mut sample = Vec::<SqlDatabaseInfo>::new();
-        let mut token = Bytes::new();
+    ) -> Result<Sample, Failure> {
+        let mut sample = Sample {
+            size,
+            offered: 0,
+            databases: Vec::new(),
+        };
+        let mut page_token = Bytes::new();
         loop {
+            let request = list_request(&schema.dbname, page_token);
             let page = self
                 .databases
-                .list_databases(
-                    Principal::Cluster,
-                    of_dbname(&schema.dbname, token),
-                    deadline,
-                )
+                .list_databases(Principal::Cluster, request, deadline)
                 .await?;
-            for mut info in page
-                .databases
-                .into_iter()
-                .filter(|info| info.schema_version < schema.version && !info.busy)
-            {
-                if let Some(largest) = sample
-                    .first_mut()
-                    .filter(|largest| largest.size_bytes < info.size_bytes)
-                {
-                    std::mem::swap(largest, &mut info);
+            for info in page.databases {
+                if info.schema_version < schema.version && !info.busy {
+                    sample.offer(info);
                 }
-                // Reservoir sampling, in the places after the first one.
-                if count < size {
-                    sample.push(info);
-                } else if let Some(place) = sample.get_mut(rand::random_range(1..=count)) {
-                    *place = info;
-                }
-                count += 1;
             }
-            token = page.next_page_token;
-            if token.is_empty() {
-                return Ok((count as u64, sample));
+
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
+                return Ok(sample);
             }
         }
+    }
+}
+
+/// Checks the size of the sample that a request asks for. 0 stands for the default.
+fn sample_size(requested: u32) -> Result<usize, Failure> {
+    if requested > SAMPLE_MAX {
+        let problem = format!("{requested} is above the limit of {SAMPLE_MAX}");
+        return Err(Failure::invalid_field("sample", problem));
+    }
+    if requested == 0 {
+        return Ok(SAMPLE_DEFAULT as usize);
+    }
+    Ok(requested as usize)
+}
+
+/// Some of the databases that were offered: first the largest one, and then random others.
+struct Sample {
+    /// Maximum number of `databases`.
+    size: usize,
+    /// The number of databases that were offered.
+    offered: usize,
+    databases: Vec<SqlDatabaseInfo>,
+}
+
+impl Sample {
+    fn offer(&mut self, mut info: SqlDatabaseInfo) {
+        // A larger database takes the first place, and the one that had it is offered instead.
+        if let Some(largest) = self.databases.first_mut()
+            && largest.size_bytes < info.size_bytes
+        {
+            std::mem::swap(largest, &mut info);
+        }
+
+        // Reservoir sampling, in the places after the first one.
+        if self.offered < self.size {
+            self.databases.push(info);
+        } else {
+            let index: usize = rand::random_range(1..=self.offered);
+            if let Some(place) = self.databases.get_mut(index) {
+                *place = info;
+            }
+        }
+        self.offered += 1;
     }
 }

@@ -10,19 +10,26 @@ use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{SqlAdvanceRollout, StoredRollout};
-use cirrus_proto::v1::{SlotRange, SqlDatabase, SqlListRequest};
+use cirrus_proto::v1::{SlotRange, SqlDatabase, SqlDatabaseInfo, SqlListRequest};
 use cirrus_proto::{CATALOG_SHARD, Failure, Principal, Reason};
 use cirrus_replication::Replication;
 use cirrus_routing::{Databases, Router};
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::definitions::schemas::of_dbname;
+use crate::definitions::schemas::list_request;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// One upgrade after another reaches about this rate. A higher one needs several at once.
 const RATE_OF_ONE: u32 = 100;
 const AT_ONCE_MAX: u32 = 32;
+
+/// A rollout as the catalog has it.
+#[derive(PartialEq)]
+struct RunningRollout {
+    dbname: String,
+    stored: StoredRollout,
+}
 
 /// The task that runs rollouts.
 pub struct RolloutRunner {
@@ -59,125 +66,166 @@ impl RolloutRunner {
             .map(|catalog| catalog.applied_next())
     }
 
-    async fn running(&self) -> Result<Vec<(String, StoredRollout)>, Failure> {
-        let Some(catalog) = self
-            .replication
-            .shard(CATALOG_SHARD)
-            .filter(|catalog| catalog.leads())
-        else {
+    /// Returns the running rollouts; none unless this node leads the catalog.
+    async fn running(&self) -> Result<Vec<RunningRollout>, Failure> {
+        let replica = self.replication.shard(CATALOG_SHARD);
+        let Some(catalog) = replica.filter(|catalog| catalog.leads()) else {
             return Ok(Vec::new());
         };
-        threads::spawn_blocking(move || running_rollouts(&catalog.view()))
-            .await
-            .map_err(Failure::internal)?
+
+        let reading = threads::spawn_blocking(move || running_rollouts(&catalog.view()));
+        let rollouts = reading.await.map_err(Failure::internal)??;
+        Ok(rollouts
+            .into_iter()
+            .map(|(dbname, stored)| RunningRollout { dbname, stored })
+            .collect())
     }
 
-    /// Upgrades about a second's worth of databases, and records that.
-    async fn run_page(&self, rollout: &(String, StoredRollout)) -> Result<(), Failure> {
-        let mut page = SqlAdvanceRollout {
-            dbname: rollout.0.clone(),
-            revision: rollout.1.revision,
+    /// Makes all shards require the versions of these rollouts, unless they already do. A shard
+    /// that does not know the version yet would answer that there is nothing to upgrade.
+    async fn fence_versions(
+        &mut self,
+        rollouts: &[RunningRollout],
+        position: u64,
+    ) -> Result<(), Failure> {
+        let mut versions = BTreeSet::new();
+        for running in rollouts {
+            if let Some(rollout) = &running.stored.rollout {
+                versions.insert((running.dbname.clone(), rollout.version));
+            }
+        }
+        if self.fenced == versions {
+            return Ok(());
+        }
+
+        // The rollouts were read after `position`, so the present position is preferred.
+        let applied_index = self.position().unwrap_or(position).saturating_sub(1);
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        self.router.fence(applied_index, deadline).await?;
+        self.fenced = versions;
+        Ok(())
+    }
+
+    /// Upgrades about a second's worth of databases, and records that, even after an interruption.
+    async fn run_page(&self, running: &RunningRollout) -> Result<(), Failure> {
+        let mut progress = SqlAdvanceRollout {
+            dbname: running.dbname.clone(),
+            revision: running.stored.revision,
             ..Default::default()
         };
-        let outcome = self.upgrade_page(rollout, &mut page).await;
-        let is_last = page
-            .next_page_token
-            .as_ref()
-            .is_some_and(|token| token.is_empty());
-        let advance = Kind::SqlAdvanceRollout(page);
+        let outcome = self.upgrade_page(running, &mut progress).await;
+
+        let is_last_page = matches!(&progress.next_page_token, Some(token) if token.is_empty());
+        let advance = Kind::SqlAdvanceRollout(progress);
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        match is_last {
-            true => self
-                .router
-                .change_and_fence(advance, deadline)
-                .await
-                .and(outcome),
-            false => self
-                .router
-                .change_catalog(advance, deadline)
-                .await
-                .and(outcome),
+        if is_last_page {
+            self.router.change_and_fence(advance, deadline).await?;
+        } else {
+            self.router.change_catalog(advance, deadline).await?;
         }
+        outcome
     }
 
+    /// Upgrades the databases on a rollout's next page, and counts them in `progress`. Sets the
+    /// token of the following page only if it has got to the end of this one.
     async fn upgrade_page(
         &self,
-        running: &(String, StoredRollout),
-        page: &mut SqlAdvanceRollout,
+        running: &RunningRollout,
+        progress: &mut SqlAdvanceRollout,
     ) -> Result<(), Failure> {
-        let rollout = running.1.rollout.clone().unwrap_or_default();
-        let mut checked_at = None;
+        let rollout = running.stored.rollout.clone().unwrap_or_default();
         let options = rollout.options.unwrap_or_default();
         let rate = options.databases_per_second().max(1);
         let percent = options.percent().max(1);
+
+        // Only `percent` of the listed databases are chosen, and these should fill a second.
         let request = SqlListRequest {
             page_size: rate * 100 / percent,
-            ..of_dbname(&running.0, running.1.page_token.clone())
+            ..list_request(&running.dbname, running.stored.page_token.clone())
         };
-        let listed = self
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let page = self
             .databases
-            .list_databases(
-                Principal::Cluster,
-                request,
-                Instant::now() + REQUEST_TIMEOUT,
-            )
+            .list_databases(Principal::Cluster, request, deadline)
             .await?;
-        page.examined = listed.databases.len() as u64;
-        let outdated = listed
-            .databases
-            .into_iter()
-            .filter(|info| info.schema_version < rollout.version && !info.busy);
-        // The same users are always first, and a larger canary includes a smaller one.
-        let is_chosen =
-            |database: &SqlDatabase| SlotRange::of_user(&database.user).first % 100 < percent;
-        let due: Vec<SqlDatabase> = outdated
-            .filter_map(|info| info.database)
-            .filter(is_chosen)
-            .collect();
-        for some in due.chunks((rate / RATE_OF_ONE).clamp(1, AT_ONCE_MAX) as usize) {
+        progress.examined = page.databases.len() as u64;
+        let chosen = choose_outdated(page.databases, rollout.version, percent);
+
+        let batch_size = (rate / RATE_OF_ONE).clamp(1, AT_ONCE_MAX) as usize;
+        let mut last_position = None;
+        for (index, batch) in chosen.chunks(batch_size).enumerate() {
             let began = Instant::now();
-            let position = Some(self.position());
-            if std::mem::replace(&mut checked_at, position) != position
-                && !self.running().await?.contains(running)
-            {
+
+            // Stop as soon as the rollout has been changed, or this node no longer leads.
+            let position = self.position();
+            let may_have_changed = index == 0 || position != last_position;
+            last_position = position;
+            if may_have_changed && !self.running().await?.contains(running) {
                 return Ok(());
             }
-            let mut interruption = Ok(());
-            for (database, outcome) in some.iter().zip(
-                join_all(
-                    some.iter()
-                        .map(|one| self.databases.upgrade(one.clone(), true)),
-                )
-                .await,
-            ) {
-                match outcome {
-                    Ok(()) => page.upgraded += 1,
-                    // A database in a long transaction is upgraded by its first request after the
-                    // rollout.
-                    Err(failure)
-                        if matches!(
-                            failure.reason,
-                            Reason::DatabaseNotFound | Reason::ChangeRefused
-                        ) => {}
-                    Err(failure) if failure.is_permanent() => {
-                        tracing::warn!(
-                            dbname = database.dbname,
-                            reason = failure.reason.as_str(),
-                            "a rollout has not upgraded a database"
-                        );
-                        page.failed += 1;
-                    }
-                    Err(failure) => interruption = Err(failure),
-                }
+
+            self.upgrade_batch(batch, progress).await?;
+            if rollout.failed + progress.failed > options.failures_max() {
+                return Ok(());
             }
-            if interruption.is_err() || rollout.failed + page.failed > options.failures_max() {
-                return interruption;
-            }
-            tokio::time::sleep_until(began + Duration::from_secs(some.len() as u64) / rate).await;
+
+            let batch_time = Duration::from_secs(batch.len() as u64) / rate;
+            tokio::time::sleep_until(began + batch_time).await;
         }
-        page.next_page_token = Some(listed.next_page_token);
+        progress.next_page_token = Some(page.next_page_token);
         Ok(())
     }
+
+    /// Upgrades some databases at once, and counts the outcomes in `progress`. Fails if an upgrade
+    /// has failed for a reason that may pass, and so should be repeated.
+    async fn upgrade_batch(
+        &self,
+        batch: &[SqlDatabase],
+        progress: &mut SqlAdvanceRollout,
+    ) -> Result<(), Failure> {
+        let is_rollout = true;
+        let mut upgrades = Vec::new();
+        for database in batch {
+            upgrades.push(self.databases.upgrade(database.clone(), is_rollout));
+        }
+        let outcomes = join_all(upgrades).await;
+
+        let mut interruption = Ok(());
+        for (database, outcome) in batch.iter().zip(outcomes) {
+            let Err(failure) = outcome else {
+                progress.upgraded += 1;
+                continue;
+            };
+            match failure.reason {
+                // A database in a long transaction is upgraded by its first request after the
+                // rollout.
+                Reason::DatabaseNotFound | Reason::ChangeRefused => {}
+                _ if failure.is_permanent() => {
+                    tracing::warn!(
+                        dbname = database.dbname,
+                        reason = failure.reason.as_str(),
+                        "a rollout has not upgraded a database"
+                    );
+                    progress.failed += 1;
+                }
+                _ => interruption = Err(failure),
+            }
+        }
+        interruption
+    }
+}
+
+/// Returns the databases below `version` that belong to the first `percent` of the users.
+fn choose_outdated(listed: Vec<SqlDatabaseInfo>, version: u64, percent: u32) -> Vec<SqlDatabase> {
+    // The same users are always first, and a larger canary includes a smaller one.
+    let is_chosen =
+        |database: &SqlDatabase| SlotRange::of_user(&database.user).first % 100 < percent;
+    listed
+        .into_iter()
+        .filter(|info| info.schema_version < version && !info.busy)
+        .filter_map(|info| info.database)
+        .filter(is_chosen)
+        .collect()
 }
 
 impl Task for RolloutRunner {
@@ -185,35 +233,26 @@ impl Task for RolloutRunner {
     const CADENCE: Cadence = Cadence::every_ms(500);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let Some(position) = self
-            .position()
-            .filter(|position| self.idle_at != Some(*position))
-        else {
+        let Some(position) = self.position() else {
             return Ok(Next::Period);
         };
-        let running = self.running().await?;
-        if running.is_empty() {
-            self.idle_at = self.position().filter(|now| *now == position);
+        if self.idle_at == Some(position) {
             return Ok(Next::Period);
         }
-        // A shard that does not know the version yet would answer that there is nothing to upgrade.
-        let versions = running
-            .iter()
-            .filter_map(|(dbname, stored)| Some((dbname.clone(), stored.rollout.as_ref()?.version)))
-            .collect();
-        if self.fenced != versions {
-            self.router
-                .fence(
-                    self.position().unwrap_or(position).saturating_sub(1),
-                    Instant::now() + REQUEST_TIMEOUT,
-                )
-                .await?;
-            self.fenced = versions;
+
+        let rollouts = self.running().await?;
+        if rollouts.is_empty() {
+            // If the catalog has changed during the read, the next round must read it again.
+            let is_unchanged = self.position() == Some(position);
+            self.idle_at = is_unchanged.then_some(position);
+            return Ok(Next::Period);
         }
-        join_all(running.iter().map(|rollout| self.run_page(rollout)))
-            .await
-            .into_iter()
-            .collect::<Result<(), _>>()?;
+
+        self.fence_versions(&rollouts, position).await?;
+        let outcomes = join_all(rollouts.iter().map(|running| self.run_page(running))).await;
+        for outcome in outcomes {
+            outcome?;
+        }
         Ok(Next::After(Duration::ZERO))
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::{CATALOG_SHARD, Failure};
-use cirrus_replication::Replication;
+use cirrus_replication::{Replication, ShardReport};
 use cirrus_routing::{ClusterView, Router};
 use metrics::Unit;
 
@@ -74,7 +74,7 @@ fn describe() {
     );
 }
 
-fn record(shard_id: u32, disk_bytes: u64, memory_bytes: u64) {
+fn record_size(shard_id: u32, disk_bytes: u64, memory_bytes: u64) {
     metrics::gauge!("cirrus_state_disk_bytes", "shard" => shard_id.to_string())
         .set(disk_bytes as f64);
     metrics::gauge!("cirrus_state_memory_bytes", "shard" => shard_id.to_string())
@@ -111,47 +111,60 @@ impl StatusMetrics {
         let layout = self.cluster.layout();
         metrics::gauge!("cirrus_feature_level").set(self.replication.feature_level());
         metrics::gauge!("cirrus_moves_paused").set(u8::from(layout.paused));
-        metrics::gauge!("cirrus_moves_running").set(
-            layout
-                .shards
-                .values()
-                .flat_map(|shard| &shard.moving)
-                .count() as f64,
-        );
+        let moves = layout.shards.values().flat_map(|shard| &shard.moving);
+        metrics::gauge!("cirrus_moves_running").set(moves.count() as f64);
+    }
+
+    /// Records the size of each replica, and zero for those that have left since the last round.
+    fn record_sizes(&mut self) {
+        let mut present = HashSet::new();
+        for (shard_id, shard) in self.replication.shards() {
+            let sizes = shard.state().statistics();
+            record_size(shard_id, sizes.disk_bytes, sizes.memory_bytes);
+            present.insert(shard_id);
+        }
+        for shard_id in self.recorded.difference(&present) {
+            record_size(*shard_id, 0, 0);
+        }
+        self.recorded = present;
     }
 
     fn record_health(&self, shard_id: u32) {
         let set = |name: &'static str, value: u64| {
             metrics::gauge!(name, "shard" => shard_id.to_string()).set(value as f64)
         };
-        let led = self
-            .replication
-            .shard(shard_id)
-            .filter(|shard| shard.leads())
-            .map(|shard| shard.report())
-            .unwrap_or_default();
-        let (reached, down): (Vec<u64>, Vec<u64>) = led
+
+        // Only the leader knows about the replicas. Other nodes record zero, from an empty report.
+        let report = match self.replication.shard(shard_id) {
+            Some(shard) if shard.leads() => shard.report(),
+            _ => ShardReport::default(),
+        };
+        let (reached, down): (Vec<u64>, Vec<u64>) = report
             .voters
             .iter()
             .partition(|id| **id == self.cluster.node_id() || self.replication.is_connected(**id));
+
         let view = self.router.leader_of(shard_id);
         set("cirrus_shard_has_leader", view.leader.is_some().into());
         set("cirrus_shard_is_leader", view.is_here.into());
         set("cirrus_shard_term", view.term);
-        set(
-            "cirrus_replica_lag_entries",
-            reached.into_iter().map(|id| led.lag(id)).max().unwrap_or(0),
-        );
-        let counted = led.voters.len() + led.lost_voters.len();
-        let wanted = if counted == 0 || shard_id == CATALOG_SHARD {
-            0
-        } else {
-            self.cluster.layout().replicas_wanted()
-        };
-        set(
-            "cirrus_shard_missing_replicas",
-            (down.len() + led.lost_voters.len() + wanted.saturating_sub(counted)) as u64,
-        );
+
+        let lag = reached.into_iter().map(|id| report.lag(id)).max();
+        set("cirrus_replica_lag_entries", lag.unwrap_or(0));
+
+        let not_created = self.replicas_not_created(shard_id, &report);
+        let missing = down.len() + report.lost_voters.len() + not_created;
+        set("cirrus_shard_missing_replicas", missing as u64);
+    }
+
+    /// Returns how many more voters a data shard should have; 0 if the report is empty.
+    fn replicas_not_created(&self, shard_id: u32, report: &ShardReport) -> usize {
+        let voters = report.voters.len() + report.lost_voters.len();
+        if voters == 0 || shard_id == CATALOG_SHARD {
+            return 0;
+        }
+        let wanted = self.cluster.layout().replicas_wanted();
+        wanted.saturating_sub(voters)
     }
 }
 
@@ -162,24 +175,14 @@ impl Task for StatusMetrics {
     async fn run(&mut self) -> Result<Next, Failure> {
         self.record_layout();
         metrics::gauge!("cirrus_disk_wait_seconds").set(self.replication.disk().wait.as_secs_f64());
-        let mut here = HashSet::new();
-        for (shard_id, shard) in self.replication.shards() {
-            let sizes = shard.state().statistics();
-            record(shard_id, sizes.disk_bytes, sizes.memory_bytes);
-            here.insert(shard_id);
+        self.record_sizes();
+
+        let is_in_cluster = self.cluster.info().is_some();
+        if is_in_cluster {
+            for shard_id in CATALOG_SHARD..=self.router.shard_count() {
+                self.record_health(shard_id);
+            }
         }
-        for gone in self.recorded.difference(&here) {
-            record(*gone, 0, 0);
-        }
-        for shard_id in self
-            .cluster
-            .info()
-            .into_iter()
-            .flat_map(|_| 0..=self.router.shard_count())
-        {
-            self.record_health(shard_id);
-        }
-        self.recorded = here;
         Ok(Next::Period)
     }
 }

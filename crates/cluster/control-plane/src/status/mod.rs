@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cirrus_platform::cpu_clock;
+use cirrus_proto::internal::v1::StoredLayout;
 use cirrus_proto::v1::{HotUser, NodeDetails, NodeStatus, ShardStatus, SlotRange, StatusResponse};
 use cirrus_proto::{CATALOG_SHARD, feature_level};
 use cirrus_replication::{Replication, Shard};
@@ -72,87 +73,25 @@ impl LocalStatus {
     /// Returns the cluster's nodes and shards. Both lists are empty until the node belongs to a
     /// cluster.
     pub fn status(&self) -> StatusResponse {
-        let own_id = self.cluster.node_id();
-        let membership = self.cluster.info();
-        let refusals = self.replication.refusals();
-        let lost = self.replication.lost_replicas();
-        let low_on_space = self.replication.low_on_space();
-        let disks = self.replication.disks();
-        let clocks = self.replication.clock().peers_ahead_ms();
+        let cluster = self.cluster.info();
+        let lost_replicas = self.replication.lost_replicas();
         let layout = self.cluster.layout();
-        let links = self.replication.connectivity();
-        let nodes = self
-            .cluster
-            .members()
-            .into_iter()
-            .map(|(node_id, node)| NodeStatus {
-                node_id,
-                address: node.address,
-                http_address: node.http_address,
-                reachable: node_id == own_id || self.replication.is_connected(node_id),
-                unreached_node_ids: links.unreached_by(node_id),
-                refusal: refusals.get(&node_id).cloned().unwrap_or_default(),
-                disk_low: low_on_space.contains(&node_id),
-                disk_wait_ms: disks
-                    .get(&node_id)
-                    .map_or(0, |disk| disk.wait.as_millis() as u64),
-                disk_failed: disks.get(&node_id).is_some_and(|disk| disk.has_failed),
-                clock_ahead_ms: clocks.get(&node_id).copied().unwrap_or(0),
-                state: layout.nodes.get(&node_id).map_or(0, |node| node.state),
-                zone: layout
-                    .nodes
-                    .get(&node_id)
-                    .map(|node| node.zone.clone())
-                    .unwrap_or_default(),
-                round_trip_us: self
-                    .replication
-                    .round_trip(node_id)
-                    .map_or(0, |took| took.as_micros() as u64),
-                ..NodeStatus::default()
-            })
-            .collect();
+        let nodes = self.node_statuses(&layout);
+
         self.router.notice_splits(&layout);
-        let map = self.router.shard_map().ok();
-        let data_shards = map
-            .iter()
-            .flat_map(|map| map.shards())
-            .map(|(shard_id, slots)| (shard_id, Some(slots)));
-        let shards = map
-            .iter()
-            .map(|_| (CATALOG_SHARD, None))
-            .chain(data_shards)
-            .map(|(shard_id, slots)| match self.replication.shard(shard_id) {
-                Some(shard) => self.replica_status(&shard, slots),
-                None => {
-                    let problem = lost.get(&shard_id).cloned().unwrap_or_default();
-                    let role = if problem.is_empty() { "none" } else { "lost" }.to_owned();
-                    let slots = Vec::from_iter(slots);
-                    let view = self.router.leader_of(shard_id);
-                    let term = view.term;
-                    let leader_node_id = view.leader.map_or(0, |node| node.node_id);
-                    let voters = layout
-                        .shards
-                        .get(&shard_id)
-                        .map(|shard| shard.voters.clone())
-                        .unwrap_or_default();
-                    ShardStatus {
-                        shard_id,
-                        slots,
-                        role,
-                        problem,
-                        term,
-                        leader_node_id,
-                        voters,
-                        ..Default::default()
-                    }
-                }
-            })
-            .collect();
+        let mut shards = Vec::new();
+        if let Ok(map) = self.router.shard_map() {
+            shards.push(self.shard_status(CATALOG_SHARD, None, &layout, &lost_replicas));
+            for (shard_id, slots) in map.shards() {
+                shards.push(self.shard_status(shard_id, Some(slots), &layout, &lost_replicas));
+            }
+        }
+
         StatusResponse {
-            cluster_id: membership
-                .map(|membership| membership.cluster_id.clone())
+            cluster_id: cluster
+                .map(|cluster| cluster.cluster_id.clone())
                 .unwrap_or_default(),
-            answering_node_id: own_id,
+            answering_node_id: self.cluster.node_id(),
             feature_level: self.replication.feature_level(),
             warnings: Vec::new(),
             nodes,
@@ -163,62 +102,136 @@ impl LocalStatus {
         }
     }
 
+    /// Returns what this node's links and the layout say about each member.
+    fn node_statuses(&self, layout: &StoredLayout) -> Vec<NodeStatus> {
+        let local_id = self.cluster.node_id();
+        let refusals = self.replication.refusals();
+        let low_on_space = self.replication.low_on_space();
+        let disks = self.replication.disks();
+        let clocks = self.replication.clock().peers_ahead_ms();
+        let links = self.replication.connectivity();
+
+        let mut statuses = Vec::new();
+        for (node_id, node) in self.cluster.members() {
+            let disk = disks.get(&node_id);
+            let laid_out = layout.nodes.get(&node_id).cloned().unwrap_or_default();
+            let round_trip = self.replication.round_trip(node_id).unwrap_or_default();
+            statuses.push(NodeStatus {
+                node_id,
+                address: node.address,
+                http_address: node.http_address,
+                reachable: node_id == local_id || self.replication.is_connected(node_id),
+                unreached_node_ids: links.unreached_by(node_id),
+                refusal: refusals.get(&node_id).cloned().unwrap_or_default(),
+                disk_low: low_on_space.contains(&node_id),
+                disk_wait_ms: disk.map_or(0, |disk| disk.wait.as_millis() as u64),
+                disk_failed: disk.is_some_and(|disk| disk.has_failed),
+                clock_ahead_ms: clocks.get(&node_id).copied().unwrap_or(0),
+                state: laid_out.state,
+                zone: laid_out.zone,
+                round_trip_us: round_trip.as_micros() as u64,
+                ..NodeStatus::default()
+            });
+        }
+        statuses
+    }
+
+    /// Returns the status of this node's replica of a shard or, if none runs, what the node has
+    /// heard about the shard. The catalog has no `slots`.
+    fn shard_status(
+        &self,
+        shard_id: u32,
+        slots: Option<SlotRange>,
+        layout: &StoredLayout,
+        lost_replicas: &BTreeMap<u32, String>,
+    ) -> ShardStatus {
+        if let Some(shard) = self.replication.shard(shard_id) {
+            return self.replica_status(&shard, slots);
+        }
+
+        let problem = lost_replicas.get(&shard_id).cloned().unwrap_or_default();
+        let role = if problem.is_empty() { "none" } else { "lost" };
+        let view = self.router.leader_of(shard_id);
+        let wanted = layout.shards.get(&shard_id);
+        ShardStatus {
+            shard_id,
+            slots: Vec::from_iter(slots),
+            role: role.to_owned(),
+            problem,
+            term: view.term,
+            leader_node_id: view.leader.map_or(0, |node| node.node_id),
+            voters: wanted.map(|shard| shard.voters.clone()).unwrap_or_default(),
+            ..Default::default()
+        }
+    }
+
     /// Returns the status with this node's details, and the locks in the shards that it leads.
     pub(crate) fn detailed_status(&self) -> StatusResponse {
         let mut status = self.status();
-        let layout = self.cluster.layout();
-        let in_force =
-            |(name, own): (&String, &u64)| (name.clone(), layout.set_value(name).unwrap_or(*own));
-        if let Some(own) = status
-            .nodes
-            .iter_mut()
-            .find(|node| node.node_id == self.cluster.node_id())
-        {
-            own.zone.clone_from(&self.config.zone);
-            let mut details = NodeDetails {
-                version: status.version.clone(),
-                feature_level_max: feature_level::MAX,
-                preserve_downgrade: self.config.preserve_downgrade,
-                would_found_alone: self.config.would_found_alone,
-                shared_settings: self.config.shared_settings.iter().map(in_force).collect(),
-                not_ready: status.not_ready.clone(),
-                foreign_node: self.replication.foreigner().unwrap_or_default(),
-                ..NodeDetails::default()
-            };
-            self.sources
-                .iter()
-                .for_each(|source| source.describe(&mut details));
-            own.details = Some(details);
+
+        let local_id = self.cluster.node_id();
+        let mut nodes = status.nodes.iter_mut();
+        if let Some(local) = nodes.find(|node| node.node_id == local_id) {
+            local.zone.clone_from(&self.config.zone);
+            local.details = Some(self.details(&status.version, &status.not_ready));
         }
-        for led in status
-            .shards
-            .iter_mut()
-            .filter(|shard| shard.role == "leader")
-        {
-            let Some(contention) = self
-                .replication
-                .shard(led.shard_id)
-                .map(|shard| shard.contention())
-            else {
-                continue;
-            };
-            led.locks = contention.locks;
-            led.oldest_lock_ms = contention.oldest_lock_ms;
-            led.hot_users = contention
-                .hot_users
-                .into_iter()
-                .take(HOT_USERS_MAX)
-                .map(|(user, waits)| HotUser { user, waits })
-                .collect();
+
+        for shard in &mut status.shards {
+            if shard.role == "leader" {
+                self.add_contention(shard);
+            }
         }
         status
     }
 
+    /// Returns what only this node knows about itself.
+    fn details(&self, version: &str, not_ready: &str) -> NodeDetails {
+        let mut details = NodeDetails {
+            version: version.to_owned(),
+            feature_level_max: feature_level::MAX,
+            preserve_downgrade: self.config.preserve_downgrade,
+            would_found_alone: self.config.would_found_alone,
+            not_ready: not_ready.to_owned(),
+            foreign_node: self.replication.foreigner().unwrap_or_default(),
+            ..NodeDetails::default()
+        };
+
+        // A value that is set for the cluster overrides the node's configuration.
+        let layout = self.cluster.layout();
+        for (name, configured) in &self.config.shared_settings {
+            let in_force = layout.set_value(name).unwrap_or(*configured);
+            details.shared_settings.insert(name.clone(), in_force);
+        }
+
+        for source in &self.sources {
+            source.describe(&mut details);
+        }
+        details
+    }
+
+    /// Fills in the locks of a shard that this node leads, and the users who wait most for them.
+    fn add_contention(&self, status: &mut ShardStatus) {
+        let Some(shard) = self.replication.shard(status.shard_id) else {
+            return;
+        };
+        let contention = shard.contention();
+        status.locks = contention.locks;
+        status.oldest_lock_ms = contention.oldest_lock_ms;
+        status.hot_users = contention
+            .hot_users
+            .into_iter()
+            .take(HOT_USERS_MAX)
+            .map(|(user, waits)| HotUser { user, waits })
+            .collect();
+    }
+
+    /// Returns the status of a replica on this node. The catalog has no `slots`.
     pub(crate) fn replica_status(&self, shard: &Shard, slots: Option<SlotRange>) -> ShardStatus {
         let layout = self.cluster.layout();
         let report = shard.report();
         let sizes = shard.state().statistics();
         let view = shard.leader().borrow().clone();
+
         // A leader that has lost its quorum still considers itself the leader. Report it as a
         // candidate, since it does not work.
         let role = if view.is_overdue && report.role == "leader" {
@@ -226,23 +239,25 @@ impl LocalStatus {
         } else {
             report.role
         };
+        let split_reason = slots.and_then(|slots| self.split_reasons.of(slots, &layout));
+        let has_leftovers = matches!(shard.own_slots(), Ok(Some(slots)) if slots.has_leftovers);
+        // A change of members is only certain once its entry is applied.
+        let is_changing = report.is_changing || report.membership_index > report.applied_index;
+        let lag_entries = report
+            .matched
+            .keys()
+            .map(|node_id| (*node_id, report.lag(*node_id)))
+            .collect();
+
         ShardStatus {
             shard_id: shard.id(),
             slots: Vec::from_iter(slots),
-            split_reason: slots
-                .and_then(|slots| self.split_reasons.of(slots, &layout))
-                .unwrap_or_default(),
-            has_leftovers: shard
-                .own_slots()
-                .is_ok_and(|own| own.is_some_and(|own| own.has_leftovers)),
+            split_reason: split_reason.unwrap_or_default(),
+            has_leftovers,
             leader_node_id: view.leader.map_or(0, |node| node.node_id),
             term: report.term,
-            changing: report.is_changing || report.membership_index > report.applied_index,
-            lag_entries: report
-                .matched
-                .keys()
-                .map(|node_id| (*node_id, report.lag(*node_id)))
-                .collect(),
+            changing: is_changing,
+            lag_entries,
             entries_per_second: self.trends.entries_per_second(shard.id()),
             voters: report.voters.into_iter().collect(),
             learners: report.learners.into_iter().collect(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use cirrus_proto::CATALOG_SHARD;
 use cirrus_proto::internal::v1::{ShardLayout, StoredLayout};
 use cirrus_replication::Shard;
+use cirrus_routing::ClusterInfo;
 
 use super::LocalStatus;
 use crate::planning::{FIRST_DATA_VOTERS_MAX, first_voters_max};
@@ -16,19 +17,47 @@ use crate::wording::{listed, named_nodes};
 /// cluster.
 const REPLICAS_BEGIN_WITHIN: Duration = Duration::from_secs(15);
 
+/// This node's running replicas, by shard.
+type Replicas = BTreeMap<u32, Arc<Shard>>;
+
 impl LocalStatus {
     /// Returns `None` if the node is ready: it belongs to a cluster, none of its replicas is lost
     /// or without a leader, and it can call the leaders. Otherwise returns the reason as readable
     /// text.
     pub fn not_ready(&self) -> Option<String> {
-        let failed = || {
-            self.replication
-                .failed()
-                .map(|why| format!("{why}. Remove the cause, and restart the node"))
-        };
-        if let Some(why) = self.replication.outdated().or_else(failed) {
-            return Some(why);
+        if let Some(fault) = self.fault() {
+            return Some(fault);
         }
+
+        let layout = self.cluster.layout();
+        let mut shards = self.replication.shards();
+        shards.retain(|shard_id, _| self.counts_for_readiness(&layout, *shard_id));
+        if self.cluster.info().is_none() || !shards.contains_key(&CATALOG_SHARD) {
+            let waits_for = self.cluster.waits_for();
+            let colon = if waits_for.is_empty() { "" } else { ": " };
+            return Some(format!("not in a cluster yet{colon}{waits_for}"));
+        }
+
+        let leaderless: Vec<u64> = shards
+            .iter()
+            .filter(|(_, shard)| leader_id(shard).is_none())
+            .map(|(shard_id, _)| u64::from(*shard_id))
+            .collect();
+        if !leaderless.is_empty() {
+            return Some(self.explain_missing_leaders(&leaderless, shards.len()));
+        }
+        self.not_ready_despite_leaders(&layout, &shards)
+    }
+
+    /// Returns what keeps the node from serving, whatever the state of its shards is.
+    fn fault(&self) -> Option<String> {
+        if let Some(reason) = self.replication.outdated() {
+            return Some(reason);
+        }
+        if let Some(reason) = self.replication.failed() {
+            return Some(format!("{reason}. Remove the cause, and restart the node"));
+        }
+
         let disk = self.replication.disk();
         if disk.hangs() {
             return Some(format!(
@@ -36,197 +65,203 @@ impl LocalStatus {
                 disk.wait.as_secs()
             ));
         }
-        let layout = self.cluster.layout();
-        let counts = |shard_id: &u32| {
-            match layout.shards.get(shard_id) {
-                Some(shard) => *shard_id == CATALOG_SHARD || self.must_vote(&layout, shard),
-                // The first election in a new shard must not take all its nodes out of a load
-                // balancer.
-                None => self
-                    .cluster
-                    .info()
-                    .is_some_and(|cluster| *shard_id <= cluster.first_shard_count),
-            }
-        };
-        let mut shards = self.replication.shards();
-        shards.retain(|shard_id, _| counts(shard_id));
-        if self.cluster.info().is_none() || !shards.contains_key(&CATALOG_SHARD) {
-            let waits_for = self.cluster.waits_for();
-            let colon = if waits_for.is_empty() { "" } else { ": " };
-            return Some(format!("not in a cluster yet{colon}{waits_for}"));
-        }
-        let is_led = |shard: &Shard| shard.leader().borrow().leader.is_some();
-        let leaderless: Vec<u64> = shards
-            .iter()
-            .filter(|(_, shard)| !is_led(shard))
-            .map(|(shard_id, _)| u64::from(*shard_id))
-            .collect();
-        if leaderless.is_empty() {
-            if !self.cluster.is_registered() {
-                return Some("not in the cluster's catalog yet".to_owned());
-            }
-            let lost = self
-                .replication
-                .lost_replicas()
-                .into_iter()
-                .find(|(shard_id, _)| counts(shard_id));
-            let lost = lost.map(|(shard_id, problem)| {
-                format!("shard {shard_id} waits to be filled again: {problem}")
-            });
-            let is_laid_out = self
+        None
+    }
+
+    /// Whether the node is only ready if its replica of this shard works.
+    fn counts_for_readiness(&self, layout: &StoredLayout, shard_id: u32) -> bool {
+        match layout.shards.get(&shard_id) {
+            Some(shard) => shard_id == CATALOG_SHARD || self.must_vote(layout, shard),
+            // The first election in a new shard must not take all its nodes out of a load balancer.
+            None => self
                 .cluster
                 .info()
-                .is_some_and(|cluster| layout.shards.len() > cluster.first_shard_count as usize);
-            return lost
-                .or_else(|| self.cannot_call(&shards))
-                .or_else(|| match is_laid_out {
-                    true => self.missing_voter(&layout, &shards),
-                    false => self.still_filling(&shards, self.cluster.members().len()),
-                })
-                // Without the catalog in force, the node would refuse backups, restores and changes
-                // of roles.
-                .or_else(|| {
-                    (!self.cluster.has_read_catalog())
-                        .then(|| "has not put the catalog into force yet".to_owned())
-                })
-                .or_else(|| self.sources.iter().find_map(|source| source.not_ready()));
+                .is_some_and(|cluster| shard_id <= cluster.first_shard_count),
         }
+    }
+
+    /// Returns why the node is not ready although all `shards` have a leader, if it is not.
+    fn not_ready_despite_leaders(
+        &self,
+        layout: &StoredLayout,
+        shards: &Replicas,
+    ) -> Option<String> {
+        if !self.cluster.is_registered() {
+            return Some("not in the cluster's catalog yet".to_owned());
+        }
+        for (shard_id, problem) in self.replication.lost_replicas() {
+            if self.counts_for_readiness(layout, shard_id) {
+                return Some(format!(
+                    "shard {shard_id} waits to be filled again: {problem}"
+                ));
+            }
+        }
+        if let Some(reason) = self.cannot_call(shards) {
+            return Some(reason);
+        }
+
+        // A complete layout has the catalog and all of the first data shards.
+        let is_laid_out = self
+            .cluster
+            .info()
+            .is_some_and(|cluster| layout.shards.len() > cluster.first_shard_count as usize);
+        let unfilled = if is_laid_out {
+            self.missing_voter(layout, shards)
+        } else {
+            self.still_filling(shards, self.cluster.members().len())
+        };
+        if unfilled.is_some() {
+            return unfilled;
+        }
+
+        // Without the catalog in force, the node would refuse backups, restores and changes of
+        // roles.
+        if !self.cluster.has_read_catalog() {
+            return Some("has not put the catalog into force yet".to_owned());
+        }
+        self.sources.iter().find_map(|source| source.not_ready())
+    }
+
+    /// Names the likely cause of some of `shard_count` shards having no leader.
+    fn explain_missing_leaders(&self, leaderless: &[u64], shard_count: usize) -> String {
         if let Some((node_id, refusal)) = self.replication.refusals().into_iter().next() {
-            return Some(format!("node {node_id} refuses this one: {refusal}"));
+            return format!("node {node_id} refuses this one: {refusal}");
         }
-        let own_id = self.cluster.node_id();
+
+        let local_id = self.cluster.node_id();
         let links = self.replication.connectivity();
         let shut_out: Vec<u64> = links
             .broken
             .iter()
-            .filter(|(_, to)| *to == own_id)
+            .filter(|(_, to)| *to == local_id)
             .map(|(from, _)| *from)
             .collect();
         if !shut_out.is_empty() {
-            let without = describe(&leaderless, shards.len(), &[]);
-            return Some(format!(
-                "{without}: {} cannot connect to this one",
-                named_nodes(&shut_out)
-            ));
+            let symptom = describe(leaderless, shard_count, &[]);
+            let nodes = named_nodes(&shut_out);
+            return format!("{symptom}: {nodes} cannot connect to this one");
         }
-        let is_reached = |id: &u64| *id == own_id || self.replication.is_connected(*id);
+
         let unreached: Vec<u64> = self
             .cluster
             .members()
             .into_keys()
-            .filter(|id| !is_reached(id))
+            .filter(|id| *id != local_id && !self.replication.is_connected(*id))
             .collect();
-        Some(describe(&leaderless, shards.len(), &unreached))
+        describe(leaderless, shard_count, &unreached)
     }
 
     /// Returns why the node is not ready if it hears from leaders, but cannot send them requests.
     /// This only counts if it cannot call half of the running nodes. Otherwise the fault is the
     /// leader's, and all its followers would leave their load balancer at once.
-    fn cannot_call(&self, shards: &BTreeMap<u32, Arc<Shard>>) -> Option<String> {
+    fn cannot_call(&self, shards: &Replicas) -> Option<String> {
         let others = self.replication.running_nodes();
         let unreached: Vec<u64> = others
             .iter()
             .copied()
             .filter(|id| !self.replication.can_call(*id))
             .collect();
-        let is_led_there = |shard: &Arc<Shard>| {
-            shard
-                .leader()
-                .borrow()
-                .leader
-                .as_ref()
-                .is_some_and(|leader| unreached.contains(&leader.node_id))
-        };
-        (unreached.len() * 2 > others.len() && shards.values().any(is_led_there))
-            .then(|| format!("cannot connect to {}", named_nodes(&unreached)))
+        if unreached.len() * 2 <= others.len() {
+            return None;
+        }
+
+        let mut leader_ids = shards.values().filter_map(|shard| leader_id(shard));
+        if !leader_ids.any(|id| unreached.contains(&id)) {
+            return None;
+        }
+        Some(format!("cannot connect to {}", named_nodes(&unreached)))
     }
 
     /// Whether a shard is short of a voter unless this node votes in it. A replica that moves here
     /// from another node does not count, so that load balancers keep using the node during the
     /// move.
     fn must_vote(&self, layout: &StoredLayout, shard: &ShardLayout) -> bool {
-        let own_id = self.cluster.node_id();
-        if shard.voters.contains(&own_id) {
-            return !shard.moving.as_ref().is_some_and(|moving| {
-                moving.to_node_id == own_id
-                    && (moving.from_node_id != 0 || shard.voters.len() > FIRST_DATA_VOTERS_MAX)
-            });
+        let local_id = self.cluster.node_id();
+        if !shard.voters.contains(&local_id) {
+            // In a cluster that is still growing to its first three nodes, every node is needed.
+            let node = layout.nodes.get(&local_id);
+            let is_leaving = node.is_some_and(|node| node.state().is_leaving());
+            return shard.voters.len() < FIRST_DATA_VOTERS_MAX && !is_leaving;
         }
-        // In a cluster that is still growing to its first three nodes, every node is needed.
-        shard.voters.len() < FIRST_DATA_VOTERS_MAX
-            && !layout
-                .nodes
-                .get(&own_id)
-                .is_some_and(|node| node.state().is_leaving())
+
+        match &shard.moving {
+            Some(moving) if moving.to_node_id == local_id => {
+                let is_additional_replica = moving.from_node_id == 0;
+                is_additional_replica && shard.voters.len() <= FIRST_DATA_VOTERS_MAX
+            }
+            _ => true,
+        }
     }
 
     /// If some of this node's replicas are missing or cannot vote yet, returns this as the reason
     /// why the node is not ready. Until they can vote, the shards depend on the other nodes, so
     /// none of those should be stopped.
-    fn missing_voter(
-        &self,
-        layout: &StoredLayout,
-        shards: &BTreeMap<u32, Arc<Shard>>,
-    ) -> Option<String> {
-        let votes = |shard_id: &u32| {
-            shards
-                .get(shard_id)
-                .is_some_and(|shard| shard.is_established())
-        };
-        let missing = layout
-            .shards
-            .iter()
-            .find(|(shard_id, shard)| self.must_vote(layout, shard) && !votes(shard_id));
-        // The layout lists a new shard only once it has a leader. Until then, it needs the nodes of
-        // its parent.
-        let missing_child = || {
-            let own = shards
-                .get(&layout.running_split()?.shard_id)?
-                .own_slots()
-                .ok()??;
-            let votes = self
-                .replication
-                .shard(own.shard_count)
-                .is_some_and(|child| child.is_established());
-            (!layout.shards.contains_key(&own.shard_count) && !votes).then_some(own.shard_count)
-        };
-        let shard_id = missing
-            .map(|(shard_id, _)| *shard_id)
-            .or_else(missing_child)?;
+    fn missing_voter(&self, layout: &StoredLayout, shards: &Replicas) -> Option<String> {
+        for (shard_id, wanted) in &layout.shards {
+            if !self.must_vote(layout, wanted) {
+                continue;
+            }
+            let replica = shards.get(shard_id);
+            if !replica.is_some_and(|replica| replica.is_established()) {
+                return Some(format!("shard {shard_id} is still being filled"));
+            }
+        }
+
+        let shard_id = self.unfilled_split_shard(layout, shards)?;
         Some(format!("shard {shard_id} is still being filled"))
     }
 
-    /// Like [`Self::missing_voter`], for a cluster that has no layout yet.
-    fn still_filling(
-        &self,
-        shards: &BTreeMap<u32, Arc<Shard>>,
-        node_count: usize,
-    ) -> Option<String> {
-        // In a large cluster, most nodes never vote in the catalog.
-        let should_vote =
-            |shard_id: u32| shard_id != CATALOG_SHARD || node_count <= first_voters_max(shard_id);
-        if let Some((shard_id, _)) = shards
-            .iter()
-            .find(|(id, shard)| should_vote(**id) && !shard.is_established())
-        {
-            return Some(format!("shard {shard_id} is still being filled"));
-        }
-        let membership = self.cluster.info()?;
-        let held = shards
-            .keys()
-            .filter(|shard_id| **shard_id != CATALOG_SHARD)
-            .count();
-        let missing = (membership.first_shard_count as usize).saturating_sub(held);
-        let holds_every_shard = node_count <= FIRST_DATA_VOTERS_MAX;
-        // In a larger cluster, this node does not know which shards it should hold. If it has lost
-        // its data, it gets all its new replicas within seconds of rejoining. It may have been
-        // restarted before it got the first one.
-        let may_get_more = || {
-            let is_new = held == 0 || self.replication.node().starts == 1;
-            is_new && membership.since.elapsed() < REPLICAS_BEGIN_WITHIN && self.has_lost_data()
+    /// Returns the new shard of the running split, if this node should vote in it and cannot yet.
+    /// The layout lists a new shard only once it has a leader. Until then, it needs the nodes of
+    /// its parent.
+    fn unfilled_split_shard(&self, layout: &StoredLayout, shards: &Replicas) -> Option<u32> {
+        let parent = shards.get(&layout.running_split()?.shard_id)?;
+        let Ok(Some(parent_slots)) = parent.own_slots() else {
+            return None;
         };
-        (missing > 0 && (holds_every_shard || may_get_more()))
-            .then(|| format!("{missing} shards have no replica here yet"))
+
+        // The id of a new shard is the number of shards after its split.
+        let child_id = parent_slots.shard_count;
+        let child = self.replication.shard(child_id);
+        let can_vote = child.is_some_and(|child| child.is_established());
+        if can_vote || layout.shards.contains_key(&child_id) {
+            return None;
+        }
+        Some(child_id)
+    }
+
+    /// Like [`Self::missing_voter`], for a cluster that has no layout yet.
+    fn still_filling(&self, shards: &Replicas, node_count: usize) -> Option<String> {
+        for (&shard_id, shard) in shards {
+            // In a large cluster, most nodes never vote in the catalog.
+            let should_vote = shard_id != CATALOG_SHARD || node_count <= first_voters_max(shard_id);
+            if should_vote && !shard.is_established() {
+                return Some(format!("shard {shard_id} is still being filled"));
+            }
+        }
+
+        let cluster = self.cluster.info()?;
+        let held = shards.keys().filter(|id| **id != CATALOG_SHARD).count();
+        let missing = (cluster.first_shard_count as usize).saturating_sub(held);
+        if missing == 0 {
+            return None;
+        }
+
+        let holds_every_shard = node_count <= FIRST_DATA_VOTERS_MAX;
+        if holds_every_shard || self.may_get_more_replicas(cluster, held) {
+            return Some(format!("{missing} shards have no replica here yet"));
+        }
+        None
+    }
+
+    /// Whether a node that holds `held` data shards may be about to get more. In a larger cluster
+    /// without a layout, it does not know which shards it should hold. If it has lost its data, it
+    /// gets all its new replicas within seconds of rejoining.
+    fn may_get_more_replicas(&self, cluster: &ClusterInfo, held: usize) -> bool {
+        // The node may have been restarted before it got the first one.
+        let is_new = held == 0 || self.replication.node().starts == 1;
+        let has_just_joined = cluster.since.elapsed() < REPLICAS_BEGIN_WITHIN;
+        is_new && has_just_joined && self.has_lost_data()
     }
 
     /// Whether the node has ever lost its data.
@@ -238,16 +273,24 @@ impl LocalStatus {
     }
 }
 
-fn describe(leaderless: &[u64], shards: usize, unreached: &[u64]) -> String {
-    let without = match leaderless {
-        all if all.len() == shards => "no shard has a leader".to_owned(),
+/// Returns the node that a replica knows as its shard's leader.
+fn leader_id(shard: &Shard) -> Option<u64> {
+    let receiver = shard.leader();
+    let view = receiver.borrow();
+    view.leader.as_ref().map(|leader| leader.node_id)
+}
+
+/// Says which of `shard_count` shards have no leader, and which nodes are not reached.
+fn describe(leaderless: &[u64], shard_count: usize, unreached: &[u64]) -> String {
+    let symptom = match leaderless {
+        all if all.len() == shard_count => "no shard has a leader".to_owned(),
         [one] => format!("shard {one} has no leader"),
         some => format!("shards {} have no leader", listed(some)),
     };
     match unreached {
-        [] => without,
-        [one] => format!("{without}: node {one} is not reached"),
-        some => format!("{without}: nodes {} are not reached", listed(some)),
+        [] => symptom,
+        [one] => format!("{symptom}: node {one} is not reached"),
+        some => format!("{symptom}: nodes {} are not reached", listed(some)),
     }
 }
 

@@ -1,16 +1,16 @@
 //! Asks all nodes for their status, and combines the answers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cirrus_proto::internal::v1::{GreetRequest, Greeting};
+use cirrus_proto::internal::v1::GreetRequest;
 use cirrus_proto::v1::{
     GetMetricsRequest, GetMetricsResponse, NodeStatus, ShardStatus, StatusResponse, StatusScope,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
-use cirrus_replication::Replication;
+use cirrus_replication::{Node, Recipient, Replication};
 use cirrus_routing::{ClusterView, PeerClient};
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -26,9 +26,17 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The nodes' answers.
 pub struct Survey {
-    own: StatusResponse,
+    /// This node's answer.
+    local: StatusResponse,
     first_shard_count: u32,
     others: BTreeMap<u64, StatusResponse>,
+}
+
+/// A survey for clients' requests.
+struct SharedSurvey {
+    /// How many of these had begun before it.
+    number: u64,
+    survey: Arc<Survey>,
 }
 
 /// Asks all nodes for their status. The surveys for clients' requests run one at a time, so that a
@@ -41,8 +49,8 @@ pub struct Surveyor {
     watcher: Arc<CatalogWatcher>,
     /// The number of surveys for clients' requests that have begun.
     begun: AtomicU64,
-    /// The last of them, and how many had begun before it.
-    last: tokio::sync::Mutex<Option<(u64, Arc<Survey>)>>,
+    /// The last of them. Locked while the next one runs.
+    last: tokio::sync::Mutex<Option<SharedSurvey>>,
 }
 
 impl Surveyor {
@@ -74,12 +82,11 @@ impl Surveyor {
                 let survey = self.shared_survey().await;
                 let layout = self.cluster.layout();
                 let status = survey.merged();
-                let of_splits =
-                    Draft::new((*layout).clone(), self.observe(&survey)).split_warnings();
-                StatusResponse {
-                    warnings: [warnings(&status, &layout), of_splits].concat(),
-                    ..status
-                }
+                let draft = Draft::new((*layout).clone(), self.observe(&survey));
+
+                let mut warnings = warnings(&status, &layout);
+                warnings.extend(draft.split_warnings());
+                StatusResponse { warnings, ..status }
             }
         }
     }
@@ -94,8 +101,8 @@ impl Surveyor {
             .replication
             .shard(CATALOG_SHARD)
             .ok_or_else(no_catalog)?;
-        if let Some(led) = survey.led(CATALOG_SHARD) {
-            shard.wait_applied(led.applied_index, deadline).await?;
+        if let Some(report) = survey.leader_report(CATALOG_SHARD) {
+            shard.wait_applied(report.applied_index, deadline).await?;
         }
         self.watcher.refresh().await?;
         if self.cluster.members().is_empty() {
@@ -108,15 +115,22 @@ impl Surveyor {
     /// Returns a survey that begins after this call. All callers that wait at the same time get the
     /// same one.
     pub(crate) async fn shared_survey(&self) -> Arc<Survey> {
-        let too_old = self.begun.load(Ordering::SeqCst);
+        let number_min = self.begun.load(Ordering::SeqCst);
         let mut last = self.last.lock().await;
-        if let Some((_, survey)) = last.as_ref().filter(|(number, _)| *number >= too_old) {
-            return survey.clone();
+        // Another caller may have made a whole survey while this one waited for the lock.
+        if let Some(last) = last.as_ref()
+            && last.number >= number_min
+        {
+            return last.survey.clone();
         }
+
         let number = self.begun.fetch_add(1, Ordering::SeqCst);
-        last.insert((number, Arc::new(self.survey().await)))
-            .1
-            .clone()
+        let survey = Arc::new(self.survey().await);
+        *last = Some(SharedSurvey {
+            number,
+            survey: survey.clone(),
+        });
+        survey
     }
 
     /// Asks every node that this one can call.
@@ -126,24 +140,31 @@ impl Surveyor {
             .members()
             .into_values()
             .filter(|node| self.replication.can_call(node.node_id));
-        let asked = linked.map(|node| async move {
-            // The survey shows that an answer is missing. The reason makes no difference to its
-            // users.
-            let answer = tokio::time::timeout(ANSWER_TIMEOUT, self.peers.status(&(&node).into()))
-                .await
-                .ok()?
-                .ok()?;
-            (answer.answering_node_id == node.node_id).then_some((node.node_id, answer))
-        });
-        let others = join_all(asked).await.into_iter().flatten().collect();
+        let requests = linked.map(|node| self.status_of(node));
+        let answers = join_all(requests).await.into_iter().flatten();
+        let others = answers
+            .map(|answer| (answer.answering_node_id, answer))
+            .collect();
+
         let first_shard_count = self
             .cluster
             .info()
             .map_or(0, |membership| membership.first_shard_count);
         Survey {
-            own: self.status.detailed_status(),
+            local: self.status.detailed_status(),
             first_shard_count,
             others,
+        }
+    }
+
+    /// Returns another node's status; `None` if it does not answer, or a different node does.
+    async fn status_of(&self, node: Node) -> Option<StatusResponse> {
+        let recipient = Recipient::from(&node);
+        match tokio::time::timeout(ANSWER_TIMEOUT, self.peers.status(&recipient)).await {
+            Ok(Ok(answer)) if answer.answering_node_id == node.node_id => Some(answer),
+            // The survey shows that an answer is missing. The reason makes no difference to its
+            // users.
+            _ => None,
         }
     }
 
@@ -162,24 +183,27 @@ impl Surveyor {
             return node_ids;
         }
 
-        let own = self.replication.greeting();
-        // A node that is still joining may not have stored the cluster's id yet.
-        let may_be_ours = |greeting: &Greeting| {
-            greeting.cluster_id.is_empty() || greeting.cluster_id == own.cluster_id
-        };
-        let request = GreetRequest {
-            from: Some(own.clone()),
-            ..GreetRequest::default()
-        };
-        if let Ok(answer) = self.peers.greet(address, request, ANSWER_TIMEOUT).await
-            && let Some(present) = answer
-                .from
-                .filter(may_be_ours)
-                .and_then(|greeting| greeting.node)
-        {
-            node_ids.retain(|node_id| *node_id != present.node_id);
+        if let Some(present_id) = self.node_at(address).await {
+            node_ids.retain(|node_id| *node_id != present_id);
         }
         node_ids
+    }
+
+    /// Returns the id of the node that answers at an address, unless it is in another cluster.
+    async fn node_at(&self, address: &str) -> Option<u64> {
+        let local = self.replication.greeting();
+        let request = GreetRequest {
+            from: Some(local.clone()),
+            ..GreetRequest::default()
+        };
+        let answer = self.peers.greet(address, request, ANSWER_TIMEOUT).await;
+        let greeting = answer.ok()?.from?;
+
+        // A node that is still joining may not have stored the cluster's id yet.
+        if !greeting.cluster_id.is_empty() && greeting.cluster_id != local.cluster_id {
+            return None;
+        }
+        greeting.node.map(|node| node.node_id)
     }
 
     /// Returns the id of each other node, and its metrics if it answers.
@@ -196,12 +220,12 @@ impl Surveyor {
             if !self.replication.can_call(node.node_id) {
                 return (node.node_id, None);
             }
-            let answer = tokio::time::timeout(
-                ANSWER_TIMEOUT,
-                self.peers.metrics(&(&node).into(), request.clone()),
-            )
-            .await;
-            (node.node_id, answer.ok().and_then(Result::ok))
+            let recipient = Recipient::from(&node);
+            let asking = self.peers.metrics(&recipient, request.clone());
+            match tokio::time::timeout(ANSWER_TIMEOUT, asking).await {
+                Ok(Ok(metrics)) => (node.node_id, Some(metrics)),
+                Ok(Err(_)) | Err(_) => (node.node_id, None),
+            }
         });
         join_all(asked).await
     }
@@ -215,7 +239,7 @@ impl Surveyor {
 
 impl Survey {
     fn answers(&self) -> impl Iterator<Item = &StatusResponse> {
-        self.others.values().chain([&self.own])
+        self.others.values().chain([&self.local])
     }
 
     fn answer_of(&self, node_id: u64) -> Option<&StatusResponse> {
@@ -223,219 +247,259 @@ impl Survey {
             .find(|answer| answer.answering_node_id == node_id)
     }
 
+    /// Returns what each node reports about a shard. A shard's id is its position in an answer.
+    fn reports(&self, shard_id: u32) -> impl Iterator<Item = &ShardStatus> {
+        self.answers()
+            .filter_map(move |answer| answer.shards.get(shard_id as usize))
+    }
+
     /// Returns a shard's status from its leader, unless that leader has been replaced or is still
     /// replaying its log.
-    pub(crate) fn led(&self, shard_id: u32) -> Option<&ShardStatus> {
-        let replicas = self
-            .answers()
-            .filter_map(|answer| answer.shards.get(shard_id as usize));
-        let newest = replicas
-            .filter(|shard| shard.leader_node_id != 0)
-            .max_by_key(|shard| (shard.term, shard.role == "leader"));
-        newest.filter(|shard| shard.role == "leader")
+    fn leader_report(&self, shard_id: u32) -> Option<&ShardStatus> {
+        let knows_leader = |report: &&ShardStatus| report.leader_node_id != 0;
+        let newest = self
+            .reports(shard_id)
+            .filter(knows_leader)
+            .max_by_key(|report| (report.term, report.role == "leader"));
+        newest.filter(|report| report.role == "leader")
     }
 
     /// Whether a change of the catalog that was based on this survey, and has failed, may work
-    /// after another one.
+    /// after another survey.
     pub fn may_pass(&self, failure: &Failure) -> bool {
-        failure.reason == Reason::NotReady
-            || failure.reason == Reason::ChangeRefused && !self.is_complete()
+        match failure.reason {
+            Reason::NotReady => true,
+            Reason::ChangeRefused => !self.is_complete(),
+            _ => false,
+        }
     }
 
     /// Whether every reachable node has answered, and every shard has a leader. If not, another
     /// survey may soon show more.
     fn is_complete(&self) -> bool {
-        let has_answered = |node_id| {
-            self.answer_of(node_id)
-                .is_some_and(|answer| answer.node(node_id).is_some())
-        };
-        self.own
-            .nodes
-            .iter()
-            .all(|node| !node.reachable || has_answered(node.node_id))
-            && self
-                .own
-                .shards
-                .iter()
-                .all(|shard| self.led(shard.shard_id).is_some())
+        let is_awaited =
+            |node: &NodeStatus| node.reachable && self.self_report(node.node_id).is_none();
+        let has_leader = |shard: &ShardStatus| self.leader_report(shard.shard_id).is_some();
+        !self.local.nodes.iter().any(is_awaited) && self.local.shards.iter().all(has_leader)
+    }
+
+    /// Returns what a node reports about itself; `None` if it has not answered, or does not list
+    /// itself yet.
+    fn self_report(&self, node_id: u64) -> Option<&NodeStatus> {
+        self.answer_of(node_id)?.node(node_id)
     }
 
     /// Returns the shards in which a node votes, and which have no leader with a majority of
     /// working replicas on other nodes.
     pub(crate) fn shards_that_need(&self, node_id: u64) -> Vec<u32> {
-        let counts = |shard: &ShardStatus| {
-            shard.voters.contains(&node_id) || shard.lost_voters.contains(&node_id)
-        };
-        let needs = |shard_id: &u32| {
-            let Some(led) = self.led(*shard_id) else {
-                return self
-                    .answers()
-                    .filter_map(|answer| answer.shards.get(*shard_id as usize))
-                    .any(counts);
-            };
-            let leader = self.answer_of(led.leader_node_id);
-            let helps = |id: &&u64| {
-                **id != node_id
-                    && leader
-                        .and_then(|leader| leader.node(**id))
-                        .is_some_and(works)
-            };
-            counts(led)
-                && led.voters.iter().filter(helps).count() * 2
-                    <= led.voters.len() + led.lost_voters.len()
-        };
-        self.own
-            .shards
-            .iter()
-            .map(|shard| shard.shard_id)
-            .filter(needs)
+        let shard_ids = self.local.shards.iter().map(|shard| shard.shard_id);
+        shard_ids
+            .filter(|shard_id| self.shard_needs(*shard_id, node_id))
             .collect()
+    }
+
+    fn shard_needs(&self, shard_id: u32, node_id: u64) -> bool {
+        let lists_as_voter = |report: &ShardStatus| {
+            report.voters.contains(&node_id) || report.lost_voters.contains(&node_id)
+        };
+        let Some(report) = self.leader_report(shard_id) else {
+            return self.reports(shard_id).any(lists_as_voter);
+        };
+        if !lists_as_voter(report) {
+            return false;
+        }
+
+        // A voter only helps if it works from the leader's point of view.
+        let leaders_answer = self.answer_of(report.leader_node_id);
+        let other_voters = report.voters.iter().filter(|id| **id != node_id);
+        let working = other_voters
+            .filter_map(|id| leaders_answer?.node(*id))
+            .filter(|voter| works(voter))
+            .count();
+        working * 2 <= report.voters.len() + report.lost_voters.len()
     }
 
     /// Returns this node's status, completed with what the other nodes and the shards' leaders
     /// report.
     pub(crate) fn merged(&self) -> StatusResponse {
-        let shard = |own: &ShardStatus| match self.led(own.shard_id) {
-            Some(led) if own.role == "none" => ShardStatus {
-                role: own.role.clone(),
-                ..led.clone()
-            },
-            Some(led) => ShardStatus {
-                // This node's replica does not hear from a leader that cannot connect to it.
-                leader_node_id: led.leader_node_id,
-                term: led.term,
-                lag_entries: led.lag_entries.clone(),
-                lost_voters: led.lost_voters.clone(),
-                split_reason: led.split_reason.clone(),
-                locks: led.locks,
-                oldest_lock_ms: led.oldest_lock_ms,
-                hot_users: led.hot_users.clone(),
-                ..own.clone()
-            },
-            None => own.clone(),
-        };
-        let shards: Vec<ShardStatus> = self.own.shards.iter().map(shard).collect();
-        let node = |node: &NodeStatus| {
-            let id = node.node_id;
-            let answer = self.answer_of(node.node_id);
-            let data = || {
-                shards
-                    .iter()
-                    .filter(|shard| shard.shard_id != CATALOG_SHARD)
-            };
-            NodeStatus {
-                details: answer.map(StatusResponse::own_details),
-                replicas: data().filter(|shard| shard.voters.contains(&id)).count() as u32,
-                leaders: data().filter(|shard| shard.leader_node_id == id).count() as u32,
-                state_bytes: answer
-                    .iter()
-                    .flat_map(|answer| answer.shards.iter().skip(1))
-                    .map(bytes)
-                    .fold(0, u64::saturating_add),
-                lag_entries: shards
-                    .iter()
-                    .filter_map(|shard| shard.lag_entries.get(&id).copied())
-                    .max()
-                    .unwrap_or(0),
-                ..node.clone()
-            }
-        };
+        let local = &self.local;
+        let shards: Vec<ShardStatus> = local
+            .shards
+            .iter()
+            .map(|shard| self.merged_shard(shard))
+            .collect();
+        let nodes = local
+            .nodes
+            .iter()
+            .map(|node| self.merged_node(node, &shards))
+            .collect();
         StatusResponse {
-            nodes: self.own.nodes.iter().map(node).collect(),
+            nodes,
             shards,
-            ..self.own.clone()
+            ..local.clone()
+        }
+    }
+
+    /// Completes this node's status of a shard with what only the shard's leader knows.
+    fn merged_shard(&self, local: &ShardStatus) -> ShardStatus {
+        let Some(report) = self.leader_report(local.shard_id) else {
+            return local.clone();
+        };
+        let has_local_replica = local.role != "none";
+        if !has_local_replica {
+            return ShardStatus {
+                role: local.role.clone(),
+                ..report.clone()
+            };
+        }
+
+        ShardStatus {
+            // This node's replica does not hear from a leader that cannot connect to it.
+            leader_node_id: report.leader_node_id,
+            term: report.term,
+            lag_entries: report.lag_entries.clone(),
+            lost_voters: report.lost_voters.clone(),
+            split_reason: report.split_reason.clone(),
+            locks: report.locks,
+            oldest_lock_ms: report.oldest_lock_ms,
+            hot_users: report.hot_users.clone(),
+            ..local.clone()
+        }
+    }
+
+    /// Completes a node's status with its details, and with totals over the merged `shards`.
+    fn merged_node(&self, node: &NodeStatus, shards: &[ShardStatus]) -> NodeStatus {
+        let id = node.node_id;
+        let answer = self.answer_of(id);
+        let replicas = data_shards(shards).filter(|shard| shard.voters.contains(&id));
+        let leaders = data_shards(shards).filter(|shard| shard.leader_node_id == id);
+        let lags = shards.iter().filter_map(|shard| shard.lag_entries.get(&id));
+
+        // The first shard in an answer is the catalog, which does not count.
+        let state_bytes = answer
+            .iter()
+            .flat_map(|answer| answer.shards.iter().skip(1))
+            .map(state_bytes)
+            .fold(0, u64::saturating_add);
+        NodeStatus {
+            details: answer.map(StatusResponse::own_details),
+            replicas: replicas.count() as u32,
+            leaders: leaders.count() as u32,
+            state_bytes,
+            lag_entries: lags.max().copied().unwrap_or(0),
+            ..node.clone()
         }
     }
 
     /// Returns the median of the loads that a shard's voters report. A replica that has just
     /// started does not know the load yet.
-    fn load(&self, led: &ShardStatus) -> f64 {
-        let replicas = led
+    fn median_load(&self, report: &ShardStatus) -> f64 {
+        let replicas = report
             .voters
             .iter()
-            .filter_map(|id| self.answer_of(*id)?.shards.get(led.shard_id as usize));
+            .filter_map(|id| self.answer_of(*id)?.shards.get(report.shard_id as usize));
         let mut loads: Vec<f64> = replicas.map(|replica| replica.entries_per_second).collect();
         loads.sort_by(f64::total_cmp);
         loads.get(loads.len() / 2).copied().unwrap_or(0.0)
     }
 
-    /// Returns the facts for planning. Nodes that do not work count as having just fallen silent.
+    /// Returns the facts for planning.
     fn observed(&self, schedules: Arc<[SpreadSchedule]>) -> Observed {
-        let node = |node_id: u64| {
-            let works = self
-                .answers()
-                .filter_map(|answer| answer.node(node_id))
-                .any(works);
-            let own = self
-                .answer_of(node_id)
-                .and_then(|answer| answer.node(node_id));
-            let disk = own
-                .filter(|own| !own.disk_low)
-                .and_then(|own| own.details.as_ref());
-            NodeFacts {
-                silent_for: (!works).then_some(Duration::ZERO),
-                zone: own.map(|own| own.zone.clone()),
-                is_ready: self
-                    .answer_of(node_id)
-                    .is_some_and(|answer| answer.not_ready.is_empty()),
-                refuses_replicas: own.is_some_and(refuses_replicas),
-                free_bytes: disk.map_or(0, |disk| {
-                    if disk.disk_total_bytes == 0 {
-                        u64::MAX
-                    } else {
-                        disk.disk_free_bytes.saturating_sub(disk.disk_reserve_bytes)
-                    }
-                }),
-            }
-        };
-        let shard = |led: &ShardStatus| ShardFacts {
-            voters: led.voters.iter().copied().collect(),
-            lost_voters: led.lost_voters.iter().copied().collect(),
-            learners: led.learners.iter().copied().collect(),
-            is_changing: led.changing,
-            slots: led.slots.first().copied(),
-            split_reason: led.split_reason.clone(),
-            has_leftovers: led.has_leftovers,
-            lag_entries: led
-                .voters
-                .iter()
-                .map(|id| led.lag_entries.get(id).copied().unwrap_or(u64::MAX))
-                .max()
-                .unwrap_or(0),
-            bytes: bytes(led),
-            entries_per_second: self.load(led),
-            unreached: self
-                .answer_of(led.leader_node_id)
-                .iter()
-                .flat_map(|answer| &answer.nodes)
-                .filter(|node| !node.reachable)
-                .map(|node| node.node_id)
-                .collect(),
-        };
+        let mut nodes = BTreeMap::new();
+        for node in &self.local.nodes {
+            nodes.insert(node.node_id, self.node_facts(node.node_id));
+        }
+
+        let mut shards = BTreeMap::new();
+        for shard in &self.local.shards {
+            let report = self.leader_report(shard.shard_id);
+            let facts = report.map(|report| self.shard_facts(report));
+            shards.insert(shard.shard_id, facts);
+        }
+
         Observed {
             schedules,
-            has_transactions: self.own.feature_level >= feature_level::TRANSACTIONS,
+            has_transactions: self.local.feature_level >= feature_level::TRANSACTIONS,
             first_shard_count: self.first_shard_count,
-            nodes: self
-                .own
-                .nodes
-                .iter()
-                .map(|known| (known.node_id, node(known.node_id)))
-                .collect(),
-            shards: self
-                .own
-                .shards
-                .iter()
-                .map(|own| (own.shard_id, self.led(own.shard_id).map(shard)))
-                .collect(),
+            nodes,
+            shards,
         }
+    }
+
+    /// Returns the facts about a node. If it works from no node's point of view, it counts as
+    /// having just fallen silent.
+    fn node_facts(&self, node_id: u64) -> NodeFacts {
+        let is_working = self
+            .answers()
+            .filter_map(|answer| answer.node(node_id))
+            .any(works);
+        let answer = self.answer_of(node_id);
+        let report = self.self_report(node_id);
+        NodeFacts {
+            silent_for: (!is_working).then_some(Duration::ZERO),
+            zone: report.map(|report| report.zone.clone()),
+            is_ready: answer.is_some_and(|answer| answer.not_ready.is_empty()),
+            refuses_replicas: report.is_some_and(refuses_replicas),
+            free_bytes: report.map_or(0, free_bytes),
+        }
+    }
+
+    /// Returns the facts about a shard, from its leader's report.
+    fn shard_facts(&self, report: &ShardStatus) -> ShardFacts {
+        // A voter whose lag the leader does not know counts as infinitely far behind.
+        let lag_of = |id: &u64| report.lag_entries.get(id).copied().unwrap_or(u64::MAX);
+        ShardFacts {
+            voters: report.voters.iter().copied().collect(),
+            lost_voters: report.lost_voters.iter().copied().collect(),
+            learners: report.learners.iter().copied().collect(),
+            is_changing: report.changing,
+            slots: report.slots.first().copied(),
+            split_reason: report.split_reason.clone(),
+            has_leftovers: report.has_leftovers,
+            lag_entries: report.voters.iter().map(lag_of).max().unwrap_or(0),
+            bytes: state_bytes(report),
+            entries_per_second: self.median_load(report),
+            unreached: self.unreached_by(report.leader_node_id),
+        }
+    }
+
+    /// Returns the nodes to which a node says that it has no link.
+    fn unreached_by(&self, node_id: u64) -> BTreeSet<u64> {
+        let Some(answer) = self.answer_of(node_id) else {
+            return BTreeSet::new();
+        };
+        let unreached = answer.nodes.iter().filter(|node| !node.reachable);
+        unreached.map(|node| node.node_id).collect()
     }
 }
 
-fn bytes(shard: &ShardStatus) -> u64 {
+fn data_shards(shards: &[ShardStatus]) -> impl Iterator<Item = &ShardStatus> {
+    shards
+        .iter()
+        .filter(|shard| shard.shard_id != CATALOG_SHARD)
+}
+
+fn state_bytes(shard: &ShardStatus) -> u64 {
     shard
         .state_disk_bytes
         .saturating_add(shard.state_memory_bytes)
+}
+
+/// Returns the space that a node has for further replicas.
+fn free_bytes(node: &NodeStatus) -> u64 {
+    let Some(details) = &node.details else {
+        return 0;
+    };
+    if node.disk_low {
+        return 0;
+    }
+    // A disk that has not been measured sets no limit.
+    if details.disk_total_bytes == 0 {
+        return u64::MAX;
+    }
+    details
+        .disk_free_bytes
+        .saturating_sub(details.disk_reserve_bytes)
 }
 
 fn refuses_replicas(node: &NodeStatus) -> bool {

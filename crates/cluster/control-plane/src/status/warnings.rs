@@ -9,7 +9,7 @@ use cirrus_proto::v1::{NodeState, NodeStatus, ShardStatus, StatusResponse};
 use cirrus_proto::{CATALOG_SHARD, feature_level};
 use cirrus_replication::DiskHealth;
 
-use crate::wording::{listed, named_nodes, named_shards};
+use crate::wording::{named_nodes, named_shards};
 
 /// A node whose system clock differs by more than this from the median of all nodes' clocks uses a
 /// corrected time.
@@ -20,49 +20,69 @@ const LAG_ENTRIES_MAX: u64 = 10_000;
 const LOCK_AGE_MAX_MS: u64 = 5000;
 /// A disk that will be full sooner than this is reported.
 const DISK_FULL_IN_SECONDS_MIN: u64 = 24 * 60 * 60;
+/// What a shard reports as its leader if it knows none.
+const NO_LEADER: u64 = 0;
 
+/// Returns all warnings: about links and shards, then about each node, then about the cluster.
 pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
-    let mut warnings = [of_links(status), of_shards(status, layout)].concat();
-    warnings.extend(of_locks(status));
+    let mut warnings = link_warnings(status);
+    warnings.extend(leader_warnings(status));
+    warnings.extend(replica_warnings(status, layout));
+    warnings.extend(lost_data_warnings(status, layout));
+    warnings.extend(lock_warning(status));
+
     for node in &status.nodes {
-        warnings.extend(
-            [
-                of_presence(node, status, layout),
-                of_disk(node),
-                of_clock(node, status),
-                of_flags(node, status),
-            ]
-            .into_iter()
-            .flatten(),
-        );
+        warnings.extend(presence_warning(node, status, layout));
+        warnings.extend(disk_warning(node));
+        warnings.extend(clock_warning(node, status));
+        warnings.extend(command_line_warning(node, status));
     }
-    if status
-        .nodes
-        .iter()
-        .any(|node| node.details.is_none() && node.state() != NodeState::Drained)
-    {
+    let is_missed =
+        |node: &NodeStatus| node.details.is_none() && node.state() != NodeState::Drained;
+    if status.nodes.iter().any(is_missed) {
         warnings.push(
             "if a node runs but does not answer, its log and its page /readyz say why".to_owned(),
         );
     }
-    warnings.extend(of_settings(status));
+
+    warnings.extend(setting_warnings(status));
+    warnings.extend(backup_warnings(status));
+    warnings.extend(security_warnings(status));
+    warnings.extend(unfinished_work_warnings(status, layout));
+
+    let is_answering_node_listed = status.node(status.answering_node_id).is_some();
+    if !is_answering_node_listed {
+        warnings.push(format!(
+            "node {} is not ready: {}",
+            status.answering_node_id, status.not_ready
+        ));
+    }
+    warnings
+}
+
+fn backup_warnings(status: &StatusResponse) -> Vec<String> {
+    let mut warnings = Vec::new();
     for node in &status.nodes {
-        let problems = node
-            .details
-            .iter()
-            .flat_map(|details| &details.backup_problems);
-        warnings.extend(problems.map(|problem| {
-            format!(
+        let Some(details) = &node.details else {
+            continue;
+        };
+        for problem in &details.backup_problems {
+            warnings.push(format!(
                 "node {} cannot write backups: {problem}. See `cirrus backup status`",
                 node.node_id
-            )
-        }));
+            ));
+        }
     }
-    for (node_id, details) in status
-        .nodes
-        .iter()
-        .filter_map(|node| Some((node.node_id, node.details.as_ref()?)))
-    {
+    warnings
+}
+
+fn security_warnings(status: &StatusResponse) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for node in &status.nodes {
+        let Some(details) = &node.details else {
+            continue;
+        };
+        let node_id = node.node_id;
         if !details.security_problem.is_empty() {
             warnings.push(format!(
                 "node {node_id}: {}. See `cirrus cert status` and `cirrus key status`",
@@ -75,6 +95,12 @@ pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<St
             ));
         }
     }
+    warnings
+}
+
+/// Warns of a restore, a recovery, a pause or an upgrade that an operator has begun and not ended.
+fn unfinished_work_warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
+    let mut warnings = Vec::new();
     if layout.restore_token() != 0 {
         warnings.push(
             "the cluster is being restored, and refuses requests. If no `cirrus restore` is \
@@ -94,41 +120,35 @@ pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<St
             "moves are paused, so no dead node is replaced: `cirrus cluster resume`".to_owned(),
         );
     }
-    if status
-        .nodes
-        .iter()
-        .flat_map(|node| &node.details)
-        .any(|details| details.feature_level_max > status.feature_level)
-    {
+
+    let mut all_details = status.nodes.iter().flat_map(|node| &node.details);
+    if all_details.any(|details| details.feature_level_max > status.feature_level) {
         warnings.push("an upgrade is not complete: `cirrus upgrade status`".to_owned());
-    }
-    if status.node(status.answering_node_id).is_none() {
-        warnings.push(format!(
-            "node {} is not ready: {}",
-            status.answering_node_id, status.not_ready
-        ));
     }
     warnings
 }
 
-fn of_links(status: &StatusResponse) -> Vec<String> {
+fn link_warnings(status: &StatusResponse) -> Vec<String> {
     const REMEDY: &str =
         "check the firewalls, routes and names between them, and do not stop a node until then";
     let mut warnings = Vec::new();
     for node in &status.nodes {
         let id = node.node_id;
-        let is_mutual = |other: &u64| {
-            status
-                .node(*other)
-                .is_some_and(|other| other.unreached_node_ids.contains(&id))
-        };
-        let (mutual, one_way): (Vec<u64>, Vec<u64>) =
-            node.unreached_node_ids.iter().copied().partition(is_mutual);
-        for other in mutual.into_iter().filter(|other| id < *other) {
-            warnings.push(format!(
-                "the link between nodes {id} and {other} is broken, although both run: {REMEDY}"
-            ));
+        let mut one_way = Vec::new();
+        for &other_id in &node.unreached_node_ids {
+            let other = status.node(other_id);
+            let is_mutual = other.is_some_and(|other| other.unreached_node_ids.contains(&id));
+            if !is_mutual {
+                one_way.push(other_id);
+            } else if id < other_id {
+                // Both nodes report this link, and it is named only once.
+                warnings.push(format!(
+                    "the link between nodes {id} and {other_id} is broken, although both run: \
+                     {REMEDY}"
+                ));
+            }
         }
+
         if !one_way.is_empty() {
             warnings.push(format!(
                 "node {id} cannot connect to {}: {REMEDY}",
@@ -148,57 +168,91 @@ fn has_broken_link(node: &NodeStatus, status: &StatusResponse) -> bool {
     is_unreached || !node.unreached_node_ids.is_empty()
 }
 
-fn of_shards(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
-    let those = |is_one: &dyn Fn(&ShardStatus) -> bool| {
-        let ids: Vec<u32> = status
-            .shards
-            .iter()
-            .filter(|shard| is_one(shard))
-            .map(|shard| shard.shard_id)
-            .collect();
-        (!ids.is_empty()).then(|| named_shards(&ids))
-    };
+/// Whether the answering node has a link to a node, or has got its answer.
+fn is_heard(node: &NodeStatus) -> bool {
+    node.reachable || node.details.is_some()
+}
+
+fn has_leader(shard: &ShardStatus) -> bool {
+    shard.leader_node_id != NO_LEADER
+}
+
+/// Returns the number of replicas from which a shard determines its majority.
+fn voter_count(shard: &ShardStatus) -> usize {
+    shard.voters.len() + shard.lost_voters.len()
+}
+
+/// Names the shards that meet a condition; `None` if there are none.
+fn name_shards_where(
+    status: &StatusResponse,
+    condition: &dyn Fn(&ShardStatus) -> bool,
+) -> Option<String> {
+    let shards = status.shards.iter().filter(|shard| condition(shard));
+    let shard_ids: Vec<u32> = shards.map(|shard| shard.shard_id).collect();
+    if shard_ids.is_empty() {
+        return None;
+    }
+    Some(named_shards(&shard_ids))
+}
+
+/// Warns of the shards without a leader.
+fn leader_warnings(status: &StatusResponse) -> Vec<String> {
     let mut warnings = Vec::new();
+
     // A recovery gives up data, and is no remedy for a majority that runs behind a broken link.
-    let is_cut_up = |shard: &ShardStatus| {
-        let voters = || shard.voters.iter().filter_map(|id| status.node(*id));
-        let running = voters().filter(|node| {
-            node.reachable || node.details.is_some() || has_broken_link(node, status)
-        });
-        voters().any(|node| has_broken_link(node, status))
-            && running.count() * 2 > shard.voters.len() + shard.lost_voters.len()
-    };
-    if let Some(shards) = those(&|shard| shard.leader_node_id == 0 && is_cut_up(shard)) {
+    let needs_links = |shard: &ShardStatus| !has_leader(shard) && is_partitioned(shard, status);
+    if let Some(shards) = name_shards_where(status, &needs_links) {
         warnings.push(format!(
             "no leader is known for {shards}, so requests fail: repair the broken links"
         ));
     }
-    if let Some(shards) = those(&|shard| shard.leader_node_id == 0 && !is_cut_up(shard)) {
+
+    let needs_nodes = |shard: &ShardStatus| !has_leader(shard) && !is_partitioned(shard, status);
+    if let Some(shards) = name_shards_where(status, &needs_nodes) {
         warnings.push(format!(
             "there is no leader for {shards}, so requests fail: if nodes are down, start them. If \
              they are lost: `cirrus recover`"
         ));
     }
-    let is_up = |id: &u64| {
-        status
-            .node(*id)
-            .is_some_and(|node| (node.reachable || node.details.is_some()) && !node.disk_failed)
-    };
-    let is_weakened =
-        |shard: &ShardStatus| !shard.lost_voters.is_empty() || !shard.voters.iter().all(is_up);
-    if let Some(shards) = those(&|shard| shard.leader_node_id != 0 && is_weakened(shard)) {
+    warnings
+}
+
+/// Whether a majority of a shard's voters runs, and some of them have a broken link.
+fn is_partitioned(shard: &ShardStatus, status: &StatusResponse) -> bool {
+    let mut running = 0;
+    let mut is_any_link_broken = false;
+    for voter in shard.voters.iter().filter_map(|id| status.node(*id)) {
+        let is_link_broken = has_broken_link(voter, status);
+        is_any_link_broken |= is_link_broken;
+        if is_heard(voter) || is_link_broken {
+            running += 1;
+        }
+    }
+    is_any_link_broken && running * 2 > voter_count(shard)
+}
+
+/// Warns of the shards that have fewer working replicas than they should.
+fn replica_warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
+    let mut warnings = Vec::new();
+
+    let is_weakened = |shard: &ShardStatus| has_leader(shard) && misses_voter(shard, status);
+    if let Some(shards) = name_shards_where(status, &is_weakened) {
         warnings.push(format!(
             "a replica is missing in {shards}: do not stop another node"
         ));
     }
+
+    // A count of 0 means that the shard's voters are not known.
     let wanted = layout.replicas_wanted();
-    let is_short =
-        |shard: &ShardStatus| (1..wanted).contains(&(shard.voters.len() + shard.lost_voters.len()));
-    if let Some(shards) = those(&|shard| shard.shard_id != CATALOG_SHARD && is_short(shard)) {
+    let is_short = |shard: &ShardStatus| {
+        shard.shard_id != CATALOG_SHARD && (1..wanted).contains(&voter_count(shard))
+    };
+    if let Some(shards) = name_shards_where(status, &is_short) {
         warnings.push(format!(
             "there are fewer than {wanted} replicas of {shards}: see `cirrus cluster plan`"
         ));
     }
+
     let staying = status
         .nodes
         .iter()
@@ -206,23 +260,33 @@ fn of_shards(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
         .count() as u64;
     let factor = layout.setting(&REPLICATION_FACTOR);
     // Whoever has only ever run a single node knows that it has no replicas.
-    if status.nodes.len() + layout.removed_node_ids.len() > 1 && staying < factor {
+    let has_had_several_nodes = status.nodes.len() + layout.removed_node_ids.len() > 1;
+    if has_had_several_nodes && staying < factor {
         warnings.push(format!(
             "the shards have at most {staying} of {factor} replicas: `cirrus cluster add`"
         ));
     }
-    for shard in status
-        .shards
-        .iter()
-        .filter(|shard| !shard.problem.is_empty())
-    {
+    warnings
+}
+
+/// Whether one of a shard's voters has lost its data, is down, or cannot write.
+fn misses_voter(shard: &ShardStatus, status: &StatusResponse) -> bool {
+    let is_up = |node_id: &u64| match status.node(*node_id) {
+        Some(node) => is_heard(node) && !node.disk_failed,
+        None => false,
+    };
+    !shard.lost_voters.is_empty() || !shard.voters.iter().all(is_up)
+}
+
+/// Warns of the answering node's unusable replicas, unless the layout has moved them elsewhere.
+fn lost_data_warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
+    let node_id = status.answering_node_id;
+    let mut warnings = Vec::new();
+    for shard in &status.shards {
         let shard_id = shard.shard_id;
-        let node_id = status.answering_node_id;
-        if layout
-            .shards
-            .get(&shard_id)
-            .is_none_or(|wanted| wanted.voters.contains(&node_id))
-        {
+        let wanted = layout.shards.get(&shard_id);
+        let has_moved = wanted.is_some_and(|wanted| !wanted.voters.contains(&node_id));
+        if !shard.problem.is_empty() && !has_moved {
             warnings.push(format!(
                 "shard {shard_id} lost its data on node {node_id}: {}",
                 shard.problem
@@ -232,16 +296,12 @@ fn of_shards(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
     warnings
 }
 
-/// Names no user, since every account may read the warnings.
-fn of_locks(status: &StatusResponse) -> Option<String> {
-    let old = || {
-        status
-            .shards
-            .iter()
-            .filter(|shard| shard.oldest_lock_ms > LOCK_AGE_MAX_MS)
-    };
-    let seconds = old().map(|shard| shard.oldest_lock_ms).max()? / 1000;
-    let shards = named_shards(&old().map(|shard| shard.shard_id).collect::<Vec<_>>());
+/// Warns of locks that are held for too long. Names no user, since every account may read the
+/// warnings.
+fn lock_warning(status: &StatusResponse) -> Option<String> {
+    let shards = name_shards_where(status, &|shard| shard.oldest_lock_ms > LOCK_AGE_MAX_MS)?;
+    let ages_ms = status.shards.iter().map(|shard| shard.oldest_lock_ms);
+    let seconds = ages_ms.max()? / 1000;
     Some(format!(
         "a transaction has held a lock in {shards} for {seconds} s, so requests for its users \
          wait. The lock goes once the shard of the transaction's first key answers: start the \
@@ -249,78 +309,90 @@ fn of_locks(status: &StatusResponse) -> Option<String> {
     ))
 }
 
-fn of_presence(
+/// Warns of a node that refuses the answering one, does not answer, is not ready, or lags.
+fn presence_warning(
     node: &NodeStatus,
     status: &StatusResponse,
     layout: &StoredLayout,
 ) -> Option<String> {
-    let usable = status
-        .nodes
-        .iter()
-        .filter(|node| node.reachable && node.state() == NodeState::Active)
-        .count() as u64;
     let id = node.node_id;
-    let is_needed = || {
-        status
-            .shards
-            .iter()
-            .any(|shard| shard.leader_node_id == 0 && shard.voters.contains(&id))
+    if !node.refusal.is_empty() {
+        return Some(format!(
+            "node {id} refuses node {}: {}",
+            status.answering_node_id, node.refusal
+        ));
+    }
+    let Some(details) = &node.details else {
+        return silence_warning(node, status, layout);
     };
-    Some(match &node.details {
-        _ if !node.refusal.is_empty() => {
-            format!(
-                "node {id} refuses node {}: {}",
-                status.answering_node_id, node.refusal
-            )
-        }
-        None if has_broken_link(node, status) => return None,
-        None if is_needed() => {
-            format!(
-                "node {id} does not answer: start it with its data. No node can be replaced in a \
-                 shard without a leader"
-            )
-        }
-        None if status.feature_level < feature_level::LAYOUT => format!(
-            "node {id} does not answer: start it. If it is gone, start an empty node with \
-             --node-id {id} and --join"
-        ),
-        None if node.state() == NodeState::Drained => return None,
-        None if node.state().is_leaving() => {
-            format!("node {id} is leaving, and does not answer: `cirrus cluster plan`")
-        }
-        None if node.state() == NodeState::Active
-            && usable >= layout.setting(&REPLICATION_FACTOR) =>
-        {
-            format!(
-                "node {id} does not answer: start it. Other nodes get its replicas after {} s, or \
-                 now with `cirrus cluster drain {id}`",
-                layout.setting(&REPLACE_AFTER_SECONDS)
-            )
-        }
-        None if node.replicas == 0 => {
-            format!("node {id} does not answer: start it, or `cirrus cluster remove {id}`")
-        }
-        None => {
-            format!(
-                "node {id} does not answer: start it, or add a node and `cirrus cluster replace \
-                 {id} --with NEW`"
-            )
-        }
-        Some(details) if !details.not_ready.is_empty() => {
-            format!("node {id} is not ready: {}", details.not_ready)
-        }
-        Some(_) if node.lag_entries > LAG_ENTRIES_MAX => {
-            format!(
-                "node {id} is {} entries behind. If it does not catch up: `cirrus cluster drain \
-                 {id}`",
-                node.lag_entries
-            )
-        }
-        Some(_) => return None,
-    })
+
+    if !details.not_ready.is_empty() {
+        return Some(format!("node {id} is not ready: {}", details.not_ready));
+    }
+    if node.lag_entries > LAG_ENTRIES_MAX {
+        return Some(format!(
+            "node {id} is {} entries behind. If it does not catch up: `cirrus cluster drain {id}`",
+            node.lag_entries
+        ));
+    }
+    None
 }
 
-fn of_flags(node: &NodeStatus, status: &StatusResponse) -> Option<String> {
+/// Chooses the remedy for a node that does not answer; `None` if it needs none.
+fn silence_warning(
+    node: &NodeStatus,
+    status: &StatusResponse,
+    layout: &StoredLayout,
+) -> Option<String> {
+    let id = node.node_id;
+    // The node runs, and its link has a warning of its own.
+    if has_broken_link(node, status) {
+        return None;
+    }
+
+    let needs_node = |shard: &ShardStatus| !has_leader(shard) && shard.voters.contains(&id);
+    if status.shards.iter().any(needs_node) {
+        return Some(format!(
+            "node {id} does not answer: start it with its data. No node can be replaced in a \
+             shard without a leader"
+        ));
+    }
+    if status.feature_level < feature_level::LAYOUT {
+        return Some(format!(
+            "node {id} does not answer: start it. If it is gone, start an empty node with \
+             --node-id {id} and --join"
+        ));
+    }
+
+    let usable_nodes = status
+        .nodes
+        .iter()
+        .filter(|other| other.reachable && other.state() == NodeState::Active)
+        .count() as u64;
+    let can_others_take_over = usable_nodes >= layout.setting(&REPLICATION_FACTOR);
+    let warning = match node.state() {
+        NodeState::Drained => return None,
+        state if state.is_leaving() => {
+            format!("node {id} is leaving, and does not answer: `cirrus cluster plan`")
+        }
+        NodeState::Active if can_others_take_over => format!(
+            "node {id} does not answer: start it. Other nodes get its replicas after {} s, or now \
+             with `cirrus cluster drain {id}`",
+            layout.setting(&REPLACE_AFTER_SECONDS)
+        ),
+        _ if node.replicas == 0 => {
+            format!("node {id} does not answer: start it, or `cirrus cluster remove {id}`")
+        }
+        _ => format!(
+            "node {id} does not answer: start it, or add a node and `cirrus cluster replace {id} \
+             --with NEW`"
+        ),
+    };
+    Some(warning)
+}
+
+/// Warns of a node whose command line has led to a second cluster, could do so, or lacks a zone.
+fn command_line_warning(node: &NodeStatus, status: &StatusResponse) -> Option<String> {
     let id = node.node_id;
     let details = node.details.as_ref()?;
     if !details.foreign_node.is_empty() {
@@ -337,11 +409,18 @@ fn of_flags(node: &NodeStatus, status: &StatusResponse) -> Option<String> {
              instead of --expect 1"
         ));
     }
-    (node.zone.is_empty() && status.nodes.iter().any(|other| !other.zone.is_empty()))
-        .then(|| format!("node {id} has no zone, although others have: restart it with --zone"))
+
+    let has_any_zone = status.nodes.iter().any(|other| !other.zone.is_empty());
+    if node.zone.is_empty() && has_any_zone {
+        return Some(format!(
+            "node {id} has no zone, although others have: restart it with --zone"
+        ));
+    }
+    None
 }
 
-fn of_disk(node: &NodeStatus) -> Option<String> {
+/// Warns of the gravest problem with a node's disk.
+fn disk_warning(node: &NodeStatus) -> Option<String> {
     const REMEDY: &str = "Free some space, or `cirrus cluster add`";
     let id = node.node_id;
     if node.disk_failed {
@@ -361,6 +440,7 @@ fn of_disk(node: &NodeStatus) -> Option<String> {
             "the disk of node {id} is nearly full: it stores no new data. {REMEDY}"
         ));
     }
+
     let details = node.details.as_ref()?;
     if !details.new_replica_problem.is_empty() {
         let problem = &details.new_replica_problem;
@@ -369,84 +449,88 @@ fn of_disk(node: &NodeStatus) -> Option<String> {
              {id}`"
         ));
     }
+    // 0 seconds means that there is no forecast.
     if (1..DISK_FULL_IN_SECONDS_MIN).contains(&details.disk_full_in_seconds) {
         let hours = details.disk_full_in_seconds.div_ceil(3600);
         return Some(format!(
             "the disk of node {id} will be full within {hours} h. {REMEDY}"
         ));
     }
-    (details.disk_free_bytes < details.disk_total_bytes / 5)
-        .then(|| format!("the disk of node {id} is over 80 % full. {REMEDY}"))
+    if details.disk_free_bytes < details.disk_total_bytes / 5 {
+        return Some(format!("the disk of node {id} is over 80 % full. {REMEDY}"));
+    }
+    None
 }
 
-fn of_clock(node: &NodeStatus, status: &StatusResponse) -> Option<String> {
-    let mut clocks: Vec<i64> = status
-        .nodes
-        .iter()
-        .filter(|node| node.reachable)
-        .map(|node| node.clock_ahead_ms)
-        .collect();
+/// Warns of a clock that differs from the median. The answering node's clock is no standard, since
+/// it may be the wrong one.
+fn clock_warning(node: &NodeStatus, status: &StatusResponse) -> Option<String> {
+    let median_ms = median_clock_ahead_ms(status)?;
+    let ahead_ms = node.clock_ahead_ms.saturating_sub(median_ms);
+    if !node.reachable || ahead_ms.unsigned_abs() <= CLOCK_SKEW_MAX_MS {
+        return None;
+    }
+
+    let id = node.node_id;
+    let seconds = ahead_ms.unsigned_abs() as f64 / 1000.0;
+    let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
+    Some(format!(
+        "the clock of node {id} is {seconds:.1} s {direction} the others: synchronise the clocks, \
+         for example with chrony"
+    ))
+}
+
+/// Returns how far the median of the reachable nodes' clocks is ahead of the answering node's.
+fn median_clock_ahead_ms(status: &StatusResponse) -> Option<i64> {
+    let reachable = status.nodes.iter().filter(|node| node.reachable);
+    let mut clocks: Vec<i64> = reachable.map(|node| node.clock_ahead_ms).collect();
     clocks.sort_unstable();
-    let ahead_ms = node
-        .clock_ahead_ms
-        .saturating_sub(*clocks.get(clocks.len() / 2)?);
-    (node.reachable && ahead_ms.unsigned_abs() > CLOCK_SKEW_MAX_MS).then(|| {
-        let id = node.node_id;
-        let seconds = ahead_ms.unsigned_abs() as f64 / 1000.0;
-        let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
-        format!(
-            "the clock of node {id} is {seconds:.1} s {direction} the others: synchronise the \
-             clocks, for example with chrony"
-        )
-    })
+    clocks.get(clocks.len() / 2).copied()
 }
 
-fn of_settings(status: &StatusResponse) -> Vec<String> {
-    let mut nodes_by_value: BTreeMap<&str, BTreeMap<u64, Vec<u64>>> = BTreeMap::new();
+/// The ids of the nodes that have each value of a setting.
+type NodesByValue = BTreeMap<u64, Vec<u64>>;
+
+/// Warns of the settings that should be the same on all nodes, and are not.
+fn setting_warnings(status: &StatusResponse) -> Vec<String> {
+    let mut by_name: BTreeMap<&str, NodesByValue> = BTreeMap::new();
     for node in &status.nodes {
-        for (name, value) in node
-            .details
-            .iter()
-            .flat_map(|details| &details.shared_settings)
-        {
-            nodes_by_value
-                .entry(name)
-                .or_default()
-                .entry(*value)
-                .or_default()
-                .push(node.node_id);
+        let Some(details) = &node.details else {
+            continue;
+        };
+        for (name, value) in &details.shared_settings {
+            let nodes_by_value = by_name.entry(name).or_default();
+            nodes_by_value.entry(*value).or_default().push(node.node_id);
         }
     }
-    let describe = |(name, values): (&str, BTreeMap<u64, Vec<u64>>)| {
-        let values: Vec<String> = values
-            .iter()
-            .map(|(value, ids)| {
-                format!(
-                    "{value} on node{} {}",
-                    if ids.len() > 1 { "s" } else { "" },
-                    listed(ids)
-                )
-            })
-            .collect();
-        let remedy = match settings::find(name) {
-            Ok(_) => format!("`cirrus cluster settings set {name} VALUE`"),
-            Err(_) => "configure all nodes alike, and restart those that change".to_owned(),
-        };
-        format!("{name} is {}: {remedy}", values.join(", but "))
-    };
-    nodes_by_value
+
+    by_name
         .into_iter()
-        .filter(|(_, values)| values.len() > 1)
-        .map(describe)
+        .filter(|(_, nodes_by_value)| nodes_by_value.len() > 1)
+        .map(|(name, nodes_by_value)| describe_disagreement(name, &nodes_by_value))
         .collect()
 }
 
+fn describe_disagreement(name: &str, nodes_by_value: &NodesByValue) -> String {
+    let values: Vec<String> = nodes_by_value
+        .iter()
+        .map(|(value, node_ids)| format!("{value} on {}", named_nodes(node_ids)))
+        .collect();
+    let is_cluster_setting = settings::find(name).is_ok();
+    let remedy = if is_cluster_setting {
+        format!("`cirrus cluster settings set {name} VALUE`")
+    } else {
+        "configure all nodes alike, and restart those that change".to_owned()
+    };
+    format!("{name} is {}: {remedy}", values.join(", but "))
+}
+
 pub(super) fn has_hung_disk(node: &NodeStatus) -> bool {
-    DiskHealth {
+    let disk = DiskHealth {
         wait: Duration::from_millis(node.disk_wait_ms),
         has_failed: node.disk_failed,
-    }
-    .hangs()
+    };
+    disk.hangs()
 }
 
 #[cfg(test)]
@@ -530,8 +614,8 @@ mod tests {
             shards: ages.map(shard).to_vec(),
             ..Default::default()
         };
-        assert_eq!(of_locks(&status([(1, 0), (2, 5000)])), None);
-        let found = of_locks(&status([(1, 40), (2, 7300)])).unwrap_or_default();
+        assert_eq!(lock_warning(&status([(1, 0), (2, 5000)])), None);
+        let found = lock_warning(&status([(1, 40), (2, 7300)])).unwrap_or_default();
         assert!(
             found.contains("in shard 2 for 7 s") && !found.contains("grace"),
             "{found}"

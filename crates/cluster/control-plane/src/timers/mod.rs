@@ -57,19 +57,22 @@ impl Timers {
         self.cluster
             .check_feature_level(feature_level::TRANSACTIONS)?;
         let size = timers::page_size(&request)?;
+
+        // Begin again if a shard was split in the meantime.
         loop {
             let map = self.router.shard_map()?;
-            let has_user = |(_, slots): &(u32, SlotRange)| {
-                request.user.is_empty() || slots.has_key(&request.user)
-            };
-            let asked: Vec<_> = map
-                .shards()
-                .filter(has_user)
-                .map(|(id, slots)| self.page_of(id, slots, &request, deadline))
-                .collect();
-            let pages = futures::stream::iter(asked).buffer_unordered(ASKED_AT_ONCE);
-            let merge = |merged, page| std::future::ready(Ok(merge(merged, page, size)));
-            match pages.try_fold(ListTimersResponse::default(), merge).await {
+            let mut queries = Vec::new();
+            for (shard_id, slots) in map.shards() {
+                let is_for_all_users = request.user.is_empty();
+                if is_for_all_users || slots.has_key(&request.user) {
+                    queries.push(self.page_of(shard_id, slots, &request, deadline));
+                }
+            }
+
+            let pages = futures::stream::iter(queries).buffer_unordered(ASKED_AT_ONCE);
+            let add_page = |merged, page| std::future::ready(Ok(merge(merged, page, size)));
+            let first = ListTimersResponse::default();
+            match pages.try_fold(first, add_page).await {
                 Err(failure) if self.router.has_newer_map(&map, &failure) => {}
                 merged => return merged,
             }
@@ -88,13 +91,12 @@ impl Timers {
             slots: Some(slots),
         });
         let query = Query::own(kind, ReadConsistency::Linearizable);
-        match self
+        let may_forward = true;
+        let answer = self
             .router
-            .query(shard_id, &query, deadline, true)
-            .await?
-            .value
-            .kind
-        {
+            .query(shard_id, &query, deadline, may_forward)
+            .await?;
+        match answer.value.kind {
             Some(query_result::Kind::Timers(page)) => Ok(page),
             other => Err(unexpected(other)),
         }
@@ -113,29 +115,16 @@ impl Timers {
         self.cluster
             .check_feature_level(feature_level::TRANSACTIONS)?;
         timers::check_change(&request)?;
-        let mut by_user: BTreeMap<Bytes, Vec<Timer>> = BTreeMap::new();
-        for Timer {
-            id, created_at_ms, ..
-        } in request.timers
-        {
-            let user = id.as_ref().map(|id| id.user.clone()).unwrap_or_default();
-            by_user.entry(user).or_default().push(Timer {
-                id,
-                created_at_ms,
-                ..Timer::default()
-            });
+
+        let mut changes = Vec::new();
+        for (user, timers) in group_by_user(request.timers) {
+            let change = ChangeTimersRequest {
+                timers,
+                action: request.action,
+            };
+            changes.push(self.change_user(user, change, deadline));
         }
-        let of_user = |(user, timers)| {
-            self.change_user(
-                user,
-                ChangeTimersRequest {
-                    timers,
-                    action: request.action,
-                },
-                deadline,
-            )
-        };
-        let changes: Vec<_> = by_user.into_iter().map(of_user).collect();
+
         let counts: Vec<u32> = futures::stream::iter(changes)
             .buffer_unordered(ASKED_AT_ONCE)
             .try_collect()
@@ -145,6 +134,7 @@ impl Timers {
         })
     }
 
+    /// Changes one user's timers in one command. Returns how many have changed.
     async fn change_user(
         &self,
         user: Bytes,
@@ -156,39 +146,56 @@ impl Timers {
             user,
             request: Some(request),
         }));
-        match self
+        let may_forward = true;
+        let executed = self
             .router
-            .command(shard_id, command, deadline, true)
-            .await?
-            .value
-            .reply
-            .kind
-        {
+            .command(shard_id, command, deadline, may_forward)
+            .await?;
+        match executed.value.reply.kind {
             Some(reply::Kind::Sweep(outcome)) => Ok(outcome.removed),
             other => Err(unexpected(other)),
         }
     }
 }
 
-/// Merges two pages that begin at the same key. The result ends where the first of them ends.
+/// Groups timers by their users, and keeps only the fields that identify each.
+fn group_by_user(timers: Vec<Timer>) -> BTreeMap<Bytes, Vec<Timer>> {
+    let mut by_user: BTreeMap<Bytes, Vec<Timer>> = BTreeMap::new();
+    for timer in timers {
+        let user = match &timer.id {
+            Some(id) => id.user.clone(),
+            None => Bytes::new(),
+        };
+        by_user.entry(user).or_default().push(Timer {
+            id: timer.id,
+            created_at_ms: timer.created_at_ms,
+            ..Timer::default()
+        });
+    }
+    by_user
+}
+
+/// Merges two pages that begin at the same key, into one of at most `size` timers. The result ends
+/// where the first of them ends, since that one's shard has not listed its later timers.
 fn merge(one: ListTimersResponse, other: ListTimersResponse, size: usize) -> ListTimersResponse {
+    // A token is the key at which the next page begins. It is empty after the last page.
     let end = [one.next_page_token, other.next_page_token]
         .into_iter()
         .filter(|token| !token.is_empty())
         .min();
-    let with_key = |timer: Timer| (timer.id.as_ref().map(record_key).unwrap_or_default(), timer);
-    let sorted: BTreeMap<Bytes, Timer> = one
-        .timers
-        .into_iter()
-        .chain(other.timers)
-        .map(with_key)
-        .collect();
+
+    let mut by_key: BTreeMap<Bytes, Timer> = BTreeMap::new();
+    for timer in one.timers.into_iter().chain(other.timers) {
+        let key = timer.id.as_ref().map(record_key).unwrap_or_default();
+        by_key.insert(key, timer);
+    }
+
     let mut timers = Vec::new();
     let mut bytes = 0;
-    for (key, timer) in sorted
-        .into_iter()
-        .take_while(|(key, _)| end.as_ref().is_none_or(|end| key < end))
-    {
+    for (key, timer) in by_key {
+        if end.as_ref().is_some_and(|end| key >= *end) {
+            break;
+        }
         if timers.len() == size || bytes >= PAGE_BYTES {
             return ListTimersResponse {
                 timers,

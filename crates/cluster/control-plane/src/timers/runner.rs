@@ -11,7 +11,7 @@ use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::{Replication, TIMER_NOTICE_MS};
 use cirrus_routing::{ClusterView, Router};
-use tokio::task::{Id, JoinSet};
+use tokio::task::{Id, JoinError, JoinSet};
 use tokio::time::Instant;
 
 use super::worker::{self, Worker};
@@ -42,6 +42,18 @@ impl TimerRunner {
             busy: BTreeMap::new(),
         }
     }
+
+    /// Frees the shard of a worker that has ended or panicked.
+    fn end_worker(&mut self, ended: Result<(Id, ()), JoinError>) {
+        let task_id = match ended {
+            Ok((task_id, ())) => task_id,
+            Err(error) => {
+                tracing::error!(%error, "running a shard's timers panicked");
+                error.id()
+            }
+        };
+        self.busy.retain(|_, worker_id| *worker_id != task_id);
+    }
 }
 
 impl Task for TimerRunner {
@@ -51,25 +63,26 @@ impl Task for TimerRunner {
     async fn run(&mut self) -> Result<Next, Failure> {
         // A restore loads timers before the data and the libraries that they need.
         self.cluster.check_not_restoring(None)?;
+
         let mut pause = Self::CADENCE.period();
         for (shard_id, shard) in self.replication.shards() {
             if shard_id == CATALOG_SHARD || !shard.leads() || self.busy.contains_key(&shard_id) {
                 continue;
             }
+
             let now_ms = shard.clock().now().now_ms;
             match shard.head_in_memory().map(|head| head.next_timer_ms) {
+                // The shard has no timer that will ever be due.
                 Some(0) => {}
                 Some(next_ms) if next_ms > now_ms => {
-                    pause = pause.min(Duration::from_millis(next_ms - now_ms))
+                    pause = pause.min(Duration::from_millis(next_ms - now_ms));
                 }
-                // A worker may wait for the disk.
+                // A timer is due, or the head is not in memory. Unlike this task, a worker may wait
+                // for the disk to find out.
                 Some(_) | None => {
-                    self.busy.insert(
-                        shard_id,
-                        self.workers
-                            .spawn(Worker::new(&self.cluster, &self.router, shard).run())
-                            .id(),
-                    );
+                    let worker = Worker::new(&self.cluster, &self.router, shard);
+                    let task = self.workers.spawn(worker.run());
+                    self.busy.insert(shard_id, task.id());
                 }
             }
         }
@@ -78,13 +91,7 @@ impl Task for TimerRunner {
 
     async fn wait(&mut self, until: Instant) {
         tokio::select! {
-            Some(ended) = self.workers.join_next_with_id() => {
-                let id = ended.map(|(id, ())| id).unwrap_or_else(|error| {
-                    tracing::error!(%error, "running a shard's timers panicked");
-                    error.id()
-                });
-                self.busy.retain(|_, busy| *busy != id);
-            }
+            Some(ended) = self.workers.join_next_with_id() => self.end_worker(ended),
             () = self.replication.timer_notice().notified() => {}
             () = tokio::time::sleep_until(until) => {}
         }

@@ -23,6 +23,22 @@ struct User {
     paused_until: Option<Instant>,
 }
 
+impl User {
+    fn is_paused(&self, now: Instant) -> bool {
+        self.paused_until.is_some_and(|until| until > now)
+    }
+
+    /// Returns how many of the user's commands fit into a slice. It is at least one, so that even
+    /// a slow handler runs.
+    fn commands_per(&self, slice: Duration) -> usize {
+        let Some(estimate) = self.estimate else {
+            return FIRST_COMMANDS;
+        };
+        let estimate_us = estimate.as_micros().max(1);
+        (slice.as_micros() / estimate_us).max(1) as usize
+    }
+}
+
 /// What the users of one shard have had of the current pass.
 #[derive(Default)]
 pub(super) struct TimeSlices {
@@ -42,17 +58,19 @@ impl TimeSlices {
     /// spend most of the time on that.
     pub(super) fn begin_pass(&mut self, reading: Duration, now: Instant) {
         self.slice = reading.max(SLICE_MIN);
-        let is_paused = |user: &User| user.paused_until.is_some_and(|until| until > now);
+
+        // Remember only the users who are still waiting for their turn.
         self.users
-            .retain(|name, user| self.skipped.contains(name) || is_paused(user));
-        self.users.values_mut().for_each(|user| user.started = 0);
-        self.skipped = Arc::new(
-            self.users
-                .iter()
-                .filter(|(_, user)| is_paused(user))
-                .map(|(name, _)| name.clone())
-                .collect(),
-        );
+            .retain(|name, user| self.skipped.contains(name) || user.is_paused(now));
+
+        let mut paused = BTreeSet::new();
+        for (name, user) in &mut self.users {
+            user.started = 0;
+            if user.is_paused(now) {
+                paused.insert(name.clone());
+            }
+        }
+        self.skipped = Arc::new(paused);
     }
 
     /// Returns the users whose entries the rest of the pass leaves out.
@@ -60,21 +78,18 @@ impl TimeSlices {
         self.skipped.clone()
     }
 
-    /// Takes up to `wanted` commands out of a user's slice, and returns their number.
+    /// Takes up to `wanted` commands out of a user's slice, and returns their number. A user who
+    /// gets fewer is skipped for the rest of the pass.
     pub(super) fn take(&mut self, name: &Bytes, wanted: usize) -> usize {
         if self.skipped.contains(name) {
             return 0;
         }
+
         let user = self.users.entry(name.clone()).or_default();
-        let fitting = |estimate: Duration| {
-            (self.slice.as_micros() / estimate.as_micros().max(1)).max(1) as usize
-        };
-        let count = wanted.min(
-            user.estimate
-                .map_or(FIRST_COMMANDS, fitting)
-                .saturating_sub(user.started),
-        );
+        let available = user.commands_per(self.slice).saturating_sub(user.started);
+        let count = wanted.min(available);
         user.started += count;
+
         if count < wanted {
             Arc::make_mut(&mut self.skipped).insert(name.clone());
         }

@@ -121,53 +121,63 @@ impl Worker {
         }
     }
 
+    /// Passes through the due index again and again, until nothing is due or running.
     async fn run_passes(&mut self) -> Result<(), Failure> {
         let mut has_worked = false;
         loop {
-            let Some(mut scan) = self
+            let scan = self
                 .read(|transaction| Ok(DueScan::begin(transaction.head())))
-                .await?
-            else {
-                if self.running.is_empty() {
-                    // Without this pause, a head that is never in memory would keep the runner
-                    // busy.
-                    if !has_worked {
-                        tokio::time::sleep(PATIENCE).await;
-                    }
-                    return Ok(());
+                .await?;
+            match scan {
+                Some(scan) => {
+                    has_worked = true;
+                    self.run_pass(scan).await?;
                 }
-                self.collect(Instant::now() + PATIENCE).await?;
-                continue;
-            };
-            has_worked = true;
-            let began = Instant::now();
-            let mut has_started = false;
-            self.slices
-                .begin_pass(std::mem::take(&mut self.reading), began);
-            while !scan.has_ended() {
-                has_started |= self.run_round(&mut scan).await?;
-            }
-            // If only commands that wait are left, the time cannot advance, and trying would only
-            // fill the log.
-            if has_started || (self.running.is_empty() && self.slices.skipped().is_empty()) {
-                self.shard
-                    .execute(
-                        Command::own(Kind::AdvanceTimers(Done {})),
-                        Instant::now() + COMMAND_TIMEOUT,
-                    )
-                    .await?;
-            } else {
-                // Many entries may be waiting behind them, which must not keep a thread busy.
-                let pause = began.elapsed().saturating_sub(PATIENCE);
-                match self.running.is_empty() {
-                    true => tokio::time::sleep(PATIENCE + 4 * pause).await,
-                    false => self.collect(Instant::now() + pause).await?,
-                }
+                None if self.running.is_empty() => break,
+                None => self.collect(Instant::now() + PATIENCE).await?,
             }
         }
+
+        // Without this pause, a head that is never in memory would keep the runner busy.
+        if !has_worked {
+            tokio::time::sleep(PATIENCE).await;
+        }
+        Ok(())
     }
 
-    /// Returns whether it has started a command.
+    /// Proposes the entries of one scan, and then advances the time at which the next scan begins.
+    async fn run_pass(&mut self, mut scan: DueScan) -> Result<(), Failure> {
+        let began = Instant::now();
+        let last_reading = std::mem::take(&mut self.reading);
+        self.slices.begin_pass(last_reading, began);
+
+        let mut has_started = false;
+        while !scan.has_ended() {
+            has_started |= self.run_round(&mut scan).await?;
+        }
+
+        // If only commands that wait are left, the time cannot advance, and trying would only fill
+        // the log.
+        let is_nothing_waiting = self.running.is_empty() && self.slices.skipped().is_empty();
+        if has_started || is_nothing_waiting {
+            let advance = Command::own(Kind::AdvanceTimers(Done {}));
+            let deadline = Instant::now() + COMMAND_TIMEOUT;
+            self.shard.execute(advance, deadline).await?;
+            return Ok(());
+        }
+
+        // Many entries may be waiting behind them, which must not keep a thread busy. So the longer
+        // the pass has taken, the longer is the pause.
+        let pause = began.elapsed().saturating_sub(PATIENCE);
+        if self.running.is_empty() {
+            tokio::time::sleep(PATIENCE + 4 * pause).await;
+            return Ok(());
+        }
+        self.collect(Instant::now() + pause).await
+    }
+
+    /// Starts the commands for the scan's next entries, and waits a while for their replies.
+    /// Returns whether it has started any.
     async fn run_round(&mut self, scan: &mut DueScan) -> Result<bool, Failure> {
         self.cluster.check_not_restoring(None)?;
         if !self.shard.leads() {
@@ -176,22 +186,18 @@ impl Worker {
         while self.commands.in_use() >= RUNNING_MAX {
             self.collect(Instant::now() + PATIENCE).await?;
         }
+
         let estimate = self.estimate.unwrap_or(FIRST_ESTIMATE);
-        let size = (ROUND_TIME.as_micros() / estimate.as_micros().max(1))
-            .clamp(1, ROUND_COMMANDS_MAX) as usize;
-        let mut moved = scan.clone();
-        let skipped = self.slices.skipped();
-        let began = Instant::now();
-        let due;
-        (due, *scan) = self
-            .read(move |transaction| Ok((moved.next(transaction, size, &skipped)?, moved)))
-            .await?;
-        self.reading += began.elapsed();
-        let mut count = 0;
+        let size = round_size(estimate);
+        let due = self.read_due(scan, size).await?;
+
+        // A queue may make several calls. The entries share the round equally.
         let share = ((size / due.len().max(1)) as u64).clamp(1, QUEUE_COMMANDS_MAX);
+        let mut count = 0;
         for (id, calls) in due {
             count += self.start(id, calls.clamp(1, share) as usize)?;
         }
+
         // Entries that cannot start yet are skipped without a pause.
         let patience = if count > 0 || scan.has_ended() {
             PATIENCE + estimate * count as u32
@@ -202,45 +208,66 @@ impl Worker {
         Ok(count > 0)
     }
 
-    /// Starts up to `count` commands for a timer or a queue, unless some are running. Returns their
-    /// number.
-    fn start(&mut self, id: TimerId, mut count: usize) -> Result<usize, Failure> {
-        let crosses =
-            !id.receiver.is_empty() && self.router.shard_of(&id.receiver)? != self.shard.id();
+    /// Advances the scan by up to `count` timers and queues. Returns each with the most calls that
+    /// it can make.
+    async fn read_due(
+        &mut self,
+        scan: &mut DueScan,
+        count: usize,
+    ) -> Result<Vec<(TimerId, u64)>, Failure> {
+        // The reading thread needs a scan that it owns, and hands it back.
+        let mut copy = scan.clone();
+        let skipped = self.slices.skipped();
+        let began = Instant::now();
+        let (due, advanced) = self
+            .read(move |transaction| {
+                let due = copy.next(transaction, count, &skipped)?;
+                Ok((due, copy))
+            })
+            .await?;
+
+        *scan = advanced;
+        self.reading += began.elapsed();
+        Ok(due)
+    }
+
+    /// Starts up to `wanted` commands for a timer or a queue, unless some are running. Returns
+    /// their number.
+    fn start(&mut self, id: TimerId, mut wanted: usize) -> Result<usize, Failure> {
+        let is_message = !id.receiver.is_empty();
+        let crosses = is_message && self.router.shard_of(&id.receiver)? != self.shard.id();
         let key = record_key(&id);
         let user = id.user.clone();
         if crosses {
-            count = count.min(CROSSING_MAX - self.crossing.get(&id.user).unwrap_or(&0));
+            let crossing = self.crossing.get(&user).copied().unwrap_or(0);
+            wanted = wanted.min(CROSSING_MAX - crossing);
         }
-        count = if self.started.contains(&key) {
+
+        let allowed = if self.started.contains(&key) {
             0
         } else {
-            self.slices.take(&user, count)
+            self.slices.take(&user, wanted)
         };
-        let permits = self.acquire(&user, count);
+        let permits = self.acquire(&user, allowed);
         let count = permits.len();
         if count == 0 {
             return Ok(0);
         }
+
         self.started.insert(key.clone());
         if crosses {
-            *self.crossing.entry(id.user.clone()).or_default() += count;
+            *self.crossing.entry(user.clone()).or_default() += count;
         }
-        let turns = futures::future::join_all(
-            permits
-                .into_iter()
-                .map(|permit| turn(self.shard.clone(), id.clone(), permit)),
-        );
-        self.running.push(
-            turns
-                .map(move |turns| Ended {
-                    key,
-                    user,
-                    crosses,
-                    turns,
-                })
-                .boxed(),
-        );
+        let attempts = permits
+            .into_iter()
+            .map(|permit| attempt(self.shard.clone(), id.clone(), permit));
+        let ended = futures::future::join_all(attempts).map(move |turns| Ended {
+            key,
+            user,
+            crosses,
+            turns,
+        });
+        self.running.push(ended.boxed());
         Ok(count)
     }
 
@@ -260,35 +287,40 @@ impl Worker {
     /// Takes the replies until all have arrived, or until a time.
     async fn collect(&mut self, until: Instant) -> Result<(), Failure> {
         while let Ok(Some(ended)) = tokio::time::timeout_at(until, self.running.next()).await {
-            let Ended {
-                key,
-                user,
-                crosses,
-                turns,
-            } = ended;
-            self.started.remove(&key);
-            if let Some((sender, count)) =
-                crosses.then(|| self.crossing.remove_entry(&user)).flatten()
-            {
-                self.crossing
-                    .extend((count > turns.len()).then(|| (sender, count - turns.len())));
+            self.started.remove(&ended.key);
+            if ended.crosses {
+                self.end_crossing(&ended.user, ended.turns.len());
             }
-            for turn in turns {
-                let TimerTurn {
-                    took_us, pause_ms, ..
-                } = turn?;
-                if pause_ms > 0 {
-                    self.slices.pause(
-                        &user,
-                        Instant::now() + Duration::from_millis(pause_ms).min(PAUSE_MAX),
-                    );
-                } else {
-                    self.estimate = Some(averaged(self.estimate, Duration::from_micros(took_us)));
-                    self.slices.note_time(&user, Duration::from_micros(took_us));
-                }
+            for turn in ended.turns {
+                self.note_turn(&ended.user, &turn?);
             }
         }
         Ok(())
+    }
+
+    /// Notes that `count` of a user's messages to other shards are no longer running.
+    fn end_crossing(&mut self, sender: &Bytes, count: usize) {
+        let Some(running) = self.crossing.get_mut(sender) else {
+            return;
+        };
+        if *running > count {
+            *running -= count;
+        } else {
+            self.crossing.remove(sender);
+        }
+    }
+
+    /// Pauses the user if the turn asks for that, and otherwise learns how long handlers take.
+    fn note_turn(&mut self, user: &Bytes, turn: &TimerTurn) {
+        if turn.pause_ms > 0 {
+            let pause = Duration::from_millis(turn.pause_ms).min(PAUSE_MAX);
+            self.slices.pause(user, Instant::now() + pause);
+            return;
+        }
+
+        let took = Duration::from_micros(turn.took_us);
+        self.estimate = Some(averaged(self.estimate, took));
+        self.slices.note_time(user, took);
     }
 
     /// Reads the applied state at the shard's time, on a thread that may wait for the disk.
@@ -303,66 +335,72 @@ impl Worker {
         let limits = self.cluster.limits();
         let reading = threads::spawn_blocking(move || {
             let view = shard.view();
-            read(&Transaction::new(
-                &view,
-                shard.clock().head_now(&view)?,
-                &limits,
-            ))
+            let head = shard.clock().head_now(&view)?;
+            read(&Transaction::new(&view, head, &limits))
         });
         async { reading.await.map_err(Failure::internal)? }
     }
 }
 
+/// Returns how many commands fit into [`ROUND_TIME`] if each takes `estimate`.
+fn round_size(estimate: Duration) -> usize {
+    let estimate_us = estimate.as_micros().max(1);
+    (ROUND_TIME.as_micros() / estimate_us).clamp(1, ROUND_COMMANDS_MAX) as usize
+}
+
 /// Makes one attempt. Fails if the shard as a whole cannot run timers at the moment.
-async fn turn(shard: Arc<Shard>, id: TimerId, _permit: Permit) -> Result<TimerTurn, Failure> {
+async fn attempt(shard: Arc<Shard>, id: TimerId, _permit: Permit) -> Result<TimerTurn, Failure> {
     let kind = if id.receiver.is_empty() {
         "timer"
     } else {
         "message"
     };
-    let turn = match propose(
-        &shard,
-        RunTimer {
-            id: Some(id.clone()),
-            failure: None,
-        },
-    )
-    .await
-    {
+
+    let run = RunTimer {
+        id: Some(id.clone()),
+        failure: None,
+    };
+    let turn = match propose(&shard, run).await {
         Ok(turn) => turn,
         Err(failure) if failure.reason == Reason::ShuttingDown => return Err(failure),
         // It may be only this user's share that is used up.
         Err(failure) if failure.reason == Reason::MailboxFull => return Ok(paused()),
         // The cause may be in another shard, or in this timer alone. It must make way for the
-        // others.
-        Err(failure) => match propose(
-            &shard,
-            RunTimer {
+        // others, so the failure is recorded as its attempt.
+        Err(failure) => {
+            let record_failure = RunTimer {
                 id: Some(id),
                 failure: Some(failure.into()),
-            },
-        )
-        .await
-        {
-            Err(failure)
-                if matches!(
-                    failure.reason,
-                    Reason::MailboxFull | Reason::DeadlineExceeded
-                ) =>
-            {
-                return Ok(paused());
+            };
+            match propose(&shard, record_failure).await {
+                Ok(turn) => turn,
+                Err(failure) if is_overload(&failure) => return Ok(paused()),
+                Err(failure) => return Err(failure),
             }
-            recorded => recorded?,
-        },
+        }
     };
+
+    report_turn(shard.id(), kind, &turn);
+    Ok(turn)
+}
+
+fn is_overload(failure: &Failure) -> bool {
+    matches!(
+        failure.reason,
+        Reason::MailboxFull | Reason::DeadlineExceeded
+    )
+}
+
+/// Counts a turn that has an outcome, and warns if its timer or message was set aside.
+fn report_turn(shard_id: u32, kind: &'static str, turn: &TimerTurn) {
     let outcome = match turn.outcome() {
-        TimerOutcome::Unspecified => return Ok(turn),
+        TimerOutcome::Unspecified => return,
         TimerOutcome::Done => "done",
         TimerOutcome::Postponed => "postponed",
         TimerOutcome::Failed => "failed",
         TimerOutcome::SetAside => {
             tracing::warn!(
-                shard = shard.id(),
+                shard = shard_id,
                 "a {kind} keeps failing, and is set aside: see `cirrus proc timers --state failed`"
             );
             "set_aside"
@@ -372,7 +410,6 @@ async fn turn(shard: Arc<Shard>, id: TimerId, _permit: Permit) -> Result<TimerTu
         .increment(1);
     metrics::histogram!("cirrus_timer_lateness_seconds")
         .record(Duration::from_millis(turn.late_ms));
-    Ok(turn)
 }
 
 /// Returns a turn that has not run, after which its user is left out for a while.
@@ -384,12 +421,9 @@ fn paused() -> TimerTurn {
 }
 
 async fn propose(shard: &Shard, request: RunTimer) -> Result<TimerTurn, Failure> {
-    let executed = shard
-        .execute(
-            Command::own(Kind::RunTimer(request)),
-            Instant::now() + COMMAND_TIMEOUT,
-        )
-        .await?;
+    let command = Command::own(Kind::RunTimer(request));
+    let deadline = Instant::now() + COMMAND_TIMEOUT;
+    let executed = shard.execute(command, deadline).await?;
     match executed.reply.kind {
         Some(reply::Kind::TimerTurn(turn)) => Ok(turn),
         other => Err(unexpected(other)),
