@@ -30,7 +30,24 @@ pub(crate) fn chunk_name(base: &Base, chunk: &Chunk) -> String {
 
 /// Returns the number of the backup for which a chunk was written.
 pub(crate) fn backup_of_chunk(name: &str) -> Option<u64> {
-    name.rsplit_once('/')?.1.split_once('-')?.0.parse().ok()
+    let (_folder, file_name) = name.rsplit_once('/')?;
+    let (number, _chunk_id) = file_name.split_once('-')?;
+    number.parse().ok()
+}
+
+/// Returns the number of the backup whose manifest has this name.
+fn backup_of_manifest(name: &str) -> Option<u64> {
+    let (_folder, number) = name.rsplit_once('/')?;
+    number.parse().ok()
+}
+
+/// Returns as much of a pair's key as a chunk's description has. Without a pair, that is empty.
+fn key_beginning(pair: Option<&Effect>) -> Bytes {
+    let Some(pair) = pair else {
+        return Bytes::new();
+    };
+    let length = pair.key.len().min(KEY_BYTES_KEPT);
+    Bytes::copy_from_slice(&pair.key[..length])
 }
 
 /// Returns the place up to which a backup needs a shard's log.
@@ -72,7 +89,7 @@ impl Archive {
         let files = self.list(BACKUPS).await?;
         let mut numbers: Vec<u64> = files
             .iter()
-            .filter_map(|file| file.name.rsplit_once('/')?.1.parse().ok())
+            .filter_map(|file| backup_of_manifest(&file.name))
             .collect();
         numbers.sort_unstable();
         Ok(numbers)
@@ -90,9 +107,11 @@ impl Archive {
         let mut damaged = Vec::new();
         for number in self.backup_numbers().await? {
             match self.read_if_present(&manifest_name(number)).await {
+                Ok(Some(manifest)) => intact.push(manifest),
+                // The backup has just been pruned.
+                Ok(None) => {}
                 Err(failure) if failure.reason == Reason::ArchiveDamaged => damaged.push(number),
-                // A backup may just have been pruned.
-                other => intact.extend(other?),
+                Err(failure) => return Err(failure),
             }
         }
         Ok((intact, damaged))
@@ -104,19 +123,25 @@ impl Archive {
         let mut oldest = None;
         let mut damage = None;
         for number in self.backup_numbers().await?.into_iter().rev() {
-            match self
-                .read_if_present::<Manifest>(&manifest_name(number))
-                .await
-            {
+            let name = manifest_name(number);
+            match self.read_if_present::<Manifest>(&name).await {
                 Ok(Some(manifest)) if usable_from_ms(&manifest) <= at_ms => {
                     return Ok(Some(manifest));
                 }
+                Ok(Some(manifest)) => oldest = Some(manifest),
+                // The backup has just been pruned.
+                Ok(None) => {}
                 // An earlier backup and the log lead to the same moments.
                 Err(failure) if failure.reason == Reason::ArchiveDamaged => damage = Some(failure),
-                other => oldest = other?.or(oldest),
+                Err(failure) => return Err(failure),
             }
         }
-        damage.map_or(Ok(oldest), Err)
+
+        // No intact backup is early enough, but a damaged one may have been.
+        match damage {
+            Some(failure) => Err(failure),
+            None => Ok(oldest),
+        }
     }
 
     /// Returns the newest backup up to a time. Fails with HISTORY_PURGED if there is none.
@@ -171,41 +196,32 @@ impl Archive {
         table: Table,
         page: StatePage,
     ) -> Result<Chunk, Failure> {
-        let beginning = |pair: Option<&Effect>| {
-            pair.map_or_else(Bytes::new, |pair| {
-                Bytes::copy_from_slice(&pair.key[..pair.key.len().min(KEY_BYTES_KEPT)])
-            })
-        };
-        let first_key = beginning(page.pairs.first());
-        let last_key = beginning(page.pairs.last());
         // A deposed leader may still be writing. With random names, it cannot replace its
         // successor's files.
         let chunk = Chunk {
             id: rand::random(),
             table: table.into(),
-            first_key,
-            last_key,
+            first_key: key_beginning(page.pairs.first()),
+            last_key: key_beginning(page.pairs.last()),
             bytes: 0,
         };
-        Ok(Chunk {
-            bytes: self.write(&chunk_name(base, &chunk), page).await?,
-            ..chunk
-        })
+        let bytes = self.write(&chunk_name(base, &chunk), page).await?;
+        Ok(Chunk { bytes, ..chunk })
     }
 
     /// Returns the pairs in a chunk.
     pub async fn read_chunk(&self, base: &Base, chunk: &Chunk) -> Result<Vec<Effect>, Failure> {
-        Ok(self
-            .read::<StatePage>(&chunk_name(base, chunk))
-            .await?
-            .pairs)
+        let page: StatePage = self.read(&chunk_name(base, chunk)).await?;
+        Ok(page.pairs)
     }
 
     /// Whether a chunk may have keys with this prefix.
     pub fn may_have_prefix(chunk: &Chunk, prefix: &[u8]) -> bool {
+        // The description has only the beginnings of its keys, so the prefix is cut likewise.
         let prefix = &prefix[..prefix.len().min(KEY_BYTES_KEPT)];
-        prefix <= &chunk.last_key[..]
-            && (&chunk.first_key[..] <= prefix || chunk.first_key.starts_with(prefix))
+        let ends_before = &chunk.last_key[..] < prefix;
+        let begins_after = &chunk.first_key[..] > prefix && !chunk.first_key.starts_with(prefix);
+        !ends_before && !begins_after
     }
 
     /// Describes a backup for clients.
@@ -218,6 +234,7 @@ impl Archive {
             new_bytes,
             ..
         } = *manifest;
+        // One of the shards is the catalog, which does not count.
         let shard_count = manifest.shards.len().saturating_sub(1) as u32;
         Backup {
             url: self.url().to_owned(),

@@ -48,6 +48,7 @@ pub(crate) fn compare_and_swap(
 
     match staged.commit() {
         Ok(()) => Ok(Swap::Done),
+        // Another writer has deleted the staged file.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Swap::Conflict),
         Err(error) => Err(problem(error)),
     }
@@ -77,6 +78,7 @@ fn meets(folder: &File, name: &str, precondition: &Precondition) -> io::Result<b
     Ok(contents == *expected_contents)
 }
 
+/// Opens a directory, and checks that it has the file [`MARKER`].
 fn open_archive(directory: &str) -> Result<File, String> {
     let problem = |error: io::Error| format!("{directory}/{MARKER}: {error}");
     let root = File::open(directory).map_err(problem)?;
@@ -84,29 +86,26 @@ fn open_archive(directory: &str) -> Result<File, String> {
     Ok(root)
 }
 
+/// Opens a file or a folder inside a folder that is open already.
 fn open(folder: &File, name: &str, flags: OFlag) -> io::Result<File> {
-    Ok(openat(
-        folder,
-        name,
-        flags | OFlag::O_CLOEXEC,
-        Mode::from_bits_truncate(0o666),
-    )?
-    .into())
+    let mode = Mode::from_bits_truncate(0o666);
+    let descriptor = openat(folder, name, flags | OFlag::O_CLOEXEC, mode)?;
+    Ok(descriptor.into())
 }
 
 /// Opens the folder of a file below `root`, and creates it durably if it is missing. Also returns
 /// the file's name in that folder.
 fn open_parent(root: File, name: &str) -> io::Result<(File, &str)> {
-    let Some((first, rest)) = name.split_once('/') else {
+    let Some((subfolder, path_below)) = name.split_once('/') else {
         return Ok((root, name));
     };
-    match mkdirat(&root, first, Mode::from_bits_truncate(0o777)) {
+    match mkdirat(&root, subfolder, Mode::from_bits_truncate(0o777)) {
         Ok(()) | Err(Errno::EEXIST) => {}
         Err(error) => return Err(error.into()),
     }
     // Even if the folder existed, whoever created it may not have synced its name yet.
     root.sync_all()?;
-    open_parent(open(&root, first, OFlag::O_DIRECTORY)?, rest)
+    open_parent(open(&root, subfolder, OFlag::O_DIRECTORY)?, path_below)
 }
 
 /// A file under a temporary name. It is deleted when this is dropped, unless it was committed.
@@ -139,7 +138,8 @@ impl<'a> StagedFile<'a> {
     /// Deletes the other files that are staged for the same name, so that they cannot be committed.
     fn delete_rivals(&self) -> io::Result<()> {
         let prefix = format!("{}#", self.final_name);
-        for entry in Dir::from_fd(open(self.folder, ".", OFlag::O_DIRECTORY)?.into())? {
+        let folder = open(self.folder, ".", OFlag::O_DIRECTORY)?;
+        for entry in Dir::from_fd(folder.into())? {
             let entry = entry?;
             let name = entry.file_name();
             let is_rival = name

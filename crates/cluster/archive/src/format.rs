@@ -19,12 +19,8 @@ fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {
 }
 
 pub(crate) fn encode(name: &str, message: &impl Message) -> Bytes {
-    let mut file = [
-        &MAGIC[..],
-        &[VERSION],
-        &lz4_flex::compress_prepend_size(&message.encode_to_vec()),
-    ]
-    .concat();
+    let sized_and_compressed = lz4_flex::compress_prepend_size(&message.encode_to_vec());
+    let mut file = [&MAGIC[..], &[VERSION], &sized_and_compressed].concat();
     let checksum = checksum(name, &file);
     file.extend(checksum);
     file.into()
@@ -32,11 +28,12 @@ pub(crate) fn encode(name: &str, message: &impl Message) -> Bytes {
 
 /// Returns the message, or what is wrong with the file.
 pub(crate) fn decode<M: Message + Default>(name: &str, file: &[u8]) -> Result<M, String> {
-    let intact = file
-        .split_last_chunk::<4>()
-        .filter(|(body, stored)| checksum(name, body) == **stored);
-    let (body, _) = intact.ok_or("is damaged: its checksum does not match")?;
-    let (version, rest) = body
+    let body = match file.split_last_chunk::<4>() {
+        Some((body, stored_checksum)) if checksum(name, body) == *stored_checksum => body,
+        _ => return Err("is damaged: its checksum does not match".to_owned()),
+    };
+
+    let (version, sized_and_compressed) = body
         .strip_prefix(MAGIC)
         .and_then(<[u8]>::split_first)
         .ok_or("is no file of Cirrus")?;
@@ -45,7 +42,8 @@ pub(crate) fn decode<M: Message + Default>(name: &str, file: &[u8]) -> Result<M,
             "has format version {version}, and this program knows {VERSION}: install a newer one"
         ));
     }
-    let (size, compressed) = rest
+
+    let (size, compressed) = sized_and_compressed
         .split_first_chunk::<4>()
         .ok_or("is damaged: it is too short")?;
     let size = u32::from_le_bytes(*size) as usize;
@@ -54,6 +52,7 @@ pub(crate) fn decode<M: Message + Default>(name: &str, file: &[u8]) -> Result<M,
             "claims {size} bytes, above the limit of {FILE_BYTES_MAX}"
         ));
     }
+
     let message =
         lz4_flex::decompress(compressed, size).map_err(|error| format!("is damaged: {error}"))?;
     M::decode(Bytes::from(message)).map_err(|error| format!("is damaged: {error}"))
@@ -65,16 +64,20 @@ pub fn fuzz_file(bytes: &[u8]) {
     use cirrus_proto::internal::v1::{
         ArchiveEnd, ArchiveMarker, Base, LogSegment, Manifest, StatePage,
     };
+
+    /// Decodes the bytes as the contents of an intact file. If they are a message, also checks that
+    /// its file can be read again.
     fn both_ways<M: Message + Default>(bytes: &[u8]) {
-        let file = [&MAGIC[..], &[VERSION], bytes].concat();
-        drop(decode::<M>(
-            "name",
-            &[&file[..], &checksum("name", &file)].concat(),
-        ));
+        let body = [&MAGIC[..], &[VERSION], bytes].concat();
+        let file = [&body[..], &checksum("name", &body)].concat();
+        drop(decode::<M>("name", &file));
+
         if let Ok(message) = M::decode(bytes) {
             assert!(decode::<M>("name", &encode("name", &message)).is_ok());
         }
     }
+
+    // The length of the input chooses the type of the message.
     let kinds = [
         both_ways::<ArchiveMarker>,
         both_ways::<ArchiveEnd>,
@@ -84,6 +87,7 @@ pub fn fuzz_file(bytes: &[u8]) {
         both_ways::<StatePage>,
     ];
     kinds[bytes.len() % kinds.len()](bytes);
+
     crate::SegmentName::parse(&format!("log/{}", String::from_utf8_lossy(bytes)), 0);
 }
 

@@ -44,39 +44,43 @@ impl<'a> Listing<'a> {
         Ok(bytes)
     }
 
+    /// Checks that the chunks of a shard's base exist, and the segments that complete it. Returns
+    /// their size.
     async fn check_shard(&mut self, shard: &ShardBackup) -> Result<u64, Failure> {
         let (base, start) = base_of(shard);
         let end = end_of(shard);
-        if !self.chunks.contains_key(&end.shard_id) {
-            let listed = self
-                .archive
-                .list(&format!("{BASES}/{}", end.shard_id))
-                .await?;
-            self.chunks.insert(
-                end.shard_id,
-                listed.into_iter().map(|file| file.name).collect(),
-            );
+
+        self.list_chunks(end.shard_id).await?;
+        for chunk in &base.chunks {
+            let name = chunk_name(&base, chunk);
+            if self.chunks[&end.shard_id].binary_search(&name).is_err() {
+                return Err(self.archive.damaged(&name, "is missing"));
+            }
         }
-        let is_missing = |name: &String| self.chunks[&end.shard_id].binary_search(name).is_err();
-        if let Some(name) = base
-            .chunks
-            .iter()
-            .map(|chunk| chunk_name(&base, chunk))
-            .find(is_missing)
-        {
-            return Err(self.archive.damaged(&name, "is missing"));
-        }
+
         let segments = self.segments(end.shard_id).await?;
         if let Some(index) = first_gap(&segments, start.index, end.index) {
             return Err(self.missing_entry(end.shard_id, index));
         }
-        let needed = segments
+
+        let log_bytes: u64 = segments
             .iter()
-            .filter(|segment| segment.last_index > start.index && segment.after_index < end.index);
-        Ok(needed
+            .filter(|segment| segment.last_index > start.index && segment.after_index < end.index)
             .map(|segment| segment.bytes)
-            .chain(base.chunks.iter().map(|chunk| chunk.bytes))
-            .sum())
+            .sum();
+        let base_bytes: u64 = base.chunks.iter().map(|chunk| chunk.bytes).sum();
+        Ok(log_bytes + base_bytes)
+    }
+
+    /// Lists a shard's chunks, unless that was done before.
+    async fn list_chunks(&mut self, shard_id: u32) -> Result<(), Failure> {
+        if self.chunks.contains_key(&shard_id) {
+            return Ok(());
+        }
+        let files = self.archive.list(&format!("{BASES}/{shard_id}")).await?;
+        let names = files.into_iter().map(|file| file.name).collect();
+        self.chunks.insert(shard_id, names);
+        Ok(())
     }
 
     pub(crate) fn missing_entry(&self, shard_id: u32, index: u64) -> Failure {

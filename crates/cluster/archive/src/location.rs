@@ -15,6 +15,13 @@ use object_store::{ObjectStore, RetryConfig};
 const URL_BYTES_MAX: usize = 512;
 const SCHEMES: [&str; 3] = ["s3", "gs", "az"];
 
+/// Where the files at a URL are.
+pub(crate) struct Location {
+    pub(crate) store: Arc<dyn ObjectStore>,
+    /// The path in that store.
+    pub(crate) root: Path,
+}
+
 fn invalid(url: &str, problem: &str) -> Failure {
     Failure::invalid_field("url", format!("{:?} {problem}", format!("{url:.200}")))
 }
@@ -25,24 +32,22 @@ fn invalid(url: &str, problem: &str) -> Failure {
 /// INVALID_FIELD.
 pub fn normal_url(url: &str) -> Result<String, Failure> {
     if url.len() > URL_BYTES_MAX {
-        return Err(invalid(
-            url,
-            &format!("has {} bytes, the limit is {URL_BYTES_MAX}", url.len()),
-        ));
+        let problem = format!("has {} bytes, the limit is {URL_BYTES_MAX}", url.len());
+        return Err(invalid(url, &problem));
     }
-    let normal = url
-        .strip_prefix("file://")
-        .unwrap_or(url)
-        .trim_end_matches('/');
+
+    let without_file_scheme = url.strip_prefix("file://").unwrap_or(url);
+    let normal = without_file_scheme.trim_end_matches('/');
     let path = match normal.split_once("://") {
-        Some((scheme, rest)) if SCHEMES.contains(&scheme) && !rest.contains(['@', '?', '#']) => {
-            rest
-        }
-        Some((scheme, _)) if SCHEMES.contains(&scheme) => {
-            return Err(Failure::invalid_field(
-                "url",
-                "must not contain @, ? or #: put credentials into the environment",
-            ));
+        Some((scheme, bucket_and_path)) if SCHEMES.contains(&scheme) => {
+            if bucket_and_path.contains(['@', '?', '#']) {
+                // This failure does not quote the URL, which may contain a secret.
+                return Err(Failure::invalid_field(
+                    "url",
+                    "must not contain @, ? or #: put credentials into the environment",
+                ));
+            }
+            bucket_and_path
         }
         None if normal.starts_with('/') => &normal[1..],
         _ => {
@@ -53,59 +58,63 @@ pub fn normal_url(url: &str) -> Result<String, Failure> {
             ));
         }
     };
-    match path
-        .split('/')
-        .all(|part| !["", ".", ".."].contains(&part) && !part.contains(char::is_control))
-    {
-        true => Ok(normal.to_owned()),
-        false => Err(invalid(
+
+    if !path.split('/').all(is_valid_part) {
+        return Err(invalid(
             url,
             "must not contain control characters, or parts that are empty, \".\" or \"..\"",
-        )),
+        ));
     }
+    Ok(normal.to_owned())
+}
+
+fn is_valid_part(part: &str) -> bool {
+    !["", ".", ".."].contains(&part) && !part.contains(char::is_control)
 }
 
 /// Returns the store of a normal URL, and the path in it. This may read files with certificates and
 /// credentials.
-pub(crate) fn open(url: &str) -> Result<(Arc<dyn ObjectStore>, Path), Failure> {
+pub(crate) fn open(url: &str) -> Result<Location, Failure> {
     let unusable =
         |error: &dyn std::error::Error| invalid(url, &format!("cannot be used: {error}"));
-    let Some((scheme, rest)) = url.split_once("://") else {
+    let Some((scheme, bucket_and_path)) = url.split_once("://") else {
         let root = Path::parse(url).map_err(|error| unusable(&error))?;
-        return Ok((Arc::new(LocalFileSystem::new().with_fsync(true)), root));
+        let store = Arc::new(LocalFileSystem::new().with_fsync(true));
+        return Ok(Location { store, root });
     };
+
+    let (bucket, path) = bucket_and_path
+        .split_once('/')
+        .unwrap_or((bucket_and_path, ""));
+    let store = open_bucket(scheme, bucket).map_err(|error| unusable(&error))?;
+    let root = Path::parse(path).map_err(|error| unusable(&error))?;
+    Ok(Location { store, root })
+}
+
+/// Returns a cloud's store. The scheme must be one of [`SCHEMES`].
+fn open_bucket(scheme: &str, bucket: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
     cirrus_tls::install_provider();
-    let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
     // Nodes try again by themselves, and people want to see the reason soon.
     let retry = RetryConfig {
         max_retries: 3,
         retry_timeout: Duration::from_secs(10),
         ..RetryConfig::default()
     };
-    fn shared(store: impl ObjectStore) -> Arc<dyn ObjectStore> {
-        Arc::new(store)
+
+    match scheme {
+        "s3" => {
+            let builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
+            Ok(Arc::new(builder.with_retry(retry).build()?))
+        }
+        "gs" => {
+            let builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket);
+            Ok(Arc::new(builder.with_retry(retry).build()?))
+        }
+        _ => {
+            let builder = MicrosoftAzureBuilder::from_env().with_container_name(bucket);
+            Ok(Arc::new(builder.with_retry(retry).build()?))
+        }
     }
-    let store = match scheme {
-        "s3" => AmazonS3Builder::from_env()
-            .with_bucket_name(bucket)
-            .with_retry(retry)
-            .build()
-            .map(shared),
-        "gs" => GoogleCloudStorageBuilder::from_env()
-            .with_bucket_name(bucket)
-            .with_retry(retry)
-            .build()
-            .map(shared),
-        _ => MicrosoftAzureBuilder::from_env()
-            .with_container_name(bucket)
-            .with_retry(retry)
-            .build()
-            .map(shared),
-    };
-    Ok((
-        store.map_err(|error| unusable(&error))?,
-        Path::parse(path).map_err(|error| unusable(&error))?,
-    ))
 }
 
 #[cfg(test)]

@@ -16,6 +16,8 @@ const SMALL_BYTES: u64 = 64 << 10;
 const READ_AT_ONCE: usize = 16;
 /// Small files are merged once this many follow each other.
 const MERGED_AT_ONCE: usize = 64;
+/// A reader tries the listing that it has, and then up to two new ones.
+const READ_ATTEMPTS: usize = 3;
 
 /// What a segment's name says. The last index comes first, so that names sort in the order of the
 /// log.
@@ -40,6 +42,10 @@ pub(crate) fn segment_folder(shard_id: u32) -> String {
 }
 
 impl SegmentName {
+    fn is_small(&self) -> bool {
+        self.bytes < SMALL_BYTES
+    }
+
     pub(crate) fn path(&self) -> String {
         let SegmentName {
             shard_id,
@@ -55,24 +61,26 @@ impl SegmentName {
         )
     }
 
+    /// The reverse of [`Self::path`]. Returns `None` for any other file. `bytes` is its size.
     pub(crate) fn parse(path: &str, bytes: u64) -> Option<SegmentName> {
-        let (shard_id, name) = path.strip_prefix(LOG)?.strip_prefix('/')?.split_once('/')?;
-        let mut parts = name.split('-');
-        let mut number = || parts.next()?.parse().ok();
-        let last_index = number()?;
-        let after_index = number()?;
-        let clock_ms = number()?;
-        let shard_id = shard_id.parse().ok()?;
-        let has_split = parts.next().is_some();
-        Some(SegmentName {
-            shard_id,
+        let below_log = path.strip_prefix(LOG)?.strip_prefix('/')?;
+        let (folder, file_name) = below_log.split_once('/')?;
+
+        let mut parts = file_name.split('-');
+        let last_index = parts.next()?.parse().ok()?;
+        let after_index = parts.next()?.parse().ok()?;
+        let clock_ms = parts.next()?.parse().ok()?;
+        let name = SegmentName {
+            shard_id: folder.parse().ok()?,
             last_index,
             after_index,
             clock_ms,
-            has_split,
+            has_split: parts.next().is_some(),
             bytes,
-        })
-        .filter(|name| name.path() == path)
+        };
+
+        // This refuses other suffixes, and other spellings of the numbers.
+        (name.path() == path).then_some(name)
     }
 }
 
@@ -84,17 +92,27 @@ pub(crate) fn continuation(
 ) -> impl Iterator<Item = SegmentName> {
     let mut index = after_index;
     std::iter::from_fn(move || {
-        let later = &segments[segments.partition_point(|segment| segment.last_index <= index)..];
-        let near = later
-            .iter()
-            .take(2 * MERGED_AT_ONCE)
-            .filter(|segment| segment.after_index <= index);
-        let next = near
-            .max_by_key(|segment| segment.last_index)
-            .or_else(|| later.iter().find(|segment| segment.after_index <= index))?;
+        let next = segment_after(segments, index)?;
         index = next.last_index;
-        Some(*next)
+        Some(next)
     })
+}
+
+/// Returns a segment that has the entry after `index`. `segments` must be sorted.
+fn segment_after(segments: &[SegmentName], index: u64) -> Option<SegmentName> {
+    let passed_count = segments.partition_point(|segment| segment.last_index <= index);
+    let later = &segments[passed_count..];
+    let has_next_entry = |segment: &&SegmentName| segment.after_index <= index;
+
+    // A merged file sorts next to the last of its parts, so it is among the nearest files.
+    let nearest = later.iter().take(2 * MERGED_AT_ONCE);
+    let furthest_reaching = nearest
+        .filter(has_next_entry)
+        .max_by_key(|segment| segment.last_index);
+    match furthest_reaching {
+        Some(segment) => Some(*segment),
+        None => later.iter().find(has_next_entry).copied(),
+    }
 }
 
 /// Returns the first entry after `after_index`, up to `last_index`, that no segment covers.
@@ -111,20 +129,17 @@ pub(crate) fn first_gap(
 
 /// Returns the small segments with which a shard's log ends, for [`Archive::merge_small`].
 pub fn small_end(segments: &[SegmentName]) -> Vec<SegmentName> {
-    let follows = |pair: &[SegmentName]| {
-        pair[0].bytes < SMALL_BYTES && pair[0].last_index == pair[1].after_index
-    };
-    let count = segments
-        .last()
-        .filter(|last| last.bytes < SMALL_BYTES)
-        .map_or(0, |_| {
-            1 + segments
-                .windows(2)
-                .rev()
-                .take_while(|pair| follows(pair))
-                .count()
-        });
-    segments[segments.len() - count..].to_vec()
+    let mut newest_first: Vec<SegmentName> = Vec::new();
+    for segment in segments.iter().rev() {
+        let adjoins = newest_first
+            .last()
+            .is_none_or(|next| segment.last_index == next.after_index);
+        if !segment.is_small() || !adjoins {
+            break;
+        }
+        newest_first.push(*segment);
+    }
+    newest_first.into_iter().rev().collect()
 }
 
 impl Archive {
@@ -154,10 +169,8 @@ impl Archive {
             has_split: segment.has_split(),
             bytes: 0,
         };
-        Ok(SegmentName {
-            bytes: self.write(&name.path(), segment).await?,
-            ..name
-        })
+        let bytes = self.write(&name.path(), segment).await?;
+        Ok(SegmentName { bytes, ..name })
     }
 
     /// Adds a new segment to `small`, the small files at the end of a shard's log. If there are
@@ -168,28 +181,37 @@ impl Archive {
         small: &mut Vec<SegmentName>,
         written: SegmentName,
     ) -> Result<(), Failure> {
-        if written.bytes >= SMALL_BYTES
-            || small
-                .last()
-                .is_some_and(|last| last.last_index != written.after_index)
-        {
+        // Only small files that follow each other without a gap can be merged.
+        let adjoins = small
+            .last()
+            .is_none_or(|last| last.last_index == written.after_index);
+        if !written.is_small() || !adjoins {
             small.clear();
         }
-        small.extend(Some(written).filter(|written| written.bytes < SMALL_BYTES));
+        if written.is_small() {
+            small.push(written);
+        }
+
         if small.len() < MERGED_AT_ONCE {
             return Ok(());
         }
-        let mut merged = None::<LogSegment>;
-        let mut replaced = Vec::new();
-        let mut bytes = 0;
+        self.merge_oldest(small).await
+    }
+
+    /// Replaces the oldest of these small files with one, up to the size of a segment. Leaves the
+    /// files in `small` that can still be merged later.
+    async fn merge_oldest(&self, small: &mut Vec<SegmentName>) -> Result<(), Failure> {
         let parts = std::mem::take(small);
+        let mut merged: Option<LogSegment> = None;
+        let mut replaced_paths = Vec::new();
+        let mut bytes = 0;
         for part in &parts {
             // Pruning may have deleted the oldest ones.
             let Some(segment) = self.read_if_present::<LogSegment>(&part.path()).await? else {
                 break;
             };
             bytes += segment.encoded_len();
-            replaced.push(part.path());
+            replaced_paths.push(part.path());
             match &mut merged {
                 Some(merged) => merged.append(segment),
                 None => merged = Some(segment),
@@ -198,13 +220,21 @@ impl Archive {
                 break;
             }
         }
-        let Some(merged) = merged.filter(|_| replaced.len() > 1) else {
+
+        let Some(merged) = merged else {
             return Ok(());
         };
-        let name = self.write_segment(merged).await?;
-        small.extend(Some(name).filter(|name| name.bytes < SMALL_BYTES));
-        small.extend(&parts[replaced.len()..]);
-        self.delete(&replaced).await
+        if replaced_paths.len() == 1 {
+            // The new file would have the name of its only part, and be deleted with it.
+            return Ok(());
+        }
+
+        let merged_name = self.write_segment(merged).await?;
+        if merged_name.is_small() {
+            small.push(merged_name);
+        }
+        small.extend(&parts[replaced_paths.len()..]);
+        self.delete(&replaced_paths).await
     }
 }
 
@@ -234,44 +264,60 @@ impl ArchivedLog {
     ) -> Result<Option<LogSegment>, Failure> {
         // Files vanish when they are merged, so a missing one is only lost if a new listing has no
         // other.
-        for is_fresh in [false, true, true] {
-            if is_fresh {
-                self.listed.insert(
-                    cursor.shard_id,
-                    self.archive.segments(cursor.shard_id).await?,
-                );
+        for attempt in 0..READ_ATTEMPTS {
+            let has_new_listing = attempt > 0;
+            if has_new_listing {
+                let segments = self.archive.segments(cursor.shard_id).await?;
+                self.listed.insert(cursor.shard_id, segments);
             }
-            let listed = self
-                .listed
-                .get(&cursor.shard_id)
-                .map_or(&[][..], Vec::as_slice);
-            let next = next_to_read(listed, cursor.index, since_ms);
-            if next.is_empty() && is_fresh {
-                if listed
+            let Some(listed) = self.listed.get(&cursor.shard_id) else {
+                continue;
+            };
+
+            let names = next_to_read(listed, cursor.index, since_ms);
+            if names.is_empty() {
+                let is_at_end = listed
                     .last()
-                    .is_none_or(|last| last.last_index <= cursor.index)
-                {
+                    .is_none_or(|last| last.last_index <= cursor.index);
+                if is_at_end && has_new_listing {
                     return Ok(None);
                 }
                 continue;
             }
-            let paths: Vec<String> = next.iter().map(SegmentName::path).collect();
-            let reading = paths
-                .iter()
-                .map(|path| self.archive.read_if_present::<LogSegment>(path));
-            let mut read = LogSegment::empty_at(cursor);
-            for found in futures::future::join_all(reading).await {
-                match found {
-                    Ok(Some(found)) => read.append(found),
-                    Err(failure) if read.last_index == cursor.index => return Err(failure),
-                    // The reader may not need the next file.
-                    _ => break,
-                }
-            }
-            if read.last_index > cursor.index {
-                return Ok(Some(read));
+
+            let segment = self.read_joined(cursor, &names).await?;
+            if segment.last_index > cursor.index {
+                return Ok(Some(segment));
             }
         }
+        Err(self.lacks_entry_after(cursor))
+    }
+
+    /// Reads consecutive files at once, and joins their entries after a cursor. Stops at the first
+    /// file that is missing or cannot be read.
+    async fn read_joined(
+        &self,
+        cursor: &LogCursor,
+        names: &[SegmentName],
+    ) -> Result<LogSegment, Failure> {
+        let paths: Vec<String> = names.iter().map(SegmentName::path).collect();
+        let reading = paths
+            .iter()
+            .map(|path| self.archive.read_if_present::<LogSegment>(path));
+
+        let mut joined = LogSegment::empty_at(cursor);
+        for outcome in futures::future::join_all(reading).await {
+            match outcome {
+                Ok(Some(segment)) => joined.append(segment),
+                Err(failure) if joined.last_index == cursor.index => return Err(failure),
+                // The reader may not need this file, so it gets the earlier ones first.
+                Ok(None) | Err(_) => break,
+            }
+        }
+        Ok(joined)
+    }
+
+    fn lacks_entry_after(&self, cursor: &LogCursor) -> Failure {
         let url = self.archive.url();
         let shard_id = cursor.shard_id;
         let time = cirrus_proto::time_with_ms(cursor.clock_ms);
@@ -284,25 +330,25 @@ impl ArchivedLog {
             "{url} lacks entry {} of shard {shard_id}{after}: it was pruned, or never archived",
             cursor.index + 1
         );
-        Err(Failure::new(Reason::HistoryPurged, text))
+        Failure::new(Reason::HistoryPurged, text)
     }
 }
 
-/// Returns one large file or several small ones.
+/// Returns the files to read after an index: small ones that follow each other, up to the first
+/// large one. Skips files that only have changes before `since_ms`.
 fn next_to_read(listed: &[SegmentName], after_index: u64, since_ms: u64) -> Vec<SegmentName> {
-    let mut next: Vec<SegmentName> = Vec::new();
+    let mut chosen: Vec<SegmentName> = Vec::new();
     for segment in continuation(listed, after_index) {
-        if next
-            .last()
-            .is_some_and(|last| last.clock_ms < since_ms && !last.has_split)
-        {
-            next.pop();
-        } else if next.len() == READ_AT_ONCE
-            || next.last().is_some_and(|last| last.bytes >= SMALL_BYTES)
-        {
-            break;
+        if let Some(previous) = chosen.last().copied() {
+            // A split is never skipped, since the reader must learn of the new shard.
+            let is_skipped = previous.clock_ms < since_ms && !previous.has_split;
+            if is_skipped {
+                chosen.pop();
+            } else if chosen.len() == READ_AT_ONCE || !previous.is_small() {
+                break;
+            }
         }
-        next.push(segment);
+        chosen.push(segment);
     }
-    next
+    chosen
 }

@@ -10,6 +10,7 @@ use cirrus_proto::v1::retention::Rule;
 use crate::backups::{BASES, backup_of_chunk, chunk_name, manifest_name};
 use crate::listing::Listing;
 use crate::log::LOG;
+use crate::store::Listed;
 use crate::{Archive, ArchivedLog, SegmentName, base_of, end_of};
 
 /// What was deleted.
@@ -25,24 +26,76 @@ pub struct Pruned {
     pub reaches_back_to_ms: u64,
 }
 
+/// The files that some backups need.
+#[derive(Default)]
+struct NeededFiles {
+    chunk_names: BTreeSet<String>,
+    /// By shard: its log is needed after this entry. Of other shards, all of it is.
+    log_after_index: BTreeMap<u32, u64>,
+}
+
+impl NeededFiles {
+    /// Returns what these backups need, which must be in ascending order.
+    fn of(manifests: &[Manifest]) -> NeededFiles {
+        let mut needed = NeededFiles::default();
+        for (position, manifest) in manifests.iter().enumerate() {
+            for shard in &manifest.shards {
+                let (base, start) = base_of(shard);
+                for chunk in &base.chunks {
+                    needed.chunk_names.insert(chunk_name(&base, chunk));
+                }
+
+                // A shard that the oldest backup lacks was split off later, and needs its log from
+                // its beginning.
+                let initial_index = if position == 0 { start.index } else { 0 };
+                let after_index = needed
+                    .log_after_index
+                    .entry(start.shard_id)
+                    .or_insert(initial_index);
+                *after_index = start.index.min(*after_index);
+            }
+        }
+        needed
+    }
+
+    /// Whether a file is a chunk that none of the backups needs. A chunk with a number above
+    /// `newest_number` stays, since its backup may still be running.
+    fn is_obsolete_chunk(&self, file: &Listed, newest_number: u64) -> bool {
+        !self.chunk_names.contains(&file.name)
+            && backup_of_chunk(&file.name).is_some_and(|number| number <= newest_number)
+    }
+
+    /// Whether a file is a segment that ends before the needed part of its log.
+    fn is_obsolete_segment(&self, file: &Listed) -> bool {
+        let Some(segment) = SegmentName::parse(&file.name, file.bytes) else {
+            return false;
+        };
+        self.log_after_index
+            .get(&segment.shard_id)
+            .is_some_and(|after_index| segment.last_index <= *after_index)
+    }
+}
+
 /// Returns the position of the oldest backup to keep. All later ones are kept as well.
-fn oldest_kept(manifests: &[Manifest], keep: Retention, end_ms: u64) -> usize {
+fn oldest_to_keep(manifests: &[Manifest], keep: Retention, end_ms: u64) -> usize {
     let oldest = match keep.rule {
         Some(Rule::Backups(count)) => {
-            let requested = manifests
-                .iter()
-                .enumerate()
-                .filter(|(_, manifest)| !manifest.automatic);
-            requested
+            // Automatic backups do not count.
+            let mut newest_first = (0..manifests.len())
                 .rev()
-                .nth(count.saturating_sub(1) as usize)
-                .map(|(position, _)| position)
+                .filter(|position| !manifests[*position].automatic);
+            newest_first.nth(count.saturating_sub(1) as usize)
         }
-        Some(Rule::DurationMs(ms)) => manifests
-            .iter()
-            .rposition(|manifest| manifest.at_ms <= end_ms.saturating_sub(ms)),
+        Some(Rule::DurationMs(duration_ms)) => {
+            // The first moment of the period needs the last backup before it.
+            let period_start_ms = end_ms.saturating_sub(duration_ms);
+            manifests
+                .iter()
+                .rposition(|manifest| manifest.at_ms <= period_start_ms)
+        }
         None => None,
     };
+    // Without a rule, or with fewer backups than it asks for, all are kept.
     oldest.unwrap_or(0)
 }
 
@@ -52,92 +105,93 @@ impl Archive {
     /// every backup that is still listed is complete.
     pub async fn prune(&self, keep: Retention, dry_run: bool) -> Result<Pruned, Failure> {
         self.required_marker().await?;
-        let (manifests, damaged) = self.manifests().await?;
+        let (manifests, damaged_numbers) = self.manifests().await?;
         let Some(newest) = manifests.last() else {
             return Ok(Pruned::default());
         };
+
         // The archive's own time counts, so that a wrong clock here, or a cluster that has been
         // gone for long, costs no backup.
         let end_ms = self.required_end().await?.reached_ms();
-        let (old, kept) = manifests.split_at(oldest_kept(&manifests, keep, end_ms));
-        if let Some(number) = damaged.last().filter(|number| **number > newest.number) {
+        let (expired, retained) = manifests.split_at(oldest_to_keep(&manifests, keep, end_ms));
+        if let Some(&number) = damaged_numbers.last()
+            && number > newest.number
+        {
             return Err(self.damaged(
-                &manifest_name(*number),
+                &manifest_name(number),
                 "is damaged: make a new backup before you prune",
             ));
         }
+
         // An old backup must not give way to one that cannot be restored.
-        Listing::new(self).check_complete(&kept[0]).await?;
-        let mut chunks = BTreeSet::new();
-        let mut needed_after = BTreeMap::new();
-        for (manifest, is_oldest) in kept
-            .iter()
-            .zip(std::iter::once(true).chain(std::iter::repeat(false)))
-        {
-            for (base, start) in manifest.shards.iter().map(base_of) {
-                chunks.extend(base.chunks.iter().map(|chunk| chunk_name(&base, chunk)));
-                // A shard that was split off later needs its log from its beginning.
-                let after = needed_after.entry(start.shard_id).or_insert(if is_oldest {
-                    start.index
-                } else {
-                    0
-                });
-                *after = start.index.min(*after);
-            }
+        let oldest_retained = &retained[0];
+        Listing::new(self).check_complete(oldest_retained).await?;
+        let needed = NeededFiles::of(retained);
+        let mut obsolete_files = self.list(BASES).await?;
+        obsolete_files.retain(|file| needed.is_obsolete_chunk(file, newest.number));
+        self.check_replacing_bases(oldest_retained, &obsolete_files)
+            .await?;
+        if let Some(oldest_expired) = expired.first() {
+            self.check_log_between(oldest_expired, oldest_retained)
+                .await?;
         }
-        let mut files = self.list(BASES).await?;
-        files.retain(|file| {
-            !chunks.contains(&file.name)
-                && backup_of_chunk(&file.name).is_some_and(|number| number <= newest.number)
-        });
-        // Nor must a shard's old copy give way to a damaged one.
-        for (base, start) in kept[0].shards.iter().map(base_of).collect::<Vec<_>>() {
+
+        let mut obsolete_segments = self.list(LOG).await?;
+        obsolete_segments.retain(|file| needed.is_obsolete_segment(file));
+        obsolete_files.extend(obsolete_segments);
+
+        let mut backups: Vec<u64> = expired.iter().map(|manifest| manifest.number).collect();
+        backups.extend(damaged_numbers);
+        let pruned = Pruned {
+            backups,
+            files: obsolete_files.len(),
+            bytes: obsolete_files.iter().map(|file| file.bytes).sum(),
+            reaches_back_to_ms: oldest_retained.at_ms,
+        };
+        if !dry_run {
+            self.delete_backups(&pruned.backups, obsolete_files).await?;
+        }
+        Ok(pruned)
+    }
+
+    /// Reads a backup's chunks for each shard that is about to lose older ones. A shard's old copy
+    /// must not give way to a damaged one.
+    async fn check_replacing_bases(
+        &self,
+        manifest: &Manifest,
+        obsolete_chunks: &[Listed],
+    ) -> Result<(), Failure> {
+        for shard in &manifest.shards {
+            let (base, start) = base_of(shard);
             let folder = format!("{BASES}/{}/", start.shard_id);
-            if files.iter().any(|file| file.name.starts_with(&folder)) {
+            let loses_chunks = obsolete_chunks
+                .iter()
+                .any(|file| file.name.starts_with(&folder));
+            if loses_chunks {
                 for chunk in &base.chunks {
                     self.read_chunk(&base, chunk).await?;
                 }
             }
         }
-        if let Some(oldest) = old.first() {
-            self.read_log_between(oldest, &kept[0]).await?;
-        }
-        let is_unneeded = |name: SegmentName| {
-            needed_after
-                .get(&name.shard_id)
-                .is_some_and(|after| name.last_index <= *after)
-        };
-        let segments = self.list(LOG).await?.into_iter();
-        files
-            .extend(segments.filter(|file| {
-                SegmentName::parse(&file.name, file.bytes).is_some_and(is_unneeded)
-            }));
-        let pruned = Pruned {
-            backups: old
-                .iter()
-                .map(|manifest| manifest.number)
-                .chain(damaged)
-                .collect(),
-            files: files.len(),
-            bytes: files.iter().map(|file| file.bytes).sum(),
-            reaches_back_to_ms: kept[0].at_ms,
-        };
-        if !dry_run {
-            for number in &pruned.backups {
-                self.delete(&[manifest_name(*number)]).await?;
-            }
-            self.delete(&files.into_iter().map(|file| file.name).collect::<Vec<_>>())
-                .await?;
-        }
-        Ok(pruned)
+        Ok(())
     }
 
-    /// Reads the segments that a backup needs, and an older one does not.
-    async fn read_log_between(&self, older: &Manifest, newer: &Manifest) -> Result<(), Failure> {
+    /// Deletes the manifests before the other files, so that no listed backup lacks a file.
+    async fn delete_backups(&self, numbers: &[u64], files: Vec<Listed>) -> Result<(), Failure> {
+        for number in numbers {
+            self.delete(&[manifest_name(*number)]).await?;
+        }
+        let names: Vec<String> = files.into_iter().map(|file| file.name).collect();
+        self.delete(&names).await
+    }
+
+    /// Reads the segments that a backup needs, and an older one does not. Fails if one is damaged.
+    async fn check_log_between(&self, older: &Manifest, newer: &Manifest) -> Result<(), Failure> {
         let mut log = ArchivedLog::new(self.clone());
         for shard in &newer.shards {
-            let shared = older.shards.iter().find(|before| before.base == shard.base);
-            let mut cursor = shared.map_or(base_of(shard).1, end_of);
+            let (_, base_start) = base_of(shard);
+            let with_same_base = older.shards.iter().find(|before| before.base == shard.base);
+            let mut cursor = with_same_base.map_or(base_start, end_of);
             while cursor.index < end_of(shard).index
                 && let Some(segment) = log.read(&cursor, 0).await?
             {

@@ -13,7 +13,8 @@ use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, UpdateVersion};
 use prost::Message;
 use tokio::sync::Semaphore;
 
-use crate::{directory, format, location};
+use crate::location::{self, Location};
+use crate::{directory, format};
 
 pub(crate) const MARKER: &str = "ARCHIVE";
 const END: &str = "END";
@@ -21,6 +22,11 @@ const END: &str = "END";
 const OPERATION_BOUND: Duration = Duration::from_secs(120);
 /// Maximum number of operations of a process. This leaves most threads for blocking work to others.
 const OPERATIONS_MAX: usize = 128;
+/// Maximum number of files that one operation deletes.
+const DELETED_AT_ONCE: usize = 1000;
+/// Without credentials in the environment, `object_store` asks a cloud's instance for them, at this
+/// address.
+const INSTANCE_METADATA_ADDRESS: &str = "169.254.169.254";
 
 /// The files at one URL. Clones share their connections.
 ///
@@ -56,9 +62,12 @@ impl Stores {
                 is_directory: false,
             });
         }
-        let opening =
-            threads::spawn_blocking(move || location::open(&url).map(|opened| (url, opened)));
-        let (url, (store, root)) = opening.await.map_err(Failure::internal)??;
+
+        let opening = threads::spawn_blocking({
+            let url = url.clone();
+            move || location::open(&url)
+        });
+        let Location { store, root } = opening.await.map_err(Failure::internal)??;
         Ok(Archive {
             is_directory: url.starts_with('/'),
             url,
@@ -149,11 +158,8 @@ impl Archive {
     /// Checks that this process sees the archive with this id. Otherwise, a node whose share is not
     /// mounted would fill its own disk.
     pub async fn check_is(&self, archive_id: u64) -> Result<(), Failure> {
-        if self
-            .marker()
-            .await?
-            .is_some_and(|marker| marker.archive_id == archive_id)
-        {
+        let marker = self.marker().await?;
+        if marker.is_some_and(|marker| marker.archive_id == archive_id) {
             return Ok(());
         }
         Err(self.not_found())
@@ -211,37 +217,44 @@ impl Archive {
         self.root.parts().chain(Path::from(name).parts()).collect()
     }
 
-    /// An operation on a mount that hangs blocks a thread, even after its caller has given up. So
-    /// it runs in a task that keeps its turn.
+    /// Runs an operation on the store, within the limits on its time and on the number of
+    /// operations at once.
     async fn bounded<T: Send + 'static>(
         &self,
         operation: impl Future<Output = object_store::Result<T>> + Send + 'static,
     ) -> Result<T, Failure> {
-        static TURNS: Semaphore = Semaphore::const_new(OPERATIONS_MAX);
+        static PERMITS: Semaphore = Semaphore::const_new(OPERATIONS_MAX);
         let running = async {
-            let turn = TURNS.acquire().await;
-            tokio::spawn(async move { (operation.await, turn).0 }).await?
+            // An operation on a mount that hangs blocks a thread, even after its caller has given
+            // up. So it runs in a task, which keeps the permit until then.
+            let permit = PERMITS.acquire().await;
+            let task = tokio::spawn(async move {
+                let outcome = operation.await;
+                drop(permit);
+                outcome
+            });
+            task.await?
         };
+
         let problem = match tokio::time::timeout(OPERATION_BOUND, running).await {
             Ok(Ok(outcome)) => return Ok(outcome),
             Ok(Err(error)) => format!("{:.400}", error.to_string().replace(char::is_control, " ")),
             Err(_) => format!("no answer in {} s", OPERATION_BOUND.as_secs()),
         };
-        // Without credentials in the environment, the library asks a cloud's instance for them, at
-        // this address.
-        let problem = match problem.contains("169.254.169.254") {
-            true => format!(
-                "found no credentials: set AWS_ACCESS_KEY_ID or the like (docs/backups.md). \
-                 {problem}"
-            ),
-            false => problem,
+        Err(self.unavailable(&problem))
+    }
+
+    /// Returns the failure for an operation that the store did not carry out.
+    fn unavailable(&self, problem: &str) -> Failure {
+        let hint = if problem.contains(INSTANCE_METADATA_ADDRESS) {
+            "found no credentials: set AWS_ACCESS_KEY_ID or the like (docs/backups.md). "
+        } else {
+            ""
         };
+        let text = format!("{}: {hint}{problem}", self.url);
+
         // The long delay makes clients report this instead of trying again.
-        Err(Failure::new(
-            Reason::ArchiveUnavailable,
-            format!("{}: {problem}", self.url),
-        )
-        .retry_after(Duration::from_secs(5)))
+        Failure::new(Reason::ArchiveUnavailable, text).retry_after(Duration::from_secs(5))
     }
 
     /// Writes a file, and returns its size.
@@ -306,10 +319,10 @@ impl Archive {
         let store = self.store.clone();
         let path = self.path(name);
         self.bounded(async move {
-            match store
+            let outcome = store
                 .put_opts(&path, file.clone().into(), mode.into())
-                .await
-            {
+                .await;
+            match outcome {
                 Ok(_) => Ok(Swap::Done),
                 Err(
                     object_store::Error::AlreadyExists { .. }
@@ -371,15 +384,16 @@ impl Archive {
     async fn fetch(&self, name: &str) -> Result<Option<Fetched>, Failure> {
         let store = self.store.clone();
         let path = self.path(name);
-        let found = self.bounded(async move {
+        let request = self.bounded(async move {
             match store.get(&path).await {
                 Err(object_store::Error::NotFound { .. }) => Ok(None),
                 other => other.map(Some),
             }
         });
-        let Some(found) = found.await? else {
+        let Some(found) = request.await? else {
             return Ok(None);
         };
+
         let version = UpdateVersion {
             e_tag: found.meta.e_tag.clone(),
             version: found.meta.version.clone(),
@@ -415,8 +429,8 @@ impl Archive {
             return Err(self.damaged(name, problem));
         };
 
-        let own_name = name.to_owned();
-        let decoded = threads::spawn_blocking(move || format::decode(&own_name, &contents))
+        let file_name = name.to_owned();
+        let decoded = threads::spawn_blocking(move || format::decode(&file_name, &contents))
             .await
             .map_err(Failure::internal)?;
         decoded.map_err(|problem| self.damaged(name, problem))
@@ -429,14 +443,12 @@ impl Archive {
             .await?;
         let mut files = Vec::with_capacity(found.len());
         for file in found {
-            let parts: Path = file
-                .location
-                .prefix_match(&self.root)
-                .into_iter()
-                .flatten()
-                .collect();
+            let relative_path: Path = match file.location.prefix_match(&self.root) {
+                Some(parts) => parts.collect(),
+                None => Path::default(),
+            };
             files.push(Listed {
-                name: parts.to_string(),
+                name: relative_path.to_string(),
                 bytes: file.size,
             });
         }
@@ -446,8 +458,8 @@ impl Archive {
 
     /// Deletes files. Those that are gone already count as deleted.
     pub(crate) async fn delete(&self, names: &[String]) -> Result<(), Failure> {
-        for some in names.chunks(1000) {
-            let paths: Vec<_> = some.iter().map(|name| Ok(self.path(name))).collect();
+        for batch in names.chunks(DELETED_AT_ONCE) {
+            let paths: Vec<_> = batch.iter().map(|name| Ok(self.path(name))).collect();
             let deleted = self
                 .store
                 .delete_stream(futures::stream::iter(paths).boxed())

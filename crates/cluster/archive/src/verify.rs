@@ -29,6 +29,12 @@ pub struct Verified {
     pub interruption: Option<String>,
 }
 
+/// The result of reading one chunk or segment.
+struct CheckedFile {
+    bytes: u64,
+    outcome: Result<(), Failure>,
+}
+
 impl Verified {
     /// Records damage, and passes other failures on.
     fn note<T>(&mut self, outcome: Result<T, Failure>) -> Result<Option<T>, Failure> {
@@ -49,11 +55,14 @@ impl Archive {
     /// read and their total.
     pub async fn verify(&self, mut progress: impl FnMut(u64, u64)) -> Result<Verified, Failure> {
         let verified = self.verify_once(&mut progress).await?;
-        let left = self.backup_numbers().await?;
+
         // If a backup was pruned meanwhile, its files only seemed to be missing.
-        if !verified.damage.is_empty()
-            && verified.backups.iter().any(|number| !left.contains(number))
-        {
+        let remaining = self.backup_numbers().await?;
+        let was_pruned = verified
+            .backups
+            .iter()
+            .any(|number| !remaining.contains(number));
+        if was_pruned && !verified.damage.is_empty() {
             return self.verify_once(progress).await;
         }
         Ok(verified)
@@ -65,42 +74,46 @@ impl Archive {
             ..Verified::default()
         };
         verified.note(self.required_marker().await)?;
+
         let mut manifests: Vec<Manifest> = Vec::new();
         for number in verified.backups.clone() {
-            manifests.extend(
-                verified
-                    .note(self.read_if_present(&manifest_name(number)).await)?
-                    .flatten(),
-            );
+            let outcome = self.read_if_present(&manifest_name(number)).await;
+            // A manifest that has vanished since the listing was pruned, and is no damage.
+            if let Some(Some(manifest)) = verified.note(outcome)? {
+                manifests.push(manifest);
+            }
         }
+
         let restorable = self.restorable(&manifests).await?;
         verified.damage.extend(restorable.damage);
         verified.gaps = restorable.gaps;
         verified.interruption = restorable.interruption;
+
         let mut files = self.list(BASES).await?;
         files.extend(self.list(LOG).await?);
-        let total = files.iter().map(|file| file.bytes).sum();
+        let total_bytes = files.iter().map(|file| file.bytes).sum();
         let mut checked = futures::stream::iter(files)
             .map(|file| self.check_file(file))
             .buffer_unordered(READ_AT_ONCE);
-        while let Some((bytes, outcome)) = checked.next().await {
+        while let Some(CheckedFile { bytes, outcome }) = checked.next().await {
             verified.note(outcome)?;
             verified.files += 1;
             verified.bytes += bytes;
-            progress(verified.bytes, total);
+            progress(verified.bytes, total_bytes);
         }
         Ok(verified)
     }
 
-    /// A file that has vanished since the listing was merged or pruned, and is no damage.
-    async fn check_file(&self, Listed { name, bytes }: Listed) -> (u64, Result<(), Failure>) {
-        let outcome = match SegmentName::parse(&name, bytes) {
-            Some(_) => self.read_if_present::<LogSegment>(&name).await.map(drop),
-            None if backup_of_chunk(&name).is_some() => {
-                self.read_if_present::<StatePage>(&name).await.map(drop)
-            }
-            None => Err(self.damaged(&name, "is no file of a backup")),
+    /// Reads and decodes a chunk or a segment. A file that has vanished since the listing was
+    /// merged or pruned, and is no damage.
+    async fn check_file(&self, Listed { name, bytes }: Listed) -> CheckedFile {
+        let outcome = if SegmentName::parse(&name, bytes).is_some() {
+            self.read_if_present::<LogSegment>(&name).await.map(drop)
+        } else if backup_of_chunk(&name).is_some() {
+            self.read_if_present::<StatePage>(&name).await.map(drop)
+        } else {
+            Err(self.damaged(&name, "is no file of a backup"))
         };
-        (bytes, outcome)
+        CheckedFile { bytes, outcome }
     }
 }
