@@ -15,8 +15,13 @@ pub(crate) struct LogReader {
     cluster: Arc<ClusterView>,
     reader: Arc<ReplicaReader>,
     archivers: Arc<Archivers>,
-    /// With the archive's id.
-    archived: Option<(u64, ArchivedLog)>,
+    /// Set once the replicas have lacked an entry.
+    archived: Option<OpenArchive>,
+}
+
+struct OpenArchive {
+    archive_id: u64,
+    log: ArchivedLog,
 }
 
 impl LogReader {
@@ -50,19 +55,28 @@ impl LogReader {
                 ..purged
             });
         };
-        let archived = match self
+
+        // The cluster may have begun another archive since the last read.
+        let reusable = self
             .archived
-            .take_if(|(archive_id, _)| *archive_id == target.archive_id)
-        {
-            Some((_, archived)) => archived,
-            None => ArchivedLog::new(self.archivers.archiver(&target).checked().await?),
+            .take_if(|archived| archived.archive_id == target.archive_id);
+        let opened = match reusable {
+            Some(archived) => archived,
+            None => {
+                let archive = self.archivers.archiver(&target).checked().await?;
+                OpenArchive {
+                    archive_id: target.archive_id,
+                    log: ArchivedLog::new(archive),
+                }
+            }
         };
-        let (_, archived) = self.archived.insert((target.archive_id, archived));
-        archived.read(cursor, since_ms).await?.ok_or(purged)
+        let archived = self.archived.insert(opened);
+        archived.log.read(cursor, since_ms).await?.ok_or(purged)
     }
 
-    /// Shows the commands after these cursors, through splits, up to all that are acknowledged. May
-    /// leave out those before `since_ms`. Follows only the shards whose cursors are wanted.
+    /// Calls `visit` for each command after these cursors, through splits, up to all that are
+    /// acknowledged. May leave out those before `since_ms`. Follows only the shards whose cursors
+    /// are wanted.
     pub(crate) async fn visit(
         &mut self,
         mut cursors: Vec<LogCursor>,
@@ -71,21 +85,26 @@ impl LogReader {
         mut visit: impl FnMut(&LoggedCommand<'_>, &LogCursor) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         while let Some(mut cursor) = cursors.pop() {
-            let last_index = if is_wanted(&cursor) {
-                self.reader.log_end_after(&cursor).await?
-            } else {
+            if !is_wanted(&cursor) {
                 continue;
-            };
+            }
+
+            // A split may take the wanted slots away, so `is_wanted` is asked again and again.
+            let last_index = self.reader.log_end_after(&cursor).await?;
             while cursor.index < last_index && is_wanted(&cursor) {
                 let segment = self.read(&cursor, since_ms).await?;
                 for entry in &segment.entries {
-                    entry
-                        .commands(cursor.shard_id)
-                        .try_for_each(|command| visit(&command, &cursor))?;
-                    cursors.extend(cursor.pass(entry));
+                    for command in entry.commands(cursor.shard_id) {
+                        visit(&command, &cursor)?;
+                    }
+                    if let Some(child) = cursor.pass(entry) {
+                        cursors.push(child);
+                    }
                 }
                 cursor.finish(&segment);
-                if segment.last_index == segment.after_index {
+
+                let replica_is_behind = segment.last_index == segment.after_index;
+                if replica_is_behind {
                     self.reader.await_log(&cursor, cursor.index + 1).await?;
                 }
             }

@@ -38,6 +38,30 @@ pub(super) struct Restorable {
     pub(super) interruption: Option<String>,
 }
 
+/// Names an archive in one place.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ArchiveKey {
+    archive_id: u64,
+    url: String,
+}
+
+impl ArchiveKey {
+    pub(super) fn of(target: &BackupTarget) -> ArchiveKey {
+        ArchiveKey {
+            archive_id: target.archive_id,
+            url: target.url.clone(),
+        }
+    }
+}
+
+/// What a shard has noted about one archive.
+pub(super) struct ShardNotes {
+    /// How far its log is archived.
+    pub(super) log: Option<ArchivedLogProgress>,
+    /// Its newest base.
+    pub(super) base: Option<Base>,
+}
+
 /// What this node's tasks for one URL share.
 pub(crate) struct Archiver {
     pub(super) archive_id: u64,
@@ -71,13 +95,15 @@ impl Archiver {
         let mut problems = self.problems.lock();
         match outcome {
             Ok(()) => {
-                if problems.remove(work).is_some() {
+                let had_problem = problems.remove(work).is_some();
+                if had_problem {
                     tracing::info!(url = self.url, "{work} works again");
                 }
             }
             Err(failure) if is_problem(&failure) => {
                 metrics::counter!("cirrus_archive_failures_total").increment(1);
-                if problems.insert(work, failure.message.clone()).is_none() {
+                let is_new = problems.insert(work, failure.message.clone()).is_none();
+                if is_new {
                     tracing::warn!(%failure, "{work} fails, and is tried again");
                 }
             }
@@ -91,43 +117,41 @@ impl Archiver {
             until_ms,
             interruption,
         } = self.restorable.lock().clone();
-        let after = if until_ms == 0 {
-            String::new()
-        } else {
-            format!(" after {}", time_with_ms(until_ms))
-        };
-        let interruption = interruption.map(|why| {
-            format!("nothing{after} can be restored until the next backup is complete: {why}")
-        });
-        self.problems
-            .lock()
-            .values()
-            .cloned()
-            .chain(interruption)
-            .collect()
+
+        let mut problems: BTreeSet<String> = self.problems.lock().values().cloned().collect();
+        if let Some(cause) = interruption {
+            let after = if until_ms == 0 {
+                String::new()
+            } else {
+                format!(" after {}", time_with_ms(until_ms))
+            };
+            problems.insert(format!(
+                "nothing{after} can be restored until the next backup is complete: {cause}"
+            ));
+        }
+        problems
     }
 
-    /// Returns how far a shard's log is archived, and its newest base.
-    pub(super) async fn notes(
-        &self,
-        shard: &Shard,
-    ) -> Result<(Option<ArchivedLogProgress>, Option<Base>), Failure> {
+    /// Reads what a shard has noted about this archive.
+    pub(super) async fn notes(&self, shard: &Shard) -> Result<ShardNotes, Failure> {
         let state = shard.state().clone();
         let archive_id = self.archive_id;
         let reading = threads::spawn_blocking(move || {
-            let log = archiving::logs(&StateView(&state))?
-                .into_iter()
-                .find(|log| log.archive_id == archive_id);
-            Ok((log, archiving::base(&StateView(&state), archive_id)?))
+            let logs = archiving::logs(&StateView(&state))?;
+            let log = logs.into_iter().find(|log| log.archive_id == archive_id);
+            let base = archiving::base(&StateView(&state), archive_id)?;
+            Ok(ShardNotes { log, base })
         });
         reading.await.map_err(Failure::internal)?
     }
 }
 
+/// Whether operators should see a failure, unlike one that passes by itself, such as an election.
 pub(super) fn is_problem(failure: &Failure) -> bool {
     failure.reason == Reason::ArchiveUnavailable || failure.is_permanent()
 }
 
+/// Stores progress in a shard that this node leads. Without a note, the shard forgets the archive.
 pub(super) async fn note(
     shard: &Shard,
     archive_id: u64,
@@ -149,14 +173,41 @@ pub(crate) struct Reports {
     pub(crate) restorable_until_ms: Option<u64>,
 }
 
+impl Reports {
+    /// Adds one node's report.
+    fn add(&mut self, node_id: u64, report: ArchivingReport) {
+        for problem in &report.problems {
+            self.problems.push(format!("node {node_id}: {problem}"));
+        }
+
+        // Only the catalog's leader reports a time. If a deposed leader still does, either of the
+        // two may be the one that has noticed a loss, so the earlier time counts.
+        let reported_ms = report.restorable_until_ms;
+        if reported_ms > 0 {
+            let known_ms = self.restorable_until_ms.unwrap_or(u64::MAX);
+            self.restorable_until_ms = Some(known_ms.min(reported_ms));
+        }
+
+        for shard in report.shards {
+            let backup = shard.backup.as_ref();
+            let shard_id = backup.map_or(CATALOG_SHARD, |backup| end_of(backup).shard_id);
+            let known = self.shards.entry(shard_id).or_default();
+
+            // A deposed leader may still report, so the report that reaches further counts.
+            if backup.map(until_ms) >= known.backup.as_ref().map(until_ms) {
+                *known = shard;
+            }
+        }
+    }
+}
+
 /// This node's progress for each URL to which the cluster writes.
 pub struct Archivers {
     stores: Stores,
     cluster: Arc<ClusterView>,
     replication: Arc<Replication>,
     peers: Arc<PeerClient>,
-    /// By the id and the URL of their archives.
-    archivers: Mutex<BTreeMap<(u64, String), Arc<Archiver>>>,
+    archivers: Mutex<BTreeMap<ArchiveKey, Arc<Archiver>>>,
 }
 
 impl Archivers {
@@ -177,73 +228,58 @@ impl Archivers {
     }
 
     /// Forgets the URLs that the cluster no longer uses.
-    pub(super) fn retain(&self, is_used: impl Fn(&(u64, String)) -> bool) {
+    pub(super) fn retain(&self, is_used: impl Fn(&ArchiveKey) -> bool) {
         self.archivers.lock().retain(|key, _| is_used(key));
     }
 
-    /// Asks all nodes. Leaves out those that do not answer.
-    pub(crate) async fn archiving_reports(&self, archive_id: u64, is_completing: bool) -> Reports {
-        let mut all = Reports::default();
+    /// Asks all nodes about one archive. Leaves out those that do not answer.
+    pub(crate) async fn archiving_reports(
+        &self,
+        archive_id: u64,
+        request: ArchivingRequest,
+    ) -> Reports {
         let deadline = Instant::now() + REPORT_TIMEOUT;
-        let request = ArchivingRequest { is_completing };
-        let ask = |node: Node| async move {
-            if node.node_id == self.cluster.node_id() {
-                return Some((node.node_id, self.describe_archiving(request)));
-            }
-            let kind = execute_request::Kind::Archiving(request);
-            match self
-                .peers
-                .ask(&(&node).into(), CATALOG_SHARD, kind, deadline)
-                .await
-            {
-                Ok(Some(execute_response::Kind::Archiving(answer))) => Some((node.node_id, answer)),
-                _ => None,
-            }
-        };
-        let answers = futures::future::join_all(
-            self.cluster
-                .members()
-                .into_values()
-                .map(ask)
-                .collect::<Vec<_>>(),
-        )
-        .await;
-        for (node_id, answer) in answers.into_iter().flatten() {
-            for report in answer
-                .reports
-                .into_iter()
-                .filter(|report| report.archive_id == archive_id)
-            {
-                all.problems.extend(
-                    report
-                        .problems
-                        .iter()
-                        .map(|problem| format!("node {node_id}: {problem}")),
-                );
-                // If a deposed leader still reports, either of the two may be the one that has
-                // noticed a loss.
-                let until = Some(report.restorable_until_ms).filter(|until_ms| *until_ms > 0);
-                all.restorable_until_ms = all.restorable_until_ms.into_iter().chain(until).min();
-                for shard in report.shards {
-                    let known = all
-                        .shards
-                        .entry(
-                            shard
-                                .backup
-                                .as_ref()
-                                .map_or(0, |backup| end_of(backup).shard_id),
-                        )
-                        .or_default();
-                    // A deposed leader may still report.
-                    if known.backup.as_ref().map(until_ms) <= shard.backup.as_ref().map(until_ms) {
-                        *known = shard;
-                    }
+        let nodes: Vec<Node> = self.cluster.members().into_values().collect();
+        let asking: Vec<_> = nodes
+            .iter()
+            .map(|node| self.ask_node(node, request, deadline))
+            .collect();
+        let answers = futures::future::join_all(asking).await;
+
+        let mut reports = Reports::default();
+        for (node, answer) in nodes.iter().zip(answers) {
+            for report in answer.reports {
+                if report.archive_id == archive_id {
+                    reports.add(node.node_id, report);
                 }
             }
         }
-        all
+        reports
     }
 
+    /// Asks a node, which may be this one. The answer is empty if none comes.
+    async fn ask_node(
+        &self,
+        node: &Node,
+        request: ArchivingRequest,
+        deadline: Instant,
+    ) -> ArchivingAnswer {
+        if node.node_id == self.cluster.node_id() {
+            return self.describe_archiving(request);
+        }
+
+        let kind = execute_request::Kind::Archiving(request);
+        let response = self
+            .peers
+            .ask(&node.into(), CATALOG_SHARD, kind, deadline)
+            .await;
+        match response {
+            Ok(Some(execute_response::Kind::Archiving(answer))) => answer,
+            _ => ArchivingAnswer::default(),
+        }
+    }
+
+    /// Returns what the tasks for a target share, and creates it on first use.
     pub(crate) fn archiver(&self, target: &BackupTarget) -> Arc<Archiver> {
         let new = || Archiver {
             archive_id: target.archive_id,
@@ -257,7 +293,7 @@ impl Archivers {
         };
         self.archivers
             .lock()
-            .entry((target.archive_id, target.url.clone()))
+            .entry(ArchiveKey::of(target))
             .or_insert_with(|| Arc::new(new()))
             .clone()
     }
@@ -281,34 +317,34 @@ impl Archivers {
     }
 
     /// Describes the progress of the shards that this node leads.
-    pub fn describe_archiving(
-        &self,
-        ArchivingRequest { is_completing }: ArchivingRequest,
-    ) -> ArchivingAnswer {
+    pub fn describe_archiving(&self, request: ArchivingRequest) -> ArchivingAnswer {
         let archivers = self.archivers.lock().clone();
-        let led = self.led_shards();
-        let report = |archiver: Arc<Archiver>| {
+        let led_shards = self.led_shards();
+
+        let mut reports = Vec::new();
+        for archiver in archivers.into_values() {
             let mut shards = archiver.shards.lock().clone();
-            shards.retain(|shard_id, _| led.contains_key(shard_id));
-            shards
-                .values_mut()
-                .flat_map(|shard| &mut shard.backup)
-                .for_each(|backup| drop(backup.base.take_if(|_| !is_completing)));
-            archiver
-                .awaited
-                .lock()
-                .extend(shards.keys().filter(|_| is_completing));
+            shards.retain(|shard_id, _| led_shards.contains_key(shard_id));
+
+            if request.is_completing {
+                // The backup waits for these logs.
+                archiver.awaited.lock().extend(shards.keys());
+            } else {
+                // Only a manifest needs the bases, which list all chunks.
+                for backup in shards.values_mut().flat_map(|shard| &mut shard.backup) {
+                    backup.base = None;
+                }
+            }
+
             let restorable_until_ms = archiver.restorable.lock().until_ms;
-            ArchivingReport {
+            reports.push(ArchivingReport {
                 archive_id: archiver.archive_id,
                 shards: shards.into_values().collect(),
                 problems: Vec::from_iter(archiver.problems()),
                 restorable_until_ms,
-            }
-        };
-        ArchivingAnswer {
-            reports: archivers.into_values().map(report).collect(),
+            });
         }
+        ArchivingAnswer { reports }
     }
 }
 

@@ -18,16 +18,19 @@ use cirrus_replication::Shard;
 use cirrus_routing::{ClusterView, read_page};
 use tokio::time::Instant;
 
-use super::archiver::{Archiver, Archivers, note};
+use super::archiver::{Archiver, Archivers, ShardNotes, note};
 
 /// Returns the base if the archived log continues it. It does not after a gap, nor if the shard has
 /// inherited the base in a split.
 pub(super) fn continued_by(base: Option<Base>, log: &ArchivedLogProgress) -> Option<Base> {
-    let shard_id = log.end.unwrap_or_default().shard_id;
-    base.filter(|base| {
-        base.start
-            .is_some_and(|start| start.shard_id == shard_id && start.index >= log.unbroken_after)
-    })
+    let base = base?;
+    let start = base.start?;
+    let is_inherited = start.shard_id != log.end.unwrap_or_default().shard_id;
+    let precedes_gap = start.index < log.unbroken_after;
+    if is_inherited || precedes_gap {
+        return None;
+    }
+    Some(base)
 }
 
 pub(super) fn is_complete(base: &Base) -> bool {
@@ -41,10 +44,22 @@ pub(super) fn bytes_of(base: &Base) -> u64 {
 /// Whether a base will do for the target's last backup. An older one does until the log after it is
 /// larger than itself, or a user is erased.
 pub(super) fn serves(base: &Base, log: &ArchivedLogProgress, target: &BackupTarget) -> bool {
-    let may_be_older = !target.running.is_some_and(|running| running.full)
-        && !base.precedes_erasure
-        && log.bytes.saturating_sub(base.log_bytes_before) <= bytes_of(base);
-    is_complete(base) && (base.backup_number == target.last_number || may_be_older)
+    if !is_complete(base) {
+        return false;
+    }
+    if base.backup_number == target.last_number {
+        return true;
+    }
+
+    let wants_full_backup = target.running.is_some_and(|running| running.full);
+    let log_bytes_since = log.bytes.saturating_sub(base.log_bytes_before);
+    !wants_full_backup && !base.precedes_erasure && log_bytes_since <= bytes_of(base)
+}
+
+/// Returns the table that is copied after another one; `Table::Unspecified` after the last.
+fn table_after(table: Table) -> Table {
+    let mut from_table_on = tables::backed_up().skip_while(|earlier| *earlier != table);
+    from_table_on.nth(1).unwrap_or(Table::Unspecified)
 }
 
 /// The task that copies the states to one URL.
@@ -67,76 +82,92 @@ impl BaseCopy {
         }
     }
 
+    /// Begins or continues the copy of a shard for the running backup, unless an earlier one will
+    /// do.
     async fn copy(&self, target: &BackupTarget, shard: &Arc<Shard>) -> Result<(), Failure> {
-        let archiver = &self.archiver;
-        let (log, base) = archiver.notes(shard).await?;
-        // The log must be kept and archived from before the first chunk on.
-        let Some(log) = log.filter(|log| log.end.is_some_and(|end| end.shard_id == shard.id()))
-        else {
-            return Ok(());
+        let ShardNotes { log, base } = self.archiver.notes(shard).await?;
+        // The log must be kept and archived from before the first chunk on. What a shard has
+        // inherited in a split says nothing about its own log.
+        let log = match log {
+            Some(log) if log.end.is_some_and(|end| end.shard_id == shard.id()) => log,
+            _ => return Ok(()),
         };
+
         let mut base = match continued_by(base, &log) {
             Some(base) if serves(&base, &log, target) => return Ok(()),
-            Some(base) if base.backup_number == target.last_number => base,
-            _ => Base {
-                backup_number: target.last_number,
-                start: Some(self.cluster.with_slots(shard.position())),
-                next_table: tables::backed_up()
-                    .next()
-                    .unwrap_or(Table::Unspecified)
-                    .into(),
-                log_bytes_before: log.bytes,
-                ..Base::default()
-            },
+            Some(unfinished) if unfinished.backup_number == target.last_number => unfinished,
+            _ => self.new_base(target, shard, &log),
         };
         while !is_complete(&base) {
             let began = Instant::now();
-            let table = base.next_table();
-            let request = ReadState {
-                table: table.into(),
-                start: base.next_key.clone(),
-                ..ReadState::default()
-            };
-            let (mut page, read_bytes) = read_page(shard.clone(), request).await?;
-            base.last_index = base.last_index.max(page.index);
-            let next_key = page.next_key.take();
-            if !page.pairs.is_empty() {
-                let chunk = archiver
-                    .checked()
-                    .await?
-                    .write_chunk(&base, table, page)
-                    .await?;
-                metrics::counter!("cirrus_archive_bytes_total").increment(chunk.bytes);
-                base.chunks.push(chunk);
+            let read_bytes = self.copy_page(shard, &mut base).await?;
+            if let Some(report) = self.archiver.shards.lock().get_mut(&shard.id()) {
+                report.copied_bytes = bytes_of(&base);
             }
-            if next_key.is_none() {
-                base.set_next_table(
-                    tables::backed_up()
-                        .skip_while(|earlier| *earlier != table)
-                        .nth(1)
-                        .unwrap_or(Table::Unspecified),
-                );
-            }
-            // The end of a small table is not worth a log entry.
-            let is_noted = next_key.is_some() || is_complete(&base);
-            base.next_key = next_key.unwrap_or_default();
-            if is_noted {
-                note(shard, archiver.archive_id, Some(Note::Base(base.clone()))).await?;
-            }
-            archiver
-                .shards
-                .lock()
-                .entry(shard.id())
-                .and_modify(|report| report.copied_bytes = bytes_of(&base));
-            archiver.note_outcome(Self::NAME, Ok(()));
+            self.archiver.note_outcome(Self::NAME, Ok(()));
+
             let bytes_per_second = self.cluster.layout().setting(&BACKUP_MIB_PER_SECOND) << 20;
-            tokio::time::sleep_until(
-                began + Duration::from_secs_f64(read_bytes as f64 / bytes_per_second as f64),
-            )
-            .await;
+            let page_time = Duration::from_secs_f64(read_bytes as f64 / bytes_per_second as f64);
+            tokio::time::sleep_until(began + page_time).await;
         }
-        archiver.awaited.lock().insert(shard.id());
+
+        // The backup now only waits for the log up to the last chunk.
+        self.archiver.awaited.lock().insert(shard.id());
         Ok(())
+    }
+
+    /// Returns a base without chunks, which begins at a shard's present position.
+    fn new_base(&self, target: &BackupTarget, shard: &Shard, log: &ArchivedLogProgress) -> Base {
+        let first_table = tables::backed_up().next().unwrap_or(Table::Unspecified);
+        Base {
+            backup_number: target.last_number,
+            start: Some(self.cluster.with_slots(shard.position())),
+            next_table: first_table.into(),
+            log_bytes_before: log.bytes,
+            ..Base::default()
+        }
+    }
+
+    /// Writes the next page of a shard's state as a chunk, and moves the base past it. Returns how
+    /// many bytes were read.
+    async fn copy_page(&self, shard: &Arc<Shard>, base: &mut Base) -> Result<usize, Failure> {
+        let table = base.next_table();
+        let request = ReadState {
+            table: table.into(),
+            start: base.next_key.clone(),
+            ..ReadState::default()
+        };
+        let (mut page, read_bytes) = read_page(shard.clone(), request).await?;
+        base.last_index = base.last_index.max(page.index);
+        let next_key = page.next_key.take();
+
+        if !page.pairs.is_empty() {
+            let archive = self.archiver.checked().await?;
+            let chunk = archive.write_chunk(base, table, page).await?;
+            metrics::counter!("cirrus_archive_bytes_total").increment(chunk.bytes);
+            base.chunks.push(chunk);
+        }
+
+        let has_finished_table = next_key.is_none();
+        base.next_key = next_key.unwrap_or_default();
+        if has_finished_table {
+            base.set_next_table(table_after(table));
+        }
+
+        // The end of a small table is not worth a log entry.
+        if !has_finished_table || is_complete(base) {
+            let progress = Note::Base(base.clone());
+            note(shard, self.archiver.archive_id, Some(progress)).await?;
+        }
+        Ok(read_bytes)
+    }
+
+    /// Whether a shard has reported that it has its part of the target's last backup.
+    fn is_ready(&self, target: &BackupTarget, shard: &Shard) -> bool {
+        let reports = self.archiver.shards.lock();
+        reports
+            .get(&shard.id())
+            .is_some_and(|report| report.ready_for == target.last_number)
     }
 }
 
@@ -145,30 +176,32 @@ impl Task for BaseCopy {
     const CADENCE: Cadence = Cadence::every_ms(100).backoff_ms(600);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let Some(target) = self
-            .archivers
-            .target_of(&self.archiver)
-            .filter(|target| target.running.is_some())
-        else {
-            return Ok(Next::Period);
+        let target = match self.archivers.target_of(&self.archiver) {
+            Some(target) if target.running.is_some() => target,
+            _ => return Ok(Next::Period),
         };
-        let mut outcome = Ok(());
+
+        // A shard that fails does not hold up the others. The first failure is reported.
+        let mut outcome = Ok(Next::Period);
         for shard in self.archivers.led_shards().into_values() {
-            let is_ready = self
-                .archiver
-                .shards
-                .lock()
-                .get(&shard.id())
-                .is_some_and(|report| report.ready_for == target.last_number);
-            if !is_ready {
-                outcome = outcome.and(self.copy(&target, &shard).await);
+            if self.is_ready(&target, &shard) {
+                continue;
+            }
+            let copied = self.copy(&target, &shard).await;
+            if let Err(failure) = copied
+                && outcome.is_ok()
+            {
+                outcome = Err(failure);
             }
         }
-        outcome.map(|()| Next::Period)
+        outcome
     }
 
-    fn report(&mut self, failure: Option<&Failure>, _: bool) {
-        self.archiver
-            .note_outcome(Self::NAME, failure.cloned().map_or(Ok(()), Err));
+    fn report(&mut self, failure: Option<&Failure>, _has_changed: bool) {
+        let outcome = match failure {
+            Some(failure) => Err(failure.clone()),
+            None => Ok(()),
+        };
+        self.archiver.note_outcome(Self::NAME, outcome);
     }
 }

@@ -4,10 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_archive::end_of;
+use cirrus_archive::{Archive, end_of};
 use cirrus_platform::tasks::{Cadence, Next, Task};
-use cirrus_proto::internal::v1::{BackupTarget, Manifest, RunningBackup, ShardBackup};
+use cirrus_proto::internal::v1::{
+    ArchivingRequest, BackupTarget, Manifest, RunningBackup, ShardBackup,
+};
 use cirrus_proto::settings::ARCHIVE_INTERVAL_MS;
+use cirrus_proto::v1::Backup;
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, ShardMap};
 use cirrus_routing::{ClusterView, REQUEST_TIMEOUT};
 use tokio::time::Instant;
@@ -22,18 +25,24 @@ use super::requests::{Backups, begin_backup};
 /// shorter.
 const QUIET_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const RECENT_KEPT: usize = 8;
+/// The name under which problems with pruning are recorded.
+const PRUNING: &str = "pruning";
 
 impl Reports {
     /// Returns the shards' parts of a backup, if all are ready, and together have each slot once.
     fn parts_of(&self, number: u64) -> Option<Vec<ShardBackup>> {
-        let parts: Vec<ShardBackup> = self
-            .shards
-            .values()
-            .map(|shard| shard.backup.clone().filter(|_| shard.ready_for == number))
-            .collect::<Option<_>>()?;
+        let mut parts = Vec::new();
+        for shard in self.shards.values() {
+            if shard.ready_for != number {
+                return None;
+            }
+            parts.push(shard.backup.clone()?);
+        }
+
         let ranges = parts.iter().filter_map(|part| end_of(part).slots).collect();
-        (self.shards.contains_key(&CATALOG_SHARD) && ShardMap::of_ranges(ranges).is_some())
-            .then_some(parts)
+        let has_all_shards =
+            self.shards.contains_key(&CATALOG_SHARD) && ShardMap::of_ranges(ranges).is_some();
+        has_all_shards.then_some(parts)
     }
 }
 
@@ -68,34 +77,79 @@ impl Coordinator {
         }
     }
 
+    /// Forgets all that this node has learnt as the catalog's leader, and withdraws its problems.
+    fn reset(&mut self) {
+        self.coverage = Coverage::default();
+        self.cut = None;
+        *self.archiver.restorable.lock() = Default::default();
+        self.archiver.note_outcome(Self::NAME, Ok(()));
+        self.archiver.note_outcome(PRUNING, Ok(()));
+    }
+
+    /// Runs one round: records how far the archive reaches, and then either completes the running
+    /// backup, or begins one that is due.
     async fn coordinate(&mut self, target: &BackupTarget) -> Result<(), Failure> {
         let number = target.last_number;
+        let mut request = ArchivingRequest {
+            is_completing: false,
+        };
         let mut reports = self
             .archivers
-            .archiving_reports(target.archive_id, false)
+            .archiving_reports(target.archive_id, request)
             .await;
-        let mut complete = None;
+
+        // Once all shards are ready, they are asked again, for their bases and their latest logs.
+        let mut manifest = None;
         if target.running.is_some() && reports.parts_of(number).is_some() {
+            request.is_completing = true;
             reports = self
                 .archivers
-                .archiving_reports(target.archive_id, true)
+                .archiving_reports(target.archive_id, request)
                 .await;
-            complete = reports.parts_of(number).and_then(|parts| {
-                let cut = self
-                    .cut
-                    .take()
-                    .filter(|cut| cut.fits(number, &parts, self.cluster.now_ms()));
-                self.cut
-                    .insert(cut.unwrap_or_else(|| Cut::new(number, &parts, self.cluster.now_ms())))
-                    .manifest(parts)
-            });
+            manifest = self.manifest_at_cut(number, &reports);
         }
-        let interval = Duration::from_millis(self.cluster.layout().setting(&ARCHIVE_INTERVAL_MS));
-        let age_max = if complete.is_some() {
+
+        // The file END must be current before a backup appears.
+        let end_age_max = if manifest.is_some() {
             Duration::ZERO
         } else {
-            interval
+            self.archive_interval()
         };
+        self.record_coverage(&reports, end_age_max).await?;
+
+        if let Some(manifest) = manifest {
+            return self.complete(target, manifest).await;
+        }
+        self.coverage.audit_if_due(&self.archiver).await?;
+        if let Some(backup) = self.due_backup(target, &reports) {
+            self.begin_next(target, backup).await?;
+        }
+        Ok(())
+    }
+
+    fn archive_interval(&self) -> Duration {
+        Duration::from_millis(self.cluster.layout().setting(&ARCHIVE_INTERVAL_MS))
+    }
+
+    /// Chooses the moment of the running backup, unless the one from an earlier round still fits.
+    /// Returns the manifest once all shards are archived past that moment.
+    fn manifest_at_cut(&mut self, number: u64, reports: &Reports) -> Option<Manifest> {
+        let parts = reports.parts_of(number)?;
+        let cut = match self.cut.take() {
+            Some(earlier) if earlier.fits(number, &parts, self.cluster.now_ms()) => earlier,
+            _ => Cut::new(number, &parts, self.cluster.now_ms()),
+        };
+        let manifest = cut.manifest(parts);
+        self.cut = Some(cut);
+        manifest
+    }
+
+    /// Updates the file END, if this node still leads the catalog.
+    async fn record_coverage(
+        &mut self,
+        reports: &Reports,
+        age_max: Duration,
+    ) -> Result<(), Failure> {
         let Some(catalog) = self.archivers.led_shards().remove(&CATALOG_SHARD) else {
             return Err(Failure::new(
                 Reason::NotLeader,
@@ -110,119 +164,120 @@ impl Coordinator {
                 &self.cluster,
                 &catalog,
             )
-            .await?;
-        if let Some(manifest) = complete {
-            return self.complete(target, manifest).await;
-        }
-        self.coverage.audit_if_due(&self.archiver).await?;
+            .await
+    }
+
+    /// Returns the backup that should begin now, if any.
+    fn due_backup(&self, target: &BackupTarget, reports: &Reports) -> Option<RunningBackup> {
         let every_ms = target.schedule.map_or(0, |schedule| schedule.every_ms);
         let is_scheduled = every_ms > 0
             && self.cluster.now_ms() >= target.last_begun_at_ms.saturating_add(every_ms);
+
         // Until a new shard has a copy, a restore reaches it through its parent's log. So one
         // backup after several splits is enough.
         let lacks_base = reports.shards.values().any(|shard| shard.needs_base)
             && self.cluster.layout().planned_splits.is_empty();
+
         let remedy = self.coverage.remedy();
-        if target.running.is_none() && (is_scheduled || lacks_base || remedy.is_some()) {
-            let full = remedy.is_some_and(|remedy| remedy.full);
-            self.begin_next(
-                target,
-                RunningBackup {
-                    full,
-                    automatic: !is_scheduled,
-                },
-            )
-            .await?;
+        let is_due = is_scheduled || lacks_base || remedy.is_some();
+        if !is_due || target.running.is_some() {
+            return None;
         }
-        Ok(())
+        Some(RunningBackup {
+            full: remedy.is_some_and(|remedy| remedy.full),
+            automatic: !is_scheduled,
+        })
     }
 
-    /// Begins the backup after the target's last one, unless somebody else has.
+    /// Begins the backup after the target's last one, unless the target has changed since it was
+    /// seen. Somebody else may then have begun one.
     async fn begin_next(&self, seen: &BackupTarget, running: RunningBackup) -> Result<(), Failure> {
         let seen = seen.clone();
         let now_ms = self.cluster.now_ms();
         self.backups
             .change_backups(Instant::now() + REQUEST_TIMEOUT, move |backups, events| {
-                let target = backups.targets.iter_mut().find(|target| **target == seen);
-                let event = target.map(|target| begin_backup(target, running, now_ms));
-                events.extend(event);
+                let unchanged = backups.targets.iter_mut().find(|target| **target == seen);
+                if let Some(target) = unchanged {
+                    let event = begin_backup(target, running, now_ms);
+                    events.push(event);
+                }
                 Ok(())
             })
             .await
     }
 
+    /// Writes the running backup's manifest, records it in the catalog, and prunes the archive. If
+    /// the backup lacks a file, begins a full one instead.
     async fn complete(
         &mut self,
         target: &BackupTarget,
         mut manifest: Manifest,
     ) -> Result<(), Failure> {
         let archive = self.archiver.checked().await?;
-        let archive_id = target.archive_id;
         let number = target.last_number;
         let running = target.running.unwrap_or_default();
-        let numbers = archive.backup_numbers().await?;
-        let earlier = match numbers.into_iter().rfind(|earlier| *earlier < number) {
-            // The earlier manifest only serves a figure for people, so damage to it must not stop
-            // new backups.
-            Some(earlier) => archive.manifest(earlier).await.unwrap_or_default(),
-            None => Manifest::default(),
-        };
+        let previous = previous_manifest(&archive, number).await?;
         manifest.automatic = running.automatic;
         manifest.new_bytes = manifest
             .shards
             .iter()
-            .map(|shard| new_bytes(shard, number, &earlier))
+            .map(|shard| new_bytes(shard, number, &previous))
             .sum();
+
         match archive.write_manifest(&mut manifest).await {
             Err(failure) if failure.reason == Reason::ArchiveDamaged => {
-                tracing::warn!(%failure, "a file that the backup needs was deleted, so all data is copied again");
-                return self
-                    .begin_next(
-                        target,
-                        RunningBackup {
-                            full: true,
-                            ..running
-                        },
-                    )
-                    .await;
+                tracing::warn!(
+                    %failure,
+                    "a file that the backup needs was deleted, so all data is copied again"
+                );
+                let full_backup = RunningBackup {
+                    full: true,
+                    ..running
+                };
+                return self.begin_next(target, full_backup).await;
             }
             other => other?,
         }
+
         self.coverage.audit(&self.archiver).await?;
-        let summary = archive.summary(&manifest);
-        let at_ms = manifest.at_ms;
+        self.record_completion(target, archive.summary(&manifest))
+            .await?;
+
+        // The backup is complete even if pruning fails.
+        let pruned = prune(&archive, target).await;
+        self.archiver.note_outcome(PRUNING, pruned);
+        Ok(())
+    }
+
+    /// Records in the catalog that the target's last backup is complete, unless it is no longer
+    /// running.
+    async fn record_completion(&self, seen: &BackupTarget, summary: Backup) -> Result<(), Failure> {
+        let archive_id = seen.archive_id;
+        let number = seen.last_number;
         self.backups
             .change_backups(Instant::now() + REQUEST_TIMEOUT, move |backups, events| {
-                let is_it = |target: &&mut BackupTarget| {
-                    (target.archive_id, target.last_number) == (archive_id, number)
-                        && target.running.is_some()
-                };
-                let Some(target) = backups.targets.iter_mut().find(is_it) else {
+                let still_running = backups.targets.iter_mut().find(|target| {
+                    let is_same = target.archive_id == archive_id && target.last_number == number;
+                    is_same && target.running.is_some()
+                });
+                let Some(target) = still_running else {
                     return Ok(());
                 };
                 target.running = None;
-                target.last_completed_at_ms = at_ms;
+                target.last_completed_at_ms = summary.at_ms;
+
+                // The cluster stops writing to the URL of a single backup.
                 backups
                     .targets
                     .retain(|target| target.is_archive || target.running.is_some());
+
                 backups.recent.push(summary.clone());
-                backups
-                    .recent
-                    .drain(..backups.recent.len().saturating_sub(RECENT_KEPT));
+                let excess_count = backups.recent.len().saturating_sub(RECENT_KEPT);
+                backups.recent.drain(..excess_count);
                 events.push(format!("backup {number} to {} is complete", summary.url));
                 Ok(())
             })
-            .await?;
-        let pruning = async {
-            let Some(keep) = target.schedule.and_then(|schedule| schedule.keep) else {
-                return Ok(());
-            };
-            let pruned = archive.prune(keep, false).await?;
-            tracing::info!(backups = ?pruned.backups, files = pruned.files, "pruned the archive");
-            Ok(())
-        };
-        self.archiver.note_outcome("pruning", pruning.await);
-        Ok(())
+            .await
     }
 }
 
@@ -231,20 +286,16 @@ impl Task for Coordinator {
     const CADENCE: Cadence = Cadence::every_ms(200);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let target = self.archivers.target_of(&self.archiver);
-        let Some(target) = target.filter(|_| self.cluster.leads_catalog()) else {
-            self.coverage = Coverage::default();
-            self.cut = None;
-            *self.archiver.restorable.lock() = Default::default();
-            self.archiver.note_outcome(Self::NAME, Ok(()));
-            self.archiver.note_outcome("pruning", Ok(()));
-            return Ok(Next::Period);
+        let target = match self.archivers.target_of(&self.archiver) {
+            Some(target) if self.cluster.leads_catalog() => target,
+            _ => {
+                self.reset();
+                return Ok(Next::Period);
+            }
         };
+
         if target.running.is_some() || Instant::now() >= self.due_at {
-            self.due_at = Instant::now()
-                + QUIET_INTERVAL.min(Duration::from_millis(
-                    self.cluster.layout().setting(&ARCHIVE_INTERVAL_MS),
-                ));
+            self.due_at = Instant::now() + QUIET_INTERVAL.min(self.archive_interval());
             let outcome = self.coordinate(&target).await;
             self.archiver.note_outcome(Self::NAME, outcome);
         }
@@ -252,16 +303,42 @@ impl Task for Coordinator {
     }
 }
 
-/// Returns the size of a shard's files that the earlier backup did not need.
-fn new_bytes(shard: &ShardBackup, number: u64, earlier: &Manifest) -> u64 {
+/// Returns the manifest of the last backup before a number; an empty one if there is none.
+async fn previous_manifest(archive: &Archive, number: u64) -> Result<Manifest, Failure> {
+    let numbers = archive.backup_numbers().await?;
+    let Some(previous) = numbers.into_iter().rfind(|earlier| *earlier < number) else {
+        return Ok(Manifest::default());
+    };
+    // The manifest only serves a figure for people, so damage to it must not stop new backups.
+    Ok(archive.manifest(previous).await.unwrap_or_default())
+}
+
+/// Deletes the backups that the target's schedule does not keep, if it has a rule for that.
+async fn prune(archive: &Archive, target: &BackupTarget) -> Result<(), Failure> {
+    let Some(keep) = target.schedule.and_then(|schedule| schedule.keep) else {
+        return Ok(());
+    };
+    let dry_run = false;
+    let pruned = archive.prune(keep, dry_run).await?;
+    tracing::info!(backups = ?pruned.backups, files = pruned.files, "pruned the archive");
+    Ok(())
+}
+
+/// Returns the size of a shard's files in backup `number` that the previous backup did not need.
+fn new_bytes(shard: &ShardBackup, number: u64, previous: &Manifest) -> u64 {
     let log_bytes = |shard: &ShardBackup| shard.log.map_or(0, |log| log.bytes);
     let Some(base) = &shard.base else { return 0 };
-    if base.backup_number == number {
+
+    let is_base_new = base.backup_number == number;
+    if is_base_new {
         return base::bytes_of(base) + log_bytes(shard).saturating_sub(base.log_bytes_before);
     }
-    let before = earlier
+
+    // Only the log since the previous backup is new, or since the base if that backup is unknown.
+    let previous_part = previous
         .shards
         .iter()
-        .find(|before| end_of(before).shard_id == end_of(shard).shard_id);
-    log_bytes(shard).saturating_sub(before.map_or(base.log_bytes_before, log_bytes))
+        .find(|part| end_of(part).shard_id == end_of(shard).shard_id);
+    let old_log_bytes = previous_part.map_or(base.log_bytes_before, log_bytes);
+    log_bytes(shard).saturating_sub(old_log_bytes)
 }

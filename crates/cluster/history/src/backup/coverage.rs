@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cirrus_archive::{Swap, usable_from_ms};
-use cirrus_proto::internal::v1::{ArchiveEnd, ArchiveGap, RunningBackup, ShardArchiving, ShardEnd};
+use cirrus_proto::internal::v1::{
+    ArchiveEnd, ArchiveGap, ArchivedLogProgress, RunningBackup, ShardArchiving, ShardEnd,
+};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, ShardMap};
 use cirrus_replication::Shard;
 use cirrus_routing::{ClusterView, REQUEST_TIMEOUT};
@@ -28,8 +30,7 @@ const AUDIT_INTERVAL_PER_SHARD: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Coverage {
-    /// The file END as this leader has last written it, and when.
-    end: Option<(ArchiveEnd, Instant)>,
+    written: Option<WrittenEnd>,
     /// `None`: the last audit may be outdated.
     audits_at: Option<Instant>,
     /// The backup that the last audit has found to be necessary.
@@ -39,6 +40,26 @@ pub(super) struct Coverage {
     restorable_from_ms: u64,
     /// The number of writes in a row that found the file END changed.
     conflicts: u32,
+}
+
+/// The file END as this leader has last written it.
+struct WrittenEnd {
+    end: ArchiveEnd,
+    written_at: Instant,
+}
+
+impl WrittenEnd {
+    /// Whether the file is younger than `age_max`, and has all entries that the shards report.
+    fn is_current(&self, reports: &BTreeMap<u32, ShardArchiving>, age_max: Duration) -> bool {
+        if self.written_at.elapsed() >= age_max {
+            return false;
+        }
+        let reported = advanced(self.end.clone(), reports);
+        reported.shards.iter().all(|(shard_id, shard)| {
+            let written = self.end.shards.get(shard_id);
+            written.is_some_and(|written| written.index == shard.index)
+        })
+    }
 }
 
 impl Coverage {
@@ -56,21 +77,15 @@ impl Coverage {
         cluster: &ClusterView,
         catalog: &Shard,
     ) -> Result<(), Failure> {
-        let is_current = |(end, written): &(ArchiveEnd, Instant)| {
-            let is_known = |(shard_id, shard): (&u32, &ShardEnd)| {
-                end.shards
-                    .get(shard_id)
-                    .is_some_and(|known| known.index == shard.index)
-            };
-            written.elapsed() < age_max
-                && advanced(end.clone(), reports).shards.iter().all(is_known)
-        };
-        if self.end.as_ref().is_some_and(is_current) {
+        if let Some(written) = &self.written
+            && written.is_current(reports, age_max)
+        {
             return Ok(());
         }
+
         let archive = archiver.checked().await?;
         let stored = archive.versioned_end().await?;
-        let known = self.end.as_ref().map(|(end, _)| end);
+        let known = self.written.as_ref().map(|written| &written.end);
         let combined = merged(stored.end.clone(), known);
 
         // The clock is read after the file, which may take long. And only the current leader may
@@ -88,19 +103,24 @@ impl Coverage {
         if known != Some(&stored.end) || end.gaps != stored.end.gaps {
             self.audits_at = None;
         }
-        if archive.replace_end(stored, end.clone()).await? == Swap::Conflict {
+
+        let swap = archive.replace_end(stored, end.clone()).await?;
+        if swap == Swap::Conflict {
             self.conflicts += 1;
             return Err(conflict(archive.url(), self.conflicts));
         }
-
         self.conflicts = 0;
-        if self.audits_at.is_some()
-            && self.remedy.is_none()
-            && end.reached_ms() >= self.restorable_from_ms
-        {
+
+        // While the last audit holds and has found nothing wrong, what can be restored grows with
+        // the archive's end.
+        let is_sound = self.audits_at.is_some() && self.remedy.is_none();
+        if is_sound && end.reached_ms() >= self.restorable_from_ms {
             archiver.restorable.lock().until_ms = end.reached_ms();
         }
-        self.end = Some((end, Instant::now()));
+        self.written = Some(WrittenEnd {
+            end,
+            written_at: Instant::now(),
+        });
         Ok(())
     }
 
@@ -112,7 +132,10 @@ impl Coverage {
         }
     }
 
+    /// Follows the archive's files from the newest backup on. Publishes up to when they can be
+    /// restored, and notes which backup would mend them.
     pub(super) async fn audit(&mut self, archiver: &Archiver) -> Result<(), Failure> {
+        // If this audit fails, the next round tries again.
         self.audits_at = None;
         let archive = archiver.checked().await?;
         let newest = match archive.nearest_manifest(u64::MAX).await {
@@ -120,17 +143,18 @@ impl Coverage {
             other => other?,
         };
         let found = archive.restorable(newest.as_slice()).await?;
-        let full = newest.is_none() || !found.damage.is_empty();
-        self.remedy = (full || found.interruption.is_some()).then_some(RunningBackup {
-            full,
+
+        // After a gap, the shards copy their states again by themselves. But they do not know of
+        // lost files, which therefore take a full backup.
+        let needs_full_backup = newest.is_none() || !found.damage.is_empty();
+        let needs_backup = needs_full_backup || found.interruption.is_some();
+        self.remedy = needs_backup.then_some(RunningBackup {
+            full: needs_full_backup,
             automatic: true,
         });
-        let until_ms = found.spans.last().map_or(0, |span| span.until_ms);
-        if let Some(problem) = found
-            .interruption
-            .as_ref()
-            .filter(|_| archiver.restorable.lock().interruption.is_none())
-        {
+
+        let was_interrupted = archiver.restorable.lock().interruption.is_some();
+        if !was_interrupted && let Some(problem) = &found.interruption {
             tracing::warn!(
                 url = archive.url(),
                 problem,
@@ -138,10 +162,11 @@ impl Coverage {
             );
         }
         *archiver.restorable.lock() = Restorable {
-            until_ms,
+            until_ms: found.spans.last().map_or(0, |span| span.until_ms),
             interruption: found.interruption,
         };
         self.restorable_from_ms = newest.as_ref().map_or(0, usable_from_ms);
+
         let shard_count = newest.map_or(0, |newest| newest.shards.len() as u32);
         self.audits_at =
             Some(Instant::now() + AUDIT_INTERVAL + AUDIT_INTERVAL_PER_SHARD * shard_count);
@@ -163,6 +188,7 @@ fn conflict(url: &str, count: u32) -> Failure {
     Failure::new(Reason::ArchiveUnavailable, text)
 }
 
+/// Combines two ends of one shard: the place of the one that is further, and the later time.
 fn later(one: ShardEnd, other: ShardEnd) -> ShardEnd {
     let further = if one.index > other.index { one } else { other };
     ShardEnd {
@@ -173,98 +199,118 @@ fn later(one: ShardEnd, other: ShardEnd) -> ShardEnd {
 
 /// Returns everything that either of two versions of the file says.
 fn merged(mut end: ArchiveEnd, known: Option<&ArchiveEnd>) -> ArchiveEnd {
-    let Some(known) = known.filter(|known| **known != end) else {
+    let Some(known) = known else {
         return end;
     };
-    for (shard_id, shard) in &known.shards {
+    if *known == end {
+        return end;
+    }
+
+    for (shard_id, known_shard) in &known.shards {
         end.shards
             .entry(*shard_id)
-            .and_modify(|stored| *stored = later(*stored, *shard))
-            .or_insert(*shard);
+            .and_modify(|stored| *stored = later(*stored, *known_shard))
+            .or_insert(*known_shard);
     }
-    let lost: Vec<ArchiveGap> = known
+
+    let lost_gaps: Vec<ArchiveGap> = known
         .gaps
         .iter()
         .filter(|gap| !end.gaps.contains(gap))
         .copied()
         .collect();
-    end.gaps.extend(lost);
-    ArchiveEnd {
-        until_ms: end.until_ms.max(known.until_ms),
-        ..end
-    }
+    end.gaps.extend(lost_gaps);
+    end.until_ms = end.until_ms.max(known.until_ms);
+    end
 }
 
 /// Forgets the times from a clock that was ahead. Otherwise, the archive would claim to reach into
 /// the future until that has come.
 fn without_future(mut end: ArchiveEnd, now_ms: u64) -> ArchiveEnd {
-    let times = end
-        .shards
-        .values_mut()
-        .map(|shard| &mut shard.until_ms)
-        .chain([&mut end.until_ms]);
-    times
-        .filter(|time_ms| **time_ms > now_ms + AHEAD_MS_MAX)
-        .for_each(|time_ms| *time_ms = 0);
+    let latest_plausible_ms = now_ms + AHEAD_MS_MAX;
+    for shard in end.shards.values_mut() {
+        if shard.until_ms > latest_plausible_ms {
+            shard.until_ms = 0;
+        }
+    }
+    if end.until_ms > latest_plausible_ms {
+        end.until_ms = 0;
+    }
     end
 }
 
 /// Adds what the shards' leaders report.
 fn advanced(mut end: ArchiveEnd, reports: &BTreeMap<u32, ShardArchiving>) -> ArchiveEnd {
     for (shard_id, report) in reports {
-        let log = report
-            .backup
-            .as_ref()
-            .and_then(|backup| backup.log)
-            .unwrap_or_default();
-        // A new shard may have purged the beginning of its log. If not, this gap lies before the
-        // split, where no reader comes.
-        let unknown = (end.until_ms > 0).then(|| ShardEnd {
-            until_ms: end.until_ms,
-            ..ShardEnd::default()
-        });
-        let before = end
-            .shards
-            .get(shard_id)
-            .copied()
-            .or(unknown)
-            .filter(|known| known.index < log.unbroken_after);
-        end.gaps.extend(before.map(|_| ArchiveGap {
-            shard_id: *shard_id,
-            before,
-            last_index: log.unbroken_after,
-        }));
-        let shard = end.shards.entry(*shard_id).or_default();
-        let last = log.end.unwrap_or_default();
-        *shard = later(
-            *shard,
-            ShardEnd {
-                index: last.index,
-                until_ms: log.until_ms,
-                slots: last.slots,
-            },
-        );
+        let backup = report.backup.as_ref();
+        let log = backup.and_then(|backup| backup.log).unwrap_or_default();
+        if let Some(gap) = gap_before(&log, *shard_id, &end) {
+            end.gaps.push(gap);
+        }
+
+        let log_end = log.end.unwrap_or_default();
+        let reported = ShardEnd {
+            index: log_end.index,
+            until_ms: log.until_ms,
+            slots: log_end.slots,
+        };
+        let recorded = end.shards.entry(*shard_id).or_default();
+        *recorded = later(*recorded, reported);
     }
-    end.gaps.drain(..end.gaps.len().saturating_sub(GAPS_KEPT));
-    let mut ends: Vec<(&u32, &ShardEnd)> = end.shards.iter().collect();
-    ends.sort_unstable_by_key(|(shard_id, _)| **shard_id);
-    let ranges = ends.iter().filter_map(|(_, shard)| shard.slots).collect();
-    if end.shards.contains_key(&CATALOG_SHARD) && ShardMap::of_ranges(ranges).is_some() {
-        end.until_ms = end.until_ms.max(
-            ends.iter()
-                .map(|(_, shard)| shard.until_ms)
-                .min()
-                .unwrap_or(0),
-        );
+
+    let excess_count = end.gaps.len().saturating_sub(GAPS_KEPT);
+    end.gaps.drain(..excess_count);
+
+    if let Some(reached_ms) = reached_by_all_shards(&end) {
+        end.until_ms = end.until_ms.max(reached_ms);
     }
     end
+}
+
+/// Returns the gap between what the file has of a shard and the unbroken part of its log, if there
+/// is one.
+fn gap_before(log: &ArchivedLogProgress, shard_id: u32, end: &ArchiveEnd) -> Option<ArchiveGap> {
+    let before = match end.shards.get(&shard_id) {
+        Some(recorded) => *recorded,
+        // A new shard may have purged the beginning of its log. If not, this gap lies before the
+        // split, where no reader comes.
+        None if end.until_ms > 0 => ShardEnd {
+            until_ms: end.until_ms,
+            ..ShardEnd::default()
+        },
+        // The archive has only just begun.
+        None => return None,
+    };
+    if before.index >= log.unbroken_after {
+        return None;
+    }
+    Some(ArchiveGap {
+        shard_id,
+        before: Some(before),
+        last_index: log.unbroken_after,
+    })
+}
+
+/// Returns the time that every shard has reached; `None` unless the file has the catalog, and each
+/// slot exactly once.
+fn reached_by_all_shards(end: &ArchiveEnd) -> Option<u64> {
+    let mut shards: Vec<(&u32, &ShardEnd)> = end.shards.iter().collect();
+    shards.sort_unstable_by_key(|(shard_id, _)| **shard_id);
+    let ranges = shards.iter().filter_map(|(_, shard)| shard.slots).collect();
+
+    let has_all_shards =
+        end.shards.contains_key(&CATALOG_SHARD) && ShardMap::of_ranges(ranges).is_some();
+    if !has_all_shards {
+        return None;
+    }
+    end.shards.values().map(|shard| shard.until_ms).min()
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use cirrus_proto::internal::v1::{ArchivedLogProgress, LogCursor, ShardBackup};
+    use cirrus_proto::internal::v1::{LogCursor, ShardBackup};
     use cirrus_proto::v1::SlotRange;
 
     use super::*;

@@ -25,18 +25,27 @@ pub(super) fn until_ms(part: &ShardBackup) -> u64 {
     part.log.map_or(0, |log| log.until_ms)
 }
 
+/// Whether a shard's part can show the state at a cursor: it has the same slots, its base was
+/// complete by then, and its log reaches that far.
+fn can_show(part: &ShardBackup, cursor: &LogCursor) -> bool {
+    let end = end_of(part);
+    let copied_until_index = part.base.as_ref().map_or(u64::MAX, |base| base.last_index);
+    end.slots == cursor.slots && (copied_until_index..=end.index).contains(&cursor.index)
+}
+
 impl Cut {
+    /// Chooses the moment of a backup, just after all that these parts of the shards have archived.
     pub(super) fn new(number: u64, parts: &[ShardBackup], now_ms: u64) -> Cut {
-        let times = parts
+        let latest_plausible_ms = parts
             .iter()
-            .flat_map(|part| [until_ms(part), end_of(part).clock_ms]);
-        // Even the shard with the latest clock is archived once more. It may have committed what
-        // another shard's base already shows.
-        let at_ms = times
+            .flat_map(|part| [until_ms(part), end_of(part).clock_ms])
             .filter(|time_ms| *time_ms <= now_ms + AHEAD_MS_MAX)
             .max()
-            .unwrap_or(now_ms)
-            + 1;
+            .unwrap_or(now_ms);
+
+        // One millisecond later, even the shard with the latest clock must be archived once more.
+        // It may have committed what another shard's base already shows.
+        let at_ms = latest_plausible_ms + 1;
         Cut {
             number,
             at_ms,
@@ -47,14 +56,11 @@ impl Cut {
     /// Whether these later parts can still show the moment. They cannot if a shard was split or
     /// copied again since.
     pub(super) fn fits(&self, number: u64, parts: &[ShardBackup], now_ms: u64) -> bool {
-        let continues = |(part, included): (&ShardBackup, &LogCursor)| {
-            let copied_until = part.base.as_ref().map_or(u64::MAX, |base| base.last_index);
-            end_of(part).slots == included.slots
-                && (copied_until..=end_of(part).index).contains(&included.index)
-        };
-        (number, parts.len()) == (self.number, self.included.len())
-            && self.at_ms <= now_ms + AHEAD_MS_MAX + 1
-            && parts.iter().zip(&self.included).all(continues)
+        let is_same_backup = number == self.number && parts.len() == self.included.len();
+        // This node's clock may have gone back since the moment was chosen.
+        let is_plausible = self.at_ms <= now_ms + AHEAD_MS_MAX + 1;
+        let mut pairs = parts.iter().zip(&self.included);
+        is_same_backup && is_plausible && pairs.all(|(part, included)| can_show(part, included))
     }
 
     /// Returns the backup, if these parts, which must fit, all reach the moment.

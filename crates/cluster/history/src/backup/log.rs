@@ -22,7 +22,7 @@ use prost::Message as _;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use super::archiver::{Archiver, Archivers, RETRY_PAUSE, is_problem, note};
+use super::archiver::{Archiver, Archivers, RETRY_PAUSE, ShardNotes, is_problem, note};
 use super::base;
 
 const SHARDS_AT_ONCE: usize = 4;
@@ -37,9 +37,17 @@ struct ShardProgress {
     due_at: Option<Instant>,
     /// The last backup that had begun before the last round.
     backup_number: u64,
+    /// Whether a listing has shown that the archive has no entries beyond the shard's note.
     has_listed: bool,
     has_failed: bool,
     small_segments: Vec<SegmentName>,
+}
+
+impl ShardProgress {
+    /// Whether the shard's interval is over, or another backup has begun since its last round.
+    fn is_due(&self, target: &BackupTarget, now: Instant) -> bool {
+        self.due_at.is_none_or(|due_at| due_at <= now) || self.backup_number != target.last_number
+    }
 }
 
 /// One round over the shards that are due.
@@ -81,6 +89,47 @@ impl LogArchiving {
             states: BTreeMap::new(),
         }
     }
+
+    /// Makes `states` have exactly these shards. A shard begins anew in each term, and loses its
+    /// report.
+    fn track_shards(&mut self, shards: &BTreeMap<u32, Arc<Shard>>) {
+        self.states.retain(|shard_id, progress| {
+            shards
+                .get(shard_id)
+                .is_some_and(|shard| shard.term() == progress.term)
+        });
+        self.archiver
+            .shards
+            .lock()
+            .retain(|shard_id, _| self.states.contains_key(shard_id));
+
+        for (shard_id, shard) in shards {
+            self.states
+                .entry(*shard_id)
+                .or_insert_with(|| ShardProgress {
+                    term: shard.term(),
+                    ..ShardProgress::default()
+                });
+        }
+    }
+
+    /// Records how a round has ended, given the outcomes of the shards that were due.
+    fn note_round(&self, outcomes: Vec<Result<(), Failure>>) {
+        let had_nothing_due = outcomes.is_empty() && !self.states.is_empty();
+
+        // A failure that operators should see goes before one that passes by itself.
+        let failures = outcomes.into_iter().filter_map(Result::err);
+        if let Some(failure) = failures.max_by_key(is_problem) {
+            self.archiver.note_outcome(Self::NAME, Err(failure));
+            return;
+        }
+
+        // A shard that has failed is due again soon, so a round without it proves nothing.
+        let has_failed_shard = self.states.values().any(|progress| progress.has_failed);
+        if !had_nothing_due && !has_failed_shard {
+            self.archiver.note_outcome(Self::NAME, Ok(()));
+        }
+    }
 }
 
 impl Task for LogArchiving {
@@ -88,85 +137,59 @@ impl Task for LogArchiving {
     const CADENCE: Cadence = Cadence::every_ms(100);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let archiver = &self.archiver;
-        let states = &mut self.states;
         let layout = self.cluster.layout();
         let backups = self.cluster.backups();
         let shards = self.archivers.led_shards();
-        let Some(target) = backups
+        let target = backups
             .targets
             .iter()
-            .find(|target| target.archive_id == archiver.archive_id)
-        else {
+            .find(|target| target.archive_id == self.archiver.archive_id);
+        let Some(target) = target else {
             return Ok(Next::Period);
         };
-        states.retain(|shard_id, progress| {
-            shards
-                .get(shard_id)
-                .is_some_and(|shard| shard.term() == progress.term)
-        });
-        archiver
-            .shards
-            .lock()
-            .retain(|shard_id, _| states.contains_key(shard_id));
-        for (shard_id, shard) in &shards {
-            states.entry(*shard_id).or_insert_with(|| ShardProgress {
-                term: shard.term(),
-                ..ShardProgress::default()
-            });
-        }
+        self.track_shards(&shards);
+
         let round = Round {
             cluster: &self.cluster,
             router: &self.router,
             reader: &self.reader,
-            archiver,
+            archiver: &self.archiver,
             target,
             backups_version: backups.version,
             archive: OnceCell::new(),
         };
-        let awaited = std::mem::take(&mut *archiver.awaited.lock());
+        let awaited = std::mem::take(&mut *self.archiver.awaited.lock());
+        let interval = Duration::from_millis(layout.setting(&ARCHIVE_INTERVAL_MS));
         let now = Instant::now();
-        let mut due = Vec::new();
-        for (shard, progress) in shards.values().zip(states.values_mut()) {
-            if progress.due_at.is_none_or(|at| at <= now)
-                || progress.backup_number != target.last_number
-                || awaited.contains(&shard.id())
-            {
-                progress.due_at =
-                    Some(now + Duration::from_millis(layout.setting(&ARCHIVE_INTERVAL_MS)));
+
+        // Both maps have the same shards, in the same order.
+        let mut serving = Vec::new();
+        for (shard, progress) in shards.values().zip(self.states.values_mut()) {
+            if progress.is_due(target, now) || awaited.contains(&shard.id()) {
+                progress.due_at = Some(now + interval);
                 progress.backup_number = target.last_number;
-                due.push(round.serve(shard, progress));
+                serving.push(round.serve(shard, progress));
             }
         }
-        let has_worked = !due.is_empty() || shards.is_empty();
-        let outcomes: Vec<Result<(), Failure>> = futures::stream::iter(due)
+        let outcomes: Vec<Result<(), Failure>> = futures::stream::iter(serving)
             .buffer_unordered(SHARDS_AT_ONCE)
             .collect()
             .await;
-        match outcomes
-            .into_iter()
-            .filter_map(Result::err)
-            .max_by_key(is_problem)
-        {
-            Some(failure) => archiver.note_outcome(Self::NAME, Err(failure)),
-            // A shard that has failed is due again soon, so a round without it proves nothing.
-            None if has_worked && states.values().all(|progress| !progress.has_failed) => {
-                archiver.note_outcome(Self::NAME, Ok(()))
-            }
-            None => {}
-        }
+        self.note_round(outcomes);
+
         // Each shard backs off by itself, so that the others go on.
         Ok(Next::Period)
     }
 }
 
 impl Round<'_> {
+    /// Archives a shard's new entries. After a failure, makes it due again soon.
     async fn serve(&self, shard: &Shard, progress: &mut ShardProgress) -> Result<(), Failure> {
         let outcome = self.catch_up(shard, progress).await;
         progress.has_failed = outcome.is_err();
         if progress.has_failed {
-            // A write that seemed to fail may have arrived.
             progress.due_at = Some(Instant::now() + RETRY_PAUSE);
+            // A write that seemed to fail may have arrived.
             progress.has_listed = false;
         }
         outcome
@@ -181,22 +204,104 @@ impl Round<'_> {
 
     /// Archives all changes that the shard has acknowledged, and reports that.
     async fn catch_up(&self, shard: &Shard, progress: &mut ShardProgress) -> Result<(), Failure> {
+        // The time is read first, so that the log's end has all that was acknowledged before it.
         let until_ms = self.cluster.now_ms();
-        let last_index = self
-            .reader
-            .own_log_end(shard, Instant::now() + REQUEST_TIMEOUT)
-            .await?
-            .index;
-        let (log, base) = self.archiver.notes(shard).await?;
-        let mut log = match log {
-            Some(log) if log.end.is_some_and(|end| end.shard_id == shard.id()) => log,
-            // The shard was split off, and its log continues its parent's.
-            Some(parents) => {
-                self.begin_at(shard, shard.first_position().await?, 0, parents.until_ms)
-                    .await?
+        let last_index = self.last_index(shard).await?;
+        let ShardNotes { log, base } = self.archiver.notes(shard).await?;
+        let mut log = self.resume(shard, log).await?;
+        self.report_first(shard, log);
+
+        let base_index = base.as_ref().map_or(0, |base| base.last_index);
+        while let Some(cursor) = log.end
+            && cursor.index < last_index
+        {
+            let gathered = match self.gather(&cursor, last_index).await {
+                Err(failure) if failure.reason == Reason::HistoryPurged => {
+                    tracing::error!(
+                        %failure,
+                        url = self.target.url,
+                        "the archive has a gap; a new backup follows"
+                    );
+                    log = self.begin_after_gap(shard, log.bytes).await?;
+                    break;
+                }
+                other => other?,
+            };
+            let unnoted = if progress.has_listed {
+                None
+            } else {
+                self.unnoted(shard, &cursor, progress).await?
+            };
+            // A base needs all entries up to its last chunk, even those without changes.
+            let base_waits = base_index > cursor.index;
+            if unnoted.is_none() && is_idle(&gathered, &cursor) && !base_waits {
+                break;
             }
-            None => self.begin(shard, 0).await?,
-        };
+
+            // What an earlier leader has written only needs to be noted.
+            let archive = self.archive().await?;
+            let end = cursor_after(cursor, unnoted.as_ref().unwrap_or(&gathered));
+            let written = match unnoted {
+                Some(_) => None,
+                None => Some(archive.write_segment(gathered).await?),
+            };
+            let written_bytes = written.map_or(0, |name| name.bytes);
+            metrics::counter!("cirrus_archive_bytes_total").increment(written_bytes);
+
+            log.end = Some(end);
+            log.bytes += written_bytes;
+            if end.index >= last_index {
+                log.until_ms = until_ms;
+            }
+            note(shard, log.archive_id, Some(Note::Log(log))).await?;
+
+            let Some(written) = written else { continue };
+            let small_segments = &mut progress.small_segments;
+            match archive.merge_small(small_segments, written).await {
+                // No restore gets past that file, so the log is as broken as by a gap.
+                Err(failure) if failure.reason == Reason::ArchiveDamaged => {
+                    tracing::error!(
+                        %failure,
+                        "the archive has a damaged file; a new backup follows"
+                    );
+                    log = self.begin_after_gap(shard, log.bytes).await?;
+                    break;
+                }
+                other => other?,
+            }
+        }
+
+        self.report(shard, ArchivedLogProgress { until_ms, ..log }, base);
+        Ok(())
+    }
+
+    /// Returns the index up to which a shard's log has all acknowledged changes.
+    async fn last_index(&self, shard: &Shard) -> Result<u64, Failure> {
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let end = self.reader.own_log_end(shard, deadline).await?;
+        Ok(end.index)
+    }
+
+    /// Returns the progress from which a shard goes on. Begins its log in the archive if it has
+    /// noted none of its own.
+    async fn resume(
+        &self,
+        shard: &Shard,
+        noted: Option<ArchivedLogProgress>,
+    ) -> Result<ArchivedLogProgress, Failure> {
+        match noted {
+            Some(log) if log.end.is_some_and(|end| end.shard_id == shard.id()) => Ok(log),
+            // The shard was split off, and its log continues its parent's.
+            Some(inherited) => {
+                let start = shard.first_position().await?;
+                self.begin_at(shard, start, 0, inherited.until_ms).await
+            }
+            None => self.begin(shard, 0).await,
+        }
+    }
+
+    /// Gives a shard a report if it has none yet, so that it shows even if this round fails.
+    fn report_first(&self, shard: &Shard, log: ArchivedLogProgress) {
         let first_report = ShardArchiving {
             backup: Some(ShardBackup {
                 log: Some(log),
@@ -204,80 +309,22 @@ impl Round<'_> {
             }),
             ..Default::default()
         };
-        self.archiver
-            .shards
-            .lock()
-            .entry(shard.id())
-            .or_insert(first_report);
-        let base_index = base.as_ref().map_or(0, |base| base.last_index);
-        while let Some(mut cursor) = log.end.filter(|end| end.index < last_index) {
-            let segment = match self.gather(&cursor, last_index).await {
-                Err(failure) if failure.reason == Reason::HistoryPurged => {
-                    tracing::error!(%failure, url = self.target.url, "the archive has a gap; a new backup follows");
-                    metrics::counter!("cirrus_archive_gaps_total").increment(1);
-                    log = self.begin(shard, log.bytes).await?;
-                    break;
-                }
-                other => other?,
-            };
-            let is_idle = segment.entries.is_empty()
-                && segment.last_index <= cursor.index + IDLE_ENTRIES_MAX
-                && base_index <= cursor.index;
-            let found = if progress.has_listed {
-                None
-            } else {
-                self.unnoted(shard, &cursor, progress).await?
-            };
-            if is_idle && found.is_none() {
-                break;
-            }
-            let archive = self.archive().await?;
-            let is_written = found.is_some();
-            let segment = found.unwrap_or(segment);
-            segment
-                .entries
-                .iter()
-                .for_each(|entry| _ = cursor.pass(entry));
-            cursor.finish(&segment);
-            let written = if is_written {
-                None
-            } else {
-                Some(archive.write_segment(segment).await?)
-            };
-            let bytes = written.map_or(0, |written| written.bytes);
-            metrics::counter!("cirrus_archive_bytes_total").increment(bytes);
-            let until_ms = if cursor.index >= last_index {
-                until_ms
-            } else {
-                log.until_ms
-            };
-            log = ArchivedLogProgress {
-                end: Some(cursor),
-                bytes: log.bytes + bytes,
-                until_ms,
-                ..log
-            };
-            note(shard, log.archive_id, Some(Note::Log(log))).await?;
-            let Some(written) = written else { continue };
-            match archive
-                .merge_small(&mut progress.small_segments, written)
-                .await
-            {
-                // No restore gets past that file, so the log is as broken as by a gap.
-                Err(failure) if failure.reason == Reason::ArchiveDamaged => {
-                    tracing::error!(%failure, "the archive has a damaged file; a new backup follows");
-                    metrics::counter!("cirrus_archive_gaps_total").increment(1);
-                    log = self.begin(shard, log.bytes).await?;
-                    break;
-                }
-                other => other?,
-            }
-        }
-        self.report(shard, ArchivedLogProgress { until_ms, ..log }, base);
-        Ok(())
+        let mut reports = self.archiver.shards.lock();
+        reports.entry(shard.id()).or_insert(first_report);
     }
 
-    /// Begins a new unbroken run of the log at the present.
+    /// Like [`Self::begin`], but counts a gap.
+    async fn begin_after_gap(
+        &self,
+        shard: &Shard,
+        bytes: u64,
+    ) -> Result<ArchivedLogProgress, Failure> {
+        metrics::counter!("cirrus_archive_gaps_total").increment(1);
+        self.begin(shard, bytes).await
+    }
+
+    /// Begins a new unbroken run of the log at the present. `bytes` is the size of the shard's
+    /// earlier segments.
     async fn begin(&self, shard: &Shard, bytes: u64) -> Result<ArchivedLogProgress, Failure> {
         let until_ms = self.cluster.now_ms();
         // This takes two notes. The first one makes all replicas stop purging, so they keep what
@@ -288,6 +335,7 @@ impl Round<'_> {
             .await
     }
 
+    /// Notes in a shard that a new unbroken run of its log begins after `start`.
     async fn begin_at(
         &self,
         shard: &Shard,
@@ -306,9 +354,8 @@ impl Round<'_> {
             until_ms,
             backups_version,
         };
-        note(shard, archive_id, Some(Note::Log(log)))
-            .await
-            .map(|()| log)
+        note(shard, archive_id, Some(Note::Log(log))).await?;
+        Ok(log)
     }
 
     /// Returns the entries after a cursor, up to `last_index` or the size of a segment.
@@ -319,6 +366,7 @@ impl Round<'_> {
         while next.index < last_index && bytes < SEGMENT_BYTES {
             let part = self.reader.read_replicas(&next).await?;
             if part.last_index == next.index {
+                // The replica that answered lacks entries that this node has applied as the leader.
                 return Err(self.router.elsewhere(cursor.shard_id));
             }
             bytes += part.encoded_len();
@@ -338,30 +386,27 @@ impl Round<'_> {
     ) -> Result<Option<LogSegment>, Failure> {
         let archive = self.archive().await?;
         let segments = archive.segments(cursor.shard_id).await?;
-        let Some(archived) = segments
-            .last()
-            .filter(|last| last.last_index > cursor.index)
-        else {
+        let last_archived_index = segments.last().map_or(0, |last| last.last_index);
+        if last_archived_index <= cursor.index {
             progress.has_listed = true;
             progress.small_segments = cirrus_archive::small_end(&segments);
             return Ok(None);
-        };
+        }
+
         // If the nodes were started from old copies of their directories, the archive has other
-        // entries under the same indexes.
-        if archived.last_index
-            <= self
-                .reader
-                .own_log_end(shard, Instant::now() + REQUEST_TIMEOUT)
-                .await?
-                .index
-            && segments
-                .iter()
-                .any(|segment| (segment.after_index..segment.last_index).contains(&cursor.index))
+        // entries under the same indexes. So what it has must fit the shard's log.
+        let is_within_log = last_archived_index <= self.last_index(shard).await?;
+        let has_next_entry = segments
+            .iter()
+            .any(|segment| (segment.after_index..segment.last_index).contains(&cursor.index));
+        if is_within_log
+            && has_next_entry
             && let Some(found) = ArchivedLog::new(archive).read(cursor, 0).await?
             && self.is_in_log(cursor, &found).await?
         {
             return Ok(Some(found));
         }
+
         let text = format!(
             "{} has changes that shard {} never had. Were old data directories put back? Use \
              `cirrus backup stop`, and back up to a new place",
@@ -372,51 +417,73 @@ impl Round<'_> {
 
     /// Whether the shard's log has the same entries after a cursor as a segment.
     async fn is_in_log(&self, cursor: &LogCursor, segment: &LogSegment) -> Result<bool, Failure> {
-        let mut own = LogSegment::empty_at(cursor);
+        let mut in_log = LogSegment::empty_at(cursor);
         let mut next = *cursor;
         while next.index < segment.last_index {
             let part = self.gather(&next, segment.last_index).await?;
             next.finish(&part);
-            own.append(part);
+            in_log.append(part);
         }
-        Ok(own
+
+        // The last part may reach beyond the segment.
+        let entries = in_log
             .entries
             .iter()
-            .take_while(|entry| entry.index <= segment.last_index)
-            .eq(&segment.entries))
+            .take_while(|entry| entry.index <= segment.last_index);
+        Ok(entries.eq(&segment.entries))
     }
 
-    fn report(&self, shard: &Shard, log: ArchivedLogProgress, base: Option<Base>) {
+    /// Publishes how far a shard is archived, and whether it has its part of the last backup.
+    fn report(&self, shard: &Shard, log: ArchivedLogProgress, noted_base: Option<Base>) {
         let target = self.target;
-        let base = base::continued_by(base, &log);
-        let is_archived = |base: &&Base| log.end.is_some_and(|end| base.last_index <= end.index);
-        let serves = base
-            .as_ref()
-            .is_some_and(|base| base::serves(base, &log, target));
-        let copied_bytes = base
-            .as_ref()
-            .filter(|base| base.backup_number == target.last_number)
-            .map_or(0, base::bytes_of);
-        let sizes = if !serves && target.running.is_some() {
-            shard.state().statistics()
-        } else {
-            Default::default()
+        let base = base::continued_by(noted_base, &log);
+        let mut report = ShardArchiving {
+            needs_base: true,
+            ..Default::default()
         };
-        let report = ShardArchiving {
-            ready_for: if serves && base.as_ref().filter(is_archived).is_some() {
-                target.last_number
-            } else {
-                0
-            },
-            needs_base: !base.as_ref().is_some_and(base::is_complete),
-            copied_bytes,
-            total_bytes: copied_bytes.max(sizes.disk_bytes + sizes.memory_bytes),
-            backup: Some(ShardBackup {
-                base,
-                log: Some(log),
-                included: None,
-            }),
-        };
+
+        let mut has_serving_base = false;
+        if let Some(base) = &base {
+            report.needs_base = !base::is_complete(base);
+            if base.backup_number == target.last_number {
+                report.copied_bytes = base::bytes_of(base);
+            }
+
+            has_serving_base = base::serves(base, &log, target);
+            let log_completes_base = log.end.is_some_and(|end| base.last_index <= end.index);
+            if has_serving_base && log_completes_base {
+                report.ready_for = target.last_number;
+            }
+        }
+
+        // While the state is being copied, its size is an estimate of the total.
+        report.total_bytes = report.copied_bytes;
+        if target.running.is_some() && !has_serving_base {
+            let sizes = shard.state().statistics();
+            let state_bytes = sizes.disk_bytes + sizes.memory_bytes;
+            report.total_bytes = report.copied_bytes.max(state_bytes);
+        }
+
+        report.backup = Some(ShardBackup {
+            base,
+            log: Some(log),
+            included: None,
+        });
         self.archiver.shards.lock().insert(shard.id(), report);
     }
+}
+
+/// Whether the segment after a cursor has no changes, and so few entries that they can wait.
+fn is_idle(segment: &LogSegment, cursor: &LogCursor) -> bool {
+    segment.entries.is_empty() && segment.last_index <= cursor.index + IDLE_ENTRIES_MAX
+}
+
+/// Returns a cursor as it is after the next segment.
+fn cursor_after(mut cursor: LogCursor, segment: &LogSegment) -> LogCursor {
+    for entry in &segment.entries {
+        // A shard that is split off is archived by its own leader.
+        let _child = cursor.pass(entry);
+    }
+    cursor.finish(segment);
+    cursor
 }

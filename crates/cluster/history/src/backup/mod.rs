@@ -35,7 +35,7 @@ use cirrus_routing::{ClusterView, ReplicaReader, Router};
 use metrics::Unit;
 use tokio::time::Instant;
 
-use self::archiver::{Archivers, RETRY_PAUSE, note};
+use self::archiver::{ArchiveKey, Archivers, RETRY_PAUSE, note};
 use self::base::BaseCopy;
 use self::coordinator::Coordinator;
 use self::log::LogArchiving;
@@ -51,8 +51,7 @@ pub struct BackupSupervisor {
     reader: Arc<ReplicaReader>,
     archivers: Arc<Archivers>,
     backups: Arc<Backups>,
-    /// By the id and the URL of their archives.
-    running: BTreeMap<(u64, String), Tasks>,
+    running: BTreeMap<ArchiveKey, Tasks>,
     forgets_at: Instant,
 }
 
@@ -100,57 +99,83 @@ impl BackupSupervisor {
     async fn forget_unused(&self, shard: &Shard) -> Result<(), Failure> {
         let state = shard.state().clone();
         let backups = self.cluster.backups();
-        for log in threads::spawn_blocking(move || archiving::logs(&StateView(&state)))
-            .await
-            .map_err(Failure::internal)??
-        {
+        let reading = threads::spawn_blocking(move || archiving::logs(&StateView(&state)));
+        let logs = reading.await.map_err(Failure::internal)??;
+
+        for log in logs {
+            let is_used = backups
+                .targets
+                .iter()
+                .any(|target| target.archive_id == log.archive_id);
             // This node's record may be older than the one that began the archive.
-            if backups.version > log.backups_version
-                && !backups
-                    .targets
-                    .iter()
-                    .any(|target| target.archive_id == log.archive_id)
-            {
+            let knows_later_record = backups.version > log.backups_version;
+            if knows_later_record && !is_used {
                 note(shard, log.archive_id, None).await?;
             }
         }
         Ok(())
     }
 
+    /// Sets the gauges about the cluster's archive. Without one, they are 0.
     fn record_metrics(&self, archive: Option<&BackupTarget>) {
-        let seconds_since = |at_ms: Option<u64>| {
-            at_ms.map_or(0, |at_ms| self.cluster.now_ms().saturating_sub(at_ms)) as f64 / 1000.0
-        };
-        let until_ms = archive.and_then(|target| {
-            let archiver = self.archivers.archiver(target);
-            // The shards may go on archiving while nothing new becomes restorable. Only the
-            // catalog's leader knows that.
-            let restorable_ms = archiver
-                .restorable
-                .lock()
-                .until_ms
-                .max(target.last_completed_at_ms);
-            let has_problem = self.cluster.leads_catalog() && !archiver.problems().is_empty();
-            let interrupted = (has_problem && restorable_ms > 0).then_some(restorable_ms);
-            let shards = archiver.shards.lock();
-            shards
-                .values()
-                .filter_map(|shard| shard.backup.as_ref()?.log)
-                .map(|log| log.until_ms)
-                .chain(interrupted)
-                .min()
-        });
-        let backed_up_ms = archive.map(|target| {
-            Some(target.last_completed_at_ms)
-                .filter(|at_ms| *at_ms > 0)
-                .unwrap_or(target.last_begun_at_ms)
+        let archived_until_ms = archive.and_then(|target| self.archived_until_ms(target));
+        let last_backup_ms = archive.map(|target| match target.last_completed_at_ms {
+            // The first backup is still running.
+            0 => target.last_begun_at_ms,
+            completed_at_ms => completed_at_ms,
         });
         let every_ms = archive
             .and_then(|target| target.schedule)
             .map_or(0, |schedule| schedule.every_ms);
-        metrics::gauge!("cirrus_archive_lag_seconds").set(seconds_since(until_ms));
-        metrics::gauge!("cirrus_backup_age_seconds").set(seconds_since(backed_up_ms));
+
+        let seconds_since = |at_ms: Option<u64>| match at_ms {
+            Some(at_ms) => self.cluster.now_ms().saturating_sub(at_ms) as f64 / 1000.0,
+            None => 0.0,
+        };
+        metrics::gauge!("cirrus_archive_lag_seconds").set(seconds_since(archived_until_ms));
+        metrics::gauge!("cirrus_backup_age_seconds").set(seconds_since(last_backup_ms));
         metrics::gauge!("cirrus_backup_interval_seconds").set(every_ms as f64 / 1000.0);
+    }
+
+    /// Returns the time up to which an archive has all shards that this node leads; `None` if the
+    /// node knows of no such time.
+    fn archived_until_ms(&self, target: &BackupTarget) -> Option<u64> {
+        let archiver = self.archivers.archiver(target);
+
+        // The shards may go on archiving while nothing new becomes restorable. Only the catalog's
+        // leader knows that.
+        let audited_ms = archiver.restorable.lock().until_ms;
+        let restorable_ms = audited_ms.max(target.last_completed_at_ms);
+        let has_problem = self.cluster.leads_catalog() && !archiver.problems().is_empty();
+        let interrupted_at_ms = (has_problem && restorable_ms > 0).then_some(restorable_ms);
+
+        let shards = archiver.shards.lock();
+        shards
+            .values()
+            .filter_map(|shard| shard.backup.as_ref()?.log)
+            .map(|log| log.until_ms)
+            .chain(interrupted_at_ms)
+            .min()
+    }
+
+    /// Stops the tasks for the URLs that are not among these targets, and starts those that are
+    /// missing.
+    fn follow_targets(&mut self, targets: &[BackupTarget]) {
+        let keys: Vec<ArchiveKey> = targets.iter().map(ArchiveKey::of).collect();
+        let is_used = |key: &ArchiveKey| keys.contains(key);
+        if !self.running.keys().all(is_used) {
+            // The shards keep their logs for a URL until they forget it, so that happens soon.
+            self.forgets_at = Instant::now() + RETRY_PAUSE;
+        }
+        self.running.retain(|key, _| is_used(key));
+        self.archivers.retain(is_used);
+
+        for target in targets {
+            if !self.running.contains_key(&ArchiveKey::of(target)) {
+                let tasks = self.start_tasks(target);
+                self.running.insert(ArchiveKey::of(target), tasks);
+            }
+        }
     }
 }
 
@@ -160,20 +185,9 @@ impl Task for BackupSupervisor {
 
     async fn run(&mut self) -> Result<Next, Failure> {
         let backups = self.cluster.backups();
-        let key = |target: &BackupTarget| (target.archive_id, target.url.clone());
-        let is_named =
-            |named: &(u64, String)| backups.targets.iter().any(|target| key(target) == *named);
-        if !self.running.keys().all(is_named) {
-            self.forgets_at = Instant::now() + RETRY_PAUSE;
-        }
-        self.running.retain(|key, _| is_named(key));
-        self.archivers.retain(is_named);
-        for target in &backups.targets {
-            if !self.running.contains_key(&key(target)) {
-                self.running.insert(key(target), self.start_tasks(target));
-            }
-        }
+        self.follow_targets(&backups.targets);
         self.record_metrics(backups.archive());
+
         if Instant::now() >= self.forgets_at {
             self.forgets_at = Instant::now() + FORGET_INTERVAL;
             for shard in self.archivers.led_shards().into_values() {

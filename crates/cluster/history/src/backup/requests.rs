@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_archive::{Stores, normal_url};
+use cirrus_archive::{Archive, Stores, normal_url};
 use cirrus_control_plane::Surveyor;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    ArchiveMarker, BackupTarget, ChangeBackups, Command, RunningBackup, StoredBackups,
+    ArchiveMarker, ArchivingRequest, BackupTarget, ChangeBackups, Command, RunningBackup,
+    StoredBackups,
 };
 use cirrus_proto::v1::retention::Rule;
 use cirrus_proto::v1::{
@@ -21,13 +22,21 @@ use cirrus_routing::{ClusterView, Router};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::archiver::Archivers;
+use super::archiver::{Archivers, Reports};
 
 const CLAIMS_MAX: usize = 4;
 const EVERY_MS_MIN: u64 = 1000;
 /// The attempts to change the record.
 const RETRY: RetryPolicy =
     RetryPolicy::fixed(Duration::from_millis(100)).with_margin(Duration::from_secs(1));
+
+/// What a place has that belongs to this cluster.
+#[derive(Clone, Copy)]
+struct Claim {
+    archive_id: u64,
+    /// The number of its last backup; 0 if it has none.
+    last_number: u64,
+}
 
 fn refused(text: impl Into<String>) -> Failure {
     Failure::new(Reason::ChangeRefused, text)
@@ -42,35 +51,136 @@ pub(super) fn begin_backup(
     target.last_number = target.last_number.saturating_add(1);
     target.last_begun_at_ms = now_ms;
     target.running = Some(running);
-    let why = if running.automatic {
+    let cause = if running.automatic {
         ", after a split, a gap or lost files"
     } else {
         ""
     };
     format!(
-        "backup {} to {} has begun{why}",
+        "backup {} to {} has begun{cause}",
         target.last_number, target.url
     )
 }
 
-/// Returns whether a URL is or becomes the archive. Refuses a second single backup.
+/// Returns whether a URL is or becomes the cluster's archive. The first one does, unless `once`
+/// asks for a single backup. Refuses a single backup while another one is running.
 fn is_archive(backups: &StoredBackups, url: &str, once: bool) -> Result<bool, Failure> {
-    if backups
-        .archive()
-        .map_or(!once, |archive| archive.url == url)
-    {
+    let is_archive = match backups.archive() {
+        Some(archive) => archive.url == url,
+        None => !once,
+    };
+    if is_archive {
         return Ok(true);
     }
-    match backups
+
+    let other_single_backup = backups
         .targets
         .iter()
-        .find(|target| !target.is_archive && target.url != url)
-    {
-        Some(BackupTarget { url, .. }) => Err(refused(format!(
-            "a backup to {url} is running: wait, or use `cirrus backup stop {url}`"
+        .find(|target| !target.is_archive && target.url != url);
+    match other_single_backup {
+        Some(other) => Err(refused(format!(
+            "a backup to {0} is running: wait, or use `cirrus backup stop {0}`",
+            other.url
         ))),
         None => Ok(false),
     }
+}
+
+/// Refuses a place whose marker names another history than this cluster's.
+fn check_same_history(
+    url: &str,
+    found: &ArchiveMarker,
+    expected: &ArchiveMarker,
+) -> Result<(), Failure> {
+    if found.cluster_id != expected.cluster_id {
+        return Err(refused(format!(
+            "{url} has the backups of cluster {}: choose an empty place",
+            found.cluster_id.escape_debug()
+        )));
+    }
+    if found.recoveries < expected.recoveries {
+        return Err(refused(format!(
+            "{url} has this cluster's history from before its recovery: choose an empty place"
+        )));
+    }
+    if found.history_id != expected.history_id || found.recoveries != expected.recoveries {
+        return Err(refused(format!(
+            "{url} has the history of another cluster with the same id and certificates: choose \
+             an empty place"
+        )));
+    }
+    Ok(())
+}
+
+/// Refuses a URL if the cluster writes to the same archive under another one.
+fn check_is_no_copy(backups: &StoredBackups, url: &str, archive_id: u64) -> Result<(), Failure> {
+    let original = backups
+        .targets
+        .iter()
+        .find(|target| target.archive_id == archive_id && target.url != url);
+    match original {
+        Some(original) => Err(refused(format!(
+            "{url} is a copy of {}, or the same place, and the cluster writes there",
+            original.url
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Removes a URL's target from the record, and returns it. If the record has none for the archive
+/// that is there now, returns a new one, and forgets the recent backups that are no longer there.
+fn take_target(backups: &mut StoredBackups, url: &str, claim: Claim) -> BackupTarget {
+    let position = backups.targets.iter().position(|target| target.url == url);
+    let recorded = match position {
+        Some(position) => backups.targets.remove(position),
+        None => BackupTarget::default(),
+    };
+    if recorded.archive_id == claim.archive_id {
+        return BackupTarget {
+            url: url.to_owned(),
+            ..recorded
+        };
+    }
+
+    // The URL is new, or the place was emptied. Only its schedule stays.
+    backups
+        .recent
+        .retain(|backup| backup.url != url || backup.number <= claim.last_number);
+    BackupTarget {
+        archive_id: claim.archive_id,
+        url: url.to_owned(),
+        schedule: recorded.schedule,
+        ..Default::default()
+    }
+}
+
+/// Whether a running backup is as good as the one that an operator asks for. An automatic one is
+/// not: it may lack the latest writes, and pruning does not count it.
+fn satisfies(running: RunningBackup, requested: RunningBackup) -> bool {
+    let is_full_enough = running.full || !requested.full;
+    !running.automatic && is_full_enough
+}
+
+/// Describes a target for operators, from what the nodes report about it.
+fn target_status(target: BackupTarget, reports: Reports) -> BackupTargetStatus {
+    let mut status = BackupTargetStatus {
+        // The number of the running backup; 0 if there is none.
+        running: target.running.map_or(0, |_| target.last_number),
+        copied_bytes: 0,
+        total_bytes: 0,
+        archived_until_ms: reports.restorable_until_ms.unwrap_or(0),
+        url: target.url,
+        is_archive: target.is_archive,
+        schedule: target.schedule,
+        problems: reports.problems,
+    };
+    if status.running != 0 {
+        for shard in reports.shards.values() {
+            status.copied_bytes += shard.copied_bytes;
+            status.total_bytes += shard.total_bytes.max(shard.copied_bytes);
+        }
+    }
+    status
 }
 
 /// Serves operators' requests about backups, and changes the catalog's record of them.
@@ -117,75 +227,43 @@ impl Backups {
         self.surveyor.catch_up(deadline).await?;
         self.cluster.check_has_history()?;
         self.cluster.check_not_restoring(None)?;
+        // A refusal should come before the claim, which writes to the place.
         is_archive(&self.cluster.backups(), &url, once)?;
-        let silent = |_| Failure::new(Reason::ArchiveUnavailable, format!("{url} does not answer"));
-        let (archive_id, last_number) = tokio::time::timeout_at(deadline, self.claim(&url, full))
-            .await
-            .map_err(silent)??;
+
+        let Ok(claimed) = tokio::time::timeout_at(deadline, self.claim(&url, full)).await else {
+            let text = format!("{url} does not answer");
+            return Err(Failure::new(Reason::ArchiveUnavailable, text));
+        };
+        let claim = claimed?;
+
+        let requested = RunningBackup {
+            full,
+            automatic: false,
+        };
         let now_ms = self.cluster.now_ms();
         self.change_backups(deadline, move |backups, events| {
             let is_archive = is_archive(backups, &url, once)?;
-            let StoredBackups {
-                targets, recent, ..
-            } = backups;
-            if let Some(other) = targets
-                .iter()
-                .find(|target| target.archive_id == archive_id && target.url != url)
-            {
-                return Err(refused(format!(
-                    "{url} is a copy of {}, or the same place, and the cluster writes there",
-                    other.url
-                )));
-            }
-            let known = targets
-                .iter()
-                .position(|target| target.url == url)
-                .map(|position| targets.remove(position))
-                .unwrap_or_default();
-            // If the id has changed, the place was emptied.
-            let known = if known.archive_id == archive_id {
-                known
-            } else {
-                recent.retain(|backup| backup.url != url || backup.number <= last_number);
-                BackupTarget {
-                    schedule: known.schedule,
-                    ..Default::default()
-                }
-            };
-            let mut target = BackupTarget {
-                archive_id,
-                url: url.clone(),
-                is_archive,
-                ..known
-            };
-            // An automatic backup gives way. It may lack the latest writes, and pruning does not
-            // count it.
+            check_is_no_copy(backups, &url, claim.archive_id)?;
+            let mut target = take_target(backups, &url, claim);
+            target.is_archive = is_archive;
+
             let was_running = target
                 .running
-                .is_some_and(|running| !running.automatic && (running.full || !full));
-            target.last_number = if was_running {
-                target.last_number
-            } else {
-                target.last_number.max(last_number)
-            };
-            let event = (!was_running).then(|| {
-                begin_backup(
-                    &mut target,
-                    RunningBackup {
-                        full,
-                        automatic: false,
-                    },
-                    now_ms,
-                )
-            });
+                .is_some_and(|running| satisfies(running, requested));
+            if !was_running {
+                // The place may have backups that the record does not know of.
+                target.last_number = target.last_number.max(claim.last_number);
+                let event = begin_backup(&mut target, requested, now_ms);
+                events.push(event);
+            }
+
             let response = CreateBackupResponse {
                 url: url.clone(),
                 number: target.last_number,
                 was_running,
                 is_archive,
             };
-            targets.push(target);
-            events.extend(event);
+            backups.targets.push(target);
             Ok(response)
         })
         .await
@@ -202,28 +280,19 @@ impl Backups {
         loop {
             let survey = self.surveyor.catch_up(deadline).await?;
             self.cluster.check_feature_level(feature_level::LAYOUT)?;
+
             let mut backups = StoredBackups::clone(&self.cluster.backups());
             let mut events = Vec::new();
             // Store even a record that has not changed. Only the catalog's leader can confirm that
             // it is the current one.
             let failure = match change(&mut backups, &mut events) {
-                Ok(answer) => {
-                    let command = Kind::ChangeBackups(ChangeBackups {
-                        backups: Some(backups),
-                        events: events.clone(),
-                    });
-                    let Err(failure) = self
-                        .router
-                        .command(CATALOG_SHARD, Command::own(command), deadline, true)
-                        .await
-                    else {
-                        events.iter().for_each(|event| tracing::info!("{event}"));
-                        return Ok(answer);
-                    };
-                    failure
-                }
+                Ok(answer) => match self.store(backups, events, deadline).await {
+                    Ok(()) => return Ok(answer),
+                    Err(failure) => failure,
+                },
                 Err(failure) => failure,
             };
+
             if !survey.may_pass(&failure) || !retries.can_retry() {
                 return Err(failure);
             }
@@ -231,61 +300,77 @@ impl Backups {
         }
     }
 
-    /// Makes a place this cluster's, unless it is already. Returns the archive's id, and the number
-    /// of its last backup.
-    async fn claim(&self, url: &str, may_be_emptied: bool) -> Result<(u64, u64), Failure> {
+    /// Replaces the catalog's record, unless it has changed since it was read, and logs the events.
+    async fn store(
+        &self,
+        backups: StoredBackups,
+        events: Vec<String>,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let command = Command::own(Kind::ChangeBackups(ChangeBackups {
+            backups: Some(backups),
+            events: events.clone(),
+        }));
+        self.router
+            .command(CATALOG_SHARD, command, deadline, true)
+            .await?;
+
+        for event in events {
+            tracing::info!("{event}");
+        }
+        Ok(())
+    }
+
+    /// Makes a place this cluster's, unless it is already. Refuses a place with another history.
+    /// Unless `may_be_emptied`, also refuses an empty one to which the cluster has been writing.
+    async fn claim(&self, url: &str, may_be_emptied: bool) -> Result<Claim, Failure> {
         let archive = self.stores.open(url).await?;
         let cluster_id = self.cluster.require_info()?.cluster_id.clone();
         let (history_id, recoveries) = self.cluster.history_id_and_recoveries()?;
-        // Reading a place that hangs blocks a thread, even after the request has ended. So the task
-        // keeps its permit until then.
-        let permit = self.claims.clone().acquire_owned().await;
-        let read = archive.clone();
-        let marker = tokio::spawn(async move { (read.marker().await, permit).0 });
-        match marker.await.map_err(Failure::internal)?? {
-            Some(found) if found.cluster_id != cluster_id => Err(refused(format!(
-                "{url} has the backups of cluster {}: choose an empty place",
-                found.cluster_id.escape_debug()
-            ))),
-            Some(found) if found.recoveries < recoveries => Err(refused(format!(
-                "{url} has this cluster's history from before its recovery: choose an empty place"
-            ))),
-            Some(found) if (found.history_id, found.recoveries) != (history_id, recoveries) => {
-                Err(refused(format!(
-                    "{url} has the history of another cluster with the same id and certificates: \
-                     choose an empty place"
-                )))
-            }
-            Some(found) => Ok((
-                found.archive_id,
-                archive.backup_numbers().await?.last().copied().unwrap_or(0),
-            )),
-            // Most likely, a share is not mounted, and the backup would go to the node's own disk.
-            None if !may_be_emptied
-                && self
-                    .cluster
-                    .backups()
-                    .targets
-                    .iter()
-                    .any(|target| target.url == url) =>
-            {
-                Err(archive.not_found())
-            }
-            None => {
-                let origin = self.cluster.layout().origin().cloned();
-                let marker = ArchiveMarker {
-                    archive_id: rand::random::<u64>().max(1),
-                    cluster_id,
-                    recoveries,
-                    origin,
-                    history_id,
-                };
-                archive
-                    .begin(&marker)
-                    .await
-                    .map(|()| (marker.archive_id, 0))
-            }
+        let mut marker = ArchiveMarker {
+            cluster_id,
+            history_id,
+            recoveries,
+            ..Default::default()
+        };
+
+        if let Some(found) = self.read_marker(&archive).await? {
+            check_same_history(url, &found, &marker)?;
+            let numbers = archive.backup_numbers().await?;
+            return Ok(Claim {
+                archive_id: found.archive_id,
+                last_number: numbers.last().copied().unwrap_or(0),
+            });
         }
+
+        // Most likely, a share is not mounted, and the backup would go to the node's own disk.
+        let backups = self.cluster.backups();
+        let is_in_use = backups.targets.iter().any(|target| target.url == url);
+        if is_in_use && !may_be_emptied {
+            return Err(archive.not_found());
+        }
+
+        marker.origin = self.cluster.layout().origin().cloned();
+        marker.archive_id = rand::random::<u64>().max(1);
+        archive.begin(&marker).await?;
+        Ok(Claim {
+            archive_id: marker.archive_id,
+            last_number: 0,
+        })
+    }
+
+    /// Reads the marker of a new place, but of only a few places at once.
+    async fn read_marker(&self, archive: &Archive) -> Result<Option<ArchiveMarker>, Failure> {
+        // Reading a place that hangs blocks a thread, even after the request has ended. So a task
+        // keeps the permit until then.
+        let permit = self.claims.clone().acquire_owned().await;
+        let archive = archive.clone();
+        let reading = tokio::spawn(async move {
+            let marker = archive.marker().await;
+            drop(permit);
+            marker
+        });
+        reading.await.map_err(Failure::internal)?
     }
 
     /// Returns where the cluster writes, and how far it is.
@@ -299,32 +384,19 @@ impl Backups {
     ) -> Result<GetBackupStatusResponse, Failure> {
         self.surveyor.catch_up(deadline).await?;
         let backups = StoredBackups::clone(&self.cluster.backups());
+
+        let request = ArchivingRequest {
+            is_completing: false,
+        };
         let mut targets = Vec::new();
         for target in backups.targets {
             let reports = self
                 .archivers
-                .archiving_reports(target.archive_id, false)
+                .archiving_reports(target.archive_id, request)
                 .await;
-            let shards = reports.shards.values();
-            let running = target.running.map_or(0, |_| target.last_number);
-            targets.push(BackupTargetStatus {
-                running,
-                copied_bytes: shards
-                    .clone()
-                    .filter(|_| running != 0)
-                    .map(|shard| shard.copied_bytes)
-                    .sum(),
-                total_bytes: shards
-                    .filter(|_| running != 0)
-                    .map(|shard| shard.total_bytes.max(shard.copied_bytes))
-                    .sum(),
-                archived_until_ms: reports.restorable_until_ms.unwrap_or(0),
-                url: target.url,
-                is_archive: target.is_archive,
-                schedule: target.schedule,
-                problems: reports.problems,
-            });
+            targets.push(target_status(target, reports));
         }
+
         Ok(GetBackupStatusResponse {
             targets,
             recent: backups.recent,
@@ -360,21 +432,24 @@ impl Backups {
                 "must be at least 1 backup, not 0",
             ));
         }
+
         self.change_backups(deadline, move |backups, events| {
-            let archive = backups.targets.iter_mut().find(|target| target.is_archive);
-            let archive = archive.ok_or_else(|| {
-                refused("the cluster has no archive: `cirrus backup create URL` begins one")
-            })?;
-            let has_changed = archive.schedule.replace(schedule) != Some(schedule);
-            events.extend(
-                has_changed.then(|| "an operator has changed the schedule of backups".to_owned()),
-            );
+            let Some(archive) = backups.targets.iter_mut().find(|target| target.is_archive) else {
+                return Err(refused(
+                    "the cluster has no archive: `cirrus backup create URL` begins one",
+                ));
+            };
+            if archive.schedule != Some(schedule) {
+                archive.schedule = Some(schedule);
+                events.push("an operator has changed the schedule of backups".to_owned());
+            }
             Ok(ScheduleBackupsResponse {})
         })
         .await
     }
 
-    /// Stops writing to a URL.
+    /// Stops writing to a URL, or without one, to the cluster's archive. The response has no URL if
+    /// the cluster was not writing there.
     ///
     /// # Errors
     /// INVALID_FIELD, NOT_READY.
@@ -383,24 +458,24 @@ impl Backups {
         request: StopBackupsRequest,
         deadline: Instant,
     ) -> Result<StopBackupsResponse, Failure> {
-        let url = (!request.url.is_empty())
-            .then(|| normal_url(&request.url))
-            .transpose()?;
+        let requested_url = if request.url.is_empty() {
+            None
+        } else {
+            Some(normal_url(&request.url)?)
+        };
+
         self.change_backups(deadline, move |backups, events| {
-            let targets = &mut backups.targets;
-            let position = targets.iter().position(|target| {
-                url.as_ref()
-                    .map_or(target.is_archive, |url| *url == target.url)
-            });
-            let stopped = position.map(|position| targets.remove(position).url);
-            events.extend(
-                stopped
-                    .as_ref()
-                    .map(|url| format!("the cluster no longer writes to {url}")),
-            );
-            Ok(StopBackupsResponse {
-                url: stopped.unwrap_or_default(),
-            })
+            let is_requested = |target: &BackupTarget| match &requested_url {
+                Some(url) => *url == target.url,
+                None => target.is_archive,
+            };
+            let Some(position) = backups.targets.iter().position(is_requested) else {
+                return Ok(StopBackupsResponse::default());
+            };
+
+            let url = backups.targets.remove(position).url;
+            events.push(format!("the cluster no longer writes to {url}"));
+            Ok(StopBackupsResponse { url })
         })
         .await
     }

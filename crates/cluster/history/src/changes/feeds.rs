@@ -42,8 +42,15 @@ pub(super) fn tolerate(
 
 pub(super) struct Feeds {
     reader: Arc<ReplicaReader>,
-    /// By shard, with the branch of the history to which each belongs.
-    running: Mutex<BTreeMap<u32, (String, Weak<ShardFeed>)>>,
+    /// By shard.
+    running: Mutex<BTreeMap<u32, RunningFeed>>,
+}
+
+struct RunningFeed {
+    /// The branch of the history to which it belongs.
+    branch: String,
+    /// Its subscribers keep it alive.
+    feed: Weak<ShardFeed>,
 }
 
 impl Feeds {
@@ -64,26 +71,30 @@ impl Feeds {
         interest: &Interest,
     ) -> Option<Subscriber> {
         let mut running = self.running.lock();
-        if let Some((its_branch, feed)) = running.get(&cursor.shard_id)
-            && let Some(feed) = feed.upgrade()
+        if let Some(existing) = running.get(&cursor.shard_id)
+            && let Some(feed) = existing.feed.upgrade()
         {
-            if its_branch != branch {
+            if existing.branch != branch {
                 feed.fail(recovered());
             } else if let Some(subscriber) = feed.subscribe(interest.clone()) {
                 return Some(subscriber);
             }
         }
-        let cursor = *cursor;
-        let feed = ShardFeed::new(cursor);
-        running.insert(cursor.shard_id, (branch.to_owned(), Arc::downgrade(&feed)));
-        tokio::spawn(
-            Source {
-                reader: self.reader.clone(),
-                cursor,
-                tail: None,
-            }
-            .feed(Arc::downgrade(&feed)),
-        );
+
+        // The shard has no feed, or one that has ended.
+        let feed = ShardFeed::new(*cursor);
+        let started = RunningFeed {
+            branch: branch.to_owned(),
+            feed: Arc::downgrade(&feed),
+        };
+        running.insert(cursor.shard_id, started);
+
+        let source = Source {
+            reader: self.reader.clone(),
+            cursor: *cursor,
+            tail: None,
+        };
+        tokio::spawn(source.feed(Arc::downgrade(&feed)));
         feed.subscribe(interest.clone())
     }
 }
@@ -131,21 +142,26 @@ impl Source {
             cursor,
             tail,
         } = self;
-        if let Some(mut open) = tail.take().or_else(|| reader.tail_log(cursor.shard_id)) {
-            match tokio::time::timeout(SILENCE_MAX, open.next(cursor)).await {
+        if let Some(mut open_tail) = tail.take().or_else(|| reader.tail_log(cursor.shard_id)) {
+            match tokio::time::timeout(SILENCE_MAX, open_tail.next(cursor)).await {
                 Ok(Ok(Some(segment))) => {
-                    *tail = Some(open);
+                    *tail = Some(open_tail);
                     return Ok(segment);
                 }
+                // The replica was silent. The next call asks for a new tail, which it only gets if
+                // the replica still follows its leader.
                 Err(_) => return Ok(LogSegment::empty_at(cursor)),
                 // Another replica may have what this one lacks.
                 Ok(Ok(None) | Err(_)) => {}
             }
         }
+
         tokio::time::sleep(READ_PAUSE).await;
-        match reader.await_log(cursor, cursor.index + 1).await?.index > cursor.index {
-            true => reader.read_replicas(cursor).await,
-            false => Ok(LogSegment::empty_at(cursor)),
+        let applied_index = reader.await_log(cursor, cursor.index + 1).await?.index;
+        if applied_index > cursor.index {
+            reader.read_replicas(cursor).await
+        } else {
+            Ok(LogSegment::empty_at(cursor))
         }
     }
 }

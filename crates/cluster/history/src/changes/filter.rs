@@ -27,11 +27,58 @@ pub(super) struct Filter {
     has_databases: bool,
     /// If set, nothing else passes.
     database: Option<DatabaseId>,
-    /// The library, its version and its function. Each may be left open.
-    procedure: Option<(String, Option<u64>, Option<String>)>,
+    procedure: Option<ProcedurePattern>,
     with_restores: bool,
     /// If set, nothing passes that earlier holders of the user's name have done.
     holder: Option<UserGeneration>,
+}
+
+/// Names procedures of one library. The version and the function may be left open.
+struct ProcedurePattern {
+    library: String,
+    version: Option<u64>,
+    function: Option<String>,
+}
+
+impl ProcedurePattern {
+    /// Parses `LIBRARY[@VERSION][.FUNCTION]`.
+    fn parse(text: &str) -> Result<ProcedurePattern, Failure> {
+        // A procedure's name needs a function, so one is added just for parsing.
+        let has_function = text.contains('.');
+        let full_name = if has_function {
+            text.to_owned()
+        } else {
+            format!("{text}.any")
+        };
+
+        match ProcedureName::parse(&full_name) {
+            Ok(name) if is_name(name.library) => Ok(ProcedurePattern {
+                library: name.library.to_owned(),
+                version: name.version,
+                function: has_function.then(|| name.function.to_owned()),
+            }),
+            _ => {
+                let shown = format!("{text:.160}");
+                let problem = format!("must be LIBRARY[@VERSION][.FUNCTION], not {shown:?}");
+                Err(Failure::invalid_field("procedure", problem))
+            }
+        }
+    }
+
+    /// Whether a command is a call of one of these procedures.
+    fn matches(&self, record: &CommandRecord) -> bool {
+        let Ok(called) = ProcedureName::parse(&record.procedure) else {
+            return false;
+        };
+        let has_version = self
+            .version
+            .is_none_or(|version| version == record.library_version);
+        let has_function = self
+            .function
+            .as_ref()
+            .is_none_or(|function| function == called.function);
+        called.library == self.library && has_version && has_function
+    }
 }
 
 impl Filter {
@@ -41,49 +88,27 @@ impl Filter {
         holder: Option<UserGeneration>,
         limits: &SqlLimits,
     ) -> Result<Filter, Failure> {
-        let FollowRequest {
-            prefix,
-            user,
-            procedure,
-            ..
-        } = request;
-        for (field, bytes) in [
-            ("prefix", prefix.len()),
-            ("user", user.len()),
-            ("procedure", procedure.len()),
-        ] {
-            if bytes > FILTER_BYTES_MAX {
-                return Err(Failure::invalid_field(
-                    field,
-                    format!("has {bytes} bytes, the limit is {FILTER_BYTES_MAX}"),
-                ));
-            }
-        }
-        let database = request
-            .database
-            .as_ref()
-            .map(|database| cirrus_kv::named_database(Some(database)).map(database_id))
-            .transpose()?;
-        if let Some(database) = &database {
-            database.check(limits)?;
-            if !prefix.is_empty() || !user.is_empty() {
-                return Err(Failure::invalid_field(
-                    "database",
-                    "cannot be combined with prefix or user",
-                ));
-            }
-        }
-        let procedure = (!procedure.is_empty())
-            .then(|| parse_procedure(procedure))
-            .transpose()?;
+        check_length("prefix", request.prefix.len())?;
+        check_length("user", request.user.len())?;
+        check_length("procedure", request.procedure.len())?;
+
+        let database = requested_database(request, limits)?;
+        let user = match &database {
+            Some(database) => database.user.clone(),
+            None => request.user.clone(),
+        };
+        let procedure = if request.procedure.is_empty() {
+            None
+        } else {
+            Some(ProcedurePattern::parse(&request.procedure)?)
+        };
+
         Ok(Filter {
-            prefix: prefix.clone(),
-            user: database
-                .as_ref()
-                .map_or(user, |database| &database.user)
-                .clone(),
+            prefix: request.prefix.clone(),
+            user,
             database,
-            has_databases: has_databases && prefix.is_empty(),
+            // A prefix asks for keys only.
+            has_databases: has_databases && request.prefix.is_empty(),
             procedure,
             with_restores: request.with_restores,
             holder,
@@ -101,34 +126,35 @@ impl Filter {
 
     /// Returns the only slot in which something can pass, if there is one.
     pub(super) fn slot(&self) -> Option<SlotRange> {
-        let has_tag = routing_key(&self.prefix).len() < self.prefix.len();
-        has_tag
-            .then(|| SlotRange::of_key(&self.prefix))
-            .or_else(|| {
-                (!self.user.is_empty() && !self.user.contains(&b'}'))
-                    .then(|| SlotRange::of_user(&self.user))
-            })
+        let prefix_has_tag = routing_key(&self.prefix).len() < self.prefix.len();
+        if prefix_has_tag {
+            return Some(SlotRange::of_key(&self.prefix));
+        }
+
+        // A name with a closing brace cannot be a hash tag, so its keys and its databases may be in
+        // different slots.
+        if self.user.is_empty() || self.user.contains(&b'}') {
+            return None;
+        }
+        Some(SlotRange::of_user(&self.user))
     }
 
+    /// Whether a command comes from a wanted procedure, or is a wanted restore.
     fn passes_procedure(&self, record: &CommandRecord) -> bool {
-        let Some((library, version, function)) = &self.procedure else {
+        let Some(pattern) = &self.procedure else {
             return true;
         };
-        ProcedureName::parse(&record.procedure).is_ok_and(|called| {
-            called.library == library
-                && version.is_none_or(|version| version == record.library_version)
-                && function
-                    .as_ref()
-                    .is_none_or(|function| function == called.function)
-        })
+        let is_wanted_restore = self.with_restores && record.cause() == Cause::Restore;
+        is_wanted_restore || pattern.matches(record)
     }
 
+    /// Whether a command came after the erasure since which the holder has had the user's name.
     fn passes_holder(&self, record: &CommandRecord) -> bool {
-        self.holder.is_none_or(|holder| {
-            record
-                .generations
-                .iter()
-                .any(|of| of.leaf == holder.leaf && of.generation >= holder.generation)
+        let Some(holder) = self.holder else {
+            return true;
+        };
+        record.generations.iter().any(|recorded| {
+            recorded.leaf == holder.leaf && recorded.generation >= holder.generation
         })
     }
 
@@ -140,47 +166,36 @@ impl Filter {
         ring: &Keys,
     ) -> Result<Option<Change>, Failure> {
         let record = command.record;
-        let mut keys = Vec::new();
-        let mut databases = Vec::new();
-        let passes_as_restore = self.with_restores && record.cause() == Cause::Restore;
-        if !(passes_as_restore || self.passes_procedure(record)) || !self.passes_holder(record) {
+        if !self.passes_procedure(record) || !self.passes_holder(record) {
             return Ok(None);
         }
+
+        let mut keys = Vec::new();
+        let mut databases = Vec::new();
         for effect in command.effects {
             match tables::user_data(effect.table()) {
                 Some(UserData::Keys) if self.database.is_none() => {
-                    keys.extend(self.key(effect, cursor, ring)?)
+                    if let Some(key) = self.changed_key(effect, cursor, ring)? {
+                        keys.push(key);
+                    }
                 }
                 Some(UserData::Databases) if self.has_databases => {
-                    databases.extend(self.database(effect, cursor, ring)?)
+                    if let Some(database) = self.changed_database(effect, cursor, ring)? {
+                        databases.push(database);
+                    }
                 }
                 Some(_) | None => {}
             }
         }
-        let request_id = || RequestId {
-            client_id: record.client_id.clone(),
-            sequence: record.sequence,
-            ..Default::default()
-        };
-        Ok((keys.len() + databases.len() > 0).then(|| Change {
-            address: Some(command.address),
-            at_ms: command.at_ms,
-            cause: record.cause,
-            caller: record.caller.clone(),
-            procedure: ProcedureName::parse(&record.procedure)
-                .map(|name| format!("{}.{}", name.library, name.function))
-                .unwrap_or_default(),
-            library_version: record.library_version,
-            request_id: (!record.client_id.is_empty()).then(request_id),
-            routing_key: record.routing_key.clone(),
-            keys,
-            databases,
-            restored_to: record.restored_to,
-            transaction_id: record.transaction_id,
-        }))
+
+        if keys.is_empty() && databases.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(describe_change(command, keys, databases)))
     }
 
-    fn key(
+    /// Returns what an effect does to a key, if that passes.
+    fn changed_key(
         &self,
         effect: &Effect,
         cursor: &LogCursor,
@@ -193,44 +208,115 @@ impl Filter {
         if !passes || !cursor.follows(SlotRange::of_key(key)) {
             return Ok(None);
         }
-        let pair = restoring::value_of(&*ring.open_effect(effect)?)?
-            .map(|value| pair_of(key.clone(), value));
-        let removed = pair.is_none();
+
+        let opened = ring.open_effect(effect)?;
+        let new_value = restoring::value_of(&opened)?;
+        let removed = new_value.is_none();
+        let pair = match new_value {
+            Some(value) => pair_of(key.clone(), value),
+            None => KeyValuePair {
+                key: key.clone(),
+                ..Default::default()
+            },
+        };
         Ok(Some(ChangedKey {
-            pair: pair.or_else(|| {
-                Some(KeyValuePair {
-                    key: key.clone(),
-                    ..Default::default()
-                })
-            }),
+            pair: Some(pair),
             removed,
         }))
     }
 
-    /// Every change to a database's pages also changes its entry.
-    fn database(
+    /// Returns what an effect does to a database, if that passes. Only effects on its entry count,
+    /// since every change to a database's pages also changes that.
+    fn changed_database(
         &self,
         effect: &Effect,
         cursor: &LogCursor,
         ring: &Keys,
     ) -> Result<Option<ChangedDatabase>, Failure> {
-        let passes = |user: &Bytes| {
-            (self.user.is_empty() || *user == self.user) && cursor.follows(SlotRange::of_user(user))
-        };
-        let Some(id) = cirrus_sql::database_of_entry(&effect.key)
-            .filter(|id| passes(&id.user) && self.database.as_ref().is_none_or(|only| only == id))
-        else {
+        let Some(id) = cirrus_sql::database_of_entry(&effect.key) else {
             return Ok(None);
         };
-        let entry = effect::value_after(&*ring.open_effect(effect)?)
-            .map(|stored| cirrus_sql::decode_entry(stored))
-            .transpose()?;
-        // An import or a removal in several steps counts once, when it is complete.
-        let counts = entry.as_ref().is_none_or(cirrus_sql::is_live);
-        Ok(counts.then(|| ChangedDatabase {
+        let passes_user = self.user.is_empty() || id.user == self.user;
+        let passes = passes_user && self.database.as_ref().is_none_or(|only| *only == id);
+        // Deleting the leftovers of a split changes nothing.
+        if !passes || !cursor.follows(SlotRange::of_user(&id.user)) {
+            return Ok(None);
+        }
+
+        let opened = ring.open_effect(effect)?;
+        let stored_entry = effect::value_after(&opened);
+        if let Some(stored) = stored_entry {
+            // An import or a removal in several steps counts once, when it is complete.
+            let entry = cirrus_sql::decode_entry(stored)?;
+            if !cirrus_sql::is_live(&entry) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(ChangedDatabase {
             database: Some(database_message(&id)),
-            removed: entry.is_none(),
+            removed: stored_entry.is_none(),
         }))
+    }
+}
+
+fn check_length(field: &str, bytes: usize) -> Result<(), Failure> {
+    if bytes > FILTER_BYTES_MAX {
+        let problem = format!("has {bytes} bytes, the limit is {FILTER_BYTES_MAX}");
+        return Err(Failure::invalid_field(field, problem));
+    }
+    Ok(())
+}
+
+/// Checks and returns the one database that a request asks for, if it does.
+fn requested_database(
+    request: &FollowRequest,
+    limits: &SqlLimits,
+) -> Result<Option<DatabaseId>, Failure> {
+    let Some(database) = &request.database else {
+        return Ok(None);
+    };
+    let id = database_id(cirrus_kv::named_database(Some(database))?);
+    id.check(limits)?;
+    if !request.prefix.is_empty() || !request.user.is_empty() {
+        return Err(Failure::invalid_field(
+            "database",
+            "cannot be combined with prefix or user",
+        ));
+    }
+    Ok(Some(id))
+}
+
+/// Describes a command for clients, with the keys and databases that have passed.
+fn describe_change(
+    command: &LoggedCommand<'_>,
+    keys: Vec<ChangedKey>,
+    databases: Vec<ChangedDatabase>,
+) -> Change {
+    let record = command.record;
+    // The version has a field of its own. A command that is no call has no procedure.
+    let procedure = match ProcedureName::parse(&record.procedure) {
+        Ok(name) => format!("{}.{}", name.library, name.function),
+        Err(_) => String::new(),
+    };
+    let request_id = (!record.client_id.is_empty()).then(|| RequestId {
+        client_id: record.client_id.clone(),
+        sequence: record.sequence,
+        ..Default::default()
+    });
+
+    Change {
+        address: Some(command.address),
+        at_ms: command.at_ms,
+        cause: record.cause,
+        caller: record.caller.clone(),
+        procedure,
+        library_version: record.library_version,
+        request_id,
+        routing_key: record.routing_key.clone(),
+        keys,
+        databases,
+        restored_to: record.restored_to,
+        transaction_id: record.transaction_id,
     }
 }
 
@@ -250,28 +336,5 @@ pub(crate) fn pair_of(key: Bytes, value: cirrus_kv::Value) -> KeyValuePair {
         expires_at_ms,
         flags,
         value_type,
-    }
-}
-
-fn parse_procedure(text: &str) -> Result<(String, Option<u64>, Option<String>), Failure> {
-    let has_function = text.contains('.');
-    let whole = if has_function {
-        text.to_owned()
-    } else {
-        format!("{text}.any")
-    };
-    match ProcedureName::parse(&whole) {
-        Ok(name) if is_name(name.library) => Ok((
-            name.library.to_owned(),
-            name.version,
-            has_function.then(|| name.function.to_owned()),
-        )),
-        _ => Err(Failure::invalid_field(
-            "procedure",
-            format!(
-                "must be LIBRARY[@VERSION][.FUNCTION], not {:?}",
-                format!("{text:.160}")
-            ),
-        )),
     }
 }

@@ -27,6 +27,7 @@ type Ids = BTreeSet<u64>;
 
 #[derive(Default)]
 pub(super) struct SubscriberIndex {
+    /// Has at most one group. It is a map so that it is updated like the others.
     everything: BTreeMap<(), Ids>,
     /// By their lengths.
     prefixes: BTreeMap<usize, HashMap<Bytes, Ids>>,
@@ -34,34 +35,39 @@ pub(super) struct SubscriberIndex {
     databases: BTreeMap<DatabaseId, Ids>,
 }
 
-fn update<K: Ord + Clone>(
+/// Changes one group of subscribers, and removes it if that has emptied it. `change` returns
+/// whether it has changed anything.
+fn update_group<K: Ord + Clone>(
     groups: &mut BTreeMap<K, Ids>,
     key: &K,
     change: impl FnOnce(&mut Ids) -> bool,
 ) {
     let ids = groups.entry(key.clone()).or_default();
-    if change(ids) && ids.is_empty() {
+    let has_changed = change(ids);
+    if has_changed && ids.is_empty() {
         groups.remove(key);
     }
 }
 
 impl SubscriberIndex {
+    /// Like [`update_group`], for the group of those who have an interest.
     fn update(&mut self, interest: &Interest, change: impl FnOnce(&mut Ids) -> bool) {
         match interest {
-            Interest::Everything => update(&mut self.everything, &(), change),
+            Interest::Everything => update_group(&mut self.everything, &(), change),
             Interest::Prefix(prefix) => {
                 let prefix = prefix.slice(..prefix.len().min(INDEXED_BYTES_MAX));
                 let of_length = self.prefixes.entry(prefix.len()).or_default();
                 let ids = of_length.entry(prefix.clone()).or_default();
-                if change(ids) && ids.is_empty() {
+                let has_changed = change(ids);
+                if has_changed && ids.is_empty() {
                     of_length.remove(&prefix);
                 }
                 if of_length.is_empty() {
                     self.prefixes.remove(&prefix.len());
                 }
             }
-            Interest::User(user) => update(&mut self.users, user, change),
-            Interest::Database(database) => update(&mut self.databases, database, change),
+            Interest::User(user) => update_group(&mut self.users, user, change),
+            Interest::Database(database) => update_group(&mut self.databases, database, change),
         }
     }
 
@@ -78,28 +84,33 @@ impl SubscriberIndex {
         &'i self,
         proposal: &Proposal,
     ) -> impl Iterator<Item = u64> + use<'i> {
-        // A subscriber is in one group only, so its first id names a group.
+        // Several effects may touch the same group, which must count once. A subscriber is in one
+        // group only, so a group's first id names it.
         let mut groups = BTreeMap::new();
-        let mut add = |ids: &'i Ids| _ = groups.insert(ids.first(), ids);
+        let mut add = |ids: &'i Ids| {
+            groups.insert(ids.first(), ids);
+        };
+
         self.everything.values().for_each(&mut add);
         for effect in &proposal.effects {
             match tables::user_data(effect.table()) {
                 Some(UserData::Keys) => {
                     self.prefixes_of(&effect.key).for_each(&mut add);
-                    self.users
-                        .get(routing_key(&effect.key))
-                        .into_iter()
-                        .for_each(&mut add);
+                    if let Some(ids) = self.users.get(routing_key(&effect.key)) {
+                        add(ids);
+                    }
                 }
                 Some(UserData::Databases) => {
-                    let Some(id) = cirrus_sql::database_of_entry(&effect.key) else {
+                    // Pages can be skipped, since each change to them also changes the entry.
+                    let Some(database) = cirrus_sql::database_of_entry(&effect.key) else {
                         continue;
                     };
-                    self.users
-                        .get(&id.user)
-                        .into_iter()
-                        .chain(self.databases.get(&id))
-                        .for_each(&mut add);
+                    if let Some(ids) = self.users.get(&database.user) {
+                        add(ids);
+                    }
+                    if let Some(ids) = self.databases.get(&database) {
+                        add(ids);
+                    }
                 }
                 None => {}
             }

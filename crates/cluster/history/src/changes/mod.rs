@@ -23,13 +23,13 @@ use cirrus_encryption::Keys;
 use cirrus_proto::Failure;
 use cirrus_proto::cipher::Sealer as _;
 use cirrus_proto::internal::v1::history_request::Kind;
-use cirrus_proto::internal::v1::{Blank, LogCursor};
+use cirrus_proto::internal::v1::{Blank, LogCursor, Manifest};
 use cirrus_proto::v1::follow_request::Start;
 use cirrus_proto::v1::{FollowRequest, SlotRange};
 use cirrus_routing::{ClusterView, ReplicaReader};
 
 use self::filter::Filter;
-use self::subscription::{Beginning, HasRoom, Sources, Subscription};
+use self::subscription::{Beginning, Delivery, HasRoom, Sources, Subscription};
 use crate::backup::archiver::Archivers;
 use crate::transactions::releases::await_releases;
 
@@ -73,6 +73,7 @@ impl ChangeFeed {
             ..
         } = &*self.sources;
         cluster.check_has_history()?;
+
         let holder = match holder_of {
             Some(user) => keys.ring()?.and_then(|ring| ring.generation_of(user)),
             None => None,
@@ -82,8 +83,10 @@ impl ChangeFeed {
         let slot = filter.slot();
         let is_wanted = move |slots: SlotRange| slot.is_none_or(|slot| slots.covers(slot));
         if request.until_now {
+            // The stream ends with the logs, which must have all acknowledged transactions by then.
             await_releases(cluster, reader, is_wanted, u64::MAX).await?;
         }
+
         let beginning = match request.start {
             Some(Start::Position(text)) if !text.is_empty() => {
                 let position = position::decode(&text, &branch, slot.unwrap_or(SlotRange::ALL))?;
@@ -93,99 +96,100 @@ impl ChangeFeed {
                     ..Beginning::default()
                 }
             }
-            Some(Start::SinceMs(since_ms)) => {
-                let (cursors, complete_from_ms) = self.cursors_before(since_ms, is_wanted).await?;
-                let begins_at_ms = if complete_from_ms > since_ms {
-                    complete_from_ms
-                } else {
-                    0
-                };
-                Beginning {
-                    cursors,
-                    since_ms,
-                    begins_at_ms,
-                    is_now: false,
-                }
-            }
+            Some(Start::SinceMs(since_ms)) => self.beginning_at(since_ms, is_wanted).await?,
             _ => Beginning {
                 cursors: reader.log_ends(is_wanted).await?,
                 is_now: true,
                 ..Beginning::default()
             },
         };
+
+        let delivery = Delivery {
+            batch_size: request.batch_size,
+            until_now: request.until_now,
+        };
         Ok(Subscription::new(
             &self.sources,
             filter,
             branch,
             beginning,
-            (request.batch_size, request.until_now),
+            delivery,
             has_room,
         ))
     }
 
-    /// Returns cursors before all changes from a time on, as far as the history reaches, and the
-    /// time from which they miss nothing.
-    async fn cursors_before(
+    /// Returns a beginning before all changes from a time on, as far as the history reaches.
+    async fn beginning_at(
         &self,
         since_ms: u64,
         is_wanted: impl Fn(SlotRange) -> bool + Copy,
-    ) -> Result<(Vec<LogCursor>, u64), Failure> {
-        let Sources {
-            cluster,
-            reader,
-            archivers,
-            ..
-        } = &*self.sources;
-        let manifest = match cluster.backups().archive() {
-            Some(target) => {
-                archivers
-                    .archiver(target)
-                    .checked()
-                    .await?
-                    .nearest_manifest(since_ms.saturating_sub(1))
-                    .await?
-            }
-            None => None,
-        };
-        let (mut cursors, backup_is_early_enough) = match manifest {
+    ) -> Result<Beginning, Failure> {
+        let manifest = self.backup_near(since_ms).await?;
+        let cursors = match &manifest {
             Some(manifest) => {
-                let ends = manifest
-                    .shards
-                    .iter()
-                    .map(included_by)
-                    .map(|end| LogCursor {
-                        clock_ms: end.clock_ms.max(manifest.at_ms),
-                        ..end
-                    });
-                (
-                    ends.filter(|end| end.slots.is_some_and(is_wanted))
-                        .collect(),
-                    manifest.at_ms < since_ms,
-                )
+                let mut cursors = cursors_after(manifest);
+                cursors.retain(|cursor| cursor.slots.is_some_and(is_wanted));
+                cursors
             }
-            None => (reader.log_ends(is_wanted).await?, false),
+            None => self.sources.reader.log_ends(is_wanted).await?,
         };
-        if backup_is_early_enough {
-            return Ok((cursors, since_ms));
+        let mut beginning = Beginning {
+            cursors,
+            since_ms,
+            ..Beginning::default()
+        };
+        if manifest.is_some_and(|manifest| manifest.at_ms < since_ms) {
+            return Ok(beginning);
         }
-        for cursor in &mut cursors {
-            let first = reader
-                .ask_replicas(cursor.shard_id, Kind::LogStart(Blank {}))
-                .await?
-                .position
-                .unwrap_or_default();
-            if first.index <= cursor.index {
-                *cursor = LogCursor {
-                    slots: cursor.slots,
-                    ..first
-                };
-            }
+
+        // No backup is early enough, but the replicas' logs may reach further back.
+        let mut complete_from_ms = 0;
+        for cursor in &mut beginning.cursors {
+            self.rewind_to_log_start(cursor).await?;
+            complete_from_ms = cursor.clock_ms.max(complete_from_ms);
         }
-        let complete_from_ms = cursors
-            .iter()
-            .map(|cursor| cursor.clock_ms)
-            .max()
-            .unwrap_or(0);
-        Ok((cursors, complete_from_ms))
+        if complete_from_ms > since_ms {
+            beginning.begins_at_ms = complete_from_ms;
+        }
+        Ok(beginning)
     }
+
+    /// Returns the newest backup before a time, or else the oldest one; `None` if there is none.
+    async fn backup_near(&self, at_ms: u64) -> Result<Option<Manifest>, Failure> {
+        let backups = self.sources.cluster.backups();
+        let Some(target) = backups.archive() else {
+            return Ok(None);
+        };
+        let archive = self.sources.archivers.archiver(target).checked().await?;
+        archive.nearest_manifest(at_ms.saturating_sub(1)).await
+    }
+
+    /// Moves a cursor back to where a replica's log begins, unless that is later.
+    async fn rewind_to_log_start(&self, cursor: &mut LogCursor) -> Result<(), Failure> {
+        let answer = self
+            .sources
+            .reader
+            .ask_replicas(cursor.shard_id, Kind::LogStart(Blank {}))
+            .await?;
+        let log_start = answer.position.unwrap_or_default();
+        if log_start.index <= cursor.index {
+            *cursor = LogCursor {
+                slots: cursor.slots,
+                ..log_start
+            };
+        }
+        Ok(())
+    }
+}
+
+/// Returns the places in the logs after which all changes come that are later than a backup. Their
+/// clocks show at least the backup's time.
+fn cursors_after(manifest: &Manifest) -> Vec<LogCursor> {
+    let mut cursors = Vec::new();
+    for shard in &manifest.shards {
+        let mut cursor = included_by(shard);
+        cursor.clock_ms = cursor.clock_ms.max(manifest.at_ms);
+        cursors.push(cursor);
+    }
+    cursors
 }

@@ -16,15 +16,12 @@ pub(super) fn encode(
     cursors: impl Iterator<Item = LogCursor>,
     since_ms: u64,
 ) -> String {
-    let cursors = cursors.collect();
-    BASE64_URL_SAFE_NO_PAD.encode(
-        FollowPosition {
-            branch: branch.to_owned(),
-            cursors,
-            since_ms,
-        }
-        .encode_to_vec(),
-    )
+    let position = FollowPosition {
+        branch: branch.to_owned(),
+        cursors: cursors.collect(),
+        since_ms,
+    };
+    BASE64_URL_SAFE_NO_PAD.encode(position.encode_to_vec())
 }
 
 /// Reads a position of this branch. Its cursors must cover `needed` without overlapping, or changes
@@ -41,44 +38,53 @@ pub(super) fn decode(
             text.len()
         )));
     }
-    let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).ok();
-    let position = bytes
-        .and_then(|bytes| FollowPosition::decode(&bytes[..]).ok())
-        .filter(|position| !position.branch.is_empty());
-    let mut position =
-        position.ok_or_else(|| invalid("is none that a stream of changes has sent"))?;
+    let Some(mut position) = parse(text) else {
+        return Err(invalid("is none that a stream of changes has sent"));
+    };
     if position.branch != branch {
         let text = "the position belongs to another cluster, or to the time before a restore or a \
                     recovery";
         return Err(Failure::new(Reason::HistoryPurged, text));
     }
     position.cursors.iter().try_for_each(check_cursor)?;
-    let slots = |cursor: &LogCursor| cursor.slots.unwrap_or_default();
-    position.cursors.retain(|cursor| {
-        cursor
-            .slots
-            .is_some_and(|slots| slots.first <= needed.last && needed.first <= slots.last)
-    });
-    position.cursors.sort_by_key(|cursor| slots(cursor).first);
-    let is_unbroken = position
-        .cursors
-        .windows(2)
-        .all(|pair| slots(&pair[0]).last + 1 == slots(&pair[1]).first);
-    let ends = position.cursors.first().zip(position.cursors.last());
-    match ends.is_some_and(|(first, last)| {
-        SlotRange {
-            first: slots(first).first,
-            last: slots(last).last,
-        }
-        .covers(needed)
-    }) && is_unbroken
-    {
-        true => Ok(position),
-        false => Err(invalid(
+
+    let overlaps = |slots: SlotRange| slots.first <= needed.last && needed.first <= slots.last;
+    let cursors = &mut position.cursors;
+    cursors.retain(|cursor| cursor.slots.is_some_and(overlaps));
+    cursors.sort_by_key(|cursor| slots_of(cursor).first);
+    if !cover_without_overlap(cursors, needed) {
+        return Err(invalid(
             "comes from a stream with another prefix or user, which did not follow all shards \
              that this one needs",
-        )),
+        ));
     }
+    Ok(position)
+}
+
+/// Returns `None` if a text is no position. Every real one names its branch.
+fn parse(text: &str) -> Option<FollowPosition> {
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).ok()?;
+    let position = FollowPosition::decode(&bytes[..]).ok()?;
+    (!position.branch.is_empty()).then_some(position)
+}
+
+fn slots_of(cursor: &LogCursor) -> SlotRange {
+    cursor.slots.unwrap_or_default()
+}
+
+/// Whether cursors, sorted by their slots, have each needed slot exactly once.
+fn cover_without_overlap(cursors: &[LogCursor], needed: SlotRange) -> bool {
+    let (Some(first), Some(last)) = (cursors.first(), cursors.last()) else {
+        return false;
+    };
+    let is_unbroken = cursors
+        .windows(2)
+        .all(|pair| slots_of(&pair[0]).last + 1 == slots_of(&pair[1]).first);
+    let covered = SlotRange {
+        first: slots_of(first).first,
+        last: slots_of(last).last,
+    };
+    is_unbroken && covered.covers(needed)
 }
 
 /// A fuzz target (crates/tools/fuzz).

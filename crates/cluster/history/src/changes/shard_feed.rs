@@ -22,7 +22,7 @@ use super::index::{Interest, SubscriberIndex};
 use super::unsent::{Entries, memory_bytes};
 
 /// Maximum size of the entries that are kept, apart from the newest one.
-const KEPT_BYTES_MAX: usize = 2 << 20;
+const RECENT_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of entries that wait for one subscriber.
 const PENDING_MAX: usize = 256;
 
@@ -34,8 +34,8 @@ struct State {
     /// Why no more entries come.
     failure: Option<Failure>,
     /// The newest entries that concern somebody.
-    kept: VecDeque<Arc<LoggedProposal>>,
-    kept_bytes: usize,
+    recent: VecDeque<Arc<LoggedProposal>>,
+    recent_bytes: usize,
     index: SubscriberIndex,
     inboxes: BTreeMap<u64, Inbox>,
     last_id: u64,
@@ -62,8 +62,8 @@ impl ShardFeed {
         Arc::new(ShardFeed(Mutex::new(State {
             position,
             failure: None,
-            kept: Default::default(),
-            kept_bytes: 0,
+            recent: Default::default(),
+            recent_bytes: 0,
             index: Default::default(),
             inboxes: Default::default(),
             last_id: 0,
@@ -73,57 +73,42 @@ impl ShardFeed {
     /// Returns `None` if the feed has ended.
     pub(super) fn subscribe(self: &Arc<Self>, interest: Interest) -> Option<Subscriber> {
         let state = &mut *self.0.lock();
-        state.failure.is_none().then(|| {
-            state.last_id += 1;
-            state.index.insert(&interest, state.last_id);
-            let inbox = Inbox {
-                after_index: state.position.index,
-                pending: VecDeque::new(),
-                waker: None,
-            };
-            state.inboxes.insert(state.last_id, inbox);
-            Subscriber {
-                feed: self.clone(),
-                id: state.last_id,
-                interest,
-            }
+        if state.failure.is_some() {
+            return None;
+        }
+
+        state.last_id += 1;
+        let id = state.last_id;
+        state.index.insert(&interest, id);
+        let inbox = Inbox {
+            after_index: state.position.index,
+            pending: VecDeque::new(),
+            waker: None,
+        };
+        state.inboxes.insert(id, inbox);
+        Some(Subscriber {
+            feed: self.clone(),
+            id,
+            interest,
         })
     }
 
     /// Adds the entries that follow the last ones, and wakes the subscribers that they concern.
     pub(super) fn publish(&self, mut segment: LogSegment) {
-        let State {
-            position,
-            kept,
-            kept_bytes,
-            index,
-            inboxes,
-            ..
-        } = &mut *self.0.lock();
+        let state = &mut *self.0.lock();
         for entry in std::mem::take(&mut segment.entries) {
-            let Some(proposal) = &entry.proposal else {
-                continue;
-            };
-            // Everybody must learn of a split, in order to follow the new shard.
-            let concerned: Vec<u64> = match proposal.new_shard_head {
-                Some(_) => inboxes.keys().copied().collect(),
-                None => index.concerned_by(proposal).collect(),
-            };
+            let concerned = state.concerned_by(&entry);
             if concerned.is_empty() {
                 continue;
             }
             for id in concerned {
-                inboxes
-                    .entry(id)
-                    .and_modify(|inbox| inbox.push(entry.index));
+                if let Some(inbox) = state.inboxes.get_mut(&id) {
+                    inbox.push(entry.index);
+                }
             }
-            while let Some(oldest) = kept.pop_front_if(|_| *kept_bytes > KEPT_BYTES_MAX) {
-                *kept_bytes -= memory_bytes(&oldest);
-            }
-            *kept_bytes += memory_bytes(&entry);
-            kept.push_back(Arc::new(entry));
+            state.remember(entry);
         }
-        position.finish(&segment);
+        state.position.finish(&segment);
     }
 
     pub(super) fn has_ended(&self) -> bool {
@@ -134,38 +119,75 @@ impl ShardFeed {
     pub(super) fn fail(&self, failure: Failure) {
         let mut state = self.0.lock();
         state.failure.get_or_insert(failure);
-        state
-            .inboxes
-            .values_mut()
-            .filter_map(|inbox| inbox.waker.take())
-            .for_each(Waker::wake);
+        for inbox in state.inboxes.values_mut() {
+            inbox.wake();
+        }
     }
 }
 
 impl Inbox {
+    /// Adds an entry's index, and wakes the subscriber. A full inbox loses its oldest one.
     fn push(&mut self, index: u64) {
-        let is_full = self.pending.len() == PENDING_MAX;
-        if let Some(lost) = self.pending.pop_front_if(|_| is_full) {
-            self.after_index = lost;
+        if self.pending.len() == PENDING_MAX
+            && let Some(lost_index) = self.pending.pop_front()
+        {
+            self.after_index = lost_index;
         }
         self.pending.push_back(index);
-        self.waker.take().into_iter().for_each(Waker::wake);
+        self.wake();
+    }
+
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
     }
 }
 
 impl State {
-    /// Returns a subscriber's inbox without the entries up to `index`. Returns `None` if it lacks
-    /// some of the later ones.
+    /// Returns the ids of the subscribers that an entry concerns.
+    fn concerned_by(&self, entry: &LoggedProposal) -> Vec<u64> {
+        let Some(proposal) = &entry.proposal else {
+            return Vec::new();
+        };
+        // Everybody must learn of a split, in order to follow the new shard.
+        if proposal.new_shard_head.is_some() {
+            return self.inboxes.keys().copied().collect();
+        }
+        self.index.concerned_by(proposal).collect()
+    }
+
+    /// Adds an entry to the recent ones, after dropping the oldest down to the limit.
+    fn remember(&mut self, entry: LoggedProposal) {
+        while self.recent_bytes > RECENT_BYTES_MAX
+            && let Some(oldest) = self.recent.pop_front()
+        {
+            self.recent_bytes -= memory_bytes(&oldest);
+        }
+        self.recent_bytes += memory_bytes(&entry);
+        self.recent.push_back(Arc::new(entry));
+    }
+
+    /// Returns the first recent entry from an index on.
+    fn recent_entry(&self, index: u64) -> Option<Arc<LoggedProposal>> {
+        let position = self.recent.partition_point(|entry| entry.index < index);
+        self.recent.get(position).cloned()
+    }
+
+    /// Removes the entries up to `index` from a subscriber's inbox, and those that the feed no
+    /// longer has. Returns the inbox, unless it lacks some of the entries after `index`.
     fn inbox_after(&mut self, id: u64, index: u64) -> Option<&mut Inbox> {
         let inbox = self.inboxes.get_mut(&id)?;
-        let oldest = self.kept.front().map_or(0, |oldest| oldest.index);
-        while let Some(gone) = inbox
+        let oldest_index = self.recent.front().map_or(0, |oldest| oldest.index);
+        while let Some(removed_index) = inbox
             .pending
-            .pop_front_if(|pending| *pending <= index || *pending < oldest)
+            .pop_front_if(|pending| *pending <= index || *pending < oldest_index)
         {
-            inbox.after_index = gone;
+            inbox.after_index = removed_index;
         }
-        (inbox.after_index <= index).then_some(inbox)
+
+        let is_complete = inbox.after_index <= index;
+        is_complete.then_some(inbox)
     }
 }
 
@@ -179,16 +201,17 @@ impl Subscriber {
             .is_some()
     }
 
-    /// Waits until there is more to do than to move a cursor.
+    /// Waits until an entry after a cursor concerns the subscriber, the subscriber has fallen
+    /// behind, or the feed has ended.
     pub(super) fn wait(&self, cursor: &LogCursor) -> impl Future<Output = ()> + use<> {
         let feed = self.feed.clone();
         let id = self.id;
         let index = cursor.index;
         poll_fn(move |context| {
             let mut state = feed.0.lock();
-            let runs = state.failure.is_none();
+            let is_running = state.failure.is_none();
             match state.inbox_after(id, index) {
-                Some(inbox) if runs && inbox.pending.is_empty() => {
+                Some(inbox) if is_running && inbox.pending.is_empty() => {
                     inbox.waker = Some(context.waker().clone());
                     Poll::Pending
                 }
@@ -204,22 +227,21 @@ impl Subscriber {
     /// The failure that has ended the feed.
     pub(super) fn entries_after(&self, cursor: &LogCursor) -> Result<Option<Entries>, Failure> {
         let mut state = self.feed.0.lock();
-        state.failure.clone().map_or(Ok(()), Err)?;
-        let Some(pending) = state
-            .inbox_after(self.id, cursor.index)
-            .map(|inbox| inbox.pending.clone())
-        else {
+        if let Some(failure) = &state.failure {
+            return Err(failure.clone());
+        }
+        let Some(inbox) = state.inbox_after(self.id, cursor.index) else {
             return Ok(None);
         };
-        let find = |index| {
-            state
-                .kept
-                .get(state.kept.partition_point(|entry| entry.index < index))
-                .cloned()
-        };
+
+        let pending = inbox.pending.clone();
+        let entries = pending
+            .into_iter()
+            .filter_map(|index| state.recent_entry(index))
+            .collect();
         Ok(Some(Entries {
+            entries,
             end: LogSegment::empty_at(&state.position),
-            entries: pending.into_iter().filter_map(find).collect(),
         }))
     }
 
@@ -331,14 +353,14 @@ mod tests {
 
     #[test]
     fn a_slow_subscriber_costs_bounded_memory_and_learns_that_it_has_fallen_behind() {
-        for (value_bytes, count) in [(1, 2 * PENDING_MAX as u64), (KEPT_BYTES_MAX / 3, 10)] {
+        for (value_bytes, count) in [(1, 2 * PENDING_MAX as u64), (RECENT_BYTES_MAX / 3, 10)] {
             let feed = ShardFeed::new(at(0));
             let [slow, quick] = [(); 2].map(|()| feed.subscribe(Interest::Everything).unwrap());
             for index in 1..=count {
                 publish(&feed, index, put("key", value_bytes));
                 assert_eq!(pending(&quick, index - 1), Some(vec![index]));
             }
-            assert!(feed.0.lock().kept_bytes < 2 * KEPT_BYTES_MAX);
+            assert!(feed.0.lock().recent_bytes < 2 * RECENT_BYTES_MAX);
             let mut cursor = at(0);
             slow.skip(&mut cursor);
             assert_eq!((pending(&slow, 0), cursor.index), (None, 0));

@@ -13,7 +13,7 @@ use std::time::Duration;
 use cirrus_encryption::Keys;
 use cirrus_platform::retry::Retries;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::LogCursor;
+use cirrus_proto::internal::v1::{LogCursor, LoggedProposal};
 use cirrus_proto::v1::{Change, FollowResponse};
 use cirrus_routing::{ClusterView, ReplicaReader};
 use futures::future::BoxFuture;
@@ -107,8 +107,17 @@ pub(super) struct Beginning {
     pub(super) is_now: bool,
     /// Earlier changes are left out.
     pub(super) since_ms: u64,
-    /// For the first message.
+    /// For the first message: the time from which the stream misses nothing, if that is later than
+    /// the client has asked for. Otherwise 0.
     pub(super) begins_at_ms: u64,
+}
+
+/// How a client wants to get its changes.
+pub(super) struct Delivery {
+    /// The maximum number of changes in a message. 0: as many as possible.
+    pub(super) batch_size: u32,
+    /// Whether the stream ends once it has reached the ends of the logs.
+    pub(super) until_now: bool,
 }
 
 /// The state of one stream of changes.
@@ -125,12 +134,26 @@ pub struct Subscription {
     shards: BTreeMap<u32, Followed>,
     /// Has a future for each shard, apart from the one that is `sending`.
     waiting: FuturesUnordered<BoxFuture<'static, (u32, Ready)>>,
-    /// The shard of which only some entries fitted into the last message, and the others.
-    sending: Option<(u32, Ticket)>,
+    /// Set if only some of a shard's entries fitted into the last message.
+    sending: Option<Remainder>,
     /// Whether the next of these changes is too large to be sent without room.
     needs_room: bool,
     reader: LogReader,
     unpaid: Duration,
+}
+
+/// The entries of a shard that did not fit into a message.
+struct Remainder {
+    shard_id: u32,
+    ticket: Ticket,
+}
+
+/// The changes for one message.
+struct Batch {
+    changes: Vec<Change>,
+    bytes: usize,
+    /// Whether the message may be large.
+    has_room: bool,
 }
 
 #[derive(Default)]
@@ -157,22 +180,23 @@ impl Subscription {
         filter: Filter,
         branch: String,
         beginning: Beginning,
-        (batch_size, until_now): (u32, bool),
+        delivery: Delivery,
         has_room: HasRoom,
     ) -> Subscription {
         sources.subscriptions.fetch_add(1, Ordering::Relaxed);
         metrics::gauge!("cirrus_watchers").increment(1);
+
+        let batch_size = match delivery.batch_size {
+            0 => BATCH_CHANGES_MAX,
+            requested => BATCH_CHANGES_MAX.min(requested as usize),
+        };
         let mut subscription = Subscription {
             sources: sources.clone(),
             filter,
             branch,
             since_ms: beginning.since_ms,
-            batch_size: if batch_size == 0 {
-                BATCH_CHANGES_MAX
-            } else {
-                BATCH_CHANGES_MAX.min(batch_size as usize)
-            },
-            until_now,
+            batch_size,
+            until_now: delivery.until_now,
             has_room,
             begins_at_ms: Some(beginning.begins_at_ms),
             shards: BTreeMap::new(),
@@ -182,10 +206,10 @@ impl Subscription {
             reader: LogReader::new(&sources.cluster, &sources.reader, &sources.archivers),
             unpaid: Duration::ZERO,
         };
-        beginning
-            .cursors
-            .into_iter()
-            .for_each(|cursor| subscription.add(cursor, beginning.is_now));
+
+        for cursor in beginning.cursors {
+            subscription.add_shard(cursor, beginning.is_now);
+        }
         subscription
     }
 
@@ -208,47 +232,63 @@ impl Subscription {
     /// # Errors
     /// HISTORY_PURGED, ARCHIVE_DAMAGED; NO_LEADER or ARCHIVE_UNAVAILABLE if that lasts.
     pub async fn next(&mut self) -> Result<Option<FollowResponse>, Failure> {
+        // The first message has no changes. It only says where the stream begins.
         if let Some(begins_at_ms) = self.begins_at_ms.take() {
             return Ok(Some(FollowResponse {
                 begins_at_ms,
                 ..self.message(Vec::new())?
             }));
         }
-        // Streams that were opened together must not report together.
-        let reports_at = Instant::now()
-            + self
-                .progress_interval()
-                .mul_f32(rand::random_range(0.75..=1.0));
-        let mut changes = Vec::new();
+
+        let reports_at = self.next_report_at();
         let unpaid_max = self.unpaid + UNPAID_MAX;
+        let mut changes = Vec::new();
         while changes.is_empty() && Instant::now() < reports_at && self.unpaid < unpaid_max {
             if self.needs_room && !(self.has_room)() {
                 tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
             }
             self.needs_room = false;
-            if let Some((shard_id, ticket)) = self.sending.take() {
-                match ticket.redeem() {
-                    Some((entries, bytes)) => changes = self.take_changes(entries, Some(bytes))?,
-                    None => self.wait_for(shard_id, Duration::ZERO),
-                }
+
+            if let Some(remainder) = self.sending.take() {
+                changes = self.take_remainder(remainder)?;
                 continue;
             }
+
             let entries = match tokio::time::timeout_at(reports_at, self.waiting.next()).await {
                 Ok(Some((shard_id, Ready::Feed))) => self.read_feed(shard_id)?,
                 // Boxed, since each idle stream would otherwise keep the memory for this future.
                 Ok(Some((shard_id, Ready::Log(applied)))) => {
                     Box::pin(self.read_log(shard_id, applied)).await?
                 }
+                // No shard is waited for any more.
                 Ok(None) => return Ok(None),
-                Err(_) => break,
+                Err(_elapsed) => break,
             };
-            changes = entries
-                .map(|entries| self.take_changes(entries, None))
-                .transpose()?
-                .unwrap_or_default();
+            if let Some(entries) = entries {
+                changes = self.take_changes(entries, None)?;
+            }
         }
         self.message(changes).map(Some)
+    }
+
+    /// Returns when the stream reports its position, unless a change comes first.
+    fn next_report_at(&self) -> Instant {
+        // Streams that were opened together must not report together.
+        let jitter: f32 = rand::random_range(0.75..=1.0);
+        Instant::now() + self.progress_interval().mul_f32(jitter)
+    }
+
+    /// Takes the next changes from the entries that did not fit into the last message. If these
+    /// were pushed out meanwhile, returns none, and reads them again.
+    fn take_remainder(&mut self, remainder: Remainder) -> Result<Vec<Change>, Failure> {
+        match remainder.ticket.redeem() {
+            Some(unsent) => self.take_changes(unsent.entries, Some(unsent.bytes)),
+            None => {
+                self.wait_for(remainder.shard_id, Duration::ZERO);
+                Ok(Vec::new())
+            }
+        }
     }
 
     fn check_branch(&self) -> Result<(), Failure> {
@@ -259,16 +299,16 @@ impl Subscription {
         }
     }
 
+    /// Returns a message with these changes and the stream's position. First moves the cursors past
+    /// the entries that do not concern the stream.
     fn message(&mut self, changes: Vec<Change>) -> Result<FollowResponse, Failure> {
-        for Followed {
-            cursor, subscriber, ..
-        } in self.shards.values_mut()
-        {
-            subscriber
-                .iter()
-                .for_each(|subscriber| subscriber.skip(cursor));
+        for followed in self.shards.values_mut() {
+            if let Some(subscriber) = &followed.subscriber {
+                subscriber.skip(&mut followed.cursor);
+            }
         }
         self.check_branch()?;
+
         let cursors = self.shards.values().map(|followed| followed.cursor);
         Ok(FollowResponse {
             changes,
@@ -277,104 +317,116 @@ impl Subscription {
         })
     }
 
-    fn add(&mut self, cursor: LogCursor, is_at_end: bool) {
+    /// Begins to follow a shard, unless the stream does already. If the cursor is at the end of the
+    /// log, nothing has to be caught up with, and the shard's feed can serve at once.
+    fn add_shard(&mut self, cursor: LogCursor, is_at_end: bool) {
         if self.shards.contains_key(&cursor.shard_id) {
             return;
         }
-        let subscriber = is_at_end.then(|| self.subscribe(&cursor)).flatten();
-        self.shards.insert(
-            cursor.shard_id,
-            Followed {
-                cursor,
-                subscriber,
-                ..Followed::default()
-            },
-        );
+
+        let subscriber = if is_at_end {
+            self.subscribe(&cursor)
+        } else {
+            None
+        };
+        let followed = Followed {
+            cursor,
+            subscriber,
+            ..Followed::default()
+        };
+        self.shards.insert(cursor.shard_id, followed);
         self.wait_for(cursor.shard_id, Duration::ZERO);
     }
 
+    /// Subscribes to a shard's feed. A stream that ends by itself needs none.
     fn subscribe(&self, cursor: &LogCursor) -> Option<Subscriber> {
-        (!self.until_now).then(|| {
-            self.sources
-                .feeds
-                .subscribe(&self.branch, cursor, &self.filter.interest())
-        })?
+        if self.until_now {
+            return None;
+        }
+        let interest = self.filter.interest();
+        self.sources
+            .feeds
+            .subscribe(&self.branch, cursor, &interest)
     }
 
-    /// Waits for a shard's next entries, unless the stream needs no more of them.
+    /// Adds a future for a shard's next entries to `waiting`, unless the stream needs no more of
+    /// them. It begins after a pause.
     fn wait_for(&mut self, shard_id: u32, pause: Duration) {
-        let Some(Followed {
-            cursor,
-            subscriber,
-            last_index,
-            ..
-        }) = self.shards.get(&shard_id)
-        else {
+        let Some(followed) = self.shards.get(&shard_id) else {
             return;
         };
-        if last_index.is_some_and(|last| last <= cursor.index) {
+        let cursor = &followed.cursor;
+        if followed.last_index.is_some_and(|last| last <= cursor.index) {
             return;
         }
-        let ready = match subscriber {
+
+        let ready = match &followed.subscriber {
             Some(subscriber) if subscriber.covers(cursor) => subscriber
                 .wait(cursor)
                 .map(move |()| (shard_id, Ready::Feed))
                 .boxed(),
-            _ => {
-                // The first read needs no new entry. It checks that the cursor fits the log, which
-                // a feed cannot.
-                let index = cursor.index + u64::from(subscriber.is_some() || last_index.is_some());
-                let reader = self.sources.reader.clone();
-                let cursor = *cursor;
-                let needs_end = self.until_now && last_index.is_none();
-                Box::pin(async move {
-                    // A stream that ends by itself needs no feed, and so no position to begin one.
-                    let own = LogCursor {
-                        index,
-                        ..LogCursor::default()
-                    };
-                    let applied = if needs_end {
-                        Ok(own)
-                    } else {
-                        reader.await_log(&cursor, index).await
-                    };
-                    let reached =
-                        applied.map(|applied| (applied.index >= index).then_some(applied));
-                    (shard_id, Ready::Log(reached.map_err(Box::new)))
-                })
-            }
+            _ => self.wait_for_log(shard_id, followed),
         };
-        self.waiting.push(if pause.is_zero() {
-            ready
+        if pause.is_zero() {
+            self.waiting.push(ready);
         } else {
-            tokio::time::sleep(pause).then(|()| ready).boxed()
-        });
+            let delayed = tokio::time::sleep(pause).then(|()| ready);
+            self.waiting.push(delayed.boxed());
+        }
     }
 
-    /// Returns a shard's next entries, or else waits for the shard again.
+    /// Returns a future that waits for a moment until a shard's log can be read after its cursor.
+    fn wait_for_log(&self, shard_id: u32, followed: &Followed) -> BoxFuture<'static, (u32, Ready)> {
+        let cursor = followed.cursor;
+        // The first read needs no new entry. It checks that the cursor fits the log, which a feed
+        // cannot.
+        let needs_new_entry = followed.subscriber.is_some() || followed.last_index.is_some();
+        let index = cursor.index + u64::from(needs_new_entry);
+        let needs_end = self.until_now && followed.last_index.is_none();
+        let reader = self.sources.reader.clone();
+
+        Box::pin(async move {
+            // A stream that ends by itself needs no feed, and so no position to begin one.
+            if needs_end {
+                let placeholder = LogCursor {
+                    index,
+                    ..LogCursor::default()
+                };
+                return (shard_id, Ready::Log(Ok(Some(placeholder))));
+            }
+
+            let reached = match reader.await_log(&cursor, index).await {
+                Ok(applied) if applied.index >= index => Ok(Some(applied)),
+                Ok(_) => Ok(None),
+                Err(failure) => Err(Box::new(failure)),
+            };
+            (shard_id, Ready::Log(reached))
+        })
+    }
+
+    /// Returns a shard's next entries from its feed, or else waits for the shard again.
     fn read_feed(&mut self, shard_id: u32) -> Result<Option<Entries>, Failure> {
-        let Some(Followed {
-            cursor, subscriber, ..
-        }) = self.shards.get_mut(&shard_id)
-        else {
+        let Some(followed) = self.shards.get_mut(&shard_id) else {
             return Ok(None);
         };
-        match subscriber
-            .as_ref()
-            .map(|subscriber| subscriber.entries_after(cursor))
-        {
-            Some(Ok(Some(entries))) => return Ok(Some(entries)),
-            // The feed has tried for long enough.
-            Some(Err(failure)) if failure.is_safe_to_retry() => return Err(failure),
-            // The archive may have what the logs have lost.
-            Some(Err(_)) => *subscriber = None,
-            Some(Ok(None)) | None => {}
+        if let Some(subscriber) = &followed.subscriber {
+            match subscriber.entries_after(&followed.cursor) {
+                Ok(Some(entries)) => return Ok(Some(entries)),
+                // The stream has fallen behind, and goes on with the log.
+                Ok(None) => {}
+                // The feed has tried for long enough.
+                Err(failure) if failure.is_safe_to_retry() => return Err(failure),
+                // The archive may have what the logs have lost.
+                Err(_) => followed.subscriber = None,
+            }
         }
         self.wait_for(shard_id, Duration::ZERO);
         Ok(None)
     }
 
-    /// Like [`Self::read_feed`]. Subscribes to the feed if the entries reach up to `applied`.
+    /// Returns a shard's next entries from its log or the archive, or else waits for the shard
+    /// again. `applied` is what [`Ready::Log`] had. Subscribes to the feed if the entries reach up
+    /// to there.
     async fn read_log(
         &mut self,
         shard_id: u32,
@@ -383,117 +435,147 @@ impl Subscription {
         let Some(followed) = self.shards.get_mut(&shard_id) else {
             return Ok(None);
         };
-        let read = async {
+
+        let reading = async {
             if self.until_now && followed.last_index.is_none() {
-                followed.last_index =
-                    Some(self.sources.reader.log_end_after(&followed.cursor).await?);
+                let last_index = self.sources.reader.log_end_after(&followed.cursor).await?;
+                followed.last_index = Some(last_index);
             }
             let Some(applied) = applied.map_err(|failure| *failure)? else {
                 return Ok(None);
             };
             metrics::counter!("cirrus_watcher_log_reads_total").increment(1);
-            Ok(Some((
-                self.reader.read(&followed.cursor, self.since_ms).await?,
-                applied,
-            )))
+            let segment = self.reader.read(&followed.cursor, self.since_ms).await?;
+            Ok(Some((segment, applied)))
         };
-        let read = match read.await {
-            Ok(read) => {
-                followed.retries = None;
-                read
-            }
+        let found = match reading.await {
+            Ok(found) => found,
             Err(failure) => {
                 let pause = tolerate(failure, &mut followed.retries)?;
                 self.wait_for(shard_id, pause);
                 return Ok(None);
             }
         };
+        followed.retries = None;
         let has_subscriber = followed.subscriber.is_some();
-        let Some((segment, applied)) = read else {
+
+        let Some((segment, applied)) = found else {
+            // The replica has not applied the next entry yet.
             self.wait_for(shard_id, RETRY_PAUSE);
             return Ok(None);
         };
         self.check_branch()?;
-        self.unpaid += Duration::from_nanos(
-            READ_BYTE_NS * segment.entries.iter().map(memory_bytes).sum::<usize>() as u64,
-        );
-        if segment.last_index >= applied.index && !has_subscriber {
+
+        let read_bytes: usize = segment.entries.iter().map(memory_bytes).sum();
+        self.unpaid += Duration::from_nanos(READ_BYTE_NS * read_bytes as u64);
+
+        let has_caught_up = segment.last_index >= applied.index;
+        if has_caught_up && !has_subscriber {
             let subscriber = self.subscribe(&applied);
-            self.shards
-                .entry(shard_id)
-                .and_modify(|followed| followed.subscriber = subscriber);
+            if let Some(followed) = self.shards.get_mut(&shard_id) {
+                followed.subscriber = subscriber;
+            }
         }
         Ok(Some(segment.into()))
     }
 
-    /// Takes the next changes from entries that were read, and moves their shard's cursor past
-    /// them. `size` is theirs, if it is known.
+    /// Takes the changes for one message from entries that were read, and moves their shard's
+    /// cursor past them. Sets the other entries aside. `known_bytes` is the size of all, or more.
     fn take_changes(
         &mut self,
         mut unsent: Entries,
-        size: Option<usize>,
+        known_bytes: Option<usize>,
     ) -> Result<Vec<Change>, Failure> {
-        let mut changes = Vec::new();
-        let mut bytes = 0;
-        let has_room = (self.has_room)();
+        let mut batch = Batch {
+            changes: Vec::new(),
+            bytes: 0,
+            has_room: (self.has_room)(),
+        };
         let shard_id = unsent.end.shard_id;
         let Some(mut cursor) = self.shards.get(&shard_id).map(|followed| followed.cursor) else {
-            return Ok(changes);
+            return Ok(Vec::new());
         };
-        let slot = self.filter.slot();
-        let is_wanted = |cursor: &LogCursor| slot.is_none_or(|slot| cursor.follows(slot));
-        'entries: while let Some(entry) = unsent.entries.front().filter(|_| is_wanted(&cursor)) {
+
+        // A split may take the stream's only slot to another shard.
+        let only_slot = self.filter.slot();
+        let is_wanted = |cursor: &LogCursor| only_slot.is_none_or(|slot| cursor.follows(slot));
+        while let Some(entry) = unsent.entries.front()
+            && is_wanted(&cursor)
+        {
             if entry.index <= cursor.index {
                 unsent.entries.pop_front();
                 continue;
             }
-            let read = if entry.index == cursor.index + 1 {
-                cursor.commands_read
-            } else {
-                0
-            };
-            for command in entry
-                .commands(shard_id)
-                .skip(read as usize)
-                .filter(|command| command.at_ms >= self.since_ms)
-            {
-                let is_full = changes.len() == self.batch_size || bytes >= BATCH_BYTES;
-                let change = if is_full {
-                    None
-                } else {
-                    self.filter.change(&command, &cursor, &self.sources.keys)?
-                };
-                bytes += change.as_ref().map_or(0, Change::encoded_len);
-                if is_full || !has_room && bytes > SMALL_BATCH_BYTES {
-                    self.needs_room = changes.is_empty();
-                    cursor.enter(entry, command.address.number);
-                    break 'entries;
-                }
-                changes.extend(change);
+            if let Some(first_left_out) = self.fill_batch(&mut batch, entry, &cursor)? {
+                // If even the first change does not fit, the stream must wait for room.
+                self.needs_room = batch.changes.is_empty();
+                cursor.enter(entry, first_left_out);
+                break;
             }
-            if let Some(child) = cursor.pass(entry).filter(is_wanted) {
-                self.add(child, false);
+            if let Some(child) = cursor.pass(entry)
+                && is_wanted(&child)
+            {
+                self.add_shard(child, false);
             }
             unsent.entries.pop_front();
         }
+
         if !is_wanted(&cursor) {
             self.shards.remove(&shard_id);
-            return Ok(changes);
-        }
-        if unsent.entries.is_empty() {
+        } else if unsent.entries.is_empty() {
             cursor.finish(&unsent.end);
-        }
-        self.shards
-            .entry(shard_id)
-            .and_modify(|followed| followed.cursor = cursor);
-        if unsent.entries.is_empty() {
+            self.set_cursor(shard_id, cursor);
             self.wait_for(shard_id, READ_PAUSE);
         } else {
-            let size = size
+            self.set_cursor(shard_id, cursor);
+            let bytes = known_bytes
                 .unwrap_or_else(|| unsent.entries.iter().map(|entry| memory_bytes(entry)).sum());
-            self.sending = Some((shard_id, self.sources.unsent.keep(unsent, size)));
+            let ticket = self.sources.unsent.keep(unsent, bytes);
+            self.sending = Some(Remainder { shard_id, ticket });
         }
-        Ok(changes)
+        Ok(batch.changes)
+    }
+
+    /// Adds the changes in an entry that come after a cursor to a batch. If not all of them fit,
+    /// returns the number of the first command that was left out.
+    fn fill_batch(
+        &self,
+        batch: &mut Batch,
+        entry: &LoggedProposal,
+        cursor: &LogCursor,
+    ) -> Result<Option<u32>, Failure> {
+        // The last message may have ended inside this entry.
+        let commands_read = if entry.index == cursor.index + 1 {
+            cursor.commands_read as usize
+        } else {
+            0
+        };
+
+        for command in entry.commands(cursor.shard_id).skip(commands_read) {
+            if command.at_ms < self.since_ms {
+                continue;
+            }
+            let is_full = batch.changes.len() == self.batch_size || batch.bytes >= BATCH_BYTES;
+            if is_full {
+                return Ok(Some(command.address.number));
+            }
+
+            let Some(change) = self.filter.change(&command, cursor, &self.sources.keys)? else {
+                continue;
+            };
+            batch.bytes += change.encoded_len();
+            if !batch.has_room && batch.bytes > SMALL_BATCH_BYTES {
+                return Ok(Some(command.address.number));
+            }
+            batch.changes.push(change);
+        }
+        Ok(None)
+    }
+
+    fn set_cursor(&mut self, shard_id: u32, cursor: LogCursor) {
+        if let Some(followed) = self.shards.get_mut(&shard_id) {
+            followed.cursor = cursor;
+        }
     }
 }
 

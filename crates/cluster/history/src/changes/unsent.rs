@@ -22,29 +22,33 @@ pub(super) struct Entries {
 }
 
 impl From<LogSegment> for Entries {
-    fn from(mut end: LogSegment) -> Entries {
+    fn from(mut segment: LogSegment) -> Entries {
+        let entries = std::mem::take(&mut segment.entries);
         Entries {
-            entries: std::mem::take(&mut end.entries)
-                .into_iter()
-                .map(Arc::new)
-                .collect(),
-            end,
+            entries: entries.into_iter().map(Arc::new).collect(),
+            end: segment,
         }
     }
 }
 
 /// Estimates the memory that an entry takes.
 pub(super) fn memory_bytes(entry: &LoggedProposal) -> usize {
-    let of_effect = |one: &Effect| {
-        size_of::<Effect>()
-            + one.key.len()
-            + effect::value_after(one).map_or(0, |value| value.len())
+    let mut bytes = size_of::<LoggedProposal>();
+    let Some(proposal) = &entry.proposal else {
+        return bytes;
     };
-    let parts = entry.proposal.iter().map(|proposal| {
-        proposal.effects.iter().map(of_effect).sum::<usize>()
-            + proposal.commands.len() * size_of::<CommandRecord>()
-    });
-    size_of::<LoggedProposal>() + parts.sum::<usize>()
+    for effect in &proposal.effects {
+        let value_bytes = effect::value_after(effect).map_or(0, |value| value.len());
+        bytes += size_of::<Effect>() + effect.key.len() + value_bytes;
+    }
+    bytes + proposal.commands.len() * size_of::<CommandRecord>()
+}
+
+/// Entries that wait to be sent.
+pub(super) struct SizedEntries {
+    pub(super) entries: Entries,
+    /// Their size, or more.
+    pub(super) bytes: usize,
 }
 
 #[derive(Default)]
@@ -52,8 +56,8 @@ pub(super) struct Unsent(Mutex<UnsentEntries>);
 
 #[derive(Default)]
 struct UnsentEntries {
-    /// The oldest come first. Each has its size.
-    by_number: BTreeMap<u64, (Entries, usize)>,
+    /// The oldest come first.
+    by_number: BTreeMap<u64, SizedEntries>,
     bytes: usize,
     last_number: u64,
 }
@@ -65,31 +69,36 @@ pub(super) struct Ticket {
 }
 
 impl Unsent {
+    /// Stores entries until their ticket is redeemed, and pushes the oldest ones out to make room.
     /// `bytes` is the entries' size, or more.
     pub(super) fn keep(self: &Arc<Self>, entries: Entries, bytes: usize) -> Ticket {
-        let kept = &mut *self.0.lock();
-        while kept.bytes + bytes > BYTES_MAX
-            && let Some((_, (_, oldest_bytes))) = kept.by_number.pop_first()
+        let state = &mut *self.0.lock();
+        while state.bytes + bytes > BYTES_MAX
+            && let Some((_, oldest)) = state.by_number.pop_first()
         {
-            kept.bytes -= oldest_bytes;
+            state.bytes -= oldest.bytes;
         }
-        kept.last_number += 1;
-        kept.bytes += bytes;
-        kept.by_number.insert(kept.last_number, (entries, bytes));
+
+        state.last_number += 1;
+        let number = state.last_number;
+        state.bytes += bytes;
+        state
+            .by_number
+            .insert(number, SizedEntries { entries, bytes });
         Ticket {
             unsent: self.clone(),
-            number: kept.last_number,
+            number,
         }
     }
 }
 
 impl Ticket {
-    /// Returns the entries and their size, unless they were pushed out.
-    pub(super) fn redeem(&self) -> Option<(Entries, usize)> {
-        let kept = &mut *self.unsent.0.lock();
-        kept.by_number
-            .remove(&self.number)
-            .inspect(|(_, bytes)| kept.bytes -= bytes)
+    /// Takes the entries back, unless they were pushed out.
+    pub(super) fn redeem(&self) -> Option<SizedEntries> {
+        let state = &mut *self.unsent.0.lock();
+        let redeemed = state.by_number.remove(&self.number)?;
+        state.bytes -= redeemed.bytes;
+        Some(redeemed)
     }
 }
 

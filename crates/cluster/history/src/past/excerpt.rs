@@ -9,6 +9,7 @@ use cirrus_kv::tables::{self, owner_of};
 use cirrus_kv::{MemoryView, Value, effect, restoring};
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{Chunk, Effect, LogCursor, Table};
+use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{Cause, Moment, SlotRange};
 use cirrus_proto::{Failure, Reason};
 
@@ -18,13 +19,14 @@ use crate::transactions::ledger::Ledger;
 /// of pages for a while.
 const DATABASES_MAX: usize = 8;
 const BYTES_MIN: usize = 256 << 20;
+/// Each pair counts as this much more than its key and its value.
 const PAIR_BYTES: usize = 128;
 
 /// The data of some owners, each at its own moment. An owner is the routing key of keys, and the
 /// user of databases.
 pub(crate) struct Excerpt {
-    /// If set, only the keys of this table that begin with one of these.
-    only: Option<(Table, Vec<Vec<u8>>)>,
+    /// If set, only these keys.
+    only: Option<Selection>,
     pub(crate) with_pages: bool,
     owners: HashMap<Bytes, Owner>,
     bytes: usize,
@@ -32,10 +34,39 @@ pub(crate) struct Excerpt {
     pub(crate) published: HashSet<u64>,
 }
 
+/// The keys of one table that begin with one of some prefixes.
+pub(crate) struct Selection {
+    pub(crate) table: Table,
+    pub(crate) prefixes: Vec<Vec<u8>>,
+}
+
+impl Selection {
+    fn includes(&self, effect: &Effect) -> bool {
+        let mut prefixes = self.prefixes.iter();
+        effect.table() == self.table && prefixes.any(|prefix| effect.key.starts_with(prefix))
+    }
+
+    fn may_be_in(&self, chunk: &Chunk) -> bool {
+        let mut prefixes = self.prefixes.iter();
+        chunk.table() == self.table
+            && prefixes.any(|prefix| Archive::may_have_prefix(chunk, prefix))
+    }
+}
+
 struct Owner {
     slot: SlotRange,
     moment: Moment,
     data: MemoryView,
+}
+
+impl Owner {
+    fn new(slot: SlotRange, moment: Moment) -> Owner {
+        Owner {
+            slot,
+            moment,
+            data: MemoryView::new(),
+        }
+    }
 }
 
 /// Decodes a stored value, unless it had expired at that time.
@@ -47,8 +78,9 @@ pub(crate) fn live_value(stored: Option<&Bytes>, now_ms: u64) -> Result<Option<V
     Ok(value.filter(|value| value.expires_at_ms == 0 || value.expires_at_ms > now_ms))
 }
 
-/// Applies a copy of an effect, which keeps no large buffer alive. `bytes` counts what is held.
-pub(crate) fn keep(
+/// Applies a copy of an effect, which keeps no large buffer alive. `bytes` counts what the view
+/// holds. Fails with RESULT_TOO_LARGE if that would exceed `limit`.
+pub(crate) fn apply_copy(
     view: &mut MemoryView,
     effect: &Effect,
     bytes: &mut usize,
@@ -56,10 +88,12 @@ pub(crate) fn keep(
 ) -> Result<(), Failure> {
     let table = effect.table();
     let key = Bytes::copy_from_slice(&effect.key);
-    let value = effect::value_after(effect);
-    let size =
-        |value: Option<&Bytes>| value.map_or(0, |value| key.len() + value.len() + PAIR_BYTES);
-    *bytes = bytes.saturating_sub(size(view.table(table).get(&key))) + size(value);
+    let new_value = effect::value_after(effect);
+
+    let pair_bytes = |value: &Bytes| key.len() + value.len() + PAIR_BYTES;
+    let old_bytes = view.table(table).get(&key).map_or(0, pair_bytes);
+    let new_bytes = new_value.map_or(0, pair_bytes);
+    *bytes = bytes.saturating_sub(old_bytes) + new_bytes;
     if *bytes > limit {
         return Err(Failure::too_large(
             Reason::ResultTooLarge,
@@ -68,58 +102,43 @@ pub(crate) fn keep(
             limit,
         ));
     }
-    view.apply(&[match value {
+
+    let copy = match new_value {
         Some(value) => effect::put(table, key, Bytes::copy_from_slice(value)),
         None => effect::delete(table, key),
-    }]);
+    };
+    view.apply(&[copy]);
     Ok(())
 }
 
 impl Excerpt {
     /// Creates an excerpt of some keys of one owner.
-    pub(crate) fn of_one(
-        owner: &[u8],
-        slot: SlotRange,
-        moment: Moment,
-        only: (Table, Vec<Vec<u8>>),
-    ) -> Excerpt {
-        let owners = [(
-            Bytes::copy_from_slice(owner),
-            Owner {
-                slot,
-                moment,
-                data: MemoryView::new(),
-            },
-        )]
-        .into();
+    pub(crate) fn of_one(name: &[u8], slot: SlotRange, moment: Moment, only: Selection) -> Excerpt {
+        let owner = Owner::new(slot, moment);
         Excerpt {
             only: Some(only),
             with_pages: true,
-            owners,
+            owners: HashMap::from([(Bytes::copy_from_slice(name), owner)]),
             bytes: 0,
             published: HashSet::new(),
         }
     }
 
+    /// Creates an excerpt of whole users. Without `with_pages`, it has only the entries of their
+    /// databases.
     pub(crate) fn of_users(
         users: impl IntoIterator<Item = (Bytes, Moment)>,
         with_pages: bool,
     ) -> Excerpt {
-        let owner = |(user, moment): (Bytes, Moment)| {
-            let slot = SlotRange::of_user(&user);
-            (
-                user,
-                Owner {
-                    slot,
-                    moment,
-                    data: MemoryView::new(),
-                },
-            )
-        };
+        let mut owners = HashMap::new();
+        for (user, moment) in users {
+            let owner = Owner::new(SlotRange::of_user(&user), moment);
+            owners.insert(user, owner);
+        }
         Excerpt {
             only: None,
             with_pages,
-            owners: users.into_iter().map(owner).collect(),
+            owners,
             bytes: 0,
             published: HashSet::new(),
         }
@@ -149,13 +168,9 @@ impl Excerpt {
     /// Whether a transaction that has committed by the excerpt's moments may still have to apply
     /// its writes to an owner.
     pub(crate) fn awaits_release(&self, ledger: &Ledger, cursor: &LogCursor) -> bool {
-        ledger
-            .locks_on(
-                |slot| cursor.follows(slot) && self.has_owner_in(slot),
-                self.latest_ms(),
-            )
-            .next()
-            .is_some()
+        let has_owner = |slot: SlotRange| cursor.follows(slot) && self.has_owner_in(slot);
+        let mut locks = ledger.locks_on(has_owner, self.latest_ms());
+        locks.next().is_some()
     }
 
     pub(crate) fn earliest_ms(&self) -> u64 {
@@ -176,12 +191,7 @@ impl Excerpt {
 
     pub(crate) fn may_need(&self, chunk: &Chunk) -> bool {
         match &self.only {
-            Some((table, prefixes)) => {
-                chunk.table() == *table
-                    && prefixes
-                        .iter()
-                        .any(|prefix| Archive::may_have_prefix(chunk, prefix))
-            }
+            Some(selection) => selection.may_be_in(chunk),
             None => tables::user_data(chunk.table()).is_some(),
         }
     }
@@ -194,43 +204,57 @@ impl Excerpt {
             .any(|owner| owner.moment.includes(command))
     }
 
-    /// Applies the pairs of a copy of the state, or the effects of a command.
+    /// Applies the pairs of a copy of the state, or the effects of a command, as far as they belong
+    /// to the excerpt. `cursor` has the slots of the shard that they come from.
     pub(crate) fn apply(
         &mut self,
         effects: &[Effect],
         command: Option<&LoggedCommand<'_>>,
         cursor: &LogCursor,
-        (keys, limits): (&Keys, &cirrus_proto::limits::SqlLimits),
+        keys: &Keys,
+        limits: &SqlLimits,
     ) -> Result<(), Failure> {
-        let record = command
-            .map(|command| command.record)
-            .filter(|record| record.cause() == Cause::Restore);
-        self.published.extend(
-            record
-                .filter(|record| self.owners.contains_key(&record.routing_key))
-                .map(|record| record.sequence),
-        );
+        if let Some(command) = command {
+            self.note_published(command);
+        }
+
         for effect in effects {
-            let is_named = |(table, prefixes): &(Table, Vec<Vec<u8>>)| {
-                effect.table() == *table
-                    && prefixes.iter().any(|prefix| effect.key.starts_with(prefix))
-            };
-            if self.only.as_ref().is_none_or(is_named)
-                // Neither a read of the past nor the restore of a user concerns timers.
-                && !tables::timer_keys::is_timer_entry(effect.table(), &effect.key)
-                && let Some(name) = owner_of(effect.table(), &effect.key, self.with_pages)
-                && let Some(owner) = self.owners.get_mut(&name[..])
-                && cursor.follows(owner.slot)
-                && command.is_none_or(|command| owner.moment.includes(command))
-            {
-                keep(
-                    &mut owner.data,
-                    &*keys.open_effect(effect)?,
-                    &mut self.bytes,
-                    BYTES_MIN.max(DATABASES_MAX * limits.database_bytes),
-                )?;
+            if !self.selects(effect) {
+                continue;
             }
+            let Some(name) = owner_of(effect.table(), &effect.key, self.with_pages) else {
+                continue;
+            };
+            let Some(owner) = self.owners.get_mut(&name[..]) else {
+                continue;
+            };
+
+            let is_leftover_of_split = !cursor.follows(owner.slot);
+            let is_after_moment = command.is_some_and(|command| !owner.moment.includes(command));
+            if is_leftover_of_split || is_after_moment {
+                continue;
+            }
+
+            let opened = keys.open_effect(effect)?;
+            let bytes_max = BYTES_MIN.max(DATABASES_MAX * limits.database_bytes);
+            apply_copy(&mut owner.data, &opened, &mut self.bytes, bytes_max)?;
         }
         Ok(())
+    }
+
+    /// Whether the excerpt wants an effect's key, if its owner is one of the excerpt's.
+    fn selects(&self, effect: &Effect) -> bool {
+        let is_selected = self.only.as_ref().is_none_or(|only| only.includes(effect));
+        // Neither a read of the past nor the restore of a user concerns timers.
+        is_selected && !tables::timer_keys::is_timer_entry(effect.table(), &effect.key)
+    }
+
+    /// Remembers the token if a command publishes the restore of an owner. Its record has the token
+    /// in place of a sequence number.
+    fn note_published(&mut self, command: &LoggedCommand<'_>) {
+        let record = command.record;
+        if record.cause() == Cause::Restore && self.owners.contains_key(&record.routing_key) {
+            self.published.insert(record.sequence);
+        }
     }
 }

@@ -10,7 +10,7 @@ use cirrus_encryption::Keys;
 use cirrus_evaluator::databases::{database_id, results, statements};
 use cirrus_kv::{View as _, check_key, named_database};
 use cirrus_proto::internal::v1::history_request::Kind;
-use cirrus_proto::internal::v1::{LogCursor, ReadState, Table};
+use cirrus_proto::internal::v1::{Base, LogCursor, LogSegment, ReadState, Table};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
     HistoryGetRequest, HistoryGetResponse, HistoryQueryRequest, HistoryQueryResponse, Moment,
@@ -20,7 +20,7 @@ use cirrus_proto::{Failure, Reason, time_with_ms};
 use cirrus_routing::{ClusterView, ReplicaReader};
 use cirrus_sql::{Databases, Request};
 
-use self::excerpt::{Excerpt, live_value};
+use self::excerpt::{Excerpt, Selection, live_value};
 use crate::backup::archiver::Archivers;
 use crate::changes::filter::pair_of;
 use crate::log_reader::LogReader;
@@ -31,6 +31,12 @@ use crate::transactions::releases::await_releases;
 const FUTURE_MS_MAX: u64 = 2000;
 /// Other tasks get the thread after this many pairs.
 const PAIRS_PER_YIELD: usize = 1000;
+
+/// A place in a shard's log, with the locks that are held there.
+struct ShardReplay {
+    cursor: LogCursor,
+    ledger: Ledger,
+}
 
 /// Reads keys, databases and users as they were at a moment.
 pub struct Past {
@@ -68,20 +74,17 @@ impl Past {
         let key = request.key;
         let moment = self.checked_moment(request.moment)?;
         check_key(&key, &self.cluster.limits())?;
-        let mut excerpt = Excerpt::of_one(
-            routing_key(&key),
-            SlotRange::of_key(&key),
-            moment,
-            (Table::Data, vec![key.to_vec()]),
-        );
+
+        let owner = routing_key(&key);
+        let only = Selection {
+            table: Table::Data,
+            prefixes: vec![key.to_vec()],
+        };
+        let mut excerpt = Excerpt::of_one(owner, SlotRange::of_key(&key), moment, only);
         self.read_past(&mut excerpt).await?;
-        let live = live_value(
-            excerpt
-                .data(routing_key(&key))?
-                .get(Table::Data, &key)?
-                .as_ref(),
-            moment.at_ms,
-        )?;
+
+        let stored = excerpt.data(owner)?.get(Table::Data, &key)?;
+        let live = live_value(stored.as_ref(), moment.at_ms)?;
         Ok(HistoryGetResponse {
             pair: live.map(|value| pair_of(key, value)),
         })
@@ -102,10 +105,15 @@ impl Past {
         id.check(self.cluster.sql_limits())?;
         cirrus_kv::statements(&request.statements, &self.cluster.limits())?;
         let statements = statements(&request.statements, false)?;
-        let limits = *self.cluster.sql_limits();
-        let only = (Table::Objects, cirrus_sql::prefixes_of(&id).into());
+
+        let only = Selection {
+            table: Table::Objects,
+            prefixes: cirrus_sql::prefixes_of(&id).into(),
+        };
         let mut excerpt = Excerpt::of_one(&id.user, SlotRange::of_user(&id.user), moment, only);
         self.read_past(&mut excerpt).await?;
+
+        let limits = *self.cluster.sql_limits();
         Ok(move || {
             let found = Databases::new(limits)?.query(
                 excerpt.data(&id.user)?,
@@ -136,16 +144,14 @@ impl Past {
     /// Returns the cluster's archive.
     pub(crate) async fn archive(&self) -> Result<Archive, Failure> {
         self.cluster.check_has_history()?;
-        let no_archive = || {
-            Failure::new(
+        let backups = self.cluster.backups();
+        let Some(target) = backups.archive() else {
+            return Err(Failure::new(
                 Reason::HistoryPurged,
                 "the cluster has no archive: `cirrus backup create URL` begins one",
-            )
+            ));
         };
-        self.archivers
-            .archiver(self.cluster.backups().archive().ok_or_else(no_archive)?)
-            .checked()
-            .await
+        self.archivers.archiver(target).checked().await
     }
 
     pub(crate) fn log_reader(&self) -> LogReader {
@@ -166,30 +172,46 @@ impl Past {
         let archive = self.archive().await?;
         self.await_releases(|slots| excerpt.has_owner_in(slots), excerpt.latest_ms())
             .await?;
-        for shard in archive.manifest_until(excerpt.earliest_ms()).await?.shards {
-            let (base, start) = base_of(&shard);
-            if excerpt.owners_in(start.slots).is_empty() {
+
+        let manifest = archive.manifest_until(excerpt.earliest_ms()).await?;
+        for shard in manifest.shards {
+            let (base, cursor) = base_of(&shard);
+            if excerpt.owners_in(cursor.slots).is_empty() {
                 continue;
             }
-            // The chunks may be newer than `start`.
+
+            // The backup's end is checked, since the chunks may be newer than the base's start.
             self.reader.check_fits_log(&end_of(&shard)).await?;
-            let mut ledger = Ledger::default();
-            for chunk in &base.chunks {
-                let is_needed = excerpt.may_need(chunk) || Ledger::may_have_locks(chunk);
-                let pairs = if is_needed {
-                    archive.read_chunk(&base, chunk).await?
-                } else {
-                    continue;
-                };
-                ledger.apply(&pairs)?;
-                for pairs in pairs.chunks(PAIRS_PER_YIELD) {
-                    excerpt.apply(pairs, None, &start, (&self.keys, self.cluster.sql_limits()))?;
-                    tokio::task::yield_now().await;
-                }
-            }
-            self.replay_with(excerpt, vec![(start, ledger)]).await?;
+            let ledger = self.read_base(excerpt, &archive, &base, &cursor).await?;
+            self.replay_with(excerpt, vec![ShardReplay { cursor, ledger }])
+                .await?;
         }
         Ok(())
+    }
+
+    /// Applies the chunks of a base that an excerpt may need. Returns the locks in the base.
+    async fn read_base(
+        &self,
+        excerpt: &mut Excerpt,
+        archive: &Archive,
+        base: &Base,
+        start: &LogCursor,
+    ) -> Result<Ledger, Failure> {
+        let mut ledger = Ledger::default();
+        for chunk in &base.chunks {
+            let is_needed = excerpt.may_need(chunk) || Ledger::may_have_locks(chunk);
+            if !is_needed {
+                continue;
+            }
+
+            let pairs = archive.read_chunk(base, chunk).await?;
+            ledger.apply(&pairs)?;
+            for batch in pairs.chunks(PAIRS_PER_YIELD) {
+                excerpt.apply(batch, None, start, &self.keys, self.cluster.sql_limits())?;
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(ledger)
     }
 
     /// Fills an excerpt of whole users, whose moments must lie after everything. Returns the
@@ -204,58 +226,66 @@ impl Past {
             .reader
             .log_ends(|slots| excerpt.has_owner_in(slots))
             .await?;
-        for (start, table) in starts
-            .iter()
-            .flat_map(|start| cirrus_kv::tables::with_user_data().map(move |table| (*start, table)))
-            .collect::<Vec<_>>()
-        {
-            let users = excerpt.owners_in(start.slots);
-            let with_pages = excerpt.with_pages;
-            let mut next_key = Some(bytes::Bytes::new());
-            while let Some(key) = next_key {
-                let request = ReadState {
-                    table: table.into(),
-                    start: key,
-                    users: users.clone(),
-                    with_pages,
-                };
-                let answer = self
-                    .reader
-                    .ask_leader(start.shard_id, Kind::ReadState(request))
-                    .await?;
-                if answer.position.and_then(|position| position.slots) != start.slots {
-                    return Err(Failure::new(
-                        Reason::NotReady,
-                        format!("shard {} was split meanwhile: try again", start.shard_id),
-                    ));
-                }
-                let page = answer.page.unwrap_or_default();
-                excerpt.apply(
-                    &page.pairs,
-                    None,
-                    &start,
-                    (&self.keys, self.cluster.sql_limits()),
-                )?;
-                next_key = page.next_key;
+
+        let tables: Vec<Table> = cirrus_kv::tables::with_user_data().collect();
+        for start in &starts {
+            for table in &tables {
+                self.read_present_table(excerpt, start, *table).await?;
             }
         }
+
+        // The pages were read at different moments. The log since `starts` makes them one state.
         self.replay(excerpt, starts).await
+    }
+
+    /// Applies the owners' pairs in one table, as the leader of the cursor's shard has them now.
+    async fn read_present_table(
+        &self,
+        excerpt: &mut Excerpt,
+        start: &LogCursor,
+        table: Table,
+    ) -> Result<(), Failure> {
+        let users = excerpt.owners_in(start.slots);
+        let mut next_key = Some(bytes::Bytes::new());
+        while let Some(key) = next_key {
+            let request = ReadState {
+                table: table.into(),
+                start: key,
+                users: users.clone(),
+                with_pages: excerpt.with_pages,
+            };
+            let answer = self
+                .reader
+                .ask_leader(start.shard_id, Kind::ReadState(request))
+                .await?;
+
+            let present_slots = answer.position.and_then(|position| position.slots);
+            if present_slots != start.slots {
+                return Err(Failure::new(
+                    Reason::NotReady,
+                    format!("shard {} was split meanwhile: try again", start.shard_id),
+                ));
+            }
+
+            let page = answer.page.unwrap_or_default();
+            let limits = self.cluster.sql_limits();
+            excerpt.apply(&page.pairs, None, start, &self.keys, limits)?;
+            next_key = page.next_key;
+        }
+        Ok(())
     }
 
     /// Whether a cursor is at a gap in the archive that began after a time.
     async fn is_gap_after(&self, at_ms: u64, cursor: &LogCursor) -> Result<bool, Failure> {
-        let Some(archiver) = self
-            .cluster
-            .backups()
-            .archive()
-            .map(|target| self.archivers.archiver(target))
-        else {
+        let backups = self.cluster.backups();
+        let Some(target) = backups.archive() else {
             return Ok(false);
         };
-        let end = archiver.checked().await?.end().await?.unwrap_or_default();
-        Ok(end
-            .before_gap(cursor.shard_id, cursor.index)
-            .is_some_and(|before| at_ms <= before.until_ms))
+        let archive = self.archivers.archiver(target).checked().await?;
+        let end = archive.end().await?.unwrap_or_default();
+
+        let before_gap = end.before_gap(cursor.shard_id, cursor.index);
+        Ok(before_gap.is_some_and(|before| at_ms <= before.until_ms))
     }
 
     /// Applies the log after these cursors, through splits, up to all acknowledged changes. Returns
@@ -265,65 +295,101 @@ impl Past {
         excerpt: &mut Excerpt,
         cursors: Vec<LogCursor>,
     ) -> Result<Vec<LogCursor>, Failure> {
-        self.replay_with(
-            excerpt,
-            cursors
-                .into_iter()
-                .map(|cursor| (cursor, Ledger::default()))
-                .collect(),
-        )
-        .await
+        let mut shards = Vec::new();
+        for cursor in cursors {
+            let ledger = Ledger::default();
+            shards.push(ShardReplay { cursor, ledger });
+        }
+        self.replay_with(excerpt, shards).await
     }
 
     /// Like [`Self::replay`], but stops after the excerpt's moments, once the owners' locks from
-    /// before them are released. Each cursor comes with its shard's locks.
+    /// before them are released.
     async fn replay_with(
         &self,
         excerpt: &mut Excerpt,
-        mut cursors: Vec<(LogCursor, Ledger)>,
+        mut pending: Vec<ShardReplay>,
     ) -> Result<Vec<LogCursor>, Failure> {
-        let mut reader = self.log_reader();
+        let mut log = self.log_reader();
         let mut reached = Vec::new();
-        while let Some((mut cursor, mut ledger)) = cursors.pop() {
-            if excerpt.owners_in(cursor.slots).is_empty() {
+        while let Some(mut shard) = pending.pop() {
+            if excerpt.owners_in(shard.cursor.slots).is_empty() {
                 continue;
             }
-            let last_index = self.reader.log_end_after(&cursor).await?;
-            'shard: while cursor.index < last_index && !excerpt.owners_in(cursor.slots).is_empty() {
-                let segment = match reader.read(&cursor, 0).await {
-                    Err(failure)
-                        if failure.is_only_purged()
-                            && !excerpt.awaits_release(&ledger, &cursor)
-                            && self.is_gap_after(excerpt.latest_ms(), &cursor).await? =>
-                    {
-                        break;
-                    }
-                    other => other?,
-                };
-                for entry in &segment.entries {
-                    for command in entry.commands(cursor.shard_id) {
-                        if excerpt.ends_before(&command)
-                            && !excerpt.awaits_release(&ledger, &cursor)
-                        {
-                            break 'shard;
-                        }
-                        ledger.apply(command.effects)?;
-                        excerpt.apply(
-                            command.effects,
-                            Some(&command),
-                            &cursor,
-                            (&self.keys, self.cluster.sql_limits()),
-                        )?;
-                    }
-                    cursors.extend(cursor.pass(entry).map(|child| (child, ledger.clone())));
-                }
-                cursor.finish(&segment);
-                if segment.last_index == segment.after_index {
-                    self.reader.await_log(&cursor, cursor.index + 1).await?;
-                }
-            }
-            reached.push(cursor);
+            self.replay_shard(excerpt, &mut log, &mut shard, &mut pending)
+                .await?;
+            reached.push(shard.cursor);
         }
         Ok(reached)
+    }
+
+    /// Applies one shard's log, as far as the excerpt needs it. Adds the shards that are split off
+    /// to `pending`.
+    async fn replay_shard(
+        &self,
+        excerpt: &mut Excerpt,
+        log: &mut LogReader,
+        shard: &mut ShardReplay,
+        pending: &mut Vec<ShardReplay>,
+    ) -> Result<(), Failure> {
+        let limits = self.cluster.sql_limits();
+        let last_index = self.reader.log_end_after(&shard.cursor).await?;
+
+        // A split may take all owners away.
+        while shard.cursor.index < last_index && !excerpt.owners_in(shard.cursor.slots).is_empty() {
+            let Some(segment) = self.next_segment(excerpt, log, shard).await? else {
+                return Ok(());
+            };
+
+            let ShardReplay { cursor, ledger } = &mut *shard;
+            for entry in &segment.entries {
+                for command in entry.commands(cursor.shard_id) {
+                    if excerpt.ends_before(&command) && !excerpt.awaits_release(ledger, cursor) {
+                        return Ok(());
+                    }
+                    ledger.apply(command.effects)?;
+                    excerpt.apply(command.effects, Some(&command), cursor, &self.keys, limits)?;
+                }
+                if let Some(child) = cursor.pass(entry) {
+                    pending.push(ShardReplay {
+                        cursor: child,
+                        ledger: ledger.clone(),
+                    });
+                }
+            }
+            cursor.finish(&segment);
+
+            let replica_is_behind = segment.last_index == segment.after_index;
+            if replica_is_behind {
+                self.reader.await_log(cursor, cursor.index + 1).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a shard's next entries; `None` at a gap in the archive that the excerpt does not
+    /// need to cross.
+    async fn next_segment(
+        &self,
+        excerpt: &Excerpt,
+        log: &mut LogReader,
+        shard: &ShardReplay,
+    ) -> Result<Option<LogSegment>, Failure> {
+        let ShardReplay { cursor, ledger } = shard;
+        let purged = match log.read(cursor, 0).await {
+            Ok(segment) => return Ok(Some(segment)),
+            Err(failure) if failure.is_only_purged() => failure,
+            Err(failure) => return Err(failure),
+        };
+
+        // A release in the gap would belong to the excerpt, although it came after its moments.
+        if excerpt.awaits_release(ledger, cursor) {
+            return Err(purged);
+        }
+        if self.is_gap_after(excerpt.latest_ms(), cursor).await? {
+            Ok(None)
+        } else {
+            Err(purged)
+        }
     }
 }

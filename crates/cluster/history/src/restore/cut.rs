@@ -16,7 +16,7 @@ use cirrus_kv::tables::slot_of;
 use cirrus_proto::internal::v1::{Effect, LogCursor};
 use cirrus_proto::v1::{ChangeAddress, SlotRange};
 
-use crate::transactions::ledger::Ledger;
+use crate::transactions::ledger::{Ledger, LockId};
 
 /// Returns the first address after a cursor.
 pub(super) fn next_address(cursor: &LogCursor) -> ChangeAddress {
@@ -27,38 +27,121 @@ pub(super) fn next_address(cursor: &LogCursor) -> ChangeAddress {
     }
 }
 
-/// For each shard, the index and the number of the first command that is left out. Of other shards,
-/// everything is left out.
+/// A command's address, and its time on its shard's clock.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TimedAddress {
+    pub(super) address: ChangeAddress,
+    pub(super) at_ms: u64,
+}
+
+/// A command's place within one shard's log. Places compare in the order of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    index: u64,
+    number: u32,
+}
+
+impl Place {
+    fn of(address: ChangeAddress) -> Place {
+        Place {
+            index: address.index,
+            number: address.number,
+        }
+    }
+}
+
+/// Where the shards' logs end. Of a shard without an end, everything is left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Ends(BTreeMap<u32, (u64, u32)>);
+pub(super) struct Ends {
+    /// By shard.
+    first_left_out: BTreeMap<u32, Place>,
+}
 
 impl Ends {
     pub(super) fn include(&self, address: ChangeAddress) -> bool {
-        self.0
+        self.first_left_out
             .get(&address.shard_id)
-            .is_some_and(|end| (address.index, address.number) < *end)
+            .is_some_and(|end| Place::of(address) < *end)
     }
 
     pub(super) fn set_before(&mut self, address: ChangeAddress) {
-        self.0
-            .insert(address.shard_id, (address.index, address.number));
+        self.first_left_out
+            .insert(address.shard_id, Place::of(address));
+    }
+
+    fn set_after(&mut self, address: ChangeAddress) {
+        self.set_before(ChangeAddress {
+            number: address.number + 1,
+            ..address
+        });
+    }
+
+    /// Returns the ends that include only what both include.
+    fn intersection(&self, other: &Ends) -> Ends {
+        let mut first_left_out = BTreeMap::new();
+        for (shard_id, end) in &self.first_left_out {
+            if let Some(other_end) = other.first_left_out.get(shard_id) {
+                first_left_out.insert(*shard_id, *end.min(other_end));
+            }
+        }
+        Ends { first_left_out }
+    }
+
+    /// Moves the ends back until they include no effect without its cause, apart from the effects
+    /// that are loaded already. A move may leave out further causes, so this takes several rounds.
+    fn leave_out_effects_without_causes(&mut self, dependencies: &[Dependency]) {
+        let mut has_moved = true;
+        while has_moved {
+            has_moved = false;
+            for dependency in dependencies {
+                if let Some(effect) = dependency.effect
+                    && dependency.is_broken_by(self)
+                {
+                    self.set_before(effect.address);
+                    has_moved = true;
+                }
+            }
+        }
+    }
+
+    /// Moves the ends forward until they include the causes of their effects, as far as these are
+    /// available. A move may include further effects, so this takes several rounds.
+    fn add_causes(&mut self, dependencies: &[Dependency], available: &Ends) {
+        let mut has_moved = true;
+        while has_moved {
+            has_moved = false;
+            for dependency in dependencies {
+                if let Some(cause) = dependency.cause
+                    && dependency.is_broken_by(self)
+                    && available.include(cause)
+                {
+                    self.set_after(cause);
+                    has_moved = true;
+                }
+            }
+        }
     }
 }
 
 /// One command, the effect, can only be restored together with another one, its cause.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Dependency {
+    /// 0 if the cause is a split.
     pub(super) transaction_id: u64,
-    /// With its time. `None`: it is loaded already.
-    pub(super) effect: Option<(ChangeAddress, u64)>,
+    /// `None`: it is loaded already.
+    pub(super) effect: Option<TimedAddress>,
     /// `None`: it was not found.
     pub(super) cause: Option<ChangeAddress>,
 }
 
 impl Dependency {
+    /// Whether a restore up to these ends would have the effect without the cause.
     fn is_broken_by(&self, ends: &Ends) -> bool {
-        self.effect.is_none_or(|(effect, _)| ends.include(effect))
-            && !self.cause.is_some_and(|cause| ends.include(cause))
+        let has_effect = self
+            .effect
+            .is_none_or(|effect| ends.include(effect.address));
+        let has_cause = self.cause.is_some_and(|cause| ends.include(cause));
+        has_effect && !has_cause
     }
 }
 
@@ -75,51 +158,29 @@ impl Cut {
     /// Returns the cut that is nearest to the wanted one. It adds the causes that are available,
     /// and leaves out the effects of the others.
     pub(super) fn new(wanted: &Ends, mut available: Ends, dependencies: &[Dependency]) -> Cut {
-        until_stable(dependencies, |dependency| {
-            let (effect, _) = dependency
-                .effect
-                .filter(|_| dependency.is_broken_by(&available))?;
-            available.set_before(effect);
-            Some(())
-        });
-        let within = |(shard_id, end): (&u32, &(u64, u32))| {
-            Some((*shard_id, *end.min(available.0.get(shard_id)?)))
-        };
-        let mut ends = Ends(wanted.0.iter().filter_map(within).collect());
-        until_stable(dependencies, |dependency| {
-            let cause = dependency
-                .cause
-                .filter(|cause| dependency.is_broken_by(&ends) && available.include(*cause))?;
-            ends.set_before(ChangeAddress {
-                number: cause.number + 1,
-                ..cause
-            });
-            Some(())
-        });
-        let effects = dependencies
-            .iter()
-            .filter_map(|dependency| dependency.effect);
-        let left_out =
-            effects.filter(|(effect, _)| wanted.include(*effect) && !ends.include(*effect));
-        let complete_until_ms = left_out
-            .map(|(_, at_ms)| at_ms.saturating_sub(1))
-            .min()
-            .unwrap_or(u64::MAX);
-        let broken = dependencies
-            .iter()
-            .filter(|dependency| dependency.is_broken_by(&ends));
+        available.leave_out_effects_without_causes(dependencies);
+        let mut ends = wanted.intersection(&available);
+        ends.add_causes(dependencies, &available);
+
+        let mut complete_until_ms = u64::MAX;
+        let mut torn = BTreeSet::new();
+        for dependency in dependencies {
+            if let Some(effect) = dependency.effect
+                && wanted.include(effect.address)
+                && !ends.include(effect.address)
+            {
+                complete_until_ms = complete_until_ms.min(effect.at_ms.saturating_sub(1));
+            }
+            if dependency.is_broken_by(&ends) {
+                torn.insert(dependency.transaction_id);
+            }
+        }
         Cut {
-            torn: broken.map(|dependency| dependency.transaction_id).collect(),
-            complete_until_ms,
             ends,
+            complete_until_ms,
+            torn,
         }
     }
-}
-
-/// Goes through the dependencies until `mend` has nothing to do. It moves ends in one direction
-/// only, so this comes to an end.
-fn until_stable(dependencies: &[Dependency], mut mend: impl FnMut(&Dependency) -> Option<()>) {
-    while dependencies.iter().filter_map(&mut mend).count() > 0 {}
 }
 
 /// Returns the writes of committed transactions that their shards have not applied at the cut, with
@@ -128,23 +189,28 @@ fn until_stable(dependencies: &[Dependency], mut mend: impl FnMut(&Dependency) -
 pub(super) fn unreleased_writes<'l>(
     shards: &[(SlotRange, &'l Ledger)],
 ) -> Vec<(SlotRange, &'l Effect)> {
+    let mut commits = Vec::new();
+    for (slots, ledger) in shards {
+        commits.extend(ledger.home_commits(Some(*slots)));
+    }
+
     let mut writes = Vec::new();
     for (slots, ledger) in shards {
-        let held: BTreeSet<_> = ledger.locks().collect();
-        for commit in shards
-            .iter()
-            .flat_map(|(slots, ledger)| ledger.own_commits(Some(*slots)))
-        {
-            if commit
+        let held: BTreeSet<LockId> = ledger.locks().collect();
+        for &commit in &commits {
+            let is_unreleased = commit
                 .receipts
                 .iter()
-                .any(|receipt| held.contains(&(commit.transaction_id, receipt.token)))
-            {
-                let with_slots = commit
-                    .writes
-                    .iter()
-                    .filter_map(|write| Some((slot_of(write.table(), &write.key)?, write)));
-                writes.extend(with_slots.filter(|(slot, _)| slots.covers(*slot)));
+                .any(|receipt| held.contains(&LockId::of_receipt(commit, receipt)));
+            if !is_unreleased {
+                continue;
+            }
+            for write in &commit.writes {
+                if let Some(slot) = slot_of(write.table(), &write.key)
+                    && slots.covers(slot)
+                {
+                    writes.push((slot, write));
+                }
             }
         }
     }
@@ -165,13 +231,19 @@ mod tests {
     }
 
     fn ends<const SHARDS: usize>(indexes: [u64; SHARDS]) -> Ends {
-        Ends((1..).zip(indexes.map(|index| (index, 0))).collect())
+        let places = indexes.map(|index| Place { index, number: 0 });
+        Ends {
+            first_left_out: (1..).zip(places).collect(),
+        }
     }
 
     fn needs(effect: ChangeAddress, cause: Option<ChangeAddress>) -> Dependency {
         Dependency {
             transaction_id: 7,
-            effect: Some((effect, 10 * effect.index)),
+            effect: Some(TimedAddress {
+                address: effect,
+                at_ms: 10 * effect.index,
+            }),
             cause,
         }
     }
@@ -183,9 +255,10 @@ mod tests {
             needs(at(1, 2), Some(at(2, 6))),
         ];
         let cut = Cut::new(&ends([3, 3, 3]), ends([9, 9, 9]), &dependencies);
+        let place = |index, number| Place { index, number };
         assert_eq!(
-            cut.ends,
-            Ends([(1, (3, 0)), (2, (6, 1)), (3, (7, 1))].into())
+            cut.ends.first_left_out,
+            BTreeMap::from([(1, place(3, 0)), (2, place(6, 1)), (3, place(7, 1))])
         );
         assert_eq!((cut.complete_until_ms, cut.torn.len()), (u64::MAX, 0));
     }

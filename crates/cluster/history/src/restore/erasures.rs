@@ -11,21 +11,27 @@ use prost::Message as _;
 /// if later files are damaged.
 pub(super) async fn latest_erasures(archive: &Archive) -> Result<StoredEncryption, Failure> {
     let mut latest = StoredEncryption::default();
-    for manifest in archive.manifests().await?.0.iter().rev() {
+    let (manifests, _damaged) = archive.manifests().await?;
+    for manifest in manifests.iter().rev() {
         match read_from(archive, manifest, &mut latest).await {
             Ok(()) => break,
-            Err(failure)
-                if matches!(
-                    failure.reason,
-                    Reason::ArchiveDamaged | Reason::HistoryPurged
-                ) =>
-            {
-                tracing::warn!(%failure, "may miss erasures in the archive: make sure that the key ring is the latest");
+            Err(failure) if is_lost_file(&failure) => {
+                tracing::warn!(
+                    %failure,
+                    "may miss erasures in the archive: make sure that the key ring is the latest"
+                );
             }
             Err(failure) => return Err(failure),
         }
     }
     Ok(latest)
+}
+
+fn is_lost_file(failure: &Failure) -> bool {
+    matches!(
+        failure.reason,
+        Reason::ArchiveDamaged | Reason::HistoryPurged
+    )
 }
 
 /// Reads the catalog's base in a backup, and its log from there to the end of the archive. After a
@@ -35,50 +41,54 @@ async fn read_from(
     manifest: &Manifest,
     latest: &mut StoredEncryption,
 ) -> Result<(), Failure> {
-    let Some((base, mut cursor)) = manifest
+    let catalog = manifest
         .shards
         .iter()
         .map(base_of)
-        .find(|(_, start)| start.shard_id == CATALOG_SHARD)
-    else {
+        .find(|(_, start)| start.shard_id == CATALOG_SHARD);
+    let Some((base, mut cursor)) = catalog else {
         return Ok(());
     };
+
     let key = SecurityRecord::Encryption.key();
-    let mut note = |effects: &[Effect]| {
-        for effect in effects
-            .iter()
-            .filter(|effect| effect.table() == Table::Catalog && effect.key == key)
-        {
-            let Some(Change::Put(stored)) = &effect.change else {
-                continue;
-            };
-            let record = StoredEncryption::decode(stored.clone()).map_err(|error| {
-                Failure::new(
-                    Reason::ArchiveDamaged,
-                    format!("the record of erasures: {error}"),
-                )
-            })?;
-            if record.version > latest.version {
-                *latest = record;
-            }
-        }
-        Ok::<(), Failure>(())
-    };
     for chunk in &base.chunks {
         if chunk.table() == Table::Catalog && Archive::may_have_prefix(chunk, key) {
-            note(&archive.read_chunk(&base, chunk).await?)?;
+            let pairs = archive.read_chunk(&base, chunk).await?;
+            update_latest(latest, &pairs)?;
         }
     }
+
     let mut log = ArchivedLog::new(archive.clone());
     while let Some(segment) = log.read(&cursor, 0).await? {
-        for proposal in segment
-            .entries
-            .iter()
-            .filter_map(|entry| entry.proposal.as_ref())
-        {
-            note(&proposal.effects)?;
+        for entry in &segment.entries {
+            if let Some(proposal) = &entry.proposal {
+                update_latest(latest, &proposal.effects)?;
+            }
         }
         cursor.finish(&segment);
+    }
+    Ok(())
+}
+
+/// Replaces `latest` if one of the effects stores a newer record about erasures.
+fn update_latest(latest: &mut StoredEncryption, effects: &[Effect]) -> Result<(), Failure> {
+    let key = SecurityRecord::Encryption.key();
+    for effect in effects {
+        let concerns_record = effect.table() == Table::Catalog && effect.key == key;
+        if !concerns_record {
+            continue;
+        }
+        let Some(Change::Put(stored)) = &effect.change else {
+            continue;
+        };
+
+        let record = StoredEncryption::decode(stored.clone()).map_err(|error| {
+            let text = format!("the record of erasures: {error}");
+            Failure::new(Reason::ArchiveDamaged, text)
+        })?;
+        if record.version > latest.version {
+            *latest = record;
+        }
     }
     Ok(())
 }

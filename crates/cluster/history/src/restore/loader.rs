@@ -8,8 +8,8 @@ use bytes::Bytes;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Effect, Load, reply};
-use cirrus_proto::v1::RequestId;
-use cirrus_proto::{Failure, ShardMap};
+use cirrus_proto::v1::{RequestId, SlotRange};
+use cirrus_proto::{CATALOG_SHARD, Failure, ShardMap};
 use cirrus_replication::Executed;
 use cirrus_routing::{REQUEST_TIMEOUT, Router};
 use prost::Message as _;
@@ -22,6 +22,15 @@ const EFFECT_BYTES: usize = 64;
 /// How long a shard may refuse a command, for example because it has no leader.
 const RETRIES_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(50)).without_margin();
+/// Leaves a shard's revision as it is, since every shard continues above this one.
+pub(super) const ANY_REVISION: u64 = 0;
+
+/// The effects that wait for one shard.
+#[derive(Default)]
+struct Batch {
+    effects: Vec<Effect>,
+    bytes: usize,
+}
 
 /// Sends effects in order. Request ids keep a late copy of a command from undoing a later one.
 pub(super) struct Loader<'n> {
@@ -31,8 +40,8 @@ pub(super) struct Loader<'n> {
     pub(super) map: Arc<ShardMap>,
     client_id: Bytes,
     sequence: u64,
-    /// The effects that wait for each shard, and their size.
-    waiting: BTreeMap<u32, (Vec<Effect>, usize)>,
+    /// By shard.
+    waiting: BTreeMap<u32, Batch>,
 }
 
 impl<'n> Loader<'n> {
@@ -48,20 +57,27 @@ impl<'n> Loader<'n> {
         })
     }
 
+    /// Adds an effect to those that wait for a shard, and sends them if they fill a command.
     pub(super) async fn push(&mut self, shard_id: u32, effect: Effect) -> Result<(), Failure> {
-        let (effects, bytes) = self.waiting.entry(shard_id).or_default();
-        *bytes += effect.encoded_len() + EFFECT_BYTES;
-        effects.push(effect);
-        if *bytes >= COMMAND_BYTES {
-            self.send(shard_id, 0).await?;
+        let batch = self.waiting.entry(shard_id).or_default();
+        batch.bytes += effect.encoded_len() + EFFECT_BYTES;
+        batch.effects.push(effect);
+        if batch.bytes >= COMMAND_BYTES {
+            self.send(shard_id, ANY_REVISION).await?;
         }
         Ok(())
+    }
+
+    /// Returns the shard of this cluster that has a slot.
+    pub(super) fn shard_of(&self, slot: SlotRange) -> u32 {
+        let (shard_id, _) = self.map.find(slot.first);
+        shard_id
     }
 
     /// Sends all waiting effects. Until then, they keep the files that they came from in memory.
     pub(super) async fn flush(&mut self) -> Result<(), Failure> {
         while let Some(shard_id) = self.waiting.keys().next().copied() {
-            self.send(shard_id, 0).await?;
+            self.send(shard_id, ANY_REVISION).await?;
         }
         Ok(())
     }
@@ -69,47 +85,37 @@ impl<'n> Loader<'n> {
     /// Sends a shard its waiting effects, and makes it continue above a revision. Returns the
     /// entry's index.
     pub(super) async fn send(&mut self, shard_id: u32, revision: u64) -> Result<u64, Failure> {
-        let (effects, _) = self.waiting.remove(&shard_id).unwrap_or_default();
+        let batch = self.waiting.remove(&shard_id).unwrap_or_default();
         self.sequence += 1;
-        let client_id = self.client_id.clone();
-        let sequence = self.sequence;
-        let request_id = Some(RequestId {
-            client_id,
-            sequence,
-            acknowledged_below: sequence,
+        let request_id = RequestId {
+            client_id: self.client_id.clone(),
+            sequence: self.sequence,
+            acknowledged_below: self.sequence,
             sent_at_ms: 0,
-        });
-        Ok(self
-            .execute(
-                shard_id,
-                Load {
-                    effects,
-                    revision,
-                    request_id,
-                    ..Load::default()
-                },
-            )
-            .await?
-            .applied_index)
+        };
+
+        let load = Load {
+            effects: batch.effects,
+            revision,
+            request_id: Some(request_id),
+            ..Load::default()
+        };
+        let executed = self.execute(shard_id, load).await?;
+        Ok(executed.applied_index)
     }
 
     /// Removes everything that a restore has loaded.
     pub(super) async fn clear(&self) -> Result<(), Failure> {
-        for shard_id in 0..=self.map.shard_count() {
-            loop {
-                let cleared = self
-                    .execute(
-                        shard_id,
-                        Load {
-                            clear: true,
-                            ..Load::default()
-                        },
-                    )
-                    .await?;
-                if !matches!(cleared.reply.kind, Some(reply::Kind::Sweep(outcome)) if outcome.more)
-                {
-                    break;
-                }
+        for shard_id in CATALOG_SHARD..=self.map.shard_count() {
+            // Each command removes only some of the data.
+            let mut has_more = true;
+            while has_more {
+                let load = Load {
+                    clear: true,
+                    ..Load::default()
+                };
+                let reply = self.execute(shard_id, load).await?.reply;
+                has_more = matches!(reply.kind, Some(reply::Kind::Sweep(outcome)) if outcome.more);
             }
         }
         Ok(())

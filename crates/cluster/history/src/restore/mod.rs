@@ -15,9 +15,11 @@ mod plan;
 mod survey;
 mod timers;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
 use cirrus_archive::{ArchivedLog, Stores, base_of};
 use cirrus_auth::Policy;
 use cirrus_catalog as catalog;
@@ -25,10 +27,10 @@ use cirrus_control_plane::RestoreLock;
 use cirrus_encryption::Keys;
 use cirrus_kv::tables::{self, Restore, UserData, is_definition};
 use cirrus_kv::{MemoryView, ShardHead, effect, restoring, revisions, schedules, sessions};
-use cirrus_proto::internal::v1::effect::Change;
+use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{
-    Effect, LogCursor, ReadState, SecurityRecord, ShardBackup, StoredAccess, StoredEncryption,
-    Table,
+    Effect, LogCursor, LoggedProposal, ReadState, SecurityRecord, ShardBackup, StoredAccess,
+    StoredEncryption, Table,
 };
 use cirrus_proto::v1::{ChangeAddress, Origin, RestoreRequest, SlotRange};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
@@ -37,13 +39,13 @@ use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
-use self::cut::{next_address, unreleased_writes};
+use self::cut::{Cut, Ends, next_address, unreleased_writes};
 use self::erasures::latest_erasures;
-use self::loader::Loader;
+use self::loader::{ANY_REVISION, Loader};
 use self::plan::RestorePlan;
 use self::survey::{Needs, Survey};
-use crate::past::excerpt::keep;
-use crate::token::new_token;
+use crate::past::excerpt::apply_copy;
+use crate::token::{NO_TOKEN, new_token};
 use crate::transactions::ledger::Ledger;
 
 const SHARDS_AT_ONCE: usize = 4;
@@ -63,14 +65,32 @@ pub struct RestoreProgress {
 
 /// What a shard of the old cluster had besides keys and databases.
 #[derive(Clone, Default)]
-struct Collected {
+struct OldShard {
     cursor: LogCursor,
-    data: MemoryView,
-    bytes: usize,
+    /// The entries that are loaded last, and their size.
+    collected: MemoryView,
+    collected_bytes: usize,
     revision: u64,
     ledger: Ledger,
     /// Collected until the survey takes them.
     needs: Option<Needs>,
+}
+
+/// How far a shard's log is loaded.
+#[derive(Clone, Copy)]
+enum LoadUntil<'e> {
+    /// As far as no cut can leave it out.
+    Settled,
+    Cut(&'e Ends),
+}
+
+/// Where an entry of the old cluster's state goes.
+enum Destination {
+    /// At once into the shard that has this slot now.
+    Slot(SlotRange),
+    /// Into memory, from where it is loaded last.
+    Collected,
+    Nowhere,
 }
 
 /// What a restore needs from the node's rights and keys.
@@ -142,80 +162,90 @@ impl ClusterRestore {
         cancelled: impl Future<Output = ()>,
     ) -> Result<Origin, Failure> {
         self.cluster.check_has_history()?;
-        // Without this, the cluster would be closed, and could neither be filled nor opened again.
+        // Without its key ring, the cluster would be closed, and could neither be filled nor opened
+        // again.
         let with_cause = |failure: Failure| Failure {
             message: self.security.not_ready().unwrap_or(failure.message),
             ..failure
         };
         self.keys.ring().map_err(with_cause)?;
+
         let plan = RestorePlan::new(&self.stores, &request).await?;
         let token = self.close_for_restore().await?;
         let loading = async {
-            let origin = self.load(&plan, token, progress).await?;
-            let loader = Loader::new(&self.router, token)?;
-            let timer_count =
-                timers::count_and_pause(&self.reader, &self.keys, loader, request.pause_timers)
-                    .await?;
-            if timer_count > 0 {
-                self.cluster
-                    .check_feature_level(cirrus_proto::feature_level::TRANSACTIONS)?;
-            }
-            Ok(Origin {
-                timer_count,
-                ..origin
-            })
+            let mut origin = self.load(&plan, token, progress).await?;
+            origin.timer_count = self.prepare_timers(&request, token).await?;
+            Ok::<Origin, Failure>(origin)
         };
         let loaded = tokio::select! {
             loaded = loading => loaded,
             () = cancelled => Err(Failure::new(Reason::ChangeRefused, "the restore was cancelled")),
         };
-        let origin = match loaded {
-            Ok(origin) => origin,
-            Err(failure) => {
-                let outcome = match self.clear(token, 0).await {
-                    Ok(()) => "The cluster is empty again".to_owned(),
-                    Err(other) => format!(
-                        "The cluster could not be emptied ({}): repeat the restore",
-                        other.message
-                    ),
-                };
-                return Err(Failure {
-                    message: format!("{}. {outcome}", failure.message),
-                    ..failure
-                });
+
+        match loaded {
+            Ok(origin) => {
+                self.lock
+                    .change_token(token, NO_TOKEN, Some(origin.clone()))
+                    .await?;
+                Ok(origin)
             }
+            Err(failure) => Err(self.undo(token, failure).await),
+        }
+    }
+
+    /// Pauses the loaded timers and messages if the request asks for that, and returns their
+    /// number. Fails if there are any, and the cluster's feature level has none.
+    async fn prepare_timers(&self, request: &RestoreRequest, token: u64) -> Result<u64, Failure> {
+        let loader = Loader::new(&self.router, token)?;
+        let timer_count =
+            timers::count_and_pause(&self.reader, &self.keys, loader, request.pause_timers).await?;
+        if timer_count > 0 {
+            self.cluster
+                .check_feature_level(cirrus_proto::feature_level::TRANSACTIONS)?;
+        }
+        Ok(timer_count)
+    }
+
+    /// Empties and opens the cluster after a failure. Returns the failure, with a sentence on
+    /// whether that has worked.
+    async fn undo(&self, token: u64, failure: Failure) -> Failure {
+        let outcome = match self.clear(token, NO_TOKEN).await {
+            Ok(()) => "The cluster is empty again".to_owned(),
+            Err(clearing_failure) => format!(
+                "The cluster could not be emptied ({}): repeat the restore",
+                clearing_failure.message
+            ),
         };
-        self.lock
-            .change_token(token, 0, Some(origin.clone()))
-            .await?;
-        Ok(origin)
+        Failure {
+            message: format!("{}. {outcome}", failure.message),
+            ..failure
+        }
     }
 
     /// Makes the cluster refuse other requests, and returns the restore's token. Removes what an
     /// interrupted restore has left.
     async fn close_for_restore(&self) -> Result<u64, Failure> {
-        let earlier = self.lock.token().await?;
+        let interrupted_token = self.lock.token().await?;
         let token = new_token();
-        if earlier == 0 {
-            // A cluster with data must not be closed even for a moment. But a client may write just
-            // before it closes.
-            self.check_empty().await?;
-            self.lock.change_token(0, token, None).await?;
-            if let Err(failure) = self.check_empty().await {
-                return self
-                    .lock
-                    .change_token(token, 0, None)
-                    .await
-                    .and(Err(failure));
-            }
-        } else {
-            self.clear(earlier, token).await?;
+        if interrupted_token != NO_TOKEN {
+            self.clear(interrupted_token, token).await?;
+            return Ok(token);
+        }
+
+        // A cluster with data must not be closed even for a moment.
+        self.check_empty().await?;
+        self.lock.change_token(NO_TOKEN, token, None).await?;
+
+        // A client may have written just before it closed. It then opens again.
+        if let Err(failure) = self.check_empty().await {
+            self.lock.change_token(token, NO_TOKEN, None).await?;
+            return Err(failure);
         }
         Ok(token)
     }
 
-    /// Empties the cluster between two tokens. It uses a third one, so that no late command loads
-    /// or clears something afterwards.
+    /// Empties the cluster, and changes its restore token from one to another. In between, it uses
+    /// a third one, so that no late command loads or clears something afterwards.
     async fn clear(&self, from: u64, to: u64) -> Result<(), Failure> {
         let clearing = new_token();
         self.lock.change_token(from, clearing, None).await?;
@@ -223,35 +253,40 @@ impl ClusterRestore {
         self.lock.change_token(clearing, to, None).await
     }
 
+    /// Fails with CHANGE_REFUSED if the cluster has users' data or definitions.
     async fn check_empty(&self) -> Result<(), Failure> {
-        let of_data = (1..=self.router.shard_count())
-            .flat_map(|shard_id| tables::with_user_data().map(move |table| (shard_id, table)));
-        for (shard_id, table) in of_data
-            .chain([(CATALOG_SHARD, Table::Catalog)])
-            .collect::<Vec<_>>()
-        {
-            let request = ReadState {
-                table: table.into(),
-                ..ReadState::default()
-            };
-            let pairs = self.reader.read_state(shard_id, request).await?.pairs;
-            let what = match tables::user_data(table) {
-                Some(UserData::Keys) if !pairs.is_empty() => "keys",
-                Some(UserData::Databases) if !pairs.is_empty() => "databases",
-                None if pairs.iter().any(|pair| is_definition(&pair.key)) => {
-                    "or has had libraries or schemas"
-                }
-                Some(UserData::Keys | UserData::Databases) | None => continue,
-            };
-            let text = format!(
-                "this cluster has {what}. Restore into a new cluster, or use `cirrus \
-                 restore-user` for single users"
-            );
-            return Err(Failure::new(Reason::ChangeRefused, text));
+        let data_tables: Vec<Table> = tables::with_user_data().collect();
+        for shard_id in 1..=self.router.shard_count() {
+            for table in &data_tables {
+                self.check_table_empty(shard_id, *table).await?;
+            }
         }
-        Ok(())
+        self.check_table_empty(CATALOG_SHARD, Table::Catalog).await
     }
 
+    async fn check_table_empty(&self, shard_id: u32, table: Table) -> Result<(), Failure> {
+        let request = ReadState {
+            table: table.into(),
+            ..ReadState::default()
+        };
+        let pairs = self.reader.read_state(shard_id, request).await?.pairs;
+
+        let contents = match tables::user_data(table) {
+            Some(UserData::Keys) if !pairs.is_empty() => "has keys",
+            Some(UserData::Databases) if !pairs.is_empty() => "has databases",
+            None if pairs.iter().any(|pair| is_definition(&pair.key)) => {
+                "has or has had libraries or schemas"
+            }
+            Some(UserData::Keys | UserData::Databases) | None => return Ok(()),
+        };
+        let text = format!(
+            "this cluster {contents}. Restore into a new cluster, or use `cirrus restore-user` for \
+             single users"
+        );
+        Err(Failure::new(Reason::ChangeRefused, text))
+    }
+
+    /// Loads everything that a plan names into the closed cluster. Returns where the data is from.
     async fn load(
         &self,
         plan: &RestorePlan,
@@ -259,273 +294,315 @@ impl ClusterRestore {
         progress: &RestoreProgress,
     ) -> Result<Origin, Failure> {
         if self.keys.encrypts() {
-            self.security
-                .inherit_key_ring(&latest_erasures(&plan.archive).await?)
-                .await?;
+            let erasures = latest_erasures(&plan.archive).await?;
+            self.security.inherit_key_ring(&erasures).await?;
         }
-        let bases = plan.manifest.shards.iter().flat_map(|shard| &shard.base);
-        progress.total_bytes.store(
-            bases
-                .flat_map(|base| &base.chunks)
-                .map(|chunk| chunk.bytes)
-                .sum(),
-            Ordering::Relaxed,
-        );
-        let (collected, origin) = self.load_to_cut(plan, token, progress).await?;
-        let known_revision = self.finish_transactions(&collected, token).await?;
-        let known_revision = collected
-            .iter()
-            .map(|shard| shard.revision)
-            .fold(known_revision, u64::max);
-        let revision = revisions::above_lost_writes(known_revision, self.cluster.now_ms());
-        let catalog = collected
-            .iter()
-            .find(|shard| shard.cursor.shard_id == CATALOG_SHARD);
-        let catalog = &catalog
-            .ok_or_else(|| Failure::new(Reason::ArchiveDamaged, "the manifest lacks the catalog"))?
-            .data;
-        let access = catalog::record::<StoredAccess>(catalog)?.0;
+
+        progress
+            .total_bytes
+            .store(chunk_bytes(plan), Ordering::Relaxed);
+        let (old_shards, origin) = self.load_to_cut(plan, token, progress).await?;
+
+        // The old cluster may have written more after the cut, and no version may be given twice.
+        let mut highest_revision = self.finish_transactions(&old_shards, token).await?;
+        for shard in &old_shards {
+            highest_revision = highest_revision.max(shard.revision);
+        }
+        let revision = revisions::above_lost_writes(highest_revision, self.cluster.now_ms());
+
+        self.load_collected(&old_shards, revision, token).await?;
+        Ok(origin)
+    }
+
+    /// Loads what was collected in memory: the progress of schedules, the sessions, the catalog's
+    /// definitions, and the rights. Makes the data shards continue above `revision`.
+    async fn load_collected(
+        &self,
+        old_shards: &[OldShard],
+        revision: u64,
+        token: u64,
+    ) -> Result<(), Failure> {
+        let old_catalog = catalog_among(old_shards)?;
+        let (access, _) = catalog::record::<StoredAccess>(old_catalog)?;
+        // The clients had credentials, but will repeat their requests without any.
         let become_anonymous =
             Policy::new(access.clone())?.is_enforced() && !self.security.checks_rights();
 
         let mut loader = Loader::new(&self.router, token)?;
-        for schedule in catalog::schedules(catalog)? {
-            let slot = SlotRange::of_key(&schedule.key);
-            let name = Some(schedule.name.as_bytes());
-            // Both halves of a split keep a schedule's progress, but only the half with its key
-            // updates it.
-            let meta = collected
-                .iter()
-                .find(|shard| shard.cursor.follows(slot))
-                .map(|shard| shard.data.table(Table::Meta));
-            let found = meta.and_then(|meta| {
-                meta.iter()
-                    .find(|(key, _)| schedules::name_of_progress(key) == name)
-            });
-            if let Some((key, stored)) = found {
-                loader
-                    .push(
-                        loader.map.shard_of(&schedule.key),
-                        effect::put(Table::Meta, key.clone(), stored.clone()),
-                    )
-                    .await?;
+        for schedule in catalog::schedules(old_catalog)? {
+            if let Some(progress) = schedule_progress(old_shards, &schedule.name, &schedule.key) {
+                let shard_id = loader.map.shard_of(&schedule.key);
+                loader.push(shard_id, progress).await?;
             }
         }
-        for (shard_id, slots) in loader.map.shards().collect::<Vec<_>>() {
-            let overlaps = |shard: &&Collected| {
-                shard
-                    .cursor
-                    .slots
-                    .is_some_and(|old| old.first <= slots.last && slots.first <= old.last)
-            };
-            let tables = collected
-                .iter()
-                .filter(overlaps)
-                .map(|shard| shard.data.table(Table::Sessions));
-            let merged = sessions::merge(tables, become_anonymous)?;
-            for effect in merged {
+
+        let new_shards: Vec<(u32, SlotRange)> = loader.map.shards().collect();
+        for (shard_id, slots) in new_shards {
+            let old_sessions = sessions_for(old_shards, slots);
+            for effect in sessions::merge(old_sessions, become_anonymous)? {
                 loader.push(shard_id, effect).await?;
             }
             loader.send(shard_id, revision).await?;
         }
-        let mut effects = sessions::merge([catalog.table(Table::Sessions)], become_anonymous)?;
-        effects.extend(
-            catalog
-                .table(Table::Catalog)
-                .iter()
-                .filter(|(key, _)| is_definition(key))
-                .map(|(key, stored)| effect::put(Table::Catalog, key.clone(), stored.clone())),
-        );
+
+        let mut effects = sessions::merge([old_catalog.table(Table::Sessions)], become_anonymous)?;
+        effects.extend(definitions_in(old_catalog));
         for effect in effects {
             loader.push(CATALOG_SHARD, effect).await?;
         }
-        let catalog_index = loader.send(CATALOG_SHARD, 0).await?;
+        let catalog_index = loader.send(CATALOG_SHARD, ANY_REVISION).await?;
         self.router
             .fence(catalog_index, Instant::now() + REQUEST_TIMEOUT)
             .await?;
-        if access.version != 0 {
+
+        let had_access_record = access.version != 0;
+        if had_access_record {
             self.security
                 .restore_access(&access, Instant::now() + REQUEST_TIMEOUT)
                 .await?;
         }
-        Ok(origin)
+        Ok(())
     }
 
-    /// Loads the bases and the logs. Returns the old shards at the cut, and what the cut amounts
-    /// to.
+    /// Loads the bases, and the logs up to a cut that keeps transactions whole. Returns the old
+    /// shards at that cut, and an origin with its time and the transactions that are torn anyway.
     async fn load_to_cut(
         &self,
         plan: &RestorePlan,
         token: u64,
         progress: &RestoreProgress,
-    ) -> Result<(Vec<Collected>, Origin), Failure> {
-        let loading: Vec<_> = plan
+    ) -> Result<(Vec<OldShard>, Origin), Failure> {
+        let loading_settled: Vec<_> = plan
             .manifest
             .shards
             .iter()
             .map(|shard| self.load_settled(plan, shard, token, progress))
             .collect();
-        let mut settled: Vec<Collected> = futures::stream::iter(loading)
+        let mut settled: Vec<OldShard> = futures::stream::iter(loading_settled)
             .buffer_unordered(SHARDS_AT_ONCE)
             .try_concat()
             .await?;
-        let mut survey = Survey::default();
-        for shard in &mut settled {
-            let backed_up_ms = plan
-                .backed_up(shard.cursor.shard_id)
-                .map_or(0, |included| included.clock_ms);
-            let loaded_ms = plan
-                .settled_ms()
-                .max(backed_up_ms)
-                .max(shard.cursor.clock_ms);
-            survey.add_loaded(
-                &shard.cursor,
-                loaded_ms,
-                &shard.ledger,
-                shard.needs.take().unwrap_or_default(),
-            );
-            survey
-                .read(plan, shard.cursor, shard.ledger.clone())
-                .await?;
-        }
-        let cut = survey.cut();
-        let to_cut = |_| |address, _| cut.ends.include(address);
-        let loading: Vec<_> = settled
+
+        let cut = find_cut(plan, &mut settled).await?;
+        let loading_to_cut: Vec<_> = settled
             .into_iter()
-            .map(|shard| self.load_log(plan, shard, token, to_cut))
+            .map(|shard| self.load_logs(plan, shard, token, LoadUntil::Cut(&cut.ends)))
             .collect();
-        let collected = futures::stream::iter(loading)
+        let old_shards: Vec<OldShard> = futures::stream::iter(loading_to_cut)
             .buffer_unordered(SHARDS_AT_ONCE)
             .try_concat()
             .await?;
+
         let origin = Origin {
             at_ms: plan.origin.at_ms.min(cut.complete_until_ms),
             torn_transaction_count: cut.torn.len() as u64,
             torn_transaction_ids: cut.torn.iter().copied().take(TORN_IDS_MAX).collect(),
             ..plan.origin.clone()
         };
-        Ok((collected, origin))
+        Ok((old_shards, origin))
     }
 
-    /// Loads a shard of the backup, and its log as far as no cut can leave it out.
+    /// Loads a shard of the backup, and its log as far as no cut can leave it out. Returns it, and
+    /// the shards that were split off it.
     async fn load_settled(
         &self,
         plan: &RestorePlan,
-        shard: &ShardBackup,
+        backup: &ShardBackup,
         token: u64,
         progress: &RestoreProgress,
-    ) -> Result<Vec<Collected>, Failure> {
-        let (base, cursor) = base_of(shard);
+    ) -> Result<Vec<OldShard>, Failure> {
+        let (base, cursor) = base_of(backup);
         let mut loader = Loader::new(&self.router, token)?;
-        let mut first = Collected {
+        let mut shard = OldShard {
             cursor,
             needs: Some(Needs::after(plan.settled_ms())),
-            ..Collected::default()
+            ..OldShard::default()
         };
+
         for chunk in &base.chunks {
-            first
-                .take(
-                    &plan.archive.read_chunk(&base, chunk).await?,
-                    &self.keys,
-                    &mut loader,
-                )
-                .await?;
+            let pairs = plan.archive.read_chunk(&base, chunk).await?;
+            shard.load_effects(&pairs, &self.keys, &mut loader).await?;
             loader.flush().await?;
             progress
                 .read_bytes
                 .fetch_add(chunk.bytes, Ordering::Relaxed);
         }
-        self.load_log(plan, first, token, |shard_id| {
-            plan.includes(shard_id, plan.settled_ms())
-        })
-        .await
+
+        self.load_logs(plan, shard, token, LoadUntil::Settled).await
     }
 
-    /// Loads a shard's log, and those of the shards that were split off it. `test_for` returns a
-    /// test for a shard's commands with their times. The log ends at the first one that fails it.
-    async fn load_log<Includes: Fn(ChangeAddress, u64) -> bool>(
+    /// Loads a shard's log, and those of the shards that were split off it. Returns all these
+    /// shards.
+    async fn load_logs(
         &self,
         plan: &RestorePlan,
-        first: Collected,
+        first: OldShard,
         token: u64,
-        test_for: impl Fn(u32) -> Includes,
-    ) -> Result<Vec<Collected>, Failure> {
+        until: LoadUntil<'_>,
+    ) -> Result<Vec<OldShard>, Failure> {
         let mut loader = Loader::new(&self.router, token)?;
-        let mut open = vec![first];
-        let mut done = Vec::new();
         let mut log = ArchivedLog::new(plan.archive.clone());
-        while let Some(mut shard) = open.pop() {
-            let shard_id = shard.cursor.shard_id;
-            let includes = test_for(shard.cursor.shard_id);
-            'log: while includes(next_address(&shard.cursor), shard.cursor.clock_ms) {
-                let Some(segment) = plan.read(&mut log, &shard.cursor).await? else {
-                    break;
-                };
-                for entry in &segment.entries {
-                    for command in entry.commands(shard_id).collect::<Vec<_>>() {
-                        if !includes(command.address, command.at_ms) {
-                            break 'log;
-                        }
-                        shard.take(command.effects, &self.keys, &mut loader).await?;
-                        shard
-                            .needs
-                            .as_mut()
-                            .map(|needs| needs.add_release(&command, None))
-                            .transpose()?;
+        let mut pending = vec![first];
+        let mut loaded = Vec::new();
+        while let Some(mut shard) = pending.pop() {
+            let children = self
+                .load_log(plan, &mut shard, until, &mut log, &mut loader)
+                .await?;
+            loader.flush().await?;
+            pending.extend(children);
+            loaded.push(shard);
+        }
+        Ok(loaded)
+    }
+
+    /// Loads one shard's log, up to the first command that `until` leaves out. Returns the shards
+    /// that were split off on the way, as they were then.
+    async fn load_log(
+        &self,
+        plan: &RestorePlan,
+        shard: &mut OldShard,
+        until: LoadUntil<'_>,
+        log: &mut ArchivedLog,
+        loader: &mut Loader<'_>,
+    ) -> Result<Vec<OldShard>, Failure> {
+        let shard_id = shard.cursor.shard_id;
+        let settled = plan.wanted_commands(shard_id, plan.settled_ms());
+        let includes = |address: ChangeAddress, at_ms: u64| match until {
+            LoadUntil::Settled => settled.include(address, at_ms),
+            LoadUntil::Cut(ends) => ends.include(address),
+        };
+
+        let mut children = Vec::new();
+        while includes(next_address(&shard.cursor), shard.cursor.clock_ms) {
+            let Some(segment) = plan.read(log, &shard.cursor).await? else {
+                break;
+            };
+            for entry in &segment.entries {
+                let commands: Vec<LoggedCommand<'_>> = entry.commands(shard_id).collect();
+                for command in commands {
+                    if !includes(command.address, command.at_ms) {
+                        return Ok(children);
                     }
-                    // The last effect stores the head, whose revision also counts the values that
-                    // were deleted since.
-                    let effects = entry
-                        .proposal
-                        .as_ref()
-                        .map_or(&[][..], |proposal| &proposal.effects);
-                    effects
-                        .last()
-                        .map(|head| shard.note_head(head))
-                        .transpose()?;
-                    if let Some(cursor) = shard.cursor.pass(entry) {
-                        open.push(Collected {
-                            cursor,
-                            ..shard.clone()
-                        });
+                    shard
+                        .load_effects(command.effects, &self.keys, loader)
+                        .await?;
+                    if let Some(needs) = &mut shard.needs {
+                        needs.add_release(&command, None)?;
                     }
                 }
-                shard.cursor.finish(&segment);
-                loader.flush().await?;
+                if let Some(child) = shard.pass(entry)? {
+                    children.push(child);
+                }
             }
+            shard.cursor.finish(&segment);
             loader.flush().await?;
-            done.push(shard);
         }
-        Ok(done)
+        Ok(children)
     }
 
     /// Applies the writes that committed transactions had not released at the cut. Returns the
     /// highest of their versions.
     async fn finish_transactions(
         &self,
-        collected: &[Collected],
+        old_shards: &[OldShard],
         token: u64,
     ) -> Result<u64, Failure> {
         let mut loader = Loader::new(&self.router, token)?;
-        let mut revision = 0;
-        let shards: Vec<_> = collected
-            .iter()
-            .filter_map(|shard| Some((shard.cursor.slots?, &shard.ledger)))
-            .collect();
-        for (slot, write) in unreleased_writes(&shards) {
-            let opened = self.keys.open_effect(write).map_err(with_key_ring)?;
-            if opened.table() == Table::Data {
-                revision =
-                    revision.max(restoring::value_of(&opened)?.map_or(0, |value| value.version));
+        let mut ledgers = Vec::new();
+        for shard in old_shards {
+            // The catalog has no slots, and no part in transactions.
+            if let Some(slots) = shard.cursor.slots {
+                ledgers.push((slots, &shard.ledger));
             }
-            loader
-                .push(loader.map.find(slot.first).0, opened.into_owned())
-                .await?;
         }
-        loader.flush().await.map(|()| revision)
+
+        let mut highest_version = 0;
+        for (slot, write) in unreleased_writes(&ledgers) {
+            let opened = self.keys.open_effect(write).map_err(with_key_ring)?;
+            if opened.table() == Table::Data
+                && let Some(value) = restoring::value_of(&opened)?
+            {
+                highest_version = highest_version.max(value.version);
+            }
+            let shard_id = loader.shard_of(slot);
+            loader.push(shard_id, opened.into_owned()).await?;
+        }
+
+        loader.flush().await?;
+        Ok(highest_version)
     }
 }
 
+/// Returns the size of all chunks of a plan's backup.
+fn chunk_bytes(plan: &RestorePlan) -> u64 {
+    let bases = plan.manifest.shards.iter().flat_map(|shard| &shard.base);
+    let chunks = bases.flat_map(|base| &base.chunks);
+    chunks.map(|chunk| chunk.bytes).sum()
+}
+
+/// Surveys the logs after the settled shards, and returns the cut. Takes the shards' needs.
+async fn find_cut(plan: &RestorePlan, settled: &mut [OldShard]) -> Result<Cut, Failure> {
+    let mut survey = Survey::default();
+    for shard in settled {
+        // A backup may have forced a shard to be loaded beyond the settled time.
+        let backed_up = plan.backed_up(shard.cursor.shard_id);
+        let backed_up_ms = backed_up.map_or(0, |included| included.clock_ms);
+        let loaded_ms = plan
+            .settled_ms()
+            .max(backed_up_ms)
+            .max(shard.cursor.clock_ms);
+
+        let needs = shard.needs.take().unwrap_or_default();
+        survey.add_loaded(&shard.cursor, loaded_ms, &shard.ledger, needs);
+        survey
+            .read(plan, shard.cursor, shard.ledger.clone())
+            .await?;
+    }
+    Ok(survey.cut())
+}
+
+/// Returns what was collected of the old cluster's catalog.
+fn catalog_among(old_shards: &[OldShard]) -> Result<&MemoryView, Failure> {
+    let catalog = old_shards
+        .iter()
+        .find(|shard| shard.cursor.shard_id == CATALOG_SHARD)
+        .ok_or_else(|| Failure::new(Reason::ArchiveDamaged, "the manifest lacks the catalog"))?;
+    Ok(&catalog.collected)
+}
+
+/// Returns the effect that stores how far a schedule was in the old cluster, if that is known.
+fn schedule_progress(old_shards: &[OldShard], name: &str, schedule_key: &[u8]) -> Option<Effect> {
+    // Both halves of a split keep a schedule's progress, but only the half with its key updates it.
+    let slot = SlotRange::of_key(schedule_key);
+    let shard = old_shards.iter().find(|shard| shard.cursor.follows(slot))?;
+
+    let mut entries = shard.collected.table(Table::Meta).iter();
+    let (key, stored) =
+        entries.find(|(key, _)| schedules::name_of_progress(key) == Some(name.as_bytes()))?;
+    Some(effect::put(Table::Meta, key.clone(), stored.clone()))
+}
+
+/// Returns the tables of sessions of the old shards that had some of these slots.
+fn sessions_for(old_shards: &[OldShard], slots: SlotRange) -> Vec<&BTreeMap<Bytes, Bytes>> {
+    let overlaps = |old: SlotRange| old.first <= slots.last && slots.first <= old.last;
+    old_shards
+        .iter()
+        .filter(|shard| shard.cursor.slots.is_some_and(overlaps))
+        .map(|shard| shard.collected.table(Table::Sessions))
+        .collect()
+}
+
+/// Returns the effects that store a catalog's definitions.
+fn definitions_in(old_catalog: &MemoryView) -> Vec<Effect> {
+    old_catalog
+        .table(Table::Catalog)
+        .iter()
+        .filter(|(key, _)| is_definition(key))
+        .map(|(key, stored)| effect::put(Table::Catalog, key.clone(), stored.clone()))
+        .collect()
+}
+
+/// Tells the operator why an effect could probably not be opened.
 fn with_key_ring(failure: Failure) -> Failure {
     let text = format!(
         "{}. An encrypted backup needs a cluster that was created with its latest key ring",
@@ -534,62 +611,106 @@ fn with_key_ring(failure: Failure) -> Failure {
     Failure::new(Reason::ChangeRefused, text)
 }
 
-impl Collected {
-    async fn take(
+/// Whether an effect stores a session's reply without sealing it.
+fn is_plain_reply(effect: &Effect) -> bool {
+    let is_reply = effect.table() == Table::Sessions && sessions::is_reply_key(&effect.key);
+    is_reply
+        && effect::value_after(effect).is_some_and(|stored| !cirrus_encryption::is_sealed(stored))
+}
+
+impl OldShard {
+    /// Takes the pairs of a chunk, or the effects of a command. Hands users' data to the loader,
+    /// and collects what is loaded last.
+    async fn load_effects(
         &mut self,
         effects: &[Effect],
         keys: &Keys,
         loader: &mut Loader<'_>,
     ) -> Result<(), Failure> {
         self.ledger.apply(effects)?;
-        self.needs
-            .as_mut()
-            .map(|needs| needs.add_commits(effects, None))
-            .transpose()?;
+        if let Some(needs) = &mut self.needs {
+            needs.add_commits(effects, None)?;
+        }
+
         for effect in effects {
-            let unknown = || {
-                Failure::new(
-                    Reason::ArchiveDamaged,
-                    "the archive has a table that this version lacks",
-                )
-            };
-            let (slot, is_kept) = match tables::describe(effect.table())
-                .ok_or_else(unknown)?
-                .restore
-            {
-                Restore::Rebuilt => (None, false),
-                Restore::BySlot => (tables::slot_of(effect.table(), &effect.key), false),
-                Restore::Merged => (None, true),
-                Restore::IntoDataShards(selects) => (None, selects(&effect.key)),
-                Restore::IntoCatalog(selects) => (
-                    None,
-                    selects(&effect.key) || effect.key == SecurityRecord::Access.key(),
-                ),
-            };
+            let destination = self.destination_of(effect, keys)?;
             let opened = keys.open_effect(effect).map_err(with_key_ring)?;
-            // Nothing says whose a plain reply is, so no erasure would reach it. Its request id
-            // still prevents a repetition.
-            let is_unerasable = keys.encrypts()
-                && effect.table() == Table::Sessions
-                && sessions::is_reply_key(&effect.key)
-                && matches!(&effect.change, Some(Change::Put(stored)) if !cirrus_encryption::is_sealed(stored));
-            if let Some(slot) = slot.filter(|slot| self.cursor.follows(*slot)) {
-                loader
-                    .push(loader.map.find(slot.first).0, opened.into_owned())
-                    .await?;
-            } else if is_kept && !is_unerasable {
+            match destination {
+                Destination::Slot(slot) => {
+                    let shard_id = loader.shard_of(slot);
+                    loader.push(shard_id, opened.into_owned()).await?;
+                }
                 // A reply stays sealed, since only its seal says whose it is.
-                keep(&mut self.data, effect, &mut self.bytes, COLLECTED_BYTES_MAX)?;
+                Destination::Collected => apply_copy(
+                    &mut self.collected,
+                    effect,
+                    &mut self.collected_bytes,
+                    COLLECTED_BYTES_MAX,
+                )?,
+                Destination::Nowhere => {}
             }
-            self.note_head(effect)?;
+            self.note_revision(effect)?;
         }
         Ok(())
     }
 
-    fn note_head(&mut self, effect: &Effect) -> Result<(), Failure> {
-        self.revision = self
-            .revision
-            .max(ShardHead::stored_by(effect)?.map_or(0, |head| head.revision));
+    fn destination_of(&self, effect: &Effect, keys: &Keys) -> Result<Destination, Failure> {
+        let Some(description) = tables::describe(effect.table()) else {
+            let text = "the archive has a table that this version lacks";
+            return Err(Failure::new(Reason::ArchiveDamaged, text));
+        };
+
+        let is_collected = match description.restore {
+            Restore::BySlot => {
+                // After a split, a shard has leftovers in slots that are no longer its own.
+                return Ok(match tables::slot_of(effect.table(), &effect.key) {
+                    Some(slot) if self.cursor.follows(slot) => Destination::Slot(slot),
+                    _ => Destination::Nowhere,
+                });
+            }
+            Restore::Rebuilt => false,
+            Restore::Merged => true,
+            Restore::IntoDataShards(selects) => selects(&effect.key),
+            Restore::IntoCatalog(selects) => {
+                selects(&effect.key) || effect.key == SecurityRecord::Access.key()
+            }
+        };
+
+        // Nothing says whose a plain reply is, so no erasure would reach it. Its request id still
+        // prevents a repetition.
+        let is_unerasable = keys.encrypts() && is_plain_reply(effect);
+        if is_collected && !is_unerasable {
+            Ok(Destination::Collected)
+        } else {
+            Ok(Destination::Nowhere)
+        }
+    }
+
+    /// Moves past an entry whose commands are loaded. Returns the shard that it splits off, if any,
+    /// which begins with a copy of everything that was collected.
+    fn pass(&mut self, entry: &LoggedProposal) -> Result<Option<OldShard>, Failure> {
+        // The last effect stores the head, whose revision also counts the values that were deleted
+        // since.
+        if let Some(proposal) = &entry.proposal
+            && let Some(last_effect) = proposal.effects.last()
+        {
+            self.note_revision(last_effect)?;
+        }
+
+        let Some(cursor) = self.cursor.pass(entry) else {
+            return Ok(None);
+        };
+        Ok(Some(OldShard {
+            cursor,
+            ..self.clone()
+        }))
+    }
+
+    /// Raises the revision if an effect stores the shard's head.
+    fn note_revision(&mut self, effect: &Effect) -> Result<(), Failure> {
+        if let Some(head) = ShardHead::stored_by(effect)? {
+            self.revision = self.revision.max(head.revision);
+        }
         Ok(())
     }
 }

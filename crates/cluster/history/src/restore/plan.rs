@@ -11,6 +11,8 @@ use cirrus_proto::{Failure, Reason, time_with_ms};
 /// How far a restore may move its cut from the wanted moment, in either direction, to keep
 /// transactions whole. This is well above the distance between the clocks of two nodes.
 pub(super) const LEEWAY_MS: u64 = 5000;
+/// A request with this `backup_number` leaves the choice of the backup to the plan.
+const ANY_BACKUP: u64 = 0;
 
 pub(super) struct RestorePlan {
     pub(super) archive: Archive,
@@ -27,7 +29,69 @@ enum Stop {
     AtArchiveEnd,
 }
 
+impl Stop {
+    /// Returns where a request wants to stop. That may take a search through the archived log.
+    async fn of(request: &RestoreRequest, archive: &Archive) -> Result<Stop, Failure> {
+        Ok(match &request.until {
+            Some(Until::AtMs(at_ms)) => Stop::At(Moment::at(*at_ms)),
+            Some(Until::BeforeRequest(id)) => Stop::At(moment_before(archive, id).await?),
+            None if request.backup_number == ANY_BACKUP => Stop::AtArchiveEnd,
+            None => Stop::AtBackup,
+        })
+    }
+
+    /// Whether this is the backup's own moment, and the backup has all that this moment needs.
+    /// Those of earlier programs did not, and have no `included`.
+    fn is_served_by(self, manifest: &Manifest) -> bool {
+        let Stop::At(moment) = self else {
+            return false;
+        };
+        let is_complete = manifest.shards.iter().all(|shard| shard.included.is_some());
+        is_complete && moment == Moment::at(manifest.at_ms)
+    }
+
+    /// Fails if this is a time after `reached_ms`. The moment before a request always passes, since
+    /// that request was found in the archive.
+    fn check_reached(self, archive: &Archive, reached_ms: u64) -> Result<(), Failure> {
+        match self {
+            Stop::At(moment) if moment.before.is_none() && moment.at_ms > reached_ms => {
+                Err(not_reached(archive, reached_ms))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Selects those commands of one shard that are before the wanted moment, and not after a time.
+pub(super) struct WantedCommands {
+    stop: Stop,
+    latest_ms: u64,
+    backup_ms: u64,
+    backup_end_index: u64,
+    backed_up: Option<LogCursor>,
+}
+
+impl WantedCommands {
+    pub(super) fn include(&self, address: ChangeAddress, at_ms: u64) -> bool {
+        // The backup cannot leave these out, whatever their times are.
+        if let Some(backed_up) = self.backed_up
+            && address.index <= backed_up.index
+        {
+            return true;
+        }
+        if at_ms > self.latest_ms {
+            return false;
+        }
+        match self.stop {
+            Stop::AtBackup => address.index <= self.backup_end_index && at_ms <= self.backup_ms,
+            Stop::At(moment) => moment.includes_change(address, at_ms),
+            Stop::AtArchiveEnd => true,
+        }
+    }
+}
+
 impl RestorePlan {
+    /// Chooses the backup and the stop for a request, and checks that the archive reaches that far.
     pub(super) async fn new(
         stores: &Stores,
         request: &RestoreRequest,
@@ -36,59 +100,37 @@ impl RestorePlan {
         let cluster_id = archive.required_marker().await?.cluster_id;
         let number = request.backup_number;
         let numbers = archive.backup_numbers().await?;
-        if number != 0 && !numbers.contains(&number) {
+        if number != ANY_BACKUP && !numbers.contains(&number) {
             return Err(Failure::invalid_field(
                 "backup_number",
                 format!("{} has no backup {number}", archive.url()),
             ));
         }
-        let stop = match &request.until {
-            Some(Until::AtMs(at_ms)) => Stop::At(Moment::at(*at_ms)),
-            Some(Until::BeforeRequest(id)) => Stop::At(moment_before(&archive, id).await?),
-            None if number == 0 => Stop::AtArchiveEnd,
-            None => Stop::AtBackup,
+
+        let mut stop = Stop::of(request, &archive).await?;
+        let latest_ms = match stop {
+            Stop::At(moment) => moment.at_ms,
+            Stop::AtBackup | Stop::AtArchiveEnd => u64::MAX,
         };
-        let latest_ms = if let Stop::At(moment) = stop {
-            moment.at_ms
-        } else {
-            u64::MAX
-        };
-        let manifest = if number == 0 {
-            archive.manifest_until(latest_ms).await?
-        } else {
-            archive.manifest(number).await?
-        };
-        if manifest.at_ms > latest_ms {
-            let problem = format!(
-                "backup {number} is of {}, which is after that moment",
-                time_with_ms(manifest.at_ms)
-            );
-            return Err(Failure::invalid_field("backup_number", problem));
+        let manifest = choose_backup(&archive, number, latest_ms).await?;
+        if stop.is_served_by(&manifest) {
+            stop = Stop::AtBackup;
         }
-        // A backup has all that its own moment needs. Those of earlier programs did not, and have
-        // no `included`.
-        let is_complete = manifest.shards.iter().all(|shard| shard.included.is_some());
-        let stop = match stop {
-            Stop::At(moment) if moment == Moment::at(manifest.at_ms) && is_complete => {
-                Stop::AtBackup
-            }
-            other => other,
+
+        // A backup alone can be restored without the file END.
+        let end = match stop {
+            Stop::AtBackup => ArchiveEnd::default(),
+            Stop::At(_) | Stop::AtArchiveEnd => archive.required_end().await?,
         };
-        let end = if let Stop::AtBackup = stop {
-            ArchiveEnd::default()
-        } else {
-            archive.required_end().await?
-        };
-        let until_ms = end.reached_ms().max(manifest.at_ms);
-        if matches!(stop, Stop::At(Moment { at_ms, before: None }) if at_ms > until_ms) {
-            return Err(not_reached(&archive, until_ms));
-        }
+        let reached_ms = end.reached_ms().max(manifest.at_ms);
+        stop.check_reached(&archive, reached_ms)?;
+
         let origin = Origin {
             timer_count: 0,
             cluster_id,
             url: archive.url().to_owned(),
             backup_number: manifest.number,
-            at_ms: until_ms.min(latest_ms),
+            at_ms: reached_ms.min(latest_ms),
             ..Origin::default()
         };
         Ok(RestorePlan {
@@ -100,6 +142,8 @@ impl RestorePlan {
         })
     }
 
+    /// Returns the last entry of a shard's log that the backup needs; 0 if the shard was split off
+    /// later.
     fn backup_end(&self, shard_id: u32) -> u64 {
         self.manifest
             .shards
@@ -125,23 +169,15 @@ impl RestorePlan {
         self.origin.at_ms.saturating_sub(LEEWAY_MS)
     }
 
-    /// Returns a test for the commands of one shard, with their times, that are before the wanted
-    /// moment and not after `latest_ms`.
-    pub(super) fn includes(
-        &self,
-        shard_id: u32,
-        latest_ms: u64,
-    ) -> impl Fn(ChangeAddress, u64) -> bool + use<> {
-        let stop = self.stop;
-        let backup_ms = self.manifest.at_ms;
-        let backup_end = self.backup_end(shard_id);
-        let backed_up = self.backed_up(shard_id);
-        move |address, at_ms| match stop {
-            _ if backed_up.is_some_and(|included| address.index <= included.index) => true,
-            _ if at_ms > latest_ms => false,
-            Stop::AtBackup => address.index <= backup_end && at_ms <= backup_ms,
-            Stop::At(moment) => moment.includes_change(address, at_ms),
-            Stop::AtArchiveEnd => true,
+    /// Selects those commands of one shard that are before the wanted moment, and not after
+    /// `latest_ms`.
+    pub(super) fn wanted_commands(&self, shard_id: u32, latest_ms: u64) -> WantedCommands {
+        WantedCommands {
+            stop: self.stop,
+            latest_ms,
+            backup_ms: self.manifest.at_ms,
+            backup_end_index: self.backup_end(shard_id),
+            backed_up: self.backed_up(shard_id),
         }
     }
 
@@ -170,14 +206,17 @@ impl RestorePlan {
         if self.ends_at(cursor) {
             return Ok(None);
         }
+
         match log.read(cursor, 0).await {
-            Ok(None)
-            | Err(Failure {
-                reason: Reason::HistoryPurged,
-                ..
-            }) if self.ends_before_gap(cursor) => Ok(None),
-            Ok(None) => self.check_last(cursor).map(|()| None),
-            other => other.map_err(with_remedy),
+            Ok(Some(segment)) => Ok(Some(segment)),
+            Ok(None) if self.ends_before_gap(cursor) => Ok(None),
+            Ok(None) => {
+                self.check_nothing_missing(cursor)?;
+                Ok(None)
+            }
+            Err(failure) if failure.reason != Reason::HistoryPurged => Err(failure),
+            Err(_) if self.ends_before_gap(cursor) => Ok(None),
+            Err(purged) => Err(with_remedy(purged)),
         }
     }
 
@@ -188,19 +227,17 @@ impl RestorePlan {
 
     /// Whether the cursor is at a gap that began after the wanted moment.
     fn ends_before_gap(&self, cursor: &LogCursor) -> bool {
-        let before = self.end.before_gap(cursor.shard_id, cursor.index);
-        matches!((self.stop, before), (Stop::At(moment), Some(before)) if moment.at_ms <= before.until_ms)
+        let Stop::At(moment) = self.stop else {
+            return false;
+        };
+        self.end
+            .before_gap(cursor.shard_id, cursor.index)
+            .is_some_and(|before| moment.at_ms <= before.until_ms)
     }
 
     /// Checks that nothing is missing if a shard's segments end at this cursor.
-    fn check_last(&self, cursor: &LogCursor) -> Result<(), Failure> {
+    fn check_nothing_missing(&self, cursor: &LogCursor) -> Result<(), Failure> {
         let shard_id = cursor.shard_id;
-        let end = self
-            .end
-            .shards
-            .get(&cursor.shard_id)
-            .copied()
-            .unwrap_or_default();
         if let Some(before) = self.end.before_gap(shard_id, cursor.index) {
             let url = self.archive.url();
             let time = time_with_ms(before.until_ms);
@@ -212,6 +249,8 @@ impl RestorePlan {
                 ),
             ));
         }
+
+        let end = self.end.shards.get(&shard_id).copied().unwrap_or_default();
         if cursor.index < end.index.max(self.backup_end(shard_id)) {
             let text = format!(
                 "{} lacks the file with entry {} of shard {shard_id}",
@@ -220,27 +259,41 @@ impl RestorePlan {
             );
             return Err(Failure::new(Reason::ArchiveDamaged, text));
         }
-        let until_ms = end.until_ms.max(cursor.clock_ms).max(self.manifest.at_ms);
-        match self.stop {
-            Stop::At(Moment {
-                at_ms,
-                before: None,
-            }) if at_ms > until_ms => Err(not_reached(&self.archive, until_ms)),
-            _ => Ok(()),
-        }
+
+        let reached_ms = end.until_ms.max(cursor.clock_ms).max(self.manifest.at_ms);
+        self.stop.check_reached(&self.archive, reached_ms)
     }
 }
 
-fn with_remedy(failure: Failure) -> Failure {
-    let remedy = if failure.reason == Reason::HistoryPurged {
-        ". Choose an earlier time, or a backup by its number"
+/// Returns the backup with a number, or for [`ANY_BACKUP`], the newest one up to `latest_ms`. Fails
+/// if the backup is later than that.
+async fn choose_backup(
+    archive: &Archive,
+    number: u64,
+    latest_ms: u64,
+) -> Result<Manifest, Failure> {
+    let manifest = if number == ANY_BACKUP {
+        archive.manifest_until(latest_ms).await?
     } else {
-        ""
+        archive.manifest(number).await?
     };
-    Failure {
-        message: format!("{}{remedy}", failure.message),
-        ..failure
+    if manifest.at_ms > latest_ms {
+        let problem = format!(
+            "backup {number} is of {}, which is after that moment",
+            time_with_ms(manifest.at_ms)
+        );
+        return Err(Failure::invalid_field("backup_number", problem));
     }
+    Ok(manifest)
+}
+
+/// Tells the operator what to do about entries that the archive lacks.
+fn with_remedy(purged: Failure) -> Failure {
+    let message = format!(
+        "{}. Choose an earlier time, or a backup by its number",
+        purged.message
+    );
+    Failure { message, ..purged }
 }
 
 fn not_reached(archive: &Archive, until_ms: u64) -> Failure {
@@ -257,48 +310,65 @@ fn not_reached(archive: &Archive, until_ms: u64) -> Failure {
 /// across shards, finds its commit.
 async fn moment_before(archive: &Archive, id: &RequestId) -> Result<Moment, Failure> {
     cirrus_kv::sessions::check_request_id(id)?;
-    let mut searched: Vec<LogCursor> = Vec::new();
-    for manifest in archive
-        .manifests()
-        .await?
-        .0
-        .into_iter()
-        .rev()
-        .collect::<Vec<_>>()
-    {
+
+    let (mut manifests, _damaged) = archive.manifests().await?;
+    // The logs after these places have been searched already.
+    let mut searched_from: Vec<LogCursor> = Vec::new();
+    while let Some(manifest) = manifests.pop() {
         let starts: Vec<LogCursor> = manifest.shards.iter().map(included_by).collect();
-        let mut cursors = starts.clone();
-        let mut log = ArchivedLog::new(archive.clone());
-        while let Some(mut cursor) = cursors.pop() {
-            let last_index = searched
-                .iter()
-                .find(|start| start.shard_id == cursor.shard_id)
-                .map_or(u64::MAX, |start| start.index);
-            while cursor.index < last_index {
-                let segment = match log.read(&cursor, 0).await {
-                    Ok(Some(segment)) => segment,
-                    Err(failure) if failure.reason != Reason::HistoryPurged => return Err(failure),
-                    _ => break,
-                };
-                for entry in &segment.entries {
-                    let is_it = |command: &LoggedCommand<'_>| {
-                        !command.is_release()
-                            && command.record.sequence == id.sequence
-                            && command.record.client_id == id.client_id
-                    };
-                    if let Some(command) = entry.commands(cursor.shard_id).find(is_it) {
-                        return Ok(Moment::just_before(command.address, command.at_ms));
-                    }
-                    cursors.extend(cursor.pass(entry));
-                }
-                cursor.finish(&segment);
-            }
+        if let Some(moment) = search_between(archive, id, &starts, &searched_from).await? {
+            return Ok(moment);
         }
-        searched = starts;
+        searched_from = starts;
     }
+
     let text = format!(
         "{} has no change by this request after its oldest backup",
         archive.url()
     );
     Err(Failure::new(Reason::HistoryPurged, text))
+}
+
+/// Searches the logs from `starts` to `ends`, through splits, and returns the moment just before a
+/// request. A log without an end is searched as far as it goes.
+async fn search_between(
+    archive: &Archive,
+    id: &RequestId,
+    starts: &[LogCursor],
+    ends: &[LogCursor],
+) -> Result<Option<Moment>, Failure> {
+    let mut pending = starts.to_vec();
+    let mut log = ArchivedLog::new(archive.clone());
+    while let Some(mut cursor) = pending.pop() {
+        let end = ends.iter().find(|end| end.shard_id == cursor.shard_id);
+        let last_index = end.map_or(u64::MAX, |end| end.index);
+        while cursor.index < last_index {
+            let segment = match log.read(&cursor, 0).await {
+                Ok(Some(segment)) => segment,
+                Ok(None) => break,
+                // Despite this gap, another log may have the request.
+                Err(failure) if failure.reason == Reason::HistoryPurged => break,
+                Err(failure) => return Err(failure),
+            };
+            for entry in &segment.entries {
+                let mut commands = entry.commands(cursor.shard_id);
+                if let Some(command) = commands.find(|command| is_request(command, id)) {
+                    return Ok(Some(Moment::just_before(command.address, command.at_ms)));
+                }
+                if let Some(child) = cursor.pass(entry) {
+                    pending.push(child);
+                }
+            }
+            cursor.finish(&segment);
+        }
+    }
+    Ok(None)
+}
+
+/// Whether a command is the request with this id. The releases of a transaction have its id, too,
+/// but come after its commit.
+fn is_request(command: &LoggedCommand<'_>, id: &RequestId) -> bool {
+    let record = command.record;
+    let has_id = record.sequence == id.sequence && record.client_id == id.client_id;
+    has_id && !command.is_release()
 }

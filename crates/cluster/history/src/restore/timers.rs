@@ -11,7 +11,8 @@ use cirrus_routing::ReplicaReader;
 
 use super::loader::Loader;
 
-/// Returns their number. The cluster must still be closed.
+/// Returns the number of timers and messages in the cluster, and pauses them if `pauses` is set.
+/// The cluster must still be closed.
 pub(super) async fn count_and_pause(
     reader: &ReplicaReader,
     keys: &Keys,
@@ -22,20 +23,18 @@ pub(super) async fn count_and_pause(
     for shard_id in 1..=loader.map.shard_count() {
         let mut next_key = Some(Bytes::from_static(&[RECORDS]));
         while let Some(start) = next_key.filter(|key| key.starts_with(&[RECORDS])) {
-            let page = reader
-                .read_state(
-                    shard_id,
-                    ReadState {
-                        table: Table::Objects.into(),
-                        start,
-                        ..ReadState::default()
-                    },
-                )
-                .await?;
+            let request = ReadState {
+                table: Table::Objects.into(),
+                start,
+                ..ReadState::default()
+            };
+            let page = reader.read_state(shard_id, request).await?;
+
             for pair in &page.pairs {
                 let Some(id) = id_of_record(&pair.key) else {
                     continue;
                 };
+                // The record of an erased user opens as a deletion.
                 let opened = keys.open_effect(pair)?;
                 let Some(record) = effect::value_after(&opened) else {
                     continue;
@@ -50,6 +49,7 @@ pub(super) async fn count_and_pause(
             next_key = page.next_key;
         }
     }
+
     loader.flush().await?;
     Ok(count)
 }

@@ -7,14 +7,35 @@ use cirrus_archive::Archive;
 use cirrus_kv::effect;
 use cirrus_kv::transactions::{commits, locks};
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Chunk, Effect, StoredCommit, StoredLock, Table};
+use cirrus_proto::internal::v1::{Chunk, Effect, LockReceipt, StoredCommit, StoredLock, Table};
 use cirrus_proto::v1::SlotRange;
 
-/// A lock's transaction, and its token.
-pub(crate) type LockId = (u64, u64);
+/// Names a lock. The token tells it from one that a late copy of the same request has taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LockId {
+    pub(crate) transaction_id: u64,
+    pub(crate) token: u64,
+}
 
-/// It has only the transactions that are open, so it is as small as these records were in the
-/// shard.
+impl LockId {
+    fn of(lock: &StoredLock) -> LockId {
+        LockId {
+            transaction_id: lock.transaction_id,
+            token: lock.token,
+        }
+    }
+
+    /// Returns the lock for which a commit record has this receipt.
+    pub(crate) fn of_receipt(commit: &StoredCommit, receipt: &LockReceipt) -> LockId {
+        LockId {
+            transaction_id: commit.transaction_id,
+            token: receipt.token,
+        }
+    }
+}
+
+/// A shard's locks and commit records. It has only the transactions that are open, so it is as
+/// small as these records were in the shard.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ledger {
     /// Both by their keys in `TABLE_META`.
@@ -33,11 +54,10 @@ fn copied_value(effect: &Effect) -> Option<Bytes> {
 
 /// Returns the commit record that an effect stores, if it stores one.
 pub(crate) fn commit_stored_by(effect: &Effect) -> Result<Option<StoredCommit>, Failure> {
-    has_prefix(effect, commits::PREFIX)
-        .then(|| copied_value(effect))
-        .flatten()
-        .map(commits::decode)
-        .transpose()
+    if !has_prefix(effect, commits::PREFIX) {
+        return Ok(None);
+    }
+    copied_value(effect).map(commits::decode).transpose()
 }
 
 pub(crate) fn one_slot(slot: u32) -> SlotRange {
@@ -57,10 +77,9 @@ impl Ledger {
         for effect in effects {
             let key = || Bytes::copy_from_slice(&effect.key);
             if has_prefix(effect, locks::PREFIX) {
-                self.buckets.insert(
-                    key(),
-                    locks::decode(copied_value(effect).unwrap_or_default())?,
-                );
+                // A deleted bucket counts as an empty one.
+                let stored = copied_value(effect).unwrap_or_default();
+                self.buckets.insert(key(), locks::decode(stored)?);
             } else if let Some(commit) = commit_stored_by(effect)? {
                 self.commits.insert(key(), commit);
             } else if has_prefix(effect, commits::PREFIX) {
@@ -72,10 +91,7 @@ impl Ledger {
 
     /// Returns the locks. One may come several times.
     pub(crate) fn locks(&self) -> impl Iterator<Item = LockId> {
-        self.buckets
-            .values()
-            .flatten()
-            .map(|lock| (lock.transaction_id, lock.token))
+        self.buckets.values().flatten().map(LockId::of)
     }
 
     /// Returns the locks that were taken up to a time on users in the wanted slots. Nobody writes
@@ -85,44 +101,46 @@ impl Ledger {
         is_wanted: impl Fn(SlotRange) -> bool,
         until_ms: u64,
     ) -> impl Iterator<Item = LockId> {
-        let counts = move |lock: &&StoredLock| {
-            lock.locked_at_ms <= until_ms
-                && lock
-                    .users
-                    .iter()
-                    .any(|user| is_wanted(SlotRange::of_key(user)))
+        let is_relevant = move |lock: &&StoredLock| {
+            let mut slots = lock.users.iter().map(|user| SlotRange::of_key(user));
+            lock.locked_at_ms <= until_ms && slots.any(&is_wanted)
         };
         self.buckets
             .values()
             .flatten()
-            .filter(counts)
-            .map(|lock| (lock.transaction_id, lock.token))
+            .filter(is_relevant)
+            .map(LockId::of)
     }
 
     /// Returns the commit records of a shard with these slots. The copies that it has inherited in
     /// a split do not count.
-    pub(crate) fn own_commits(
+    pub(crate) fn home_commits(
         &self,
         slots: Option<SlotRange>,
     ) -> impl Iterator<Item = &StoredCommit> {
         self.commits
             .values()
-            .filter(move |commit| is_own(commit, slots))
+            .filter(move |commit| is_at_home(commit, slots))
     }
 
-    /// Returns the one of these records that an effect would delete.
+    /// Returns the commit record that an effect would delete, unless a shard with these slots has
+    /// only inherited it.
     pub(crate) fn forgotten_by(
         &self,
         effect: &Effect,
         slots: Option<SlotRange>,
     ) -> Option<&StoredCommit> {
-        let deletes = has_prefix(effect, commits::PREFIX) && effect::value_after(effect).is_none();
-        self.commits
-            .get(&effect.key)
-            .filter(|commit| deletes && is_own(commit, slots))
+        let deletes_commit =
+            has_prefix(effect, commits::PREFIX) && effect::value_after(effect).is_none();
+        if !deletes_commit {
+            return None;
+        }
+        let commit = self.commits.get(&effect.key)?;
+        is_at_home(commit, slots).then_some(commit)
     }
 }
 
-fn is_own(commit: &StoredCommit, slots: Option<SlotRange>) -> bool {
+/// Whether a shard with these slots is the home of the record's transaction.
+fn is_at_home(commit: &StoredCommit, slots: Option<SlotRange>) -> bool {
     slots.is_some_and(|slots| slots.covers(one_slot(commit.home_slot)))
 }

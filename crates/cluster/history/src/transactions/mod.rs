@@ -33,9 +33,11 @@ pub(crate) fn users_with_timers_of(effects: &[Effect]) -> BTreeSet<Bytes> {
     })
 }
 
-fn owners_of(effects: &[Effect], counts_too: fn(&Effect) -> bool) -> BTreeSet<Bytes> {
+/// Returns the owners of the keys and databases that effects change. A page, a timer or a message
+/// only counts if `also_counts` accepts its effect.
+fn owners_of(effects: &[Effect], also_counts: fn(&Effect) -> bool) -> BTreeSet<Bytes> {
     let owners = effects
         .iter()
-        .filter_map(|effect| owner_of(effect.table(), &effect.key, counts_too(effect)));
+        .filter_map(|effect| owner_of(effect.table(), &effect.key, also_counts(effect)));
     owners.map(|owner| Bytes::copy_from_slice(&owner)).collect()
 }

@@ -14,27 +14,28 @@ use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, ReplicaReader};
 use tokio::time::Instant;
 
-use super::ledger::Ledger;
+use super::ledger::{Ledger, LockId};
 
 const RETRY: RetryPolicy =
     RetryPolicy::exponential(Duration::from_millis(5), Duration::from_millis(200)).without_margin();
 
-/// Waits until the locks on users in the wanted slots are gone that exist now, and were taken up to
-/// a time. Later locks do not matter. Fails with DEADLINE_EXCEEDED if one of them stays.
+/// Waits for the release of the present locks on users in the wanted slots, if they were taken up
+/// to `until_ms`. Fails with DEADLINE_EXCEEDED if one of them stays.
 pub(crate) async fn await_releases(
     cluster: &ClusterView,
     reader: &ReplicaReader,
     is_wanted: impl Fn(SlotRange) -> bool,
     until_ms: u64,
 ) -> Result<(), Failure> {
-    if cluster
+    let has_transactions = cluster
         .check_feature_level(feature_level::TRANSACTIONS)
-        .is_err()
-    {
+        .is_ok();
+    if !has_transactions {
         return Ok(());
     }
+
     let mut retries = RETRY.start_until(Instant::now() + REQUEST_TIMEOUT);
-    let mut awaited: Option<BTreeSet<_>> = None;
+    let mut previously_held: Option<BTreeSet<LockId>> = None;
     loop {
         // The shards are looked up each time, since a split takes locks along.
         let ends = reader.log_ends(&is_wanted).await?;
@@ -47,18 +48,20 @@ pub(crate) async fn await_releases(
             .iter()
             .flat_map(|ledger| ledger.locks_on(&is_wanted, until_ms))
             .collect();
-        held.retain(|lock| {
-            awaited
-                .as_ref()
-                .is_none_or(|awaited| awaited.contains(lock))
-        });
-        let Some((transaction_id, _)) = awaited.insert(held).first().copied() else {
+
+        // Locks that were taken during the wait do not count, or a busy shard would never end it.
+        if let Some(previously_held) = &previously_held {
+            held.retain(|lock| previously_held.contains(lock));
+        }
+        let Some(first_lock) = held.first().copied() else {
             return Ok(());
         };
+        previously_held = Some(held);
+
         if !retries.can_retry() {
             let text = format!(
                 "transaction {} still holds a lock: see `cirrus status`",
-                transaction_text(transaction_id)
+                transaction_text(first_lock.transaction_id)
             );
             return Err(Failure::new(Reason::DeadlineExceeded, text));
         }

@@ -51,32 +51,13 @@ impl TornSearch {
     /// Returns the transactions that a complete recovery has torn. If the search fails, or the logs
     /// do not reach back far enough, the answer says so.
     pub async fn find(&self, recovery: &RecoverResponse, deadline: Instant) -> TornTransactions {
-        let data_shards = recovery
-            .shards
-            .iter()
-            .filter(|shard| shard.shard_id != CATALOG_SHARD);
-        // An interrupted recovery no longer knows since when the shards have lost changes.
-        let lost_since_ms = data_shards
-            .map(|shard| shard.last_change_at_ms)
-            .chain(recovery.was_interrupted.then_some(0));
-        let Some(lost_since_ms) = lost_since_ms.min() else {
+        let Some(lost_since_ms) = first_loss_ms(recovery) else {
             return TornTransactions::default();
         };
-        let searching = async {
-            for _ in 1..ATTEMPTS_MAX {
-                match self.search(lost_since_ms).await {
-                    Err(failure) if failure.reason == Reason::HistoryPurged => {}
-                    other => return other,
-                }
-            }
-            self.search(lost_since_ms).await
-        };
-        let problem = match tokio::time::timeout_at(
-            deadline.checked_sub(ANSWER_TIME).unwrap_or(deadline),
-            searching,
-        )
-        .await
-        {
+
+        let search_deadline = deadline.checked_sub(ANSWER_TIME).unwrap_or(deadline);
+        let searching = self.search_with_retries(lost_since_ms);
+        let problem = match tokio::time::timeout_at(search_deadline, searching).await {
             Ok(Ok(torn)) => return torn,
             Ok(Err(failure)) => failure.message,
             Err(_) => "the logs were not compared in time".to_owned(),
@@ -87,11 +68,24 @@ impl TornSearch {
         }
     }
 
+    /// Begins the search again if a log was purged while it was read.
+    async fn search_with_retries(&self, lost_since_ms: u64) -> Result<TornTransactions, Failure> {
+        for _ in 1..ATTEMPTS_MAX {
+            match self.search(lost_since_ms).await {
+                Err(failure) if failure.reason == Reason::HistoryPurged => {}
+                other => return other,
+            }
+        }
+        self.search(lost_since_ms).await
+    }
+
+    /// Reads all that the data shards' logs still have, and compares the parts of transactions.
     async fn search(&self, lost_since_ms: u64) -> Result<TornTransactions, Failure> {
         // Clients write again. Only the transactions with a part before these ends are judged, and
         // they get time to finish.
         let ends = self.reader.log_ends(|_| true).await?;
         self.past.await_releases(|_| true, u64::MAX).await?;
+
         let mut starts = Vec::new();
         for end in &ends {
             let answer = self
@@ -103,12 +97,14 @@ impl TornSearch {
                 ..answer.position.unwrap_or_default()
             });
         }
+
         let mut comparison = Comparison::default();
         let add = |command: &LoggedCommand<'_>, _: &LogCursor| {
-            let is_before = |end: &LogCursor| {
+            let is_before_end = |end: &LogCursor| {
                 end.shard_id == command.address.shard_id && command.address.index <= end.index
             };
-            comparison.add(command, ends.iter().any(is_before))
+            let is_judged = ends.iter().any(is_before_end);
+            comparison.add(command, is_judged)
         };
         self.past
             .log_reader()
@@ -118,16 +114,57 @@ impl TornSearch {
     }
 }
 
+/// Returns the time since which a data shard may have lost changes; `None` if none has.
+fn first_loss_ms(recovery: &RecoverResponse) -> Option<u64> {
+    // An interrupted recovery no longer knows since when the shards have lost changes.
+    if recovery.was_interrupted {
+        return Some(0);
+    }
+    recovery
+        .shards
+        .iter()
+        .filter(|shard| shard.shard_id != CATALOG_SHARD)
+        .map(|shard| shard.last_change_at_ms)
+        .min()
+}
+
 /// What the logs have of one transaction.
 #[derive(Default)]
 struct Parts {
     described: TornTransaction,
+    /// Whether one of the parts was in the logs when the search began.
     is_judged: bool,
+    /// Where the commit was, and whose request it was, according to a release.
     home_slot: u32,
     first_user: Bytes,
     /// The users whom the commit record promises writes; `None` if the commit was not found.
     promised: Option<BTreeSet<Bytes>>,
     written: BTreeSet<Bytes>,
+}
+
+impl Parts {
+    /// Returns the first few users whose parts are lost. `starts` has the places at which the logs
+    /// begin. A part that belongs before them was purged, and not lost.
+    fn lost_users(&self, starts: &[LogCursor]) -> Vec<Bytes> {
+        let committed_at_ms = self.described.committed_at_ms;
+        let log_reaches_back = |slot: SlotRange| {
+            starts
+                .iter()
+                .any(|start| start.follows(slot) && start.clock_ms < committed_at_ms)
+        };
+
+        match &self.promised {
+            Some(promised) => promised
+                .difference(&self.written)
+                .filter(|user| log_reaches_back(SlotRange::of_key(user)))
+                .take(USERS_SHOWN)
+                .cloned()
+                .collect(),
+            // The commit itself is lost. Of its users, the releases only name the first.
+            None if log_reaches_back(one_slot(self.home_slot)) => vec![self.first_user.clone()],
+            None => Vec::new(),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -137,26 +174,15 @@ struct Comparison {
 }
 
 impl Comparison {
+    /// Notes a command, if it is a part of a transaction across shards.
     fn add(&mut self, command: &LoggedCommand<'_>, is_judged: bool) -> Result<(), Failure> {
         let record = command.record;
         if record.transaction_id == 0 {
             return Ok(());
         }
+
         let parts = self.transactions.entry(record.transaction_id).or_default();
-        let mut written = users_with_timers_of(command.effects);
-        let client_id = Bytes::copy_from_slice(&record.client_id);
-        let sequence = record.sequence;
-        parts.described = TornTransaction {
-            transaction_id: record.transaction_id,
-            committed_at_ms: command.committed_at_ms(),
-            procedure: record.procedure.clone(),
-            request_id: (!client_id.is_empty()).then(|| RequestId {
-                client_id,
-                sequence,
-                ..RequestId::default()
-            }),
-            ..TornTransaction::default()
-        };
+        parts.described = describe_transaction(command);
         parts.is_judged |= is_judged;
         if command.is_release() {
             parts.home_slot = record.home_slot;
@@ -167,81 +193,85 @@ impl Comparison {
                 parts.promised = Some(users_with_timers_of(&commit.writes));
             }
         }
+
+        let mut written = users_with_timers_of(command.effects);
         let names = written
             .iter()
             .chain(parts.promised.iter().flatten())
             .chain([&record.routing_key]);
-        self.bytes += names.map(|name| name.len() + ENTRY_BYTES).sum::<usize>()
-            + record.procedure.len()
-            + ENTRY_BYTES;
+        let name_bytes: usize = names.map(|name| name.len() + ENTRY_BYTES).sum();
         parts.written.append(&mut written);
-        match self.bytes {
-            ..=COMPARED_BYTES_MAX => Ok(()),
-            bytes => Err(Failure::too_large(
+
+        self.bytes += name_bytes + record.procedure.len() + ENTRY_BYTES;
+        if self.bytes > COMPARED_BYTES_MAX {
+            return Err(Failure::too_large(
                 Reason::ResultTooLarge,
                 "the list of transactions",
-                bytes,
+                self.bytes,
                 COMPARED_BYTES_MAX,
-            )),
+            ));
         }
+        Ok(())
     }
 
-    /// `starts` has the places at which the logs begin. A part that belongs before them was purged,
-    /// and not lost.
+    /// Returns the transactions that have both kept and lost a part, the oldest first. `starts` has
+    /// the places at which the logs begin.
     fn torn(self, starts: &[LogCursor], lost_since_ms: u64) -> TornTransactions {
         let mut transactions = Vec::new();
-        for parts in self
-            .transactions
-            .into_values()
-            .filter(|parts| parts.is_judged && !parts.written.is_empty())
-        {
-            let at_ms = parts.described.committed_at_ms;
-            let would_show = |slot| {
-                starts
-                    .iter()
-                    .any(|start| start.follows(slot) && start.clock_ms < at_ms)
-            };
-            let lost_users: Vec<Bytes> = match &parts.promised {
-                Some(promised) => {
-                    let missing = promised
-                        .difference(&parts.written)
-                        .filter(|user| would_show(SlotRange::of_key(user)));
-                    missing.take(USERS_SHOWN).cloned().collect()
-                }
-                None => would_show(one_slot(parts.home_slot))
-                    .then_some(parts.first_user)
-                    .into_iter()
-                    .collect(),
-            };
+        for parts in self.transactions.into_values() {
+            if !parts.is_judged || parts.written.is_empty() {
+                continue;
+            }
+            let lost_users = parts.lost_users(starts);
             if !lost_users.is_empty() {
-                let kept_users = parts.written.into_iter().take(USERS_SHOWN).collect();
                 transactions.push(TornTransaction {
-                    kept_users,
+                    kept_users: parts.written.into_iter().take(USERS_SHOWN).collect(),
                     lost_users,
                     ..parts.described
                 });
             }
         }
+
         let count = transactions.len() as u64;
         transactions.sort_by_key(|transaction| transaction.committed_at_ms);
         transactions.truncate(TRANSACTIONS_SHOWN);
-        let too_short = starts
-            .iter()
-            .filter(|start| start.clock_ms > lost_since_ms)
-            .max_by_key(|start| start.clock_ms);
-        let problem = too_short.map(|start| {
-            format!(
-                "the log of shard {} only reaches back to {}",
-                start.shard_id,
-                time_with_ms(start.clock_ms)
-            )
-        });
         TornTransactions {
             count,
             transactions,
-            problem: problem.unwrap_or_default(),
+            problem: describe_short_log(starts, lost_since_ms).unwrap_or_default(),
         }
     }
+}
+
+/// Describes the transaction of which a command is a part, without its users.
+fn describe_transaction(command: &LoggedCommand<'_>) -> TornTransaction {
+    let record = command.record;
+    let request_id = (!record.client_id.is_empty()).then(|| RequestId {
+        client_id: Bytes::copy_from_slice(&record.client_id),
+        sequence: record.sequence,
+        ..RequestId::default()
+    });
+    TornTransaction {
+        transaction_id: record.transaction_id,
+        committed_at_ms: command.committed_at_ms(),
+        procedure: record.procedure.clone(),
+        request_id,
+        ..TornTransaction::default()
+    }
+}
+
+/// Names the log that begins last, if it begins after the first loss. Further transactions may then
+/// be torn.
+fn describe_short_log(starts: &[LogCursor], lost_since_ms: u64) -> Option<String> {
+    let latest_start = starts
+        .iter()
+        .filter(|start| start.clock_ms > lost_since_ms)
+        .max_by_key(|start| start.clock_ms)?;
+    Some(format!(
+        "the log of shard {} only reaches back to {}",
+        latest_start.shard_id,
+        time_with_ms(latest_start.clock_ms)
+    ))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use cirrus_evaluator::databases::database_message;
+use cirrus_evaluator::databases::{database_id, database_message};
 use cirrus_kv::collections::staged_id;
 use cirrus_kv::page_sets::PART_BYTES;
 use cirrus_kv::tables::collection_keys::{PageSet, is_collection_entry};
@@ -30,6 +30,8 @@ const PAGE_KEY_BYTES: usize = 700;
 /// Up to this size, all of a user's keys are sent, whether they differ or not. Clients may then
 /// keep changing them.
 const ALL_KEYS_BYTES_MAX: usize = 1 << 20;
+/// The page of a collection's set that has the key of the collection.
+const OWNER_PAGE: u64 = 0;
 
 pub(super) struct DesiredState {
     /// The user who gets the data.
@@ -42,33 +44,65 @@ pub(super) struct DesiredState {
     source: MemoryView,
     /// The stored values, by their new keys.
     keys: BTreeMap<Bytes, Bytes>,
-    /// By their new names: the databases' original names, and their entries.
-    databases: BTreeMap<DatabaseId, (DatabaseId, StoredDatabase)>,
+    /// By their new names.
+    databases: BTreeMap<DatabaseId, DesiredDatabase>,
 }
 
-fn entries(data: &MemoryView) -> Result<BTreeMap<DatabaseId, StoredDatabase>, Failure> {
-    let stored = data
-        .table(Table::Objects)
-        .iter()
-        .map_while(|(key, stored)| Some((cirrus_sql::database_of_entry(key)?, stored)));
-    stored
-        .map(|(id, stored)| Ok((id, cirrus_sql::decode_entry(stored)?)))
-        .collect()
+struct DesiredDatabase {
+    /// Its name in the source.
+    source_id: DatabaseId,
+    entry: StoredDatabase,
 }
 
-/// Replaces a key's routing key.
+/// How a user's present data differs from the desired data.
+pub(super) struct Comparison {
+    /// For people.
+    pub(super) difference: UserDifference,
+    /// The command that removes the difference.
+    pub(super) restored: RestoredUser,
+}
+
+/// Returns the entries of a user's databases.
+fn database_entries(data: &MemoryView) -> Result<BTreeMap<DatabaseId, StoredDatabase>, Failure> {
+    let mut entries = BTreeMap::new();
+    for (key, stored) in data.table(Table::Objects) {
+        // The entries come first in the table.
+        let Some(id) = cirrus_sql::database_of_entry(key) else {
+            break;
+        };
+        entries.insert(id, cirrus_sql::decode_entry(stored)?);
+    }
+    Ok(entries)
+}
+
+/// Replaces a key's routing key, which is its hash tag, or else the whole key.
 fn renamed(key: &Bytes, user: &[u8]) -> Bytes {
     let tag = routing_key(key);
-    let start = if tag.len() == key.len() {
-        0
-    } else {
-        key.iter()
-            .position(|byte| *byte == b'{')
-            .map_or(0, |open| open + 1)
+    let has_hash_tag = tag.len() < key.len();
+    let tag_start = match key.iter().position(|byte| *byte == b'{') {
+        Some(brace) if has_hash_tag => brace + 1,
+        _ => 0,
     };
-    [&key[..start], user, &key[start + tag.len()..]]
-        .concat()
-        .into()
+
+    let before_tag = &key[..tag_start];
+    let after_tag = &key[tag_start + tag.len()..];
+    [before_tag, user, after_tag].concat().into()
+}
+
+/// Decodes a stored value, even if it has expired.
+fn decoded_value(stored: Option<&Bytes>) -> Result<Option<Value>, Failure> {
+    live_value(stored, 0)
+}
+
+/// Returns what people are shown of a value: a string's beginning, or a collection's type.
+fn shown_value(value: Value) -> Bytes {
+    match value.value_type() {
+        ValueType::STRING => {
+            let length = value.value.len().min(VALUE_BYTES_SHOWN);
+            value.value.slice(..length)
+        }
+        collection => format!("({})", collection.name()).into(),
+    }
 }
 
 /// Cuts pages into the parts that one command stages. Without pages, returns one empty part.
@@ -90,13 +124,12 @@ fn cut_into_parts<Page>(pages: Vec<Page>, size_bytes: impl Fn(&Page) -> usize) -
 
 /// Whether a user has a key or a database.
 pub(super) fn has_data(data: &MemoryView, now_ms: u64) -> bool {
-    data.table(Table::Objects)
-        .keys()
-        .any(|key| !is_collection_entry(Table::Objects, key))
-        || data
-            .table(Table::Data)
-            .values()
-            .any(|stored| !matches!(live_value(Some(stored), now_ms), Ok(None)))
+    let mut object_keys = data.table(Table::Objects).keys();
+    let has_database = object_keys.any(|key| !is_collection_entry(Table::Objects, key));
+
+    // A value that cannot be decoded counts as data.
+    let has_expired = |stored: &Bytes| matches!(live_value(Some(stored), now_ms), Ok(None));
+    has_database || !data.table(Table::Data).values().all(has_expired)
 }
 
 impl DesiredState {
@@ -111,20 +144,18 @@ impl DesiredState {
             .iter()
             .map(|(key, stored)| (renamed(key, &user), stored.clone()))
             .collect();
-        let live = entries(&source)?
-            .into_iter()
-            .filter(|(_, entry)| cirrus_sql::is_live(entry));
-        let databases = live
-            .map(|(id, entry)| {
-                (
-                    DatabaseId {
-                        user: user.clone(),
-                        ..id.clone()
-                    },
-                    (id, entry),
-                )
-            })
-            .collect();
+
+        let mut databases = BTreeMap::new();
+        for (source_id, entry) in database_entries(&source)? {
+            if cirrus_sql::is_live(&entry) {
+                let id = DatabaseId {
+                    user: user.clone(),
+                    ..source_id.clone()
+                };
+                databases.insert(id, DesiredDatabase { source_id, entry });
+            }
+        }
+
         Ok(DesiredState {
             user,
             own_moment,
@@ -150,12 +181,14 @@ impl DesiredState {
         Err(Failure::new(Reason::ChangeRefused, text))
     }
 
+    /// Whether the keys are so few that all of them are sent, and not only those that differ.
     pub(super) fn sends_all_keys(&self) -> bool {
-        self.keys
+        let bytes: usize = self
+            .keys
             .iter()
             .map(|(key, stored)| key.len() + stored.len() + KEY_BYTES)
-            .sum::<usize>()
-            <= ALL_KEYS_BYTES_MAX
+            .sum();
+        bytes <= ALL_KEYS_BYTES_MAX
     }
 
     /// Returns the wanted databases that the user does not have with the same contents.
@@ -163,27 +196,26 @@ impl DesiredState {
         &self,
         present: &MemoryView,
     ) -> Result<Vec<DatabaseId>, Failure> {
-        let present = entries(present)?;
-        let differs = |(id, (_, entry)): &(&DatabaseId, &(DatabaseId, StoredDatabase))| {
-            !present
+        let present_entries = database_entries(present)?;
+        let mut missing = Vec::new();
+        for (id, desired) in &self.databases {
+            let is_present = present_entries
                 .get(id)
-                .is_some_and(|present| has_contents_of(present, entry))
-        };
-        Ok(self
-            .databases
-            .iter()
-            .filter(differs)
-            .map(|(id, _)| id.clone())
-            .collect())
+                .is_some_and(|entry| has_contents_of(entry, &desired.entry));
+            if !is_present {
+                missing.push(id.clone());
+            }
+        }
+        Ok(missing)
     }
 
     /// Returns a wanted database's pages, in parts.
     pub(super) fn parts(&self, id: &DatabaseId) -> Result<Vec<StagedPages>, Failure> {
-        let (source, entry) = self
+        let DesiredDatabase { source_id, entry } = self
             .databases
             .get(id)
             .ok_or_else(|| Failure::internal("the database is not wanted"))?;
-        let prefix = cirrus_sql::page_prefix(source, entry.page_set);
+        let prefix = cirrus_sql::page_prefix(source_id, entry.page_set);
 
         let mut pages = Vec::new();
         for number in 1..=entry.page_count {
@@ -224,30 +256,28 @@ impl DesiredState {
         staged: &mut BTreeSet<u64>,
     ) -> Result<Vec<StagedCollections>, Failure> {
         let mut effects = Vec::new();
-        for (old_key, stored) in self.source.table(Table::Data) {
-            let Some(value) = live_value(Some(stored), 0)?.filter(|value| value.page_set() != 0)
-            else {
+        for (source_key, stored) in self.source.table(Table::Data) {
+            let Some(desired) = decoded_value(Some(stored))? else {
                 continue;
             };
-            let key = renamed(old_key, &self.user);
-            let now = live_value(present.table(Table::Data).get(&key), 0)?;
-            if now.is_some_and(|now| now.has_contents_of(&value))
-                || !staged.insert(value.page_set())
-            {
+            let page_set = desired.page_set();
+            let has_pages = page_set != 0;
+            if !has_pages {
                 continue;
             }
-            let from = PageSet::new(routing_key(old_key), value.page_set());
-            let to = PageSet::new(&self.user, staged_id(from.id, token));
-            let pages = self
-                .source
-                .table(Table::Objects)
-                .range(from.page_key(1)..from.page_key(u64::MAX));
-            let pages =
-                pages.filter_map(|(page_key, page)| Some((PageSet::parse(page_key)?.1?, page)));
-            for (number, page) in [(0, &key)].into_iter().chain(pages) {
-                let page_key = to.page_key(number);
-                effects.push(effect::put(Table::Objects, page_key, page.clone()));
+
+            let key = renamed(source_key, &self.user);
+            let present_value = decoded_value(present.table(Table::Data).get(&key))?;
+            let is_present = present_value.is_some_and(|value| value.has_contents_of(&desired));
+            if is_present || staged.contains(&page_set) {
+                continue;
             }
+
+            staged.insert(page_set);
+            let from = PageSet::new(routing_key(source_key), page_set);
+            let to = PageSet::new(&self.user, staged_id(page_set, token));
+            effects.push(effect::put(Table::Objects, to.page_key(OWNER_PAGE), key));
+            self.copy_pages(&from, &to, &mut effects);
         }
         if effects.is_empty() {
             return Ok(Vec::new());
@@ -260,92 +290,125 @@ impl DesiredState {
         Ok(parts.collect())
     }
 
-    /// Returns the difference for people, and the command that removes it. Fails if the keys do not
-    /// fit into one log entry.
-    pub(super) fn compare(
+    /// Adds the effects that copy a set's pages from the source, apart from its owner page.
+    fn copy_pages(&self, from: &PageSet<'_>, to: &PageSet<'_>, effects: &mut Vec<Effect>) {
+        let page_keys = from.page_key(OWNER_PAGE + 1)..from.page_key(u64::MAX);
+        for (page_key, page) in self.source.table(Table::Objects).range(page_keys) {
+            if let Some((_, Some(number))) = PageSet::parse(page_key) {
+                let copy = effect::put(Table::Objects, to.page_key(number), page.clone());
+                effects.push(copy);
+            }
+        }
+    }
+
+    /// Compares the present data with the desired data. Fails if the keys to send do not fit into
+    /// one log entry.
+    pub(super) fn compare(&self, present: &MemoryView, now_ms: u64) -> Result<Comparison, Failure> {
+        let mut comparison = Comparison {
+            difference: UserDifference {
+                user: self.user.clone(),
+                ..Default::default()
+            },
+            restored: RestoredUser::default(),
+        };
+        self.compare_keys(present, now_ms, &mut comparison)?;
+        self.check_keys_fit(&comparison.restored.keys)?;
+        self.compare_databases(present, &mut comparison)?;
+        Ok(comparison)
+    }
+
+    fn compare_keys(
         &self,
         present: &MemoryView,
         now_ms: u64,
-    ) -> Result<(UserDifference, RestoredUser), Failure> {
-        let mut difference = UserDifference {
-            user: self.user.clone(),
-            ..Default::default()
-        };
-        let mut restored = RestoredUser::default();
-        let present_keys = present.table(Table::Data);
+        comparison: &mut Comparison,
+    ) -> Result<(), Failure> {
+        let Comparison {
+            difference,
+            restored,
+        } = comparison;
         let sends_all = self.sends_all_keys();
-        for key in self.keys.keys().chain(
-            present_keys
-                .keys()
-                .filter(|key| !self.keys.contains_key(*key)),
-        ) {
-            let now = live_value(present_keys.get(key), now_ms)?;
-            let then = live_value(self.keys.get(key), now_ms)?;
-            let differs = now
-                .as_ref()
-                .zip(then.as_ref())
-                .map_or(now.is_some() != then.is_some(), |(now, then)| {
-                    !now.has_contents_of(then)
-                });
-            if differs && difference.keys.len() < KEYS_SHOWN {
-                let shown = |value: Value| match value.value_type() {
-                    ValueType::STRING => value
-                        .value
-                        .slice(..value.value.len().min(VALUE_BYTES_SHOWN)),
-                    collection => format!("({})", collection.name()).into(),
-                };
-                difference.keys.push(KeyDifference {
-                    key: key.clone(),
-                    present: now.map(shown),
-                    restored: then.map(shown),
-                });
+        let present_keys = present.table(Table::Data);
+        let only_present = present_keys
+            .keys()
+            .filter(|key| !self.keys.contains_key(*key));
+
+        for key in self.keys.keys().chain(only_present) {
+            let present_value = live_value(present_keys.get(key), now_ms)?;
+            let desired_value = live_value(self.keys.get(key), now_ms)?;
+            let differs = match (&present_value, &desired_value) {
+                (Some(present), Some(desired)) => !present.has_contents_of(desired),
+                (Some(_), None) | (None, Some(_)) => true,
+                (None, None) => false,
+            };
+
+            if differs {
+                difference.key_count += 1;
+                if difference.keys.len() < KEYS_SHOWN {
+                    difference.keys.push(KeyDifference {
+                        key: key.clone(),
+                        present: present_value.map(shown_value),
+                        restored: desired_value.map(shown_value),
+                    });
+                }
             }
-            difference.key_count += u64::from(differs);
-            restored
-                .keys
-                .extend((differs || sends_all).then(|| match self.keys.get(key) {
+            if differs || sends_all {
+                restored.keys.push(match self.keys.get(key) {
                     Some(stored) => effect::put(Table::Data, key.clone(), stored.clone()),
                     None => effect::delete(Table::Data, key.clone()),
-                }));
+                });
+            }
         }
-        let size = |key: &Effect| {
-            key.key.len() + effect::value_after(key).map_or(0, Bytes::len) + KEY_BYTES
+        Ok(())
+    }
+
+    /// Fails with WRITE_SET_TOO_LARGE unless these writes fit into one log entry.
+    fn check_keys_fit(&self, writes: &[Effect]) -> Result<(), Failure> {
+        let write_bytes = |write: &Effect| {
+            write.key.len() + effect::value_after(write).map_or(0, Bytes::len) + KEY_BYTES
         };
-        let bytes = restored.keys.iter().map(size).sum();
-        let limit = restoring::USER_KEY_BYTES_MAX;
-        if bytes > limit {
-            let field = format!("the difference in the keys of {}", self.user.escape_ascii());
-            return Err(Failure::too_large(
-                Reason::WriteSetTooLarge,
-                &field,
-                bytes,
-                limit,
-            ));
+        let bytes: usize = writes.iter().map(write_bytes).sum();
+        if bytes <= restoring::USER_KEY_BYTES_MAX {
+            return Ok(());
         }
+
+        let field = format!("the difference in the keys of {}", self.user.escape_ascii());
+        Err(Failure::too_large(
+            Reason::WriteSetTooLarge,
+            &field,
+            bytes,
+            restoring::USER_KEY_BYTES_MAX,
+        ))
+    }
+
+    /// Adds the databases that differ to the difference, and all databases to the command.
+    fn compare_databases(
+        &self,
+        present: &MemoryView,
+        comparison: &mut Comparison,
+    ) -> Result<(), Failure> {
         let missing = self.missing_databases(present)?;
-        let present = entries(present)?;
-        for id in self.databases.keys().chain(
-            present
-                .keys()
-                .filter(|id| !self.databases.contains_key(*id)),
-        ) {
+        let present_entries = database_entries(present)?;
+        let only_present = present_entries
+            .keys()
+            .filter(|id| !self.databases.contains_key(*id));
+
+        for id in self.databases.keys().chain(only_present) {
             let database = Some(database_message(id));
-            let entry = self.databases.get(id).map(|(_, entry)| entry.clone());
+            // Without an entry, the database is removed.
+            let entry = self.databases.get(id).map(|desired| desired.entry.clone());
             if entry.is_none() || missing.contains(id) {
-                let is_present = present.contains_key(id);
-                let is_restored = entry.is_some();
-                difference.databases.push(DatabaseDifference {
+                comparison.difference.databases.push(DatabaseDifference {
                     database: database.clone(),
-                    is_present,
-                    is_restored,
+                    is_present: present_entries.contains_key(id),
+                    is_restored: entry.is_some(),
                     ..Default::default()
                 });
             }
-            restored
-                .databases
-                .push(RestoredDatabase { database, entry });
+            let restored = RestoredDatabase { database, entry };
+            comparison.restored.databases.push(restored);
         }
-        Ok((difference, restored))
+        Ok(())
     }
 
     /// Adds the tables whose rows differ. `present` must have its pages. This runs SQL, so it
@@ -363,21 +426,17 @@ impl DesiredState {
             user: &self.user,
         };
         for database in &mut difference.databases {
-            let id = cirrus_evaluator::databases::database_id(
-                &database.database.clone().unwrap_or_default(),
-            );
-            let now = database.is_present.then_some((present as &dyn View, &id));
-            let then = self
+            let id = database_id(&database.database.clone().unwrap_or_default());
+            let present_side = database.is_present.then_some((present as &dyn View, &id));
+            let desired_side = self
                 .databases
                 .get(&id)
-                .map(|(source, _)| (&self.source as &dyn View, source));
-            let compare = || Databases::new(limits)?.compare(now, then);
-            match quarantine
-                .run(&suspect, compare)
-                .and_then(|compared| compared)
-            {
-                Ok(tables) => database.tables = tables,
-                Err(failure) => database.problem = failure.message,
+                .map(|desired| (&self.source as &dyn View, &desired.source_id));
+
+            let compare = || Databases::new(limits)?.compare(present_side, desired_side);
+            match quarantine.run(&suspect, compare) {
+                Ok(Ok(tables)) => database.tables = tables,
+                Ok(Err(failure)) | Err(failure) => database.problem = failure.message,
             }
         }
     }

@@ -26,7 +26,8 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
 use cirrus_proto::internal::v1::{Command, LogCursor, RestoreUser};
 use cirrus_proto::v1::{
-    Moment, Partners, RestoreUsersRequest, RestoreUsersResponse, UserDifference, UserToRestore,
+    Moment, Partner, Partners, RestoreUsersRequest, RestoreUsersResponse, UserDifference,
+    UserToRestore,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Quarantine;
@@ -37,7 +38,7 @@ use tokio::time::Instant;
 
 use self::desired_state::{DesiredState, has_data};
 use self::partners::find_partners;
-use self::shared_commands::shared_commands;
+use self::shared_commands::{earliest_ms, shared_commands};
 use crate::past::Past;
 use crate::past::excerpt::Excerpt;
 use crate::token::new_token;
@@ -47,6 +48,7 @@ const PARTNERS_SHOWN: usize = 1000;
 /// How long to keep trying for one user, from the first failed attempt on.
 const RETRIES_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(100)).without_margin();
+/// The moment after all changes.
 const PRESENT: Moment = Moment {
     at_ms: u64::MAX,
     before: None,
@@ -65,12 +67,62 @@ struct Staged {
     page_sets: BTreeSet<u64>,
 }
 
+/// Users for whom this is equal need the same scans.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey {
+    source_shard_id: u32,
+    target_shard_id: u32,
+    reads_past: bool,
+}
+
+/// Returns the name of the user who gets the data.
 fn target(user: &UserToRestore) -> &Bytes {
     if user.as_user.is_empty() {
         &user.user
     } else {
         &user.as_user
     }
+}
+
+/// Whether a user's data goes to another user.
+fn is_copy(user: &UserToRestore) -> bool {
+    *target(user) != user.user
+}
+
+/// Returns the moments of the users who return to their own past.
+fn own_moments(users: &[UserToRestore]) -> BTreeMap<Bytes, Moment> {
+    let mut moments = BTreeMap::new();
+    for user in users {
+        if !is_copy(user)
+            && let Some(moment) = user.moment
+        {
+            moments.insert(user.user.clone(), moment);
+        }
+    }
+    moments
+}
+
+async fn send(
+    responses: &mpsc::Sender<RestoreUsersResponse>,
+    response: RestoreUsersResponse,
+) -> Result<(), Failure> {
+    responses.send(response).await.map_err(|_| {
+        Failure::new(
+            Reason::OutcomeUnknown,
+            "the client does not read the answers",
+        )
+    })
+}
+
+/// Adds the user's name to the failure with which a restore gives up.
+fn with_user(failure: Failure, user: &[u8]) -> Failure {
+    let hint = if failure.reason == Reason::ConditionFailed {
+        ", again and again: stop its writers for a moment"
+    } else {
+        ""
+    };
+    let message = format!("user {}: {}{hint}", user.escape_ascii(), failure.message);
+    Failure { message, ..failure }
 }
 
 /// Serves the requests that restore or copy users.
@@ -114,67 +166,75 @@ impl UserRestore {
         self.cluster.check_has_history()?;
         let mut groups = self.checked_groups(&request.users)?;
         let key_ring = self.keys.ring()?;
-        let send = async |response| {
-            let unread = |_| {
-                Failure::new(
-                    Reason::OutcomeUnknown,
-                    "the client does not read the answers",
-                )
-            };
-            finished.send(response).await.map_err(unread)
-        };
+
         if let Some(partners) = self.add_partners(&mut request).await? {
             if request.with_partners {
                 groups = self.checked_groups(&request.users)?;
             }
-            send(RestoreUsersResponse {
+            let response = RestoreUsersResponse {
                 partners: Some(partners),
                 finished: None,
-            })
-            .await?;
+            };
+            send(&finished, response).await?;
         }
+
         while let Some(mut users) = groups.pop() {
-            let (sources, mut present) = match self.read_users(&users, request.dry_run).await {
+            // Only a dry run compares rows, for which it needs the present pages.
+            let with_present_pages = request.dry_run;
+            let (sources, mut present) = match self.read_users(&users, with_present_pages).await {
+                // The group's data does not fit into memory, so its halves are tried in turn.
                 Err(failure) if failure.reason == Reason::ResultTooLarge && users.len() > 1 => {
-                    let half = users.split_off(users.len() / 2);
-                    groups.extend([half, users]);
+                    let second_half = users.split_off(users.len() / 2);
+                    groups.extend([second_half, users]);
                     continue;
                 }
                 other => other?,
             };
+
             for user in &users {
-                let name = target(user);
-                let data = sources.data(&user.user)?;
-                if *name != user.user && !has_data(data, self.cluster.now_ms()) {
-                    let text = format!(
-                        "user {} has no keys and no databases at that moment",
-                        user.user.escape_ascii()
-                    );
-                    return Err(Failure::new(Reason::ChangeRefused, text));
-                }
-                let own_moment = user.moment.filter(|_| *name == user.user);
-                let desired = DesiredState::new(
-                    name.clone(),
-                    data.clone(),
-                    own_moment,
-                    *name == user.user || request.replace,
-                )?;
-                desired.check_may_replace(present.excerpt.data(name)?, self.cluster.now_ms())?;
-                let erasures = key_ring
-                    .as_ref()
-                    .map_or(0, |ring| ring.generation(ring.leaf(name)));
-                let difference = match request.dry_run {
-                    true => self.describe_restore(desired, &present).await?,
-                    false => self.restore_user(&desired, erasures, &mut present).await?,
+                let desired = self.desired_state(&request, user, &sources)?;
+                let present_data = present.excerpt.data(&desired.user)?;
+                desired.check_may_replace(present_data, self.cluster.now_ms())?;
+
+                let difference = if request.dry_run {
+                    self.describe_restore(desired, &present).await?
+                } else {
+                    let erasures = match &key_ring {
+                        Some(ring) => ring.generation(ring.leaf(&desired.user)),
+                        None => 0,
+                    };
+                    self.restore_user(&desired, erasures, &mut present).await?
                 };
-                send(RestoreUsersResponse {
+                let response = RestoreUsersResponse {
                     finished: Some(difference),
                     partners: None,
-                })
-                .await?;
+                };
+                send(&finished, response).await?;
             }
         }
         Ok(())
+    }
+
+    /// Returns the data that the target of one of the request's users should have. Refuses to copy
+    /// a user without data.
+    fn desired_state(
+        &self,
+        request: &RestoreUsersRequest,
+        user: &UserToRestore,
+        sources: &Excerpt,
+    ) -> Result<DesiredState, Failure> {
+        let data = sources.data(&user.user)?;
+        if is_copy(user) && !has_data(data, self.cluster.now_ms()) {
+            let text = format!(
+                "user {} has no keys and no databases at that moment",
+                user.user.escape_ascii()
+            );
+            return Err(Failure::new(Reason::ChangeRefused, text));
+        }
+
+        let own_moment = if is_copy(user) { None } else { user.moment };
+        let may_replace = !is_copy(user) || request.replace;
+        DesiredState::new(target(user).clone(), data.clone(), own_moment, may_replace)
     }
 
     /// Finds the partners of the users who return to their own past; `None` if there are no such
@@ -183,15 +243,10 @@ impl UserRestore {
         &self,
         request: &mut RestoreUsersRequest,
     ) -> Result<Option<Partners>, Failure> {
-        let own = request
-            .users
-            .iter()
-            .filter(|user| *target(user) == user.user);
-        let mut moments: BTreeMap<Bytes, Moment> = own
-            .filter_map(|user| Some((user.user.clone(), user.moment?)))
-            .collect();
+        let moments = own_moments(&request.users);
         let is_transitive = request.with_partners;
-        if is_transitive && moments.len() < request.users.len() {
+        let has_copies = moments.len() < request.users.len();
+        if is_transitive && has_copies {
             return Err(Failure::invalid_field(
                 "with_partners",
                 "cannot be combined with as_user",
@@ -200,9 +255,10 @@ impl UserRestore {
         if moments.is_empty() {
             return Ok(None);
         }
-        let mut users = match shared_commands(&self.past, &self.keys, &moments, is_transitive).await
-        {
-            Ok(shared) => find_partners(&moments, &shared, is_transitive),
+
+        let shared = shared_commands(&self.past, &self.keys, &moments, is_transitive).await;
+        let mut partners = match shared {
+            Ok(transactions) => find_partners(&moments, &transactions, is_transitive),
             Err(failure) if is_transitive => return Err(failure),
             // One user can be restored while other shards are down, or the log has a gap after the
             // moment.
@@ -214,44 +270,49 @@ impl UserRestore {
             }
         };
         if is_transitive {
-            moments.extend(
-                users
-                    .iter()
-                    .filter_map(|partner| Some((partner.user.clone(), partner.moment?))),
-            );
-            if moments.len() > USERS_MAX {
-                let problem = format!(
-                    "would restore {} users, the limit is {USERS_MAX}",
-                    moments.len()
-                );
-                return Err(Failure::invalid_field("with_partners", problem));
-            }
-            // A partner's moment may be earlier than all that were asked for. That must not fail
-            // after the first users are done.
-            let earliest_ms = moments
-                .values()
-                .map(|moment| moment.at_ms)
-                .min()
-                .unwrap_or(u64::MAX);
-            self.past
-                .archive()
-                .await?
-                .manifest_until(earliest_ms)
-                .await?;
-            let to_restore = |(user, moment)| UserToRestore {
-                user,
-                moment: Some(moment),
-                as_user: Bytes::new(),
-            };
-            request.users = moments.into_iter().map(to_restore).collect();
+            request.users = self.users_with_partners(moments, &partners).await?;
         }
-        let count = users.len() as u64;
-        users.truncate(PARTNERS_SHOWN);
+
+        let count = partners.len() as u64;
+        partners.truncate(PARTNERS_SHOWN);
         Ok(Some(Partners {
             count,
-            users,
+            users: partners,
             problem: String::new(),
         }))
+    }
+
+    /// Returns the users with these moments, together with their partners. Checks that they are not
+    /// too many, and that the archive reaches back far enough.
+    async fn users_with_partners(
+        &self,
+        mut moments: BTreeMap<Bytes, Moment>,
+        partners: &[Partner],
+    ) -> Result<Vec<UserToRestore>, Failure> {
+        for partner in partners {
+            if let Some(moment) = partner.moment {
+                moments.insert(partner.user.clone(), moment);
+            }
+        }
+        if moments.len() > USERS_MAX {
+            let problem = format!(
+                "would restore {} users, the limit is {USERS_MAX}",
+                moments.len()
+            );
+            return Err(Failure::invalid_field("with_partners", problem));
+        }
+
+        // A partner's moment may be earlier than all that were asked for. That must not fail after
+        // the first users are done.
+        let archive = self.past.archive().await?;
+        archive.manifest_until(earliest_ms(&moments)).await?;
+
+        let to_restore = |(user, moment)| UserToRestore {
+            user,
+            moment: Some(moment),
+            as_user: Bytes::new(),
+        };
+        Ok(moments.into_iter().map(to_restore).collect())
     }
 
     /// Returns the wanted and the present data of a group.
@@ -260,29 +321,29 @@ impl UserRestore {
         users: &[UserToRestore],
         with_present_pages: bool,
     ) -> Result<(Excerpt, Present), Failure> {
-        let moments = users
+        let source_moments: Vec<_> = users
             .iter()
-            .map(|user| (user.user.clone(), user.moment.unwrap_or(PRESENT)));
-        let mut sources = Excerpt::of_users(moments.collect::<Vec<_>>(), true);
-        match users[0].moment {
-            Some(_) => self.past.read_past(&mut sources).await?,
-            None => drop(self.past.read_present(&mut sources).await?),
+            .map(|user| (user.user.clone(), user.moment.unwrap_or(PRESENT)))
+            .collect();
+        let mut sources = Excerpt::of_users(source_moments, true);
+        // Either all users of a group have a moment, or none.
+        if users[0].moment.is_some() {
+            self.past.read_past(&mut sources).await?;
+        } else {
+            self.past.read_present(&mut sources).await?;
         }
+
         let targets: Vec<_> = users
             .iter()
             .map(|user| (target(user).clone(), PRESENT))
             .collect();
         let mut excerpt = Excerpt::of_users(targets, with_present_pages);
-        Ok((
-            sources,
-            Present {
-                cursors: self.past.read_present(&mut excerpt).await?,
-                excerpt,
-            },
-        ))
+        let cursors = self.past.read_present(&mut excerpt).await?;
+        Ok((sources, Present { excerpt, cursors }))
     }
 
-    /// Checks the users, and groups those that need the same scans.
+    /// Checks the users, and groups those that need the same scans. The last group is to be
+    /// restored first.
     fn checked_groups(&self, users: &[UserToRestore]) -> Result<Vec<Vec<UserToRestore>>, Failure> {
         if !(1..=USERS_MAX).contains(&users.len()) {
             return Err(Failure::invalid_field(
@@ -290,114 +351,116 @@ impl UserRestore {
                 format!("must be 1 to {USERS_MAX}, not {}", users.len()),
             ));
         }
-        let mut groups = BTreeMap::<_, Vec<_>>::new();
-        let mut named = HashSet::new();
+
+        let mut groups: BTreeMap<GroupKey, Vec<UserToRestore>> = BTreeMap::new();
+        let mut seen_names = HashSet::new();
         for user in users {
+            // The set has only one name unless this is a copy.
             for name in BTreeSet::from([&user.user, target(user)]) {
-                DatabaseId::new(0, name.clone(), "any").check(self.cluster.sql_limits())?;
-                if name.contains(&b'}') {
-                    return Err(Failure::invalid_field(
-                        "users",
-                        format!(
-                            "{} has a }}, which no hash tag can have",
-                            name.escape_ascii()
-                        ),
-                    ));
-                }
-                if !named.insert(name) {
-                    return Err(Failure::invalid_field(
-                        "users",
-                        format!("name {} twice", name.escape_ascii()),
-                    ));
+                self.check_name(name)?;
+                let is_new = seen_names.insert(name);
+                if !is_new {
+                    let problem = format!("name {} twice", name.escape_ascii());
+                    return Err(Failure::invalid_field("users", problem));
                 }
             }
-            if user.moment.is_some() || *target(user) == user.user {
+
+            // Only a copy may lack a moment. It then takes the present data.
+            if user.moment.is_some() || !is_copy(user) {
                 self.past.checked_moment(user.moment)?;
             }
-            let group = (
-                self.router.shard_of_user(&user.user)?,
-                self.router.shard_of_user(target(user))?,
-                user.moment.is_some(),
-            );
-            groups.entry(group).or_default().push(user.clone());
+
+            let key = GroupKey {
+                source_shard_id: self.router.shard_of_user(&user.user)?,
+                target_shard_id: self.router.shard_of_user(target(user))?,
+                reads_past: user.moment.is_some(),
+            };
+            groups.entry(key).or_default().push(user.clone());
         }
         Ok(groups.into_values().rev().collect())
     }
 
+    /// Checks that a name can be both the user of a database and the hash tag of a key.
+    fn check_name(&self, name: &Bytes) -> Result<(), Failure> {
+        DatabaseId::new(0, name.clone(), "any").check(self.cluster.sql_limits())?;
+        if name.contains(&b'}') {
+            let problem = format!(
+                "{} has a }}, which no hash tag can have",
+                name.escape_ascii()
+            );
+            return Err(Failure::invalid_field("users", problem));
+        }
+        Ok(())
+    }
+
+    /// Returns what a restore would change, down to the rows of the databases.
     async fn describe_restore(
         &self,
         desired: DesiredState,
         present: &Present,
     ) -> Result<UserDifference, Failure> {
-        let present = present.excerpt.data(&desired.user)?.clone();
+        let present_data = present.excerpt.data(&desired.user)?.clone();
         let now_ms = self.cluster.now_ms();
         let limits = *self.cluster.sql_limits();
         let quarantine = self.quarantine.clone();
         let comparing = threads::spawn_blocking(move || {
-            let (mut difference, _) = desired.compare(&present, now_ms)?;
-            desired.compare_rows(&present, &mut difference, limits, &quarantine);
+            let mut difference = desired.compare(&present_data, now_ms)?.difference;
+            desired.compare_rows(&present_data, &mut difference, limits, &quarantine);
             Ok(difference)
         });
         comparing.await.map_err(Failure::internal)?
     }
 
+    /// Gives one user the desired data, in several attempts if necessary. Returns how the data
+    /// differed before. `erasures` says how often the user had been erased when the data was read.
     async fn restore_user(
         &self,
         desired: &DesiredState,
         erasures: u32,
         present: &mut Present,
     ) -> Result<UserDifference, Failure> {
-        let (difference, _) =
-            desired.compare(present.excerpt.data(&desired.user)?, self.cluster.now_ms())?;
+        let present_data = present.excerpt.data(&desired.user)?;
+        let difference = desired
+            .compare(present_data, self.cluster.now_ms())?
+            .difference;
+
         let mut tokens = vec![new_token()];
         let mut staged = Staged::default();
         let mut retries = None;
         let mut may_have_happened = false;
         loop {
-            let Err(failure) = self
+            let outcome = self
                 .attempt_restore(desired, erasures, present, &tokens, &mut staged)
-                .await
-            else {
+                .await;
+            let Err(failure) = outcome else {
                 return Ok(difference);
             };
             may_have_happened |= failure.reason == Reason::OutcomeUnknown;
+
             let retries =
                 retries.get_or_insert_with(|| RETRY.start_until(Instant::now() + RETRIES_TIMEOUT));
             let has_time = retries.can_retry();
-            match failure.reason {
-                Reason::ConditionFailed if has_time => {}
-                // A late copy of a command must not touch the pages of the next attempt, so these
-                // get another token.
-                _ if has_time && !failure.is_permanent() => {
-                    tokens.insert(0, new_token());
-                    staged = Staged::default();
-                    retries.pause().await;
-                }
-                reason => {
-                    let hint = if reason == Reason::ConditionFailed {
-                        ", again and again: stop its writers for a moment"
-                    } else {
-                        ""
-                    };
-                    let message = format!(
-                        "user {}: {}{hint}",
-                        desired.user.escape_ascii(),
-                        failure.message
-                    );
-                    return Err(Failure {
-                        reason: if may_have_happened {
-                            Reason::OutcomeUnknown
-                        } else {
-                            reason
-                        },
-                        message,
-                        ..failure
-                    });
-                }
+            if has_time && failure.reason == Reason::ConditionFailed {
+                // A client has changed the user meanwhile. The staged pages still serve.
+                continue;
             }
+            if !has_time || failure.is_permanent() {
+                let mut reported = with_user(failure, &desired.user);
+                if may_have_happened {
+                    reported.reason = Reason::OutcomeUnknown;
+                }
+                return Err(reported);
+            }
+
+            // A late copy of a command must not touch the pages of the next attempt, so these get
+            // another token.
+            tokens.insert(0, new_token());
+            staged = Staged::default();
+            retries.pause().await;
         }
     }
 
+    /// Stages what is not staged yet, sets the guard, reads the log up to it, and publishes.
     /// `tokens` has this attempt's token, and then those of the earlier ones.
     async fn attempt_restore(
         &self,
@@ -410,7 +473,7 @@ impl UserRestore {
         let user = &desired.user;
         let token = tokens[0];
         let moment = desired.own_moment;
-        let take = |step| async move {
+        let send_step = |step| async move {
             let command = Command::own(Kind::RestoreUser(RestoreUser {
                 user: user.clone(),
                 token,
@@ -418,49 +481,47 @@ impl UserRestore {
                 erasures,
                 moment,
             }));
+            let shard_id = self.router.shard_of_user(user)?;
+            let deadline = Instant::now() + REQUEST_TIMEOUT;
             self.router
-                .command(
-                    self.router.shard_of_user(user)?,
-                    command,
-                    Instant::now() + REQUEST_TIMEOUT,
-                    true,
-                )
+                .command(shard_id, command, deadline, true)
                 .await
                 .map(drop)
         };
-        for id in desired.missing_databases(present.excerpt.data(user)?)? {
-            if staged.databases.insert(id.clone()) {
+
+        let data_before_guard = present.excerpt.data(user)?;
+        for id in desired.missing_databases(data_before_guard)? {
+            let is_new = staged.databases.insert(id.clone());
+            if is_new {
                 for part in desired.parts(&id)? {
-                    take(Step::Stage(part)).await?;
+                    send_step(Step::Stage(part)).await?;
                 }
             }
         }
-        for part in
-            desired.collection_parts(present.excerpt.data(user)?, token, &mut staged.page_sets)?
-        {
-            take(Step::StageCollections(part)).await?;
+        for part in desired.collection_parts(data_before_guard, token, &mut staged.page_sets)? {
+            send_step(Step::StageCollections(part)).await?;
         }
+
+        // If all known keys are overwritten anyway, only a new one can outdate the command.
         let creations_only = desired.sends_all_keys() && desired.may_replace;
-        take(Step::GuardCreationsOnly(creations_only)).await?;
+        send_step(Step::GuardCreationsOnly(creations_only)).await?;
+
         // If this fails halfway, the next attempt applies some entries again, which leads to the
         // same data.
         present.cursors = self
             .past
             .replay(&mut present.excerpt, present.cursors.clone())
             .await?;
+
         // If only the reply was lost, publishing again would undo what clients have written since.
-        if tokens
-            .iter()
-            .any(|token| present.excerpt.published.contains(token))
-        {
+        let published = &present.excerpt.published;
+        if tokens.iter().any(|token| published.contains(token)) {
             return Ok(());
         }
-        desired.check_may_replace(present.excerpt.data(user)?, self.cluster.now_ms())?;
-        take(Step::Publish(
-            desired
-                .compare(present.excerpt.data(user)?, self.cluster.now_ms())?
-                .1,
-        ))
-        .await
+
+        let data_at_guard = present.excerpt.data(user)?;
+        desired.check_may_replace(data_at_guard, self.cluster.now_ms())?;
+        let comparison = desired.compare(data_at_guard, self.cluster.now_ms())?;
+        send_step(Step::Publish(comparison.restored)).await
     }
 }

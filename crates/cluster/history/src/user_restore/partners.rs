@@ -33,6 +33,19 @@ impl Part {
     }
 }
 
+/// A part that is not known to be undone.
+struct RemainingPart<'p> {
+    part: &'p Part,
+    /// The position of its transaction in the list of all.
+    transaction: usize,
+}
+
+/// A partner's parts of the transactions that are undone.
+struct Involvement<'p> {
+    first_part: &'p Part,
+    transaction_count: u64,
+}
+
 /// Returns the partners of users who go back to these moments, by name. Such a user is a partner,
 /// too, if the moment is too late. If `is_transitive`, the partners go back as well, which undoes
 /// further transactions.
@@ -41,56 +54,77 @@ pub(super) fn find_partners(
     transactions: &[Vec<Part>],
     is_transitive: bool,
 ) -> Vec<Partner> {
-    // Each user's parts that are not known to be undone, in their order, with the numbers of their
-    // transactions.
-    let mut kept: BTreeMap<&Bytes, Vec<(&Part, usize)>> = BTreeMap::new();
-    let mut open = Vec::new();
-    for (number, parts) in transactions.iter().enumerate() {
-        open.extend(
-            parts
-                .iter()
-                .any(|part| part.is_undone(moments))
-                .then_some(number),
-        );
-        parts
-            .iter()
-            .filter(|part| !part.is_undone(moments))
-            .for_each(|part| kept.entry(&part.user).or_default().push((part, number)));
-    }
-    kept.values_mut()
-        .for_each(|parts| parts.sort_by_key(|(part, _)| part.place()));
-    let mut undone = BTreeSet::from_iter(open.clone());
-    let mut found = BTreeMap::<&Bytes, (&Part, u64)>::new();
-    while let Some(number) = open.pop() {
-        for part in transactions[number]
-            .iter()
-            .filter(|part| !part.is_undone(moments))
-        {
-            let (first, count) = found.entry(&part.user).or_insert((part, 0));
-            *first = if part.place() < first.place() {
-                part
-            } else {
-                *first
-            };
-            *count += 1;
-            let Some(parts) = kept.get_mut(&part.user).filter(|_| is_transitive) else {
-                continue;
-            };
-            let later =
-                parts.drain(parts.partition_point(|(earlier, _)| earlier.place() < part.place())..);
-            open.extend(
-                later
-                    .map(|(_, number)| number)
-                    .filter(|number| undone.insert(*number)),
-            );
+    // The undone transactions whose other parts have yet to be looked at.
+    let mut pending = Vec::new();
+    for (transaction, parts) in transactions.iter().enumerate() {
+        if parts.iter().any(|part| part.is_undone(moments)) {
+            pending.push(transaction);
         }
     }
-    let partner = |(first, transaction_count): (&Part, u64)| Partner {
+    let mut undone = BTreeSet::from_iter(pending.clone());
+    let mut remaining = remaining_parts(moments, transactions);
+
+    let mut partners: BTreeMap<&Bytes, Involvement<'_>> = BTreeMap::new();
+    while let Some(transaction) = pending.pop() {
+        for part in &transactions[transaction] {
+            if part.is_undone(moments) {
+                continue;
+            }
+
+            let involvement = partners.entry(&part.user).or_insert(Involvement {
+                first_part: part,
+                transaction_count: 0,
+            });
+            if part.place() < involvement.first_part.place() {
+                involvement.first_part = part;
+            }
+            involvement.transaction_count += 1;
+
+            // The partner goes back to before this part, which undoes all its later ones.
+            if is_transitive && let Some(parts) = remaining.get_mut(&part.user) {
+                let earlier_count =
+                    parts.partition_point(|other| other.part.place() < part.place());
+                for later in parts.drain(earlier_count..) {
+                    let is_new = undone.insert(later.transaction);
+                    if is_new {
+                        pending.push(later.transaction);
+                    }
+                }
+            }
+        }
+    }
+
+    partners.into_values().map(describe_partner).collect()
+}
+
+/// Returns each user's parts that these moments do not undo, in the order of the user's log.
+fn remaining_parts<'p>(
+    moments: &BTreeMap<Bytes, Moment>,
+    transactions: &'p [Vec<Part>],
+) -> BTreeMap<&'p Bytes, Vec<RemainingPart<'p>>> {
+    let mut by_user: BTreeMap<&Bytes, Vec<RemainingPart<'p>>> = BTreeMap::new();
+    for (transaction, parts) in transactions.iter().enumerate() {
+        for part in parts {
+            if !part.is_undone(moments) {
+                let of_user = by_user.entry(&part.user).or_default();
+                of_user.push(RemainingPart { part, transaction });
+            }
+        }
+    }
+
+    for parts in by_user.values_mut() {
+        parts.sort_by_key(|remaining| remaining.part.place());
+    }
+    by_user
+}
+
+fn describe_partner(involvement: Involvement<'_>) -> Partner {
+    let first = involvement.first_part;
+    Partner {
         user: first.user.clone(),
-        transaction_count,
+        transaction_count: involvement.transaction_count,
         moment: Some(Moment::just_before(first.address, first.at_ms)),
-    };
-    found.into_values().map(partner).collect()
+    }
 }
 
 #[cfg(test)]

@@ -43,35 +43,49 @@ pub(super) async fn shared_commands(
         .map(|user| SlotRange::of_user(user).first)
         .collect();
     let has_user = |range: SlotRange| slots.range(range.first..=range.last).next().is_some();
-    let earliest_ms = moments
-        .values()
-        .map(|moment| moment.at_ms)
-        .min()
-        .unwrap_or(u64::MAX);
     let is_undone = |parts: &[Part]| parts.iter().any(|part| part.is_undone(moments));
-    let own = read(past, keys, earliest_ms, has_user, |_, parts| {
+
+    // First, only the shards of these users are read.
+    let undone = read(past, keys, earliest_ms(moments), has_user, |_, parts| {
         is_undone(parts)
     })
     .await?;
-    let first_ms = own.all().flatten().map(|part| part.committed_at_ms).min();
-    let Some(first_ms) = first_ms.filter(|_| is_transitive || !own.across.is_empty()) else {
-        return Ok(own.within);
+    let needs_other_shards = is_transitive || !undone.across.is_empty();
+    if !needs_other_shards {
+        return Ok(undone.within);
+    }
+    let first_commit_ms = undone
+        .all()
+        .flatten()
+        .map(|part| part.committed_at_ms)
+        .min();
+    let Some(first_commit_ms) = first_commit_ms else {
+        return Ok(Vec::new());
     };
+
+    // Then all shards are read, from just before the first transaction that is undone.
     let is_needed = |transaction_id, parts: &[Part]| {
-        is_transitive || own.across.contains_key(&transaction_id) || is_undone(parts)
+        is_transitive || undone.across.contains_key(&transaction_id) || is_undone(parts)
     };
-    let all = read(past, keys, first_ms.saturating_sub(1), |_| true, is_needed).await?;
-    Ok(all
-        .within
-        .into_iter()
-        .chain(all.across.into_values())
-        .collect())
+    let after_ms = first_commit_ms.saturating_sub(1);
+    let needed = read(past, keys, after_ms, |_| true, is_needed).await?;
+
+    let mut transactions = needed.within;
+    transactions.extend(needed.across.into_values());
+    Ok(transactions)
+}
+
+/// Returns the time of the earliest of these moments; `u64::MAX` if there is none.
+pub(super) fn earliest_ms(moments: &BTreeMap<Bytes, Moment>) -> u64 {
+    let times = moments.values().map(|moment| moment.at_ms);
+    times.min().unwrap_or(u64::MAX)
 }
 
 #[derive(Default)]
 struct Transactions {
     /// Those across shards, by their ids.
     across: BTreeMap<u64, Vec<Part>>,
+    /// The commands that wrote to several users of one shard.
     within: Vec<Vec<Part>>,
     /// The sending of each message that is not delivered yet, by its record's key.
     sent: BTreeMap<Bytes, Part>,
@@ -83,13 +97,13 @@ impl Transactions {
         self.across.values().chain(&self.within)
     }
 
+    /// Counts more memory as held, and fails if that exceeds the limit.
     fn hold(&mut self, bytes: usize) -> Result<(), Failure> {
         self.bytes += bytes;
         if self.bytes > BYTES_MAX {
-            let what = "the list of the transactions since that moment";
             return Err(Failure::too_large(
                 Reason::ResultTooLarge,
-                what,
+                "the list of the transactions since that moment",
                 self.bytes,
                 BYTES_MAX,
             ));
@@ -106,40 +120,44 @@ impl Transactions {
         since_ms: u64,
     ) -> Result<Vec<Part>, Failure> {
         let mut deleted = Vec::new();
-        for effect in command
-            .effects
-            .iter()
-            .filter(|effect| is_timer_entry(effect.table(), &effect.key))
-        {
-            let Some(id) = id_of_record(&effect.key).filter(|id| !id.receiver.is_empty()) else {
+        for effect in command.effects {
+            if !is_timer_entry(effect.table(), &effect.key) {
+                continue;
+            }
+            let Some(id) = id_of_record(&effect.key) else {
                 continue;
             };
+            let is_message = !id.receiver.is_empty();
+            if !is_message {
+                continue;
+            }
+
+            // `sent` holds the key, and the sender's name, which is part of the key.
             let bytes = 2 * effect.key.len() + PART_BYTES;
-            match value_after(&*keys.open_effect(effect)?) {
-                None => deleted.extend(
-                    self.sent
-                        .remove(&effect.key)
-                        .inspect(|_| self.bytes -= bytes),
-                ),
-                // A record is written again after each failure, and when its turn has come.
-                Some(_) if self.sent.contains_key(&effect.key) => {}
-                Some(record)
-                    if StoredTimer::decode(&record[..])
-                        .map_err(Failure::internal)?
-                        .created_at_ms
-                        < since_ms => {}
-                Some(_) => {
-                    self.hold(bytes)?;
-                    self.sent.insert(
-                        Bytes::copy_from_slice(&effect.key),
-                        part_of(command, id.user),
-                    );
+            let opened = keys.open_effect(effect)?;
+            let Some(record) = value_after(&opened) else {
+                if let Some(sending) = self.sent.remove(&effect.key) {
+                    self.bytes -= bytes;
+                    deleted.push(sending);
                 }
+                continue;
+            };
+
+            // A record is written again after each failure, and when its turn has come.
+            if self.sent.contains_key(&effect.key) {
+                continue;
+            }
+            let message = StoredTimer::decode(&record[..]).map_err(Failure::internal)?;
+            if message.created_at_ms >= since_ms {
+                self.hold(bytes)?;
+                let key = Bytes::copy_from_slice(&effect.key);
+                self.sent.insert(key, part_of(command, id.user));
             }
         }
         Ok(deleted)
     }
 
+    /// Keeps the parts of a command. Its `transaction_id` is 0 if it stayed within one shard.
     fn add(&mut self, transaction_id: u64, mut parts: Vec<Part>) -> Result<(), Failure> {
         self.hold(parts.iter().map(|part| part.user.len() + PART_BYTES).sum())?;
         match transaction_id {
@@ -160,31 +178,30 @@ async fn read(
     is_needed: impl Fn(u64, &[Part]) -> bool,
 ) -> Result<Transactions, Failure> {
     let since_ms = after_ms.saturating_sub(CLOCKS_APART_MS);
-    let mut found = Transactions::default();
-    let starts = past
-        .archive()
-        .await?
-        .manifest_until(after_ms)
-        .await?
-        .shards
-        .iter()
-        .map(included_by)
-        .collect();
+    let manifest = past.archive().await?.manifest_until(after_ms).await?;
+    let starts = manifest.shards.iter().map(included_by).collect();
     past.await_releases(&is_wanted, u64::MAX).await?;
+
     let ring = keys.ring()?;
+    let mut found = Transactions::default();
     let add = |command: &LoggedCommand<'_>, _: &LogCursor| {
-        let record = command.record;
-        let mut users = users_of(command.effects);
         if command.at_ms < since_ms {
             return Ok(());
         }
+        let record = command.record;
+
+        // Only a delivery ties a message's sender to the command that deletes it.
         let mut parts = found.follow_messages(command, keys, since_ms)?;
-        parts.retain(|_| record.cause() == Cause::Message);
-        if !is_request(record.cause())
-            || (users.len() + parts.len() < 2 && record.transaction_id == 0)
-        {
+        if record.cause() != Cause::Message {
+            parts.clear();
+        }
+
+        let mut users = users_of(command.effects);
+        let is_shared = record.transaction_id != 0 || users.len() + parts.len() >= 2;
+        if !is_shared || !is_request(record.cause()) {
             return Ok(());
         }
+
         // Whoever has the name of an erased user now has nothing to do with this.
         users.retain(|user| {
             let holder = ring.as_ref().and_then(|ring| ring.generation_of(user));
@@ -217,8 +234,8 @@ fn part_of(command: &LoggedCommand<'_>, user: Bytes) -> Part {
     }
 }
 
-/// The cluster's own work changes many users at once, who have nothing to do with each other. An
-/// erasure counts as a `Delete`.
+/// Whether a command with this cause ties its users together. The cluster's own work changes many
+/// users at once, who have nothing to do with each other. An erasure counts as a `Delete`.
 fn is_request(cause: Cause) -> bool {
     !matches!(
         cause,

@@ -9,21 +9,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cirrus_archive::ArchivedLog;
 use cirrus_proto::history::LoggedCommand;
-use cirrus_proto::internal::v1::LogCursor;
+use cirrus_proto::internal::v1::{LogCursor, LoggedProposal};
 use cirrus_proto::v1::{ChangeAddress, SlotRange};
 use cirrus_proto::{Failure, Reason};
 
 pub(super) use self::needs::Needs;
-use self::needs::{Step, check_steps};
-use super::cut::{Cut, Dependency, Ends, next_address};
+use self::needs::{Need, Step, check_steps};
+use super::cut::{Cut, Dependency, Ends, TimedAddress, next_address};
 use super::plan::{LEEWAY_MS, RestorePlan};
 use crate::transactions::ledger::{Ledger, LockId, commit_stored_by};
 
 #[derive(Default)]
 pub(super) struct Survey {
-    /// The slots of each shard, and the time up to which it is loaded.
-    loaded: Vec<(SlotRange, u64)>,
-    /// The transactions whose commit records exist at these places.
+    loaded: Vec<LoadedShard>,
+    /// The transactions whose commit records exist where the loaded parts end.
     loaded_commits: BTreeSet<u64>,
     wanted: Ends,
     available: Ends,
@@ -32,9 +31,34 @@ pub(super) struct Survey {
     /// Where each lock is dropped, in each shard that has it after splits. `None`: it is held where
     /// the survey ends.
     unlocks: BTreeMap<LockId, Vec<Option<ChangeAddress>>>,
-    /// The commands that delete commit records, with their times and each of the record's locks.
-    forgets: Vec<((ChangeAddress, u64), LockId)>,
+    forgets: Vec<Forget>,
     splits: Vec<Dependency>,
+}
+
+/// How far a data shard was loaded before the survey.
+struct LoadedShard {
+    slots: SlotRange,
+    until_ms: u64,
+}
+
+/// A command that deletes a commit record, with one of the record's locks.
+struct Forget {
+    command: TimedAddress,
+    lock: LockId,
+}
+
+/// How far the survey has read one shard's log.
+struct ShardReading {
+    cursor: LogCursor,
+    ledger: Ledger,
+    /// The time up to which to read. It is known once the wanted moment is passed.
+    until_ms: Option<u64>,
+}
+
+impl ShardReading {
+    fn has_passed_moment(&self) -> bool {
+        self.until_ms.is_some()
+    }
 }
 
 impl Survey {
@@ -46,13 +70,15 @@ impl Survey {
         ledger: &Ledger,
         needs: Needs,
     ) {
-        self.loaded
-            .extend(cursor.slots.map(|slots| (slots, loaded_ms)));
-        self.loaded_commits.extend(
-            ledger
-                .own_commits(cursor.slots)
-                .map(|commit| commit.transaction_id),
-        );
+        if let Some(slots) = cursor.slots {
+            self.loaded.push(LoadedShard {
+                slots,
+                until_ms: loaded_ms,
+            });
+        }
+        for commit in ledger.home_commits(cursor.slots) {
+            self.loaded_commits.insert(commit.transaction_id);
+        }
         self.needs.list.extend(needs.list);
     }
 
@@ -64,58 +90,74 @@ impl Survey {
         cursor: LogCursor,
         ledger: Ledger,
     ) -> Result<(), Failure> {
-        // The time up to which to read is known once the wanted moment is passed.
-        let mut open = vec![(cursor, ledger, None::<u64>)];
+        let mut pending = vec![ShardReading {
+            cursor,
+            ledger,
+            until_ms: None,
+        }];
         let mut log = ArchivedLog::new(plan.archive.clone());
-        while let Some((mut cursor, mut ledger, mut last_ms)) = open.pop() {
-            let shard_id = cursor.shard_id;
-            let includes = plan.includes(cursor.shard_id, u64::MAX);
-            let end = 'log: loop {
-                let segment = match plan.read(&mut log, &cursor).await {
-                    // What comes after the wanted moment may help, but is not required.
-                    Err(Failure {
-                        reason: Reason::HistoryPurged | Reason::ArchiveDamaged,
-                        ..
-                    }) if last_ms.is_some() => None,
-                    other => other?,
-                };
-                let Some(segment) = segment else {
-                    break next_address(&cursor);
-                };
-                for entry in &segment.entries {
-                    for command in entry.commands(shard_id) {
-                        if last_ms.is_none() && !includes(command.address, command.at_ms) {
-                            self.wanted.set_before(command.address);
-                            last_ms = Some(command.at_ms + LEEWAY_MS);
-                        }
-                        if last_ms.is_some_and(|last_ms| {
-                            command.at_ms > last_ms || plan.forbids(command.address)
-                        }) {
-                            break 'log command.address;
-                        }
-                        self.add(&command, cursor.slots, &mut ledger)?;
-                    }
-                    if let Some(child) = cursor.pass(entry) {
-                        let number = entry.commands(shard_id).count().saturating_sub(1) as u32;
-                        self.add_split(
-                            ChangeAddress {
-                                shard_id,
-                                index: entry.index,
-                                number,
-                            },
-                            &child,
-                        );
-                        open.push((child, ledger.clone(), last_ms));
-                    }
-                }
-                cursor.finish(&segment);
-            };
-            if last_ms.is_none() {
+        while let Some(mut shard) = pending.pop() {
+            let end = self
+                .read_shard(plan, &mut log, &mut shard, &mut pending)
+                .await?;
+            if !shard.has_passed_moment() {
                 self.wanted.set_before(end);
             }
-            self.add_end(end, &ledger);
+            self.add_end(end, &shard.ledger);
         }
         Ok(())
+    }
+
+    /// Reads one shard's log, and returns the first address that was not read. Adds the shards that
+    /// are split off to `pending`.
+    async fn read_shard(
+        &mut self,
+        plan: &RestorePlan,
+        log: &mut ArchivedLog,
+        shard: &mut ShardReading,
+        pending: &mut Vec<ShardReading>,
+    ) -> Result<ChangeAddress, Failure> {
+        let shard_id = shard.cursor.shard_id;
+        let wanted = plan.wanted_commands(shard_id, u64::MAX);
+        loop {
+            let next_segment = match plan.read(log, &shard.cursor).await {
+                // What comes after the wanted moment may help, but is not required.
+                Err(Failure {
+                    reason: Reason::HistoryPurged | Reason::ArchiveDamaged,
+                    ..
+                }) if shard.has_passed_moment() => None,
+                other => other?,
+            };
+            let Some(segment) = next_segment else {
+                return Ok(next_address(&shard.cursor));
+            };
+
+            for entry in &segment.entries {
+                for command in entry.commands(shard_id) {
+                    let LoggedCommand { address, at_ms, .. } = command;
+                    if !shard.has_passed_moment() && !wanted.include(address, at_ms) {
+                        self.wanted.set_before(address);
+                        shard.until_ms = Some(at_ms + LEEWAY_MS);
+                    }
+                    if let Some(until_ms) = shard.until_ms
+                        && (at_ms > until_ms || plan.forbids(address))
+                    {
+                        return Ok(address);
+                    }
+                    self.add(&command, shard.cursor.slots, &mut shard.ledger)?;
+                }
+
+                if let Some(child) = shard.cursor.pass(entry) {
+                    self.add_split(last_address(entry, shard_id), &child);
+                    pending.push(ShardReading {
+                        cursor: child,
+                        ledger: shard.ledger.clone(),
+                        until_ms: shard.until_ms,
+                    });
+                }
+            }
+            shard.cursor.finish(&segment);
+        }
     }
 
     /// Notes a command, and applies it to its shard's ledger.
@@ -126,108 +168,143 @@ impl Survey {
         ledger: &mut Ledger,
     ) -> Result<(), Failure> {
         let address = command.address;
-        let place = (command.address, command.at_ms);
-        self.needs.add_commits(command.effects, Some(place))?;
-        self.needs.add_release(command, Some(place))?;
+        let timed_address = TimedAddress {
+            address,
+            at_ms: command.at_ms,
+        };
+        self.needs
+            .add_commits(command.effects, Some(timed_address))?;
+        self.needs.add_release(command, Some(timed_address))?;
+
         for effect in command.effects {
-            self.steps.extend(
-                commit_stored_by(effect)?
-                    .map(|commit| (Step::Commit(commit.transaction_id), address)),
-            );
+            if let Some(commit) = commit_stored_by(effect)? {
+                self.steps
+                    .insert(Step::Commit(commit.transaction_id), address);
+            }
             if let Some(commit) = ledger.forgotten_by(effect, slots) {
-                self.forgets.extend(
-                    commit
-                        .receipts
-                        .iter()
-                        .map(|receipt| (place, (commit.transaction_id, receipt.token))),
-                );
+                for receipt in &commit.receipts {
+                    self.forgets.push(Forget {
+                        command: timed_address,
+                        lock: LockId::of_receipt(commit, receipt),
+                    });
+                }
             }
         }
-        let before: BTreeSet<LockId> = ledger.locks().collect();
+
+        // An effect replaces a whole bucket of locks, so only a comparison shows which of them the
+        // command has taken or dropped.
+        let locks_before: BTreeSet<LockId> = ledger.locks().collect();
         ledger.apply(command.effects)?;
-        let after: BTreeSet<LockId> = ledger.locks().collect();
-        self.steps.extend(
-            after
-                .difference(&before)
-                .map(|lock| (Step::Lock(*lock), address)),
-        );
-        before
-            .difference(&after)
-            .for_each(|lock| self.unlocks.entry(*lock).or_default().push(Some(address)));
+        let locks_after: BTreeSet<LockId> = ledger.locks().collect();
+        for taken in locks_after.difference(&locks_before) {
+            self.steps.insert(Step::Lock(*taken), address);
+        }
+        for dropped in locks_before.difference(&locks_after) {
+            let unlocks = self.unlocks.entry(*dropped).or_default();
+            unlocks.push(Some(address));
+        }
+
         check_steps(self.steps.len())
     }
 
-    /// Nothing of a new shard can be restored without the split, which is the last command in its
-    /// entry.
+    /// Notes that nothing of a new shard can be restored without the command that split it off.
     fn add_split(&mut self, split: ChangeAddress, child: &LogCursor) {
-        let effect = Some((next_address(child), child.clock_ms));
+        let first_command = TimedAddress {
+            address: next_address(child),
+            at_ms: child.clock_ms,
+        };
         self.splits.push(Dependency {
             transaction_id: 0,
-            effect,
+            effect: Some(first_command),
             cause: Some(split),
         });
     }
 
-    /// Notes the first command of a shard that was not read.
+    /// Notes the first command of a shard that was not read, and the locks that are still held
+    /// there.
     fn add_end(&mut self, end: ChangeAddress, ledger: &Ledger) {
         self.available.set_before(end);
-        ledger
-            .locks()
-            .for_each(|lock| self.unlocks.entry(lock).or_default().push(None));
+        for lock in ledger.locks() {
+            self.unlocks.entry(lock).or_default().push(None);
+        }
     }
 
-    /// Makes a command depend on the end of a lock.
+    /// Makes a command depend on the end of a lock, in each shard that has the lock.
     fn on_unlocks(
         &self,
         lock: LockId,
-        effect: Option<(ChangeAddress, u64)>,
+        effect: Option<TimedAddress>,
     ) -> impl Iterator<Item = Dependency> {
         let unlocks = self.unlocks.get(&lock).into_iter().flatten();
         unlocks.map(move |unlock| Dependency {
-            transaction_id: lock.0,
+            transaction_id: lock.transaction_id,
             effect,
             cause: *unlock,
         })
+    }
+
+    /// Whether a shard that may have the needed step is loaded up to the step's time.
+    fn is_loaded_past(&self, need: &Need) -> bool {
+        self.loaded.iter().any(|shard| {
+            let overlaps =
+                shard.slots.first <= need.slots.last && need.slots.first <= shard.slots.last;
+            overlaps && need.step_at_ms <= shard.until_ms
+        })
+    }
+
+    /// Adds the dependencies that follow from a need.
+    fn add_dependencies(&self, need: &Need, dependencies: &mut Vec<Dependency>) {
+        let transaction_id = need.step.transaction_id();
+        let cause = self.steps.get(&need.step).copied();
+
+        // A step that the survey has not seen is either loaded already, or missing.
+        let is_step_loaded = cause.is_none() && self.is_loaded_past(need);
+        if !is_step_loaded {
+            dependencies.push(Dependency {
+                transaction_id,
+                effect: need.by,
+                cause,
+            });
+        }
+
+        // If the commit is loaded and its record is gone already, only the releases themselves have
+        // its writes. So they must be restored.
+        let has_record = self.loaded_commits.contains(&transaction_id);
+        if has_record {
+            return;
+        }
+        match (need.step, need.by) {
+            // A loaded commit names one of its locks, which a release drops.
+            (Step::Lock(lock), None) => dependencies.extend(self.on_unlocks(lock, None)),
+            // A release names its loaded commit.
+            (Step::Commit(_), Some(release)) if is_step_loaded => dependencies.push(Dependency {
+                transaction_id,
+                effect: None,
+                cause: Some(release.address),
+            }),
+            _ => {}
+        }
     }
 
     /// Returns the cut for all that was read.
     pub(super) fn cut(mut self) -> Cut {
         let mut dependencies = std::mem::take(&mut self.splits);
         for need in &self.needs.list {
-            let transaction_id = need.step.transaction_id();
-            let cause = self.steps.get(&need.step).copied();
-            let has_it = |(slots, loaded_ms): &(SlotRange, u64)| {
-                slots.first <= need.slots.last
-                    && need.slots.first <= slots.last
-                    && need.step_at_ms <= *loaded_ms
-            };
-            if cause.is_some() || !self.loaded.iter().any(has_it) {
-                dependencies.push(Dependency {
-                    transaction_id,
-                    effect: need.by,
-                    cause,
-                });
-            }
-            // If the commit is loaded and its record is gone already, only the releases themselves
-            // have its writes.
-            match (need.step, need.by) {
-                _ if self.loaded_commits.contains(&transaction_id) => {}
-                (Step::Lock(lock), None) => dependencies.extend(self.on_unlocks(lock, None)),
-                (Step::Commit(_), Some((release, _)))
-                    if cause.is_none() && self.loaded.iter().any(has_it) =>
-                {
-                    dependencies.push(Dependency {
-                        transaction_id,
-                        effect: None,
-                        cause: Some(release),
-                    });
-                }
-                _ => {}
-            }
+            self.add_dependencies(need, &mut dependencies);
         }
-        for (forget, lock) in &self.forgets {
-            dependencies.extend(self.on_unlocks(*lock, Some(*forget)));
+        // Without its record, a commit cannot be finished. So a forget needs all the releases.
+        for forget in &self.forgets {
+            dependencies.extend(self.on_unlocks(forget.lock, Some(forget.command)));
         }
         Cut::new(&self.wanted, self.available, &dependencies)
+    }
+}
+
+/// Returns the address of an entry's last command. If the entry has a split, it is that command.
+fn last_address(entry: &LoggedProposal, shard_id: u32) -> ChangeAddress {
+    ChangeAddress {
+        shard_id,
+        index: entry.index,
+        number: entry.commands(shard_id).count().saturating_sub(1) as u32,
     }
 }

@@ -3,9 +3,10 @@
 
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::Effect;
-use cirrus_proto::v1::{ChangeAddress, SlotRange};
+use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason};
 
+use crate::restore::cut::TimedAddress;
 use crate::transactions::ledger::{LockId, commit_stored_by, one_slot};
 use crate::transactions::users_with_timers_of;
 
@@ -32,15 +33,17 @@ pub(super) enum Step {
 
 impl Step {
     pub(super) fn transaction_id(self) -> u64 {
-        let (Step::Lock((transaction_id, _)) | Step::Commit(transaction_id)) = self;
-        transaction_id
+        match self {
+            Step::Lock(lock) => lock.transaction_id,
+            Step::Commit(transaction_id) => transaction_id,
+        }
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Need {
-    /// The command that needs the step, with its time. `None`: it is loaded already.
-    pub(super) by: Option<(ChangeAddress, u64)>,
+    /// The command that needs the step. `None`: it is loaded already.
+    pub(super) by: Option<TimedAddress>,
     pub(super) step: Step,
     /// Where the step was taken, and when on that shard's clock.
     pub(super) slots: SlotRange,
@@ -62,18 +65,19 @@ impl Needs {
         }
     }
 
-    /// A commit needs its locks: it has read what came before them.
+    /// Notes that each commit among a command's effects needs its locks, since it has read what
+    /// came before them. `by` is that command; `None` if it is loaded already.
     pub(in crate::restore) fn add_commits(
         &mut self,
         effects: &[Effect],
-        by: Option<(ChangeAddress, u64)>,
+        by: Option<TimedAddress>,
     ) -> Result<(), Failure> {
         for effect in effects {
             let Some(commit) = commit_stored_by(effect)? else {
                 continue;
             };
             for receipt in &commit.receipts {
-                let step = Step::Lock((commit.transaction_id, receipt.token));
+                let step = Step::Lock(LockId::of_receipt(&commit, receipt));
                 let slots = receipt.slots.unwrap_or_default();
                 self.add(Need {
                     by,
@@ -86,11 +90,12 @@ impl Needs {
         Ok(())
     }
 
-    /// A release with writes needs its commit.
+    /// Notes that a command needs its commit, if it is a release with writes. `by` is the command's
+    /// place; `None` if it is loaded already.
     pub(in crate::restore) fn add_release(
         &mut self,
         command: &LoggedCommand<'_>,
-        by: Option<(ChangeAddress, u64)>,
+        by: Option<TimedAddress>,
     ) -> Result<(), Failure> {
         if !command.is_release() || users_with_timers_of(command.effects).is_empty() {
             return Ok(());
@@ -106,8 +111,10 @@ impl Needs {
     }
 
     fn add(&mut self, need: Need) -> Result<(), Failure> {
-        self.list
-            .extend((need.step_at_ms > self.after_ms).then_some(need));
+        // Earlier steps are restored wherever the cut lies.
+        if need.step_at_ms > self.after_ms {
+            self.list.push(need);
+        }
         check_steps(self.list.len())
     }
 }
