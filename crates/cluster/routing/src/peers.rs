@@ -68,15 +68,16 @@ impl PeerClient {
     /// the address may soon lead elsewhere.
     fn client_at(&self, address: &str) -> Result<NodeClient<Channel>, Failure> {
         let unusable = |error| Failure::invalid_field("address", format!("{address:?}: {error}"));
-        Ok(NodeClient::new(
-            channel(&self.connector, address).map_err(unusable)?,
-        ))
+        let connection = channel(&self.connector, address).map_err(unusable)?;
+        Ok(NodeClient::new(connection))
     }
 
     /// Returns a node's status, with its details.
     pub async fn status(&self, to: &Recipient) -> Result<StatusResponse, Failure> {
-        let asked: tonic::Request<StatusRequest> = request(StatusScope::Node.into());
-        let response = ClusterClient::new(self.channels.to(to)).status(asked).await;
+        let outgoing: tonic::Request<StatusRequest> = request(StatusScope::Node.into());
+        let response = ClusterClient::new(self.channels.to(to))
+            .status(outgoing)
+            .await;
         response
             .map(tonic::Response::into_inner)
             .map_err(|status| failure_of(to, &status))
@@ -89,12 +90,12 @@ impl PeerClient {
         message: GetMetricsRequest,
     ) -> Result<GetMetricsResponse, Failure> {
         // Without this mark, the node would ask all others in turn.
-        let mut asked = request(message);
-        let metadata = asked.metadata_mut();
+        let mut outgoing = request(message);
+        let metadata = outgoing.metadata_mut();
         metadata.insert(FORWARDED_METADATA, MetadataValue::from_static("1"));
 
         let response = ClusterClient::new(self.channels.to(to))
-            .get_metrics(asked)
+            .get_metrics(outgoing)
             .await;
         response
             .map(tonic::Response::into_inner)
@@ -113,7 +114,7 @@ impl PeerClient {
         deadline: Instant,
     ) -> Result<ExecuteResponse, Failure> {
         let mut client = self.client(to);
-        by_deadline(to, request(message), deadline, |request| {
+        call_with_deadline(to, request(message), deadline, |request| {
             client.execute(request)
         })
         .await
@@ -130,18 +131,13 @@ impl PeerClient {
         kind: execute_request::Kind,
         deadline: Instant,
     ) -> Result<Option<execute_response::Kind>, Failure> {
-        match self
-            .execute(
-                to,
-                ExecuteRequest {
-                    shard_id,
-                    kind: Some(kind),
-                },
-                deadline,
-            )
-            .await
-        {
+        let message = ExecuteRequest {
+            shard_id,
+            kind: Some(kind),
+        };
+        match self.execute(to, message, deadline).await {
             Ok(response) => Ok(response.kind),
+            // Since the request may be repeated, it does not matter whether it has arrived.
             Err(failure) if failure.reason == Reason::OutcomeUnknown => Err(Failure {
                 reason: Reason::NoLeader,
                 ..failure
@@ -183,6 +179,7 @@ impl PeerClient {
         if !self.replication.can_call(to.node_id) {
             return Err(unreached("is not reached"));
         }
+
         let mut client = self.client(to);
         let describing = client.describe_replica(request(DescribeReplicaRequest { shard_id }));
         let response = tokio::time::timeout(DESCRIBE_TIMEOUT, describing)
@@ -214,15 +211,18 @@ impl PeerClient {
         &self,
         address: &str,
         request: GreetRequest,
-        bound: Duration,
+        timeout: Duration,
     ) -> Result<GreetResponse, Failure> {
-        let mut request = tonic::Request::new(request);
         let node = format!("the node at {address}");
-        request.set_timeout(bound);
-        let greeted = tokio::time::timeout(bound, self.client_at(address)?.greet(request)).await;
-        let silent = |_| Failure::new(Reason::NoLeader, format!("{node} does not answer"));
-        greeted
-            .map_err(silent)?
+        let mut request = tonic::Request::new(request);
+        request.set_timeout(timeout);
+
+        let mut client = self.client_at(address)?;
+        let Ok(response) = tokio::time::timeout(timeout, client.greet(request)).await else {
+            let text = format!("{node} does not answer");
+            return Err(Failure::new(Reason::NoLeader, text));
+        };
+        response
             .map(tonic::Response::into_inner)
             .map_err(|status| failure_of(&node, &status))
     }
@@ -232,23 +232,19 @@ impl PeerClient {
         &self,
         address: &str,
         request: JoinRequest,
-        bound: Duration,
+        timeout: Duration,
     ) -> Result<JoinResponse, Failure> {
         let mut client = self.client_at(address)?;
         let node = format!("the node at {address}");
-        by_deadline(
-            &node,
-            tonic::Request::new(request),
-            Instant::now() + bound,
-            |request| client.join(request),
-        )
-        .await
+        let request = tonic::Request::new(request);
+        let deadline = Instant::now() + timeout;
+        call_with_deadline(&node, request, deadline, |request| client.join(request)).await
     }
 }
 
 /// Makes a call, and tells the node its deadline. tonic's own timer would not cover the time that
 /// it takes to connect.
-async fn by_deadline<T, U, F: Future<Output = Result<tonic::Response<U>, Status>>>(
+async fn call_with_deadline<T, U, F: Future<Output = Result<tonic::Response<U>, Status>>>(
     node: &(impl Display + Sync),
     mut request: tonic::Request<T>,
     deadline: Instant,
@@ -266,6 +262,8 @@ async fn by_deadline<T, U, F: Future<Output = Result<tonic::Response<U>, Status>
     }
 }
 
+/// Turns the status of a failed call into a failure: the node's own if it has sent one, NO_LEADER
+/// if the call certainly had no effect, and otherwise OUTCOME_UNKNOWN.
 fn failure_of(node: &impl Display, status: &Status) -> Failure {
     if let Some(failure) = Failure::from_status(status) {
         return match failure.reason {
@@ -275,6 +273,7 @@ fn failure_of(node: &impl Display, status: &Status) -> Failure {
             _ => failure,
         };
     }
+
     if was_never_sent(status) || status.code() == Code::Unimplemented {
         return Failure::new(
             Reason::NoLeader,
@@ -282,6 +281,7 @@ fn failure_of(node: &impl Display, status: &Status) -> Failure {
         )
         .retry_after(Duration::from_millis(100));
     }
+
     let code = status.code();
     let message = status.message();
     Failure::new(

@@ -15,8 +15,8 @@ use cirrus_proto::internal::v1::{
     StatePage, Table, execute_request, execute_response,
 };
 use cirrus_proto::v1::SlotRange;
-use cirrus_proto::{Failure, Reason, SHARDS_MAX};
-use cirrus_replication::{LogTail, Recipient, Replication, Shard};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason, SHARDS_MAX};
+use cirrus_replication::{LogTail, Node, Recipient, Replication, Shard};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -33,8 +33,15 @@ const AWAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// size.
 const PAGE_BYTES: usize = 4 << 20;
 const PAIR_BYTES: usize = 64;
+/// Maximum number of concurrent reads of logs and states.
 const READS_MAX: usize = 8;
+/// How often to check whether this node has learned of a split.
 const MAP_POLL: Duration = Duration::from_millis(20);
+/// A wait that fails within this time of its limit counts as timed out.
+const TIMEOUT_TOLERANCE: Duration = Duration::from_millis(20);
+/// A cursor's index and sequence number must be below this. No log gets so far, and adding to such
+/// a number cannot overflow.
+const CURSOR_NUMBER_LIMIT: u64 = u64::MAX >> 2;
 
 /// Reads the shards' logs and states from whichever replica can answer. The history and erasures
 /// are built on it.
@@ -75,48 +82,66 @@ impl ReplicaReader {
         deadline: Instant,
     ) -> Result<HistoryAnswer, Failure> {
         self.cluster.check_has_history()?;
-        let replica = || {
-            self.replication
-                .shard(shard_id)
-                .ok_or_else(|| self.router.elsewhere(shard_id))
+        let Some(kind) = request.kind else {
+            return Err(Failure::invalid_field("kind", "one must be set"));
         };
+
         let mut answer = HistoryAnswer::default();
-        match request
-            .kind
-            .ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?
-        {
+        match kind {
             Kind::ReadLog(cursor) => {
-                check_cursor(&cursor)?;
-                let shard = replica()?;
-                let segment = self
-                    .with_permit(async move { shard.read_log(cursor).await })
-                    .await?;
-                if segment.last_index == cursor.index {
-                    self.check_follows_leader(&*replica()?)?;
-                }
-                answer.segment = Some(segment);
+                answer.segment = Some(self.read_local_log(shard_id, cursor).await?);
             }
             Kind::AwaitLog(index) => {
-                answer.position = Some(self.await_entry(&*replica()?, index, deadline).await?)
+                let shard = self.local_replica(shard_id)?;
+                answer.position = Some(self.await_entry(&shard, index, deadline).await?);
             }
             Kind::LogEnd(_) => {
-                let shard = replica()?;
+                let shard = self.local_replica(shard_id)?;
                 answer.position = Some(self.own_log_end(&shard, deadline).await?);
                 answer.last_log_index = shard.survivor().last_log_id.map(|last| last.index);
             }
             Kind::LogStart(_) => {
-                let shard = replica()?;
+                let shard = self.local_replica(shard_id)?;
                 self.check_follows_leader(&shard)?;
-                answer.position = Some(self.cluster.with_slots(shard.first_position().await?));
+                let first_position = shard.first_position().await?;
+                answer.position = Some(self.cluster.with_slots(first_position));
             }
             Kind::ReadState(request) => {
-                let shard = replica()?;
+                let shard = self.local_replica(shard_id)?;
                 shard.read_barrier(deadline).await?;
-                answer.page = Some(self.with_permit(read_page(shard.clone(), request)).await?.0);
+                let (page, _) = self.with_permit(read_page(shard.clone(), request)).await?;
+                answer.page = Some(page);
                 answer.position = Some(self.cluster.with_slots(shard.position()));
             }
         }
         Ok(answer)
+    }
+
+    /// Returns this node's replica of a shard. Fails with NOT_LEADER or NO_LEADER if it has none.
+    fn local_replica(&self, shard_id: u32) -> Result<Arc<Shard>, Failure> {
+        self.replication
+            .shard(shard_id)
+            .ok_or_else(|| self.router.elsewhere(shard_id))
+    }
+
+    /// Returns the next entries after a cursor from this node's replica.
+    async fn read_local_log(
+        &self,
+        shard_id: u32,
+        cursor: LogCursor,
+    ) -> Result<LogSegment, Failure> {
+        check_cursor(&cursor)?;
+        let shard = self.local_replica(shard_id)?;
+        let segment = self
+            .with_permit(async move { shard.read_log(cursor).await })
+            .await?;
+
+        let has_nothing_new = segment.last_index == cursor.index;
+        if has_nothing_new {
+            let shard = self.local_replica(shard_id)?;
+            self.check_follows_leader(&shard)?;
+        }
+        Ok(segment)
     }
 
     /// Limits the number of concurrent reads. Each runs in a task of its own: a watcher's future is
@@ -131,14 +156,16 @@ impl ReplicaReader {
             let _permit = permits.acquire().await;
             reading.await
         });
-        task.join_next()
-            .await
-            .ok_or_else(|| Failure::internal("a read has vanished"))?
-            .map_err(Failure::internal)?
+
+        match task.join_next().await {
+            Some(Ok(result)) => result,
+            Some(Err(join_error)) => Err(Failure::internal(join_error)),
+            None => Err(Failure::internal("a read has vanished")),
+        }
     }
 
-    /// A replica that is cut off, or is still being filled, must not make a reader believe that
-    /// nothing changes.
+    /// Checks that the replica is a voter that knows its leader. One that is cut off, or is still
+    /// being filled, must not make a reader believe that nothing changes.
     fn check_follows_leader(&self, shard: &Shard) -> Result<(), Failure> {
         let follows = shard.leader().borrow().leader.is_some() && shard.is_established();
         if follows {
@@ -148,24 +175,27 @@ impl ReplicaReader {
         }
     }
 
+    /// Waits until the replica has applied the entry after `after_index`, but only for a moment.
+    /// Returns the replica's position either way.
     async fn await_entry(
         &self,
         shard: &Shard,
         after_index: u64,
         deadline: Instant,
     ) -> Result<LogCursor, Failure> {
-        if shard.position().index <= after_index {
-            self.check_follows_leader(shard)?;
-            let until = deadline.min(Instant::now() + AWAIT_TIMEOUT);
-            // The wait only fails early if the group has stopped.
-            if shard
-                .wait_applied(after_index.saturating_add(1), until)
-                .await
-                .is_err()
-                && Instant::now() + MAP_POLL < until
-            {
-                return Err(self.router.elsewhere(shard.id()));
-            }
+        if shard.position().index > after_index {
+            return Ok(shard.position());
+        }
+        self.check_follows_leader(shard)?;
+
+        let until = deadline.min(Instant::now() + AWAIT_TIMEOUT);
+        let next_index = after_index.saturating_add(1);
+        let waited = shard.wait_applied(next_index, until).await;
+
+        // The wait only fails early if the group has stopped.
+        let has_stopped = waited.is_err() && Instant::now() + TIMEOUT_TOLERANCE < until;
+        if has_stopped {
+            return Err(self.router.elsewhere(shard.id()));
         }
         Ok(shard.position())
     }
@@ -192,16 +222,9 @@ impl ReplicaReader {
         if node.node_id == self.cluster.node_id() {
             return Box::pin(self.answer_history(shard_id, request, deadline)).await;
         }
-        match self
-            .peers
-            .ask(
-                node,
-                shard_id,
-                execute_request::Kind::History(request),
-                deadline,
-            )
-            .await?
-        {
+
+        let question = execute_request::Kind::History(request);
+        match self.peers.ask(node, shard_id, question, deadline).await? {
             Some(execute_response::Kind::History(answer)) => Ok(answer),
             _ => Err(Failure::internal(format!(
                 "{node} answered with something else"
@@ -225,11 +248,8 @@ impl ReplicaReader {
         shard_id: u32,
         request: ReadState,
     ) -> Result<StatePage, Failure> {
-        Ok(self
-            .ask_leader(shard_id, Kind::ReadState(request))
-            .await?
-            .page
-            .unwrap_or_default())
+        let answer = self.ask_leader(shard_id, Kind::ReadState(request)).await?;
+        Ok(answer.page.unwrap_or_default())
     }
 
     /// Asks this node's replica, the leader and the other voters in turn, until one can answer.
@@ -237,67 +257,82 @@ impl ReplicaReader {
         let ask = |node: Recipient| {
             let kind = kind.clone();
             async move {
-                self.ask_node(&node, shard_id, kind, Instant::now() + REQUEST_TIMEOUT / 2)
-                    .await
+                let deadline = Instant::now() + REQUEST_TIMEOUT / 2;
+                self.ask_node(&node, shard_id, kind, deadline).await
             }
         };
-        let mut failure = match ask(self.replication.node().into()).await {
+        let mut reported_failure = match ask(self.replication.node().into()).await {
             Ok(answer) => return Ok(answer),
             Err(failure) => failure,
         };
+
         let leader = self.router.leader_of(shard_id).leader;
-        let voters = self
-            .cluster
-            .layout()
-            .shards
-            .get(&shard_id)
-            .map(|shard| shard.voters.clone())
-            .unwrap_or_default();
-        let mut asked = HashSet::from([self.cluster.node_id()]);
-        for node_id in leader
-            .iter()
-            .map(|node| node.node_id)
-            .chain(voters)
-            .collect::<Vec<_>>()
-        {
-            let is_next = asked.insert(node_id) && self.replication.can_call(node_id);
-            let known = || {
-                leader
-                    .clone()
-                    .filter(|node| node.node_id == node_id)
-                    .or_else(|| self.cluster.members().remove(&node_id))
-            };
-            let Some(node) = is_next.then(known).flatten() else {
+        for node_id in self.other_voter_ids(shard_id, leader.as_ref()) {
+            let Some(node) = self.callable_node(node_id, leader.as_ref()) else {
                 continue;
             };
-            match ask(self.cluster.recipient(&node)).await {
+            let failure = match ask(self.cluster.recipient(&node)).await {
                 Ok(answer) => return Ok(answer),
-                Err(next) if failure.reason != Reason::HistoryPurged => failure = next,
-                Err(_) => {}
+                Err(failure) => failure,
+            };
+
+            // No later failure may hide HISTORY_PURGED, which tells the caller to try the archive.
+            if reported_failure.reason != Reason::HistoryPurged {
+                reported_failure = failure;
             }
         }
-        Err(failure)
+        Err(reported_failure)
+    }
+
+    /// Returns a shard's leader and then its voters, each once, and without this node.
+    fn other_voter_ids(&self, shard_id: u32, leader: Option<&Node>) -> Vec<u64> {
+        let mut node_ids = Vec::new();
+        if let Some(leader) = leader {
+            node_ids.push(leader.node_id);
+        }
+        let layout = self.cluster.layout();
+        if let Some(shard) = layout.shards.get(&shard_id) {
+            node_ids.extend_from_slice(&shard.voters);
+        }
+
+        let mut seen = HashSet::from([self.cluster.node_id()]);
+        node_ids.retain(|node_id| seen.insert(*node_id));
+        node_ids
+    }
+
+    /// Returns the node with this id, if it is worth calling and is `leader` or a known member.
+    fn callable_node(&self, node_id: u64, leader: Option<&Node>) -> Option<Node> {
+        if !self.replication.can_call(node_id) {
+            return None;
+        }
+        match leader {
+            Some(leader) if leader.node_id == node_id => Some(leader.clone()),
+            _ => self.cluster.members().remove(&node_id),
+        }
     }
 
     /// Returns the next entries after a cursor from some replica.
     pub async fn read_replicas(&self, cursor: &LogCursor) -> Result<LogSegment, Failure> {
-        Ok(self
+        let answer = self
             .ask_replicas(cursor.shard_id, Kind::ReadLog(*cursor))
-            .await?
-            .segment
-            .unwrap_or_default())
+            .await?;
+        Ok(answer.segment.unwrap_or_default())
     }
 
     /// Waits for a moment until a replica has applied an entry, which is a cursor's last one or the
     /// next. Returns that replica's position.
     pub async fn await_log(&self, cursor: &LogCursor, index: u64) -> Result<LogCursor, Failure> {
+        let after_index = index.saturating_sub(1);
         let answer = self
-            .ask_replicas(cursor.shard_id, Kind::AwaitLog(index.saturating_sub(1)))
+            .ask_replicas(cursor.shard_id, Kind::AwaitLog(after_index))
             .await?;
         let applied = LogCursor {
             shard_id: cursor.shard_id,
             ..answer.position.unwrap_or_default()
         };
+
+        // Either the replica lags, or the cursor is beyond the log. Only the leader can tell, and
+        // refuses it in that case.
         if applied.index < cursor.index {
             self.log_end_after(cursor).await?;
         }
@@ -307,10 +342,8 @@ impl ReplicaReader {
     /// Returns the entries that this node's replica applies from now on, if it has one that follows
     /// its leader.
     pub fn tail_log(&self, shard_id: u32) -> Option<LogTail> {
-        let shard = self
-            .replication
-            .shard(shard_id)
-            .filter(|shard| self.check_follows_leader(shard).is_ok())?;
+        let shard = self.replication.shard(shard_id)?;
+        self.check_follows_leader(&shard).ok()?;
         Some(shard.tail_log())
     }
 
@@ -332,26 +365,25 @@ impl ReplicaReader {
     /// still shows it.
     pub async fn check_fits_log(&self, cursor: &LogCursor) -> Result<(), Failure> {
         self.log_end_after(cursor).await?;
-        match self
-            .ask_leader(cursor.shard_id, Kind::ReadLog(*cursor))
-            .await
-        {
-            Err(failure) if !failure.is_only_purged() => Err(failure),
-            _ => Ok(()),
+
+        // A read refuses a cursor from another history. A log that has been purged up to there
+        // proves nothing against the cursor.
+        let read = Kind::ReadLog(*cursor);
+        match self.ask_leader(cursor.shard_id, read).await {
+            Ok(_) => Ok(()),
+            Err(failure) if failure.is_only_purged() => Ok(()),
+            Err(failure) => Err(failure),
         }
     }
 
     /// Returns a position after all changes that a shard has acknowledged.
     pub async fn log_end(&self, shard_id: u32) -> Result<LogCursor, Failure> {
-        Ok(self
-            .ask_leader(shard_id, Kind::LogEnd(Blank {}))
-            .await?
-            .position
-            .unwrap_or_default())
+        let answer = self.ask_leader(shard_id, Kind::LogEnd(Blank {})).await?;
+        Ok(answer.position.unwrap_or_default())
     }
 
-    /// Returns such positions for the data shards whose slots are wanted. Each of these slots is in
-    /// exactly one of them.
+    /// Returns the [`Self::log_end`] of each data shard whose slots are wanted. Each of these slots
+    /// is in exactly one of the positions.
     pub async fn log_ends(
         &self,
         is_wanted: impl Fn(SlotRange) -> bool,
@@ -364,16 +396,19 @@ impl ReplicaReader {
                 .shards()
                 .filter(|(_, slots)| is_wanted(*slots))
                 .collect();
-            let asked: Vec<_> = shards
+            let requests: Vec<_> = shards
                 .iter()
                 .map(|(shard_id, _)| self.log_end(*shard_id))
                 .collect();
-            let ends = futures::future::try_join_all(asked).await?;
-            if ends
+            let ends = futures::future::try_join_all(requests).await?;
+
+            // A shard with other slots than in the map has been split, and the list lacks the new
+            // shard.
+            let is_map_current = ends
                 .iter()
                 .zip(&shards)
-                .all(|(end, (_, slots))| end.slots == Some(*slots))
-            {
+                .all(|(end, (_, slots))| end.slots == Some(*slots));
+            if is_map_current {
                 return Ok(ends);
             }
             tokio::time::sleep(MAP_POLL).await;
@@ -394,59 +429,90 @@ pub async fn read_page(
     let pinned = shard.state().pin();
     let reading = threads::spawn_blocking(move || {
         let snapshot = pinned.snapshot();
-        let table = request.table();
-        let users: HashSet<&[u8]> = request.users.iter().map(|user| &user[..]).collect();
-        let mut page = StatePage {
-            index: snapshot.applied()?.log_id.map_or(0, |id| id.index),
-            ..StatePage::default()
-        };
-        let mut bytes = 0;
-        snapshot.scan_once(table, &request.start, &mut |key, value| {
-            if bytes >= PAGE_BYTES {
-                page.next_key = Some(Bytes::copy_from_slice(key));
-                return ControlFlow::Break(());
-            }
-            bytes += key.len() + value.len() + PAIR_BYTES;
-            match (!users.is_empty()).then(|| user_of_entry(table, key, request.with_pages)) {
-                _ if SecurityRecord::is_secret(table, key) => {}
-                // The entries of databases come first.
-                Some(None) if table == Table::Objects && !request.with_pages => {
+        let applied_index = snapshot.applied()?.log_id.map_or(0, |id| id.index);
+
+        let mut builder = PageBuilder::new(&request, applied_index);
+        snapshot.scan_once(request.table(), &request.start, &mut |key, value| {
+            builder.visit(key, value)
+        })?;
+        Ok::<_, cirrus_storage::StorageError>((builder.page, builder.scanned_bytes))
+    });
+
+    let result = reading.await.map_err(Failure::internal)?;
+    result.map_err(Failure::internal)
+}
+
+/// Collects the entries of a scan that a request asks for.
+struct PageBuilder<'a> {
+    table: Table,
+    /// The users whose data is wanted. If there are none, all entries are.
+    users: HashSet<&'a [u8]>,
+    /// With `users`: whether the pages of their databases are wanted, too.
+    with_pages: bool,
+    page: StatePage,
+    scanned_bytes: usize,
+}
+
+impl<'a> PageBuilder<'a> {
+    fn new(request: &'a ReadState, applied_index: u64) -> Self {
+        PageBuilder {
+            table: request.table(),
+            users: request.users.iter().map(|user| &user[..]).collect(),
+            with_pages: request.with_pages,
+            page: StatePage {
+                index: applied_index,
+                ..StatePage::default()
+            },
+            scanned_bytes: 0,
+        }
+    }
+
+    /// Adds an entry to the page if it is wanted. Returns whether the scan goes on.
+    fn visit(&mut self, key: &[u8], value: &[u8]) -> ControlFlow<()> {
+        if self.scanned_bytes >= PAGE_BYTES {
+            self.page.next_key = Some(Bytes::copy_from_slice(key));
+            return ControlFlow::Break(());
+        }
+        self.scanned_bytes += key.len() + value.len() + PAIR_BYTES;
+
+        if SecurityRecord::is_secret(self.table, key) {
+            return ControlFlow::Continue(());
+        }
+        if !self.users.is_empty() {
+            match user_of_entry(self.table, key, self.with_pages) {
+                Some(user) if self.users.contains(&user[..]) => {}
+                // The entries of databases come first, so nothing that is wanted can follow.
+                None if self.table == Table::Objects && !self.with_pages => {
                     return ControlFlow::Break(());
                 }
-                Some(owner)
-                    if !owner
-                        .as_ref()
-                        .is_some_and(|owner| users.contains(&owner[..])) => {}
-                _ => page.pairs.push(effect::put(
-                    table,
-                    Bytes::copy_from_slice(key),
-                    Bytes::copy_from_slice(value),
-                )),
+                _ => return ControlFlow::Continue(()),
             }
-            ControlFlow::Continue(())
-        })?;
-        Ok::<_, cirrus_storage::StorageError>((page, bytes))
-    });
-    reading
-        .await
-        .map_err(Failure::internal)?
-        .map_err(Failure::internal)
+        }
+
+        self.page.pairs.push(effect::put(
+            self.table,
+            Bytes::copy_from_slice(key),
+            Bytes::copy_from_slice(value),
+        ));
+        ControlFlow::Continue(())
+    }
 }
 
 /// Checks the numbers in a cursor that came over the network.
 pub fn check_cursor(cursor: &LogCursor) -> Result<(), Failure> {
-    let numbers = [cursor.index, cursor.fence.unwrap_or_default().sequence];
-    let has_slots = cursor
-        .slots
-        .is_none_or(|slots| SlotRange::ALL.covers(slots) && cursor.shard_id != 0);
-    match cursor.shard_id <= SHARDS_MAX
-        && has_slots
-        && numbers.iter().all(|number| *number < u64::MAX >> 2)
-    {
-        true => Ok(()),
-        false => Err(Failure::invalid_field(
-            "position",
-            "names a shard, slots or an entry that cannot exist",
-        )),
+    let has_valid_shard = cursor.shard_id <= SHARDS_MAX;
+    let has_valid_slots = match cursor.slots {
+        Some(slots) => cursor.shard_id != CATALOG_SHARD && SlotRange::ALL.covers(slots),
+        None => true,
+    };
+    let sequence = cursor.fence.unwrap_or_default().sequence;
+    let has_valid_entry = cursor.index < CURSOR_NUMBER_LIMIT && sequence < CURSOR_NUMBER_LIMIT;
+
+    if has_valid_shard && has_valid_slots && has_valid_entry {
+        return Ok(());
     }
+    Err(Failure::invalid_field(
+        "position",
+        "names a shard, slots or an entry that cannot exist",
+    ))
 }

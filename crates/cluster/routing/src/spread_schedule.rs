@@ -17,35 +17,35 @@ pub struct SpreadSchedule {
 impl SpreadSchedule {
     /// Returns `None` if no split can separate the schedule's keys.
     pub fn of(schedule: Schedule) -> Option<SpreadSchedule> {
-        let slots = || {
-            schedule
-                .more_keys
-                .iter()
-                .chain([&schedule.key])
-                .map(|key| u32::from(slot(key)))
-        };
-        let slots = SlotRange {
-            first: slots().min()?,
-            last: slots().max()?,
-        };
-        (slots.first < slots.last).then_some(SpreadSchedule {
+        let mut first = u32::from(slot(&schedule.key));
+        let mut last = first;
+        for key in &schedule.more_keys {
+            let key_slot = u32::from(slot(key));
+            first = first.min(key_slot);
+            last = last.max(key_slot);
+        }
+
+        if first == last {
+            return None;
+        }
+        Some(SpreadSchedule {
             name: schedule.name,
-            slots,
+            slots: SlotRange { first, last },
         })
     }
 
     /// Whether all of the schedule's keys are in one shard of this map.
     pub fn works_with(&self, map: &ShardMap) -> bool {
-        map.find(self.slots.first).1.covers(self.slots)
+        let (_, shard_slots) = map.find(self.slots.first);
+        shard_slots.covers(self.slots)
     }
 
     /// Whether the schedule works in a shard with these slots, but in neither of its halves.
     pub fn breaks_if_split(&self, shard: SlotRange) -> bool {
-        shard.covers(self.slots)
-            && !shard
-                .halves()
-                .into_iter()
-                .flatten()
-                .any(|half| half.covers(self.slots))
+        let fits_in_a_half = match shard.halves() {
+            Some([lower, upper]) => lower.covers(self.slots) || upper.covers(self.slots),
+            None => false,
+        };
+        shard.covers(self.slots) && !fits_in_a_half
     }
 }

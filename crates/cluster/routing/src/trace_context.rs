@@ -6,9 +6,9 @@ use tonic::metadata::{AsciiMetadataKey, MetadataMap};
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
-struct Headers<M>(M);
+struct Headers<'a>(&'a mut MetadataMap);
 
-impl Injector for Headers<&mut MetadataMap> {
+impl Injector for Headers<'_> {
     fn set(&mut self, key: &str, value: String) {
         if let (Ok(key), Ok(value)) = (key.parse::<AsciiMetadataKey>(), value.parse()) {
             self.0.insert(key, value);

@@ -20,8 +20,9 @@ use tokio::time::Instant;
 
 use crate::spread_schedule::SpreadSchedule;
 
-/// This is so long that clients report the failure instead of trying again.
-const CLOSED_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The retry delay of requests that are refused during a restore. It is so long that clients report
+/// the failure instead of trying again.
+const RESTORING_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The cluster that the node belongs to.
 pub struct ClusterInfo {
@@ -63,7 +64,7 @@ pub struct ClusterView {
     /// Why the node is not in a cluster yet.
     waits_for: Mutex<String>,
     snapshot: RwLock<CatalogSnapshot>,
-    /// A copy of the layout's field, which every request needs.
+    /// A copy of the layout's field, which every request needs. 0 unless a restore is running.
     restore_token: AtomicU64,
 }
 
@@ -131,18 +132,23 @@ impl ClusterView {
     ///
     /// # Errors
     /// WRONG_CLUSTER.
-    pub fn check_cluster(&self, meant: &[u8]) -> Result<(), Failure> {
-        let own = self.info().map(|info| info.cluster_id.as_str());
-        if own.is_some_and(|own| own.as_bytes() == meant) {
+    pub fn check_cluster(&self, requested_id: &[u8]) -> Result<(), Failure> {
+        let cluster_id = self.info().map(|info| info.cluster_id.as_str());
+        if cluster_id.is_some_and(|id| id.as_bytes() == requested_id) {
             return Ok(());
         }
+
         let address = &self.replication.node().address;
-        let meant = meant.escape_ascii();
+        let requested = requested_id.escape_ascii();
+        let actual = match cluster_id {
+            Some(id) => format!("cluster {id}"),
+            None => "none yet".to_owned(),
+        };
         let text = format!(
-            "the request is for cluster {meant}, but the node at {address} belongs to {}",
-            own.map_or("none yet".to_owned(), |own| format!("cluster {own}"))
+            "the request is for cluster {requested}, but the node at {address} belongs to {actual}"
         );
-        Err(Failure::new(Reason::WrongCluster, text).with("cluster", own.unwrap_or_default()))
+        let failure = Failure::new(Reason::WrongCluster, text);
+        Err(failure.with("cluster", cluster_id.unwrap_or_default()))
     }
 
     /// Checks that this is the node that another node's call names, in the cluster that it names.
@@ -150,14 +156,17 @@ impl ClusterView {
     /// # Errors
     /// WRONG_NODE. It does not say which node this is, since the caller may be a stranger.
     pub fn check_receiver(&self, node_id: &[u8], cluster_id: Option<&[u8]>) -> Result<(), Failure> {
-        let is_own = std::str::from_utf8(node_id).is_ok_and(|id| id.parse() == Ok(self.node_id()));
-        if is_own && cluster_id.is_none_or(|cluster_id| self.check_cluster(cluster_id).is_ok()) {
+        let is_this_node =
+            std::str::from_utf8(node_id).is_ok_and(|id| id.parse() == Ok(self.node_id()));
+        let is_this_cluster = cluster_id.is_none_or(|id| self.check_cluster(id).is_ok());
+        if is_this_node && is_this_cluster {
             return Ok(());
         }
-        let meant = node_id.escape_ascii();
+
+        let requested = node_id.escape_ascii();
         Err(Failure::new(
             Reason::WrongNode,
-            format!("the address does not lead to node {meant} of the caller's cluster"),
+            format!("the address does not lead to node {requested} of the caller's cluster"),
         ))
     }
 
@@ -183,18 +192,16 @@ impl ClusterView {
 
     /// Refuses a request that needs a higher feature level than the cluster has.
     pub fn check_feature_level(&self, needed: u32) -> Result<(), Failure> {
-        let level = self.replication.feature_level().max(1);
-        let text = || {
-            format!(
-                "this needs feature level {needed}, and the cluster is still at level {level}: \
-                 see `cirrus upgrade status`"
-            )
-        };
-        if level < needed {
-            Err(Failure::new(Reason::ChangeRefused, text()))
-        } else {
-            Ok(())
+        let level = self.replication.feature_level().max(feature_level::FIRST);
+        if level >= needed {
+            return Ok(());
         }
+
+        let text = format!(
+            "this needs feature level {needed}, and the cluster is still at level {level}: \
+             see `cirrus upgrade status`"
+        );
+        Err(Failure::new(Reason::ChangeRefused, text))
     }
 
     /// Returns the limits on requests.
@@ -235,7 +242,7 @@ impl ClusterView {
         let incarnation = self.replication.node().incarnation;
         self.known_nodes()
             .get(&self.node_id())
-            .is_some_and(|own| own.node.incarnation == incarnation)
+            .is_some_and(|registered| registered.node.incarnation == incarnation)
     }
 
     /// Returns the nodes as they are registered in this node's copy of the catalog.
@@ -252,14 +259,13 @@ impl ClusterView {
     /// Passes the nodes in this node's copy of the catalog to the replication layer, and returns
     /// them.
     pub fn learn_members(&self) -> BTreeMap<u64, Node> {
-        let known = self.known_nodes().into_iter();
-        known
-            .map(|(id, known)| {
-                self.replication
-                    .learn_node(known.node.clone(), known.replaced);
-                (id, known.node)
-            })
-            .collect()
+        let mut members = BTreeMap::new();
+        for (node_id, known) in self.known_nodes() {
+            self.replication
+                .learn_node(known.node.clone(), known.replaced);
+            members.insert(node_id, known.node);
+        }
+        members
     }
 
     /// Returns the newest layout that this node knows. It is empty at the first feature level.
@@ -287,8 +293,8 @@ impl ClusterView {
                 "this node does not have the catalog yet",
             ));
         }
-        let known = self.snapshot.read();
-        Ok((known.history_id, known.layout.recoveries()))
+        let snapshot = self.snapshot.read();
+        Ok((snapshot.history_id, snapshot.layout.recoveries()))
     }
 
     /// Returns what this node has last read from the catalog.
@@ -304,20 +310,24 @@ impl ClusterView {
     /// Puts a snapshot into force, unless it is older than the present one. A replica that is
     /// filled again passes through earlier layouts.
     pub fn advance(&self, snapshot: CatalogSnapshot) {
-        let mut known = self.snapshot.write();
-        let layout = &snapshot.layout;
-        if snapshot.read_at > known.read_at {
-            self.restore_token
-                .store(layout.restore_token(), Ordering::Relaxed);
-            self.limits.set(layout.limits(self.configured_limits));
-            self.replication
-                .set_transfer_rate(layout.setting(&TRANSFER_MIB_PER_SECOND) << 20);
-            layout
-                .removed_node_ids
-                .iter()
-                .for_each(|node_id| self.replication.exclude_node(*node_id));
-            *known = snapshot;
+        let mut current = self.snapshot.write();
+        if snapshot.read_at <= current.read_at {
+            return;
         }
+
+        let layout = &snapshot.layout;
+        self.restore_token
+            .store(layout.restore_token(), Ordering::Relaxed);
+        self.limits.set(layout.limits(self.configured_limits));
+
+        let transfer_bytes_per_second = layout.setting(&TRANSFER_MIB_PER_SECOND) << 20;
+        self.replication
+            .set_transfer_rate(transfer_bytes_per_second);
+        for node_id in &layout.removed_node_ids {
+            self.replication.exclude_node(*node_id);
+        }
+
+        *current = snapshot;
     }
 
     /// Returns the index of the next entry that this node's replica of the catalog will apply; 0
@@ -348,17 +358,27 @@ impl ClusterView {
             && self.members().contains_key(&self.node_id())
     }
 
-    /// Whether the holder of a node's certificate belongs to the cluster. A node whose catalog has
-    /// no leader may have missed new members, and must accept them to catch up.
+    /// Whether the holder of a node's certificate belongs to the cluster. In doubt, any node counts
+    /// that was not removed.
     pub fn is_member(&self, node_id: u64) -> bool {
-        let is_led =
-            |catalog: Arc<cirrus_replication::Shard>| catalog.leader().borrow().leader.is_some();
-        let may_be_listed = {
-            let ids = &self.snapshot.read().member_ids;
-            ids.contains(&node_id) || !ids.contains(&self.node_id())
-        };
-        (may_be_listed || !self.replication.shard(CATALOG_SHARD).is_some_and(is_led))
-            && !self.was_removed(node_id)
+        // A node whose catalog has no leader may have missed new members, and must accept them to
+        // catch up.
+        let is_stranger = self.is_unlisted(node_id) && self.catalog_has_leader();
+        !is_stranger && !self.was_removed(node_id)
+    }
+
+    /// Whether the snapshot is recent enough to list this node, but does not list the other one.
+    fn is_unlisted(&self, other_node_id: u64) -> bool {
+        let snapshot = self.snapshot.read();
+        let member_ids = &snapshot.member_ids;
+        !member_ids.contains(&other_node_id) && member_ids.contains(&self.node_id())
+    }
+
+    /// Whether this node has a replica of the catalog that knows its leader.
+    fn catalog_has_leader(&self) -> bool {
+        self.replication
+            .shard(CATALOG_SHARD)
+            .is_some_and(|catalog| catalog.leader().borrow().leader.is_some())
     }
 
     /// Whether a node was removed from the cluster.
@@ -370,15 +390,19 @@ impl ClusterView {
             .contains(&node_id)
     }
 
-    /// Gives the position of a shard that was never split its first slots.
-    pub fn with_slots(&self, position: LogCursor) -> LogCursor {
-        let first_count = self.info().map_or(0, |cluster| cluster.first_shard_count);
-        let is_first = position.shard_id != CATALOG_SHARD && position.shard_id <= first_count;
-        let first = || is_first.then(|| SlotRange::at_founding(position.shard_id, first_count));
-        LogCursor {
-            slots: position.slots.or_else(first),
-            ..position
+    /// Fills in the slots of a position that has none. A data shard stores its slots only once it
+    /// takes part in a split. Until then, it has those that it got when the cluster was created.
+    pub fn with_slots(&self, mut position: LogCursor) -> LogCursor {
+        let Some(cluster) = self.info() else {
+            return position;
+        };
+
+        let shard_id = position.shard_id;
+        let is_founding_shard = shard_id != CATALOG_SHARD && shard_id <= cluster.first_shard_count;
+        if position.slots.is_none() && is_founding_shard {
+            position.slots = Some(SlotRange::at_founding(shard_id, cluster.first_shard_count));
         }
+        position
     }
 
     /// Checks that this node may report on the cluster.
@@ -388,25 +412,27 @@ impl ClusterView {
     /// its data. In that case, this node's knowledge about the cluster may be outdated, too.
     #[inline]
     pub fn check_speaks_for_cluster(&self) -> Result<(), Failure> {
-        self.replication
-            .outdated()
-            .map_or(Ok(()), |why| Err(Failure::new(Reason::NotReady, why)))
+        match self.replication.outdated() {
+            Some(explanation) => Err(Failure::new(Reason::NotReady, explanation)),
+            None => Ok(()),
+        }
     }
 
     /// Checks that all nodes know the requests and commands that concern the history.
     pub fn check_has_history(&self) -> Result<(), Failure> {
         self.check_speaks_for_cluster()?;
         self.require_info()?;
-        let checked = self.check_feature_level(feature_level::LAYOUT);
-        // A new node learns the level from its replica of the catalog.
-        let is_new = || !self.members().contains_key(&self.node_id());
-        checked.map_err(|failure| {
-            if is_new() {
-                Failure::new(Reason::NotReady, "this node does not have the catalog yet")
-            } else {
-                failure
-            }
-        })
+        let Err(level_too_low) = self.check_feature_level(feature_level::LAYOUT) else {
+            return Ok(());
+        };
+
+        // A new node learns the level from its replica of the catalog, so it cannot tell yet.
+        let is_new_node = !self.members().contains_key(&self.node_id());
+        if is_new_node {
+            let text = "this node does not have the catalog yet";
+            return Err(Failure::new(Reason::NotReady, text));
+        }
+        Err(level_too_low)
     }
 
     /// Checks that other nodes may join the cluster.
@@ -427,27 +453,31 @@ impl ClusterView {
     /// commands of any other restore.
     #[inline]
     pub fn check_not_restoring(&self, command: Option<&Command>) -> Result<(), Failure> {
-        let token = self.restore_token.load(Ordering::Relaxed);
-        match command.and_then(|command| command.kind.as_ref()) {
-            Some(Kind::Load(load)) if token == 0 || load.restore_token != token => {
-                Err(Failure::new(
+        let running_token = self.restore_token.load(Ordering::Relaxed);
+        let is_restoring = running_token != 0;
+
+        if let Some(command) = command
+            && let Some(Kind::Load(load)) = &command.kind
+        {
+            let is_expected = is_restoring && load.restore_token == running_token;
+            if !is_expected {
+                return Err(Failure::new(
                     Reason::NotReady,
                     "the cluster does not expect this restore; another one may have replaced it",
-                ))
+                ));
             }
-            _ if token == 0 => Ok(()),
-            _ if command.is_some_and(|command| {
-                cirrus_kv::describe(command)
-                    .properties()
-                    .runs_during_restore
-            }) =>
-            {
-                Ok(())
-            }
-            _ => Err(
-                Failure::new(Reason::NotReady, "the cluster is being restored")
-                    .retry_after(CLOSED_RETRY_DELAY),
-            ),
         }
+        if !is_restoring {
+            return Ok(());
+        }
+
+        if let Some(command) = command {
+            let description = cirrus_kv::describe(command);
+            if description.properties().runs_during_restore {
+                return Ok(());
+            }
+        }
+        let failure = Failure::new(Reason::NotReady, "the cluster is being restored");
+        Err(failure.retry_after(RESTORING_RETRY_DELAY))
     }
 }

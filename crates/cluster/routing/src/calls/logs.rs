@@ -46,6 +46,7 @@ type Messages = BoxStream<'static, Result<FollowLocalLogsResponse, Failure>>;
 
 /// An update from one of the followed nodes.
 enum NodeUpdate {
+    /// Some of the lines that the node had kept in memory.
     Backlog(Vec<LogLine>),
     /// All kept lines have been sent; the following ones are new.
     Began,
@@ -74,6 +75,7 @@ impl Calls {
         receiver
     }
 
+    /// Opens the stream of one node's log lines. The node may be this one.
     async fn follow_logs_of(
         &self,
         node_id: u64,
@@ -98,100 +100,107 @@ impl Calls {
 /// The kept lines received so far. Later events are held back until all nodes have sent their kept
 /// lines.
 struct BacklogMerge {
-    until: Instant,
+    /// The nodes that have not sent all their kept lines yet.
     missing: BTreeSet<u64>,
-    kept: Vec<LogLine>,
-    later: Vec<Event>,
+    backlog: Vec<LogLine>,
+    held_back: Vec<Event>,
 }
 
+/// Follows every node in a task of its own, and passes their updates on to the client as one stream
+/// of events.
 async fn fan_in(
     calls: Arc<Calls>,
     request: FollowLogsRequest,
-    events: mpsc::Sender<FollowLogsResponse>,
+    client: mpsc::Sender<FollowLogsResponse>,
 ) {
     let (sender, mut updates) = mpsc::channel(MESSAGES_AHEAD);
     let mut tasks = JoinSet::new();
-    let mut known: BTreeSet<u64> = calls.cluster.members().into_keys().collect();
+    let mut followed: BTreeSet<u64> = calls.cluster.members().into_keys().collect();
     let follow = |node_id, request: FollowLogsRequest| {
         follow_node(calls.clone(), node_id, request, sender.clone())
     };
-    for &node_id in &known {
+    for &node_id in &followed {
         tasks.spawn(follow(node_id, request.clone()));
     }
-    let until = Instant::now() + GATHER_TIMEOUT;
+
+    // The merge is `None` once the kept lines are sent. Updates are then passed on as they come.
+    let merge_deadline = Instant::now() + GATHER_TIMEOUT;
     let mut merge = Some(BacklogMerge {
-        until,
-        missing: known.clone(),
-        kept: Vec::new(),
-        later: Vec::new(),
+        missing: followed.clone(),
+        backlog: Vec::new(),
+        held_back: Vec::new(),
     });
-    let mut look = tokio::time::interval(RETRY_INTERVAL);
+    let mut new_node_checks = tokio::time::interval(RETRY_INTERVAL);
+
     loop {
-        let merge_deadline = merge.as_ref().map_or(until, |merge| merge.until);
-        let mut told = Vec::new();
+        let mut events = Vec::new();
         tokio::select! {
-            () = events.closed() => return,
+            () = client.closed() => return,
             Some((node_id, update)) = updates.recv() => match &mut merge {
-                Some(merge) => merge.take(node_id, update),
-                None => push_events(node_id, update, &mut told),
+                Some(merge) => merge.add(node_id, update),
+                None => push_events(node_id, update, &mut events),
             },
             () = tokio::time::sleep_until(merge_deadline), if merge.is_some() => {
                 if let Some(merge) = &mut merge {
                     merge.give_up();
                 }
             }
-            _ = look.tick(), if request.follow => {
-                for node_id in calls.cluster.members().into_keys().filter(|node_id| !known.contains(node_id)) {
-                    tasks.spawn(follow(node_id, from_now_on(&request)));
+            _ = new_node_checks.tick(), if request.follow => {
+                for node_id in calls.cluster.members().into_keys() {
+                    if !followed.contains(&node_id) {
+                        tasks.spawn(follow(node_id, from_now_on(&request)));
+                    }
                 }
-                known.extend(calls.cluster.members().into_keys());
+                followed.extend(calls.cluster.members().into_keys());
             }
         }
-        if let Some(merged) = merge.take_if(|merge| merge.missing.is_empty()) {
-            told = merged.into_events(last_of(&request));
+
+        if let Some(complete) = merge.take_if(|merge| merge.missing.is_empty()) {
+            events = complete.into_events(last_of(&request));
             if !request.follow {
-                // The stream ends here, so do not report that nodes are being followed.
-                told.retain(|event| {
+                // The stream ends here, so do not report that nodes are being followed. Nor does it
+                // matter whether the client is still there.
+                events.retain(|event| {
                     !matches!(event, Event::Node(FollowedNode { followed: true, .. }))
                 });
-                let _ = send(&events, told).await;
+                let _ = send_all(&client, events).await;
                 return;
             }
         }
-        if send(&events, told).await.is_err() {
+        if send_all(&client, events).await.is_err() {
             return;
         }
     }
 }
 
-async fn send(events: &mpsc::Sender<FollowLogsResponse>, told: Vec<Event>) -> Result<(), ()> {
-    for event in told {
-        events
-            .send(FollowLogsResponse { event: Some(event) })
-            .await
-            .map_err(|_| ())?;
+/// Sends events to the client. Fails if it has closed the stream.
+async fn send_all(client: &mpsc::Sender<FollowLogsResponse>, events: Vec<Event>) -> Result<(), ()> {
+    for event in events {
+        let response = FollowLogsResponse { event: Some(event) };
+        client.send(response).await.map_err(|_| ())?;
     }
     Ok(())
 }
 
-fn push_events(node_id: u64, update: NodeUpdate, told: &mut Vec<Event>) {
+/// Turns a node's update into events for the client, and appends them to `events`.
+fn push_events(node_id: u64, update: NodeUpdate, events: &mut Vec<Event>) {
     match update {
-        NodeUpdate::Backlog(lines) => told.extend(lines.into_iter().map(Event::Line)),
-        NodeUpdate::Began => told.push(Event::Node(FollowedNode {
+        NodeUpdate::Backlog(lines) => events.extend(lines.into_iter().map(Event::Line)),
+        NodeUpdate::Began => events.push(Event::Node(FollowedNode {
             node_id,
             followed: true,
             problem: String::new(),
         })),
         NodeUpdate::Written(FollowLocalLogsResponse { lines, dropped, .. }) => {
-            told.extend(lines.into_iter().map(Event::Line));
+            events.extend(lines.into_iter().map(Event::Line));
             if dropped > 0 {
-                told.push(Event::Dropped(DroppedLogLines {
+                events.push(Event::Dropped(DroppedLogLines {
                     node_id,
                     lines: dropped,
                 }));
             }
         }
-        NodeUpdate::Lost(failure) => told.push(lost(node_id, failure.to_string())),
+        NodeUpdate::Lost(failure) => events.push(lost(node_id, failure.to_string())),
     }
 }
 
@@ -204,17 +213,19 @@ fn lost(node_id: u64, problem: String) -> Event {
 }
 
 impl BacklogMerge {
-    fn take(&mut self, node_id: u64, update: NodeUpdate) {
+    /// Adds a node's kept lines to the backlog, and holds back any other update.
+    fn add(&mut self, node_id: u64, update: NodeUpdate) {
         match update {
             NodeUpdate::Backlog(lines) if self.missing.contains(&node_id) => {
-                self.kept.extend(lines)
+                self.backlog.extend(lines)
             }
+            // No more kept lines will come from this node.
             NodeUpdate::Began | NodeUpdate::Lost(_) => {
                 self.missing.remove(&node_id);
-                push_events(node_id, update, &mut self.later);
+                push_events(node_id, update, &mut self.held_back);
             }
             NodeUpdate::Backlog(_) | NodeUpdate::Written(_) => {
-                push_events(node_id, update, &mut self.later)
+                push_events(node_id, update, &mut self.held_back)
             }
         }
     }
@@ -223,26 +234,25 @@ impl BacklogMerge {
     fn give_up(&mut self) {
         for node_id in std::mem::take(&mut self.missing) {
             let problem = format!("no answer within {} ms", GATHER_TIMEOUT.as_millis());
-            self.later.push(lost(node_id, problem));
+            self.held_back.push(lost(node_id, problem));
         }
     }
 
-    /// Returns the newest kept lines, at most `last` of them, sorted by time, and then the events
-    /// that were held back.
-    fn into_events(self, last: usize) -> Vec<Event> {
-        let mut kept = self.kept;
+    /// Returns the newest kept lines, at most `lines_max` of them, sorted by time, and then the
+    /// events that were held back.
+    fn into_events(self, lines_max: usize) -> Vec<Event> {
+        let mut lines = self.backlog;
         // A stable sort preserves the order of each node's lines, and therefore also the order of
         // each call's lines.
-        kept.sort_by_key(|line| line.time_ms);
-        let skipped = kept.len().saturating_sub(last);
-        kept.into_iter()
-            .skip(skipped)
-            .map(Event::Line)
-            .chain(self.later)
-            .collect()
+        lines.sort_by_key(|line| line.time_ms);
+
+        let excess = lines.len().saturating_sub(lines_max);
+        let newest = lines.into_iter().skip(excess);
+        newest.map(Event::Line).chain(self.held_back).collect()
     }
 }
 
+/// Returns the same request, but for none of the kept lines.
 fn from_now_on(request: &FollowLogsRequest) -> FollowLogsRequest {
     FollowLogsRequest {
         last: Some(0),
@@ -257,33 +267,35 @@ async fn follow_node(
     mut request: FollowLogsRequest,
     updates: mpsc::Sender<(u64, NodeUpdate)>,
 ) {
-    let mut is_lost = false;
+    let mut is_first_attempt = true;
     let mut retries = RETRY.start();
     loop {
-        let mut began = false;
-        let failure = match follow_once(&calls, node_id, &request, &updates, &mut began).await {
-            Ok(()) => return,
-            Err(failure) => failure,
-        };
-        // Report a loss only once until the node is followed again.
-        if (began || !is_lost)
-            && updates
-                .send((node_id, NodeUpdate::Lost(failure)))
-                .await
-                .is_err()
-        {
+        let mut has_begun = false;
+        let outcome = follow_once(&calls, node_id, &request, &updates, &mut has_begun).await;
+        let Err(failure) = outcome else {
             return;
+        };
+
+        // Report a loss only once until the node is followed again.
+        if is_first_attempt || has_begun {
+            let sent = updates.send((node_id, NodeUpdate::Lost(failure))).await;
+            if sent.is_err() {
+                return;
+            }
         }
         if !request.follow {
             return;
         }
-        is_lost = true;
+
+        // The client may already have the kept lines, and must not get them twice.
         request = from_now_on(&request);
+        is_first_attempt = false;
         retries.pause().await;
     }
 }
 
-/// Follows a node until it has sent everything, or the client is gone.
+/// Follows a node until it has sent everything, or the client has closed the stream. Sets
+/// `has_begun` once the node has sent all its kept lines.
 ///
 /// # Errors
 /// The reason why the node can no longer be followed.
@@ -292,40 +304,40 @@ async fn follow_once(
     node_id: u64,
     request: &FollowLogsRequest,
     updates: &mpsc::Sender<(u64, NodeUpdate)>,
-    began: &mut bool,
+    has_begun: &mut bool,
 ) -> Result<(), Failure> {
     let silent = |_| Failure::internal(format!("node {node_id} does not answer"));
-    let mut messages = tokio::time::timeout(BEGIN_TIMEOUT, calls.follow_logs_of(node_id, request))
-        .await
-        .map_err(silent)??;
-    loop {
-        let message = match *began {
-            true => messages.next().await,
-            false => tokio::time::timeout(BEGIN_TIMEOUT, messages.next())
-                .await
-                .map_err(silent)?,
-        };
-        let Some(message) = message else {
-            return match request.follow {
-                false if *began => Ok(()),
-                _ => Err(Failure::internal(format!(
-                    "node {node_id} ended the stream"
-                ))),
-            };
+    let ended = || Failure::internal(format!("node {node_id} ended the stream"));
+
+    let opening = tokio::time::timeout(BEGIN_TIMEOUT, calls.follow_logs_of(node_id, request));
+    let mut messages = opening.await.map_err(silent)??;
+
+    // The kept lines come first. The node has them at hand, so each message has a time limit.
+    while !*has_begun {
+        let next = tokio::time::timeout(BEGIN_TIMEOUT, messages.next()).await;
+        let Some(message) = next.map_err(silent)? else {
+            return Err(ended());
         };
         let message = message?;
-        let told = match *began {
-            true => vec![NodeUpdate::Written(message)],
-            false if message.more_kept => vec![NodeUpdate::Backlog(message.lines)],
-            false => vec![NodeUpdate::Backlog(message.lines), NodeUpdate::Began],
-        };
-        *began |= matches!(told.last(), Some(NodeUpdate::Began));
-        for one in told {
-            if updates.send((node_id, one)).await.is_err() {
-                return Ok(());
-            }
+
+        *has_begun = !message.more_kept;
+        let update = NodeUpdate::Backlog(message.lines);
+        if updates.send((node_id, update)).await.is_err() {
+            return Ok(());
         }
     }
+    if updates.send((node_id, NodeUpdate::Began)).await.is_err() {
+        return Ok(());
+    }
+
+    // New lines may take any time.
+    while let Some(message) = messages.next().await {
+        let update = NodeUpdate::Written(message?);
+        if updates.send((node_id, update)).await.is_err() {
+            return Ok(());
+        }
+    }
+    if request.follow { Err(ended()) } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -344,10 +356,9 @@ mod tests {
     fn merge(nodes: &[u64]) -> BacklogMerge {
         let missing = nodes.iter().copied().collect();
         BacklogMerge {
-            until: Instant::now(),
             missing,
-            kept: Vec::new(),
-            later: Vec::new(),
+            backlog: Vec::new(),
+            held_back: Vec::new(),
         }
     }
 
@@ -371,12 +382,12 @@ mod tests {
     #[test]
     fn kept_lines_of_all_nodes_come_first_and_by_time() {
         let mut merge = merge(&[1, 2, 3]);
-        merge.take(
+        merge.add(
             1,
             NodeUpdate::Backlog(vec![line(1, 10, "a"), line(1, 30, "c1"), line(1, 30, "c2")]),
         );
-        merge.take(1, NodeUpdate::Began);
-        merge.take(
+        merge.add(1, NodeUpdate::Began);
+        merge.add(
             1,
             NodeUpdate::Written(FollowLocalLogsResponse {
                 lines: vec![line(1, 50, "new")],
@@ -384,9 +395,9 @@ mod tests {
                 more_kept: false,
             }),
         );
-        merge.take(2, NodeUpdate::Backlog(vec![line(2, 20, "b")]));
-        merge.take(2, NodeUpdate::Backlog(vec![line(2, 40, "d")]));
-        merge.take(2, NodeUpdate::Began);
+        merge.add(2, NodeUpdate::Backlog(vec![line(2, 20, "b")]));
+        merge.add(2, NodeUpdate::Backlog(vec![line(2, 40, "d")]));
+        merge.add(2, NodeUpdate::Began);
         assert_eq!(merge.missing, BTreeSet::from([3]));
         merge.give_up();
         assert!(merge.missing.is_empty());
@@ -407,10 +418,10 @@ mod tests {
     #[test]
     fn a_node_that_is_lost_is_not_waited_for() {
         let mut merge = merge(&[1]);
-        merge.take(1, NodeUpdate::Lost(Failure::internal("broken")));
+        merge.add(1, NodeUpdate::Lost(Failure::internal("broken")));
         assert!(merge.missing.is_empty());
         // Node 1 returns while its events are still being held back.
-        merge.take(1, NodeUpdate::Began);
+        merge.add(1, NodeUpdate::Began);
         let expected = ["1 lost: INTERNAL: broken", "1 followed"];
         assert_eq!(told(merge.into_events(10)), expected);
     }

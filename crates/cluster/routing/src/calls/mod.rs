@@ -10,6 +10,7 @@ use cirrus_proto::internal::v1::{ExecuteRequest, execute_request, execute_respon
 use cirrus_proto::v1::{
     KillCallRequest, KillCallResponse, ListRunningCallsRequest, ListRunningCallsResponse,
 };
+use cirrus_replication::{Node, Recipient};
 use tokio::time::Instant;
 
 use crate::peers::PeerClient;
@@ -42,13 +43,13 @@ impl Calls {
 
     /// Returns the calls running on this node, and its suspended procedures.
     pub fn local_running_calls(&self) -> ListRunningCallsResponse {
-        // A node outside a cluster runs no calls.
-        let calls = self
-            .router
-            .shard_map()
-            .map(|map| self.evaluators.running(&map));
+        let calls = match self.router.shard_map() {
+            Ok(map) => self.evaluators.running(&map),
+            // A node outside a cluster runs no calls.
+            Err(_) => Vec::new(),
+        };
         ListRunningCallsResponse {
-            calls: calls.unwrap_or_default(),
+            calls,
             unreachable_node_ids: Vec::new(),
             suspended: self.evaluators.suspended(),
         }
@@ -57,53 +58,55 @@ impl Calls {
     /// Returns the running calls, longest-running first, and the suspended procedures of all nodes
     /// that answer before the deadline.
     pub async fn list_running_calls(&self, deadline: Instant) -> ListRunningCallsResponse {
-        let asked = self
-            .cluster
-            .members()
-            .into_iter()
-            .map(|(id, node)| async move {
-                if id == self.cluster.node_id() {
-                    return (id, Some(self.local_running_calls()));
-                }
-                let kind = Some(execute_request::Kind::ListRunningCalls(
-                    ListRunningCallsRequest {},
-                ));
-                match self
-                    .peers
-                    .execute(
-                        &(&node).into(),
-                        ExecuteRequest { shard_id: 0, kind },
-                        deadline,
-                    )
-                    .await
-                {
-                    Ok(answer) => match answer.kind {
-                        Some(execute_response::Kind::ListRunningCalls(response)) => {
-                            (id, Some(response))
-                        }
-                        _ => (id, None),
-                    },
-                    Err(failure) => {
-                        tracing::debug!(node = id, %failure, "does not say which calls it runs");
-                        (id, None)
-                    }
-                }
-            });
+        let members = self.cluster.members();
+        let mut requests = Vec::new();
+        for (node_id, node) in &members {
+            requests.push(self.running_calls_of(*node_id, node, deadline));
+        }
+        let responses = futures::future::join_all(requests).await;
+
         let mut all = ListRunningCallsResponse::default();
-        for (id, response) in futures::future::join_all(asked).await {
+        for (node_id, response) in members.keys().zip(responses) {
             match response {
                 Some(response) => {
                     all.calls.extend(response.calls);
                     all.suspended.extend(response.suspended);
                 }
-                None => all.unreachable_node_ids.push(id),
+                None => all.unreachable_node_ids.push(*node_id),
             }
         }
+
         all.calls
             .sort_by_key(|call| std::cmp::Reverse(call.running_us));
         // A stable sort keeps the entries for one procedure in the order of their nodes.
         all.suspended.sort_by(|a, b| a.procedure.cmp(&b.procedure));
         all
+    }
+
+    /// Asks a node, which may be this one, for its calls. Returns `None` if it does not list them.
+    async fn running_calls_of(
+        &self,
+        node_id: u64,
+        node: &Node,
+        deadline: Instant,
+    ) -> Option<ListRunningCallsResponse> {
+        if node_id == self.cluster.node_id() {
+            return Some(self.local_running_calls());
+        }
+
+        let recipient = Recipient::from(node);
+        let kind = execute_request::Kind::ListRunningCalls(ListRunningCallsRequest {});
+        let request = request_to_node(kind);
+        match self.peers.execute(&recipient, request, deadline).await {
+            Ok(answer) => match answer.kind {
+                Some(execute_response::Kind::ListRunningCalls(response)) => Some(response),
+                _ => None,
+            },
+            Err(failure) => {
+                tracing::debug!(node = node_id, %failure, "does not say which calls it runs");
+                None
+            }
+        }
     }
 
     /// Kills a call, on this node or, if `may_forward` is set, on another one. A killed call has no
@@ -124,18 +127,18 @@ impl Calls {
                 killed: self.evaluators.kill(&id),
             });
         }
+
         let members = self.cluster.members();
-        let Some(node) = members.get(&id.node_id()).filter(|_| may_forward) else {
-            return Err(Failure::invalid_field(
-                "call_id",
-                format!("there is no node {}", id.node_id()),
-            ));
+        let node = match members.get(&id.node_id()) {
+            Some(node) if may_forward => node,
+            _ => {
+                let problem = format!("there is no node {}", id.node_id());
+                return Err(Failure::invalid_field("call_id", problem));
+            }
         };
-        let kind = Some(execute_request::Kind::KillCall(request));
-        let answer = self
-            .peers
-            .execute(&node.into(), ExecuteRequest { shard_id: 0, kind }, deadline)
-            .await?;
+
+        let kill = request_to_node(execute_request::Kind::KillCall(request));
+        let answer = self.peers.execute(&node.into(), kill, deadline).await?;
         match answer.kind {
             Some(execute_response::Kind::KillCall(response)) => Ok(response),
             other => Err(Failure::internal(format!(
@@ -143,5 +146,13 @@ impl Calls {
                 node.address
             ))),
         }
+    }
+}
+
+/// Wraps a request that concerns a node as a whole. Its receiver ignores the shard.
+fn request_to_node(kind: execute_request::Kind) -> ExecuteRequest {
+    ExecuteRequest {
+        shard_id: 0,
+        kind: Some(kind),
     }
 }

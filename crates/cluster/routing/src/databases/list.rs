@@ -11,7 +11,7 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 use super::Databases;
-use crate::router::unexpected;
+use crate::router::{MAY_FORWARD, unexpected};
 
 /// A range can be halved 14 times, and each time leaves one more range in the token. Each of them
 /// names a database.
@@ -30,13 +30,16 @@ impl Databases {
         mut request: SqlListRequest,
         deadline: Instant,
     ) -> Result<SqlListResponse, Failure> {
+        // The shards get the request without these two fields.
         let user = std::mem::take(&mut request.user);
-        let is_first_page = request.page_token.is_empty();
-        let mut left = ranges_of(
-            std::mem::take(&mut request.page_token),
-            self.cluster.require_info()?.first_shard_count,
-        )
-        .ok_or_else(|| Failure::invalid_field("page_token", "is not one that a page gave"))?;
+        let page_token = std::mem::take(&mut request.page_token);
+
+        let is_first_page = page_token.is_empty();
+        let first_shard_count = self.cluster.require_info()?.first_shard_count;
+        let mut remaining = ranges_of(page_token, first_shard_count)
+            .ok_or_else(|| Failure::invalid_field("page_token", "is not one that a page gave"))?;
+
+        // One user's databases are all in one slot, where the user's name serves as a prefix.
         if !user.is_empty() {
             if !request.user_prefix.is_empty() {
                 return Err(Failure::invalid_field(
@@ -46,122 +49,184 @@ impl Databases {
             }
             request.user_prefix = user.clone();
             if is_first_page {
-                left = vec![SqlListRange {
-                    slots: Some(SlotRange::of_user(&user)),
-                    after: None,
-                }];
+                remaining = vec![whole_range(SlotRange::of_user(&user))];
             }
         }
-        let is_wanted = |info: &SqlDatabaseInfo| {
-            user.is_empty() || info.database.as_ref().is_some_and(|name| name.user == user)
-        };
-        let most = self.cluster.sql_limits().list_databases;
-        let wanted = match request.page_size {
-            0 => most,
-            size => (size as usize).min(most),
-        };
+
+        let databases = self
+            .list_page(principal, &request, &user, &mut remaining, deadline)
+            .await?;
+        Ok(SqlListResponse {
+            databases,
+            next_page_token: self.page_token_of(remaining)?,
+        })
+    }
+
+    /// Lists the ranges in `remaining`, from the last one, until the page is full. Leaves there
+    /// what it has not listed. Unless `user` is empty, returns only that user's databases.
+    async fn list_page(
+        &self,
+        principal: Principal<'_>,
+        request: &SqlListRequest,
+        user: &Bytes,
+        remaining: &mut Vec<SqlListRange>,
+        deadline: Instant,
+    ) -> Result<Vec<SqlDatabaseInfo>, Failure> {
+        let page_size = self.page_size_of(request);
         let mut databases = Vec::new();
-        while databases.len() < wanted
+        while databases.len() < page_size
             && let Some(SqlListRange {
-                slots: Some(range),
+                slots: Some(mut slots),
                 after,
-            }) = left.pop()
+            }) = remaining.pop()
         {
+            // If the range reaches beyond its first shard, that part is listed afterwards.
             let map = self.router.shard_map()?;
-            let (shard_id, SlotRange { last, .. }) = map.find(range.first);
-            if last < range.last {
-                left.push(SqlListRange {
-                    slots: Some(SlotRange {
-                        first: last + 1,
-                        ..range
-                    }),
+            let (shard_id, shard_slots) = map.find(slots.first);
+            if shard_slots.last < slots.last {
+                let beyond_shard = SlotRange {
+                    first: shard_slots.last + 1,
+                    last: slots.last,
+                };
+                remaining.push(SqlListRange {
+                    slots: Some(beyond_shard),
                     after: after.clone(),
                 });
+                slots.last = shard_slots.last;
             }
-            let slots = Some(SlotRange {
-                last: last.min(range.last),
-                ..range
-            });
-            let count_max = (wanted - databases.len()) as u32;
+
             let list = SqlShardList {
                 request: Some(request.clone()),
                 after: after.clone(),
-                count_max,
-                slots,
+                count_max: (page_size - databases.len()) as u32,
+                slots: Some(slots),
             };
             let query = Query::new(principal, query::Kind::SqlList(list), request.consistency);
-            match self
+            let answer = self
                 .router
-                .query(shard_id, &query, deadline, true)
-                .await
-                .map(|routed| routed.value.kind)
-            {
-                Ok(Some(query_result::Kind::SqlList(page))) => {
-                    databases.extend(page.databases.into_iter().filter(is_wanted));
-                    left.extend(page.next_after.map(|after| SqlListRange {
-                        slots,
-                        after: Some(after),
-                    }));
+                .query(shard_id, &query, deadline, MAY_FORWARD)
+                .await;
+
+            match answer.map(|routed| routed.value.kind) {
+                Ok(Some(query_result::Kind::SqlList(mut page))) => {
+                    // The prefix also matches users with longer names.
+                    if !user.is_empty() {
+                        page.databases.retain(|info| belongs_to(info, user));
+                    }
+                    databases.extend(page.databases);
+                    if page.next_after.is_some() {
+                        remaining.push(SqlListRange {
+                            slots: Some(slots),
+                            after: page.next_after,
+                        });
+                    }
                 }
                 Ok(other) => return Err(unexpected(other)),
+                // The shard was split. The next round divides the range by the newer map.
                 Err(failure) if self.router.has_newer_map(&map, &failure) => {
-                    left.push(SqlListRange { slots, after })
+                    remaining.push(SqlListRange {
+                        slots: Some(slots),
+                        after,
+                    });
                 }
                 Err(failure) => return Err(failure),
             }
         }
-        let next_page_token = match left.last().cloned() {
-            Some(SqlListRange {
-                slots: Some(slots),
-                after,
-            }) => SqlListPosition {
-                shard_id: self.router.shard_map()?.find(slots.first).0,
-                after,
-                ranges: left,
-            }
-            .encode_to_vec()
-            .into(),
-            _ => Bytes::new(),
+        Ok(databases)
+    }
+
+    /// Returns how many databases a page may have. A request for 0 gets the maximum.
+    fn page_size_of(&self, request: &SqlListRequest) -> usize {
+        let size_max = self.cluster.sql_limits().list_databases;
+        match request.page_size {
+            0 => size_max,
+            size => (size as usize).min(size_max),
+        }
+    }
+
+    /// Returns the token that continues with these ranges. It is empty if there are none.
+    fn page_token_of(&self, remaining: Vec<SqlListRange>) -> Result<Bytes, Failure> {
+        let Some(SqlListRange {
+            slots: Some(next_slots),
+            after,
+        }) = remaining.last().cloned()
+        else {
+            return Ok(Bytes::new());
         };
-        Ok(SqlListResponse {
-            databases,
-            next_page_token,
-        })
+
+        // Nodes of version 0.1 only read `shard_id` and `after`.
+        let (shard_id, _) = self.router.shard_map()?.find(next_slots.first);
+        let position = SqlListPosition {
+            shard_id,
+            after,
+            ranges: remaining,
+        };
+        Ok(position.encode_to_vec().into())
     }
 }
 
-/// Returns what is left to list; `None` if the token is invalid.
+/// Returns what is left to list, with the next range last; `None` if the token is invalid.
 fn ranges_of(token: Bytes, first_shard_count: u32) -> Option<Vec<SqlListRange>> {
-    let from = |first| SqlListRange {
-        slots: Some(SlotRange {
-            first,
-            ..SlotRange::ALL
-        }),
-        after: None,
-    };
-    let SqlListPosition {
-        shard_id,
-        after,
-        mut ranges,
-    } = match token.len() {
-        0 => return Some(vec![from(0)]),
-        1..=TOKEN_BYTES_MAX => SqlListPosition::decode(token).ok()?,
-        _ => return None,
-    };
-    // A token of version 0.1 has no ranges.
-    if ranges.is_empty() && (1..=first_shard_count).contains(&shard_id) {
-        let slots = SlotRange::at_founding(shard_id, first_shard_count);
-        ranges.extend((shard_id < first_shard_count).then(|| from(slots.last + 1)));
-        ranges.push(SqlListRange {
-            slots: Some(slots),
-            after,
-        });
+    if token.is_empty() {
+        return Some(vec![whole_range(SlotRange::ALL)]);
     }
-    let is_valid = |range: &SqlListRange| {
-        range
-            .slots
-            .is_some_and(|slots| SlotRange::ALL.covers(slots))
+    if token.len() > TOKEN_BYTES_MAX {
+        return None;
+    }
+
+    let position = SqlListPosition::decode(token).ok()?;
+    let ranges = if position.ranges.is_empty() {
+        ranges_of_old_token(position, first_shard_count)?
+    } else {
+        position.ranges
     };
-    ((1..=TOKEN_RANGES_MAX).contains(&ranges.len()) && ranges.iter().all(is_valid))
-        .then_some(ranges)
+
+    if ranges.len() > TOKEN_RANGES_MAX {
+        return None;
+    }
+    for range in &ranges {
+        if !SlotRange::ALL.covers(range.slots?) {
+            return None;
+        }
+    }
+    Some(ranges)
+}
+
+/// Converts a token of version 0.1, which names a shard instead of ranges. What is left is the rest
+/// of that shard, and all later slots. Returns `None` if the cluster began without such a shard.
+fn ranges_of_old_token(
+    position: SqlListPosition,
+    first_shard_count: u32,
+) -> Option<Vec<SqlListRange>> {
+    if !(1..=first_shard_count).contains(&position.shard_id) {
+        return None;
+    }
+    let shard_slots = SlotRange::at_founding(position.shard_id, first_shard_count);
+
+    let mut ranges = Vec::new();
+    if position.shard_id < first_shard_count {
+        ranges.push(whole_range(SlotRange {
+            first: shard_slots.last + 1,
+            ..SlotRange::ALL
+        }));
+    }
+    ranges.push(SqlListRange {
+        slots: Some(shard_slots),
+        after: position.after,
+    });
+    Some(ranges)
+}
+
+/// Returns the range that begins with the first database in these slots.
+fn whole_range(slots: SlotRange) -> SqlListRange {
+    SqlListRange {
+        slots: Some(slots),
+        after: None,
+    }
+}
+
+fn belongs_to(info: &SqlDatabaseInfo, user: &Bytes) -> bool {
+    info.database
+        .as_ref()
+        .is_some_and(|database| database.user == *user)
 }

@@ -18,7 +18,7 @@ use cirrus_replication::Shard;
 use cirrus_sql::{GENERATION, IDLE_MS, Import, ImportPart};
 use tokio::time::Instant;
 
-use crate::router::{Route, Routed, Router, may_read, unexpected};
+use crate::router::{MAY_FORWARD, Route, Routed, Router, may_read, unexpected};
 use crate::view::ClusterView;
 
 /// Maximum number of bytes of an imported file in one command. It is small, so that other requests
@@ -33,6 +33,40 @@ const UPGRADE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time limit for undoing a failed import.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// In a removal: accepts an unfinished database of any generation.
+const ANY_GENERATION: u64 = 0;
+
+/// The answer to one command of a removal.
+struct RemovalStep {
+    /// Whether another command must continue the removal.
+    has_more: bool,
+    leader_address: Option<String>,
+}
+
+/// What the parts of one import have in common.
+struct RunningImport<'a> {
+    shard_id: u32,
+    caller: &'a Caller,
+    database: SqlDatabase,
+    deadline: Instant,
+    /// The import acts as a client of its own, so that each part has a request id.
+    client_id: Bytes,
+    last_sequence: u64,
+}
+
+impl RunningImport<'_> {
+    /// Returns a new request id, which also acknowledges all earlier ones.
+    fn next_request_id(&mut self, sent_at_ms: u64) -> RequestId {
+        self.last_sequence += 1;
+        RequestId {
+            client_id: self.client_id.clone(),
+            sequence: self.last_sequence,
+            acknowledged_below: self.last_sequence,
+            sent_at_ms,
+        }
+    }
+}
 
 /// Imports, removes and lists databases, and finds the node that can stream one.
 pub struct Databases {
@@ -56,24 +90,18 @@ impl Databases {
             database: Some(database),
             is_rollout,
         });
-        match self
+        let deadline = Instant::now() + UPGRADE_TIMEOUT;
+        let routed = self
             .router
-            .command(
-                shard_id,
-                Command::own(upgrade),
-                Instant::now() + UPGRADE_TIMEOUT,
-                true,
-            )
-            .await?
-            .value
-            .reply
-            .kind
-        {
+            .command(shard_id, Command::own(upgrade), deadline, MAY_FORWARD)
+            .await?;
+
+        match routed.value.reply.kind {
             Some(reply::Kind::SqlUpgrade(_)) => Ok(()),
-            Some(reply::Kind::Failure(failure)) => Err(Failure::new(
-                Reason::parse(&failure.reason).unwrap_or(Reason::Internal),
-                failure.message,
-            )),
+            Some(reply::Kind::Failure(failure)) => {
+                let reason = Reason::parse(&failure.reason).unwrap_or(Reason::Internal);
+                Err(Failure::new(reason, failure.message))
+            }
             other => Err(unexpected(other)),
         }
     }
@@ -91,48 +119,48 @@ impl Databases {
     ) -> Result<Routed<()>, Failure> {
         let database = cirrus_kv::named_database(request.database.as_ref())?.clone();
         let shard_id = self.router.shard_of_user(&database.user)?;
-        let first = Kind::SqlRemove(pb::SqlRemove {
+
+        let removal = Kind::SqlRemove(pb::SqlRemove {
             request: Some(request),
             unfinished_only: false,
-            generation: 0,
+            generation: ANY_GENERATION,
         });
-        let (mut more, leader_address) = self
-            .removal_step(shard_id, Command::of(caller, first), deadline, may_forward)
+        let first_command = Command::of(caller, removal);
+        let first_step = self
+            .removal_step(shard_id, first_command, deadline, may_forward)
             .await?;
-        while more {
-            let rest = SqlRemoveRequest {
-                database: Some(database.clone()),
-                request_id: None,
-            };
-            let rest = Kind::SqlRemove(pb::SqlRemove {
-                request: Some(rest),
-                unfinished_only: true,
-                generation: 0,
-            });
-            more = self
-                .removal_step(shard_id, Command::own(rest), deadline, may_forward)
-                .await?
-                .0;
+
+        let mut has_more = first_step.has_more;
+        while has_more {
+            let command = removal_of_unfinished(&database, ANY_GENERATION);
+            let step = self
+                .removal_step(shard_id, command, deadline, may_forward)
+                .await?;
+            has_more = step.has_more;
         }
         Ok(Routed {
             value: (),
-            leader_address,
+            leader_address: first_step.leader_address,
         })
     }
 
+    /// Sends one command of a removal.
     async fn removal_step(
         &self,
         shard_id: u32,
         command: Command,
         deadline: Instant,
         may_forward: bool,
-    ) -> Result<(bool, Option<String>), Failure> {
+    ) -> Result<RemovalStep, Failure> {
         let routed = self
             .router
             .command(shard_id, command, deadline, may_forward)
             .await?;
         match routed.value.reply.kind {
-            Some(reply::Kind::SqlRemove(removed)) => Ok((removed.more, routed.leader_address)),
+            Some(reply::Kind::SqlRemove(removed)) => Ok(RemovalStep {
+                has_more: removed.more,
+                leader_address: routed.leader_address,
+            }),
             other => Err(unexpected(other)),
         }
     }
@@ -154,140 +182,141 @@ impl Databases {
     ) -> Result<u64, Failure> {
         database_id(&database).check(self.cluster.sql_limits())?;
         let shard_id = self.router.shard_of_user(&database.user)?;
-        let client_id = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
-        let mut sequence = 0;
-        let mut next_id = |sent_at_ms| {
-            sequence += 1;
-            RequestId {
-                client_id: client_id.clone(),
-                sequence,
-                acknowledged_below: sequence,
-                sent_at_ms,
-            }
+        let mut running = RunningImport {
+            shard_id,
+            caller,
+            database,
+            deadline,
+            client_id: Bytes::copy_from_slice(&rand::random::<[u8; 16]>()),
+            last_sequence: 0,
         };
+
         let part_bytes = IMPORT_PART_BYTES.min(self.cluster.limits().write_set_bytes / 2);
-        for part in import
-            .parts(part_bytes)
-            .map(|part| ImportPart { migration, ..part })
-        {
-            let generation = part.token;
-            let is_first = part.first_page == 1;
-            let mut request_id = next_id(self.cluster.now_ms());
-            let mut stored = self
-                .import_part(
-                    shard_id,
-                    (caller, &database),
-                    part.clone(),
-                    request_id.clone(),
-                    deadline,
-                )
-                .await;
-            if let Some(clock_ms) = stored.as_ref().err().and_then(Failure::refused_by_clock_ms) {
-                // The shard's clock is far ahead of this node's. The part had no effect, so send it
-                // again with the shard's time.
-                request_id = next_id(clock_ms);
-                stored = self
-                    .import_part(
-                        shard_id,
-                        (caller, &database),
-                        part.clone(),
-                        request_id.clone(),
-                        deadline,
-                    )
-                    .await;
+        for mut part in import.parts(part_bytes) {
+            part.migration = migration;
+            let Err(failure) = self.store_part(&mut running, &part).await else {
+                continue;
+            };
+
+            // If the outcome is unknown, the import may have succeeded, so do not undo it.
+            let has_stored_parts = part.first_page != 1;
+            if has_stored_parts && failure.reason != Reason::OutcomeUnknown {
+                let generation = part.token;
+                self.undo_import(&running, generation).await;
             }
-            if is_first && let Some(abandoned) = stored.as_ref().err().and_then(abandoned) {
-                tracing::warn!(
-                    dbname = database.dbname,
-                    "an import or a removal was not finished; starting again"
-                );
-                self.undo_import(shard_id, database.clone(), abandoned)
-                    .await;
-                stored = self
-                    .import_part(shard_id, (caller, &database), part, request_id, deadline)
-                    .await;
-            }
-            if let Err(failure) = stored {
-                // If the outcome is unknown, the import may have succeeded, so do not undo it.
-                if !is_first && failure.reason != Reason::OutcomeUnknown {
-                    self.undo_import(shard_id, database, generation).await;
-                }
-                return Err(failure);
-            }
+            return Err(failure);
         }
         Ok(import.bytes() as u64)
     }
 
-    async fn import_part(
+    /// Stores one part. Sends it again if the shard refuses this node's time, or if an abandoned
+    /// import or removal is in the way.
+    async fn store_part(
         &self,
-        shard_id: u32,
-        (caller, database): (&Caller, &SqlDatabase),
-        part: ImportPart,
-        request_id: RequestId,
-        deadline: Instant,
+        running: &mut RunningImport<'_>,
+        part: &ImportPart,
+    ) -> Result<(), Failure> {
+        let mut request_id = running.next_request_id(self.cluster.now_ms());
+        let mut stored = self.send_part(running, part, &request_id).await;
+
+        if let Err(failure) = &stored
+            && let Some(clock_ms) = failure.refused_by_clock_ms()
+        {
+            // The shard's clock is far ahead of this node's. The part had no effect, so send it
+            // again with the shard's time.
+            request_id = running.next_request_id(clock_ms);
+            stored = self.send_part(running, part, &request_id).await;
+        }
+
+        let is_first_part = part.first_page == 1;
+        if is_first_part
+            && let Err(failure) = &stored
+            && let Some(generation) = abandoned_generation(failure)
+        {
+            tracing::warn!(
+                dbname = running.database.dbname,
+                "an import or a removal was not finished; starting again"
+            );
+            self.undo_import(running, generation).await;
+            stored = self.send_part(running, part, &request_id).await;
+        }
+        stored
+    }
+
+    /// Sends a part with one request id, until its outcome is known or the deadline has passed.
+    async fn send_part(
+        &self,
+        running: &RunningImport<'_>,
+        part: &ImportPart,
+        request_id: &RequestId,
     ) -> Result<(), Failure> {
         let import = pb::SqlImport {
-            database: Some(database.clone()),
-            request_id: Some(request_id),
+            database: Some(running.database.clone()),
+            request_id: Some(request_id.clone()),
             token: part.token,
             page_bytes: part.page_bytes,
             page_count: part.page_count,
             first_page: part.first_page,
-            pages: part.pages,
+            pages: part.pages.clone(),
             schema_version: part.schema_version,
             migration: part.migration,
         };
-        let command = Command::of(caller, Kind::SqlImport(import));
+        let command = Command::of(running.caller, Kind::SqlImport(import));
+
+        let deadline = running.deadline;
         let mut retries = RETRY.start_until(deadline);
-        let mut unknown = None;
+        let mut earlier_unknown_outcome = None;
         loop {
-            match self
+            let attempt = self
                 .router
-                .command(shard_id, command.clone(), deadline, true)
-                .await
-            {
+                .command(running.shard_id, command.clone(), deadline, MAY_FORWARD)
+                .await;
+            let failure = match attempt {
                 Ok(routed) if matches!(routed.value.reply.kind, Some(reply::Kind::Done(_))) => {
                     return Ok(());
                 }
                 Ok(routed) => return Err(unexpected(routed.value.reply)),
-                // The request id makes it safe to send this again.
-                Err(failure) if failure.reason == Reason::OutcomeUnknown && retries.can_retry() => {
-                    unknown = Some(failure);
-                    retries.pause().await;
-                }
-                // These failures only prove that the last attempt had no effect. If the outcome of
-                // an earlier one is unknown, report that instead.
-                Err(failure)
-                    if failure.advice() != Advice::FixRequest
-                        || failure.refused_by_clock_ms().is_some() =>
-                {
-                    return Err(unknown.unwrap_or(failure));
-                }
-                Err(failure) => return Err(failure),
+                Err(failure) => failure,
+            };
+
+            // The request id makes it safe to send the part again.
+            if failure.reason == Reason::OutcomeUnknown && retries.can_retry() {
+                earlier_unknown_outcome = Some(failure);
+                retries.pause().await;
+                continue;
             }
+
+            // Some failures only prove that the last attempt had no effect. If the outcome of an
+            // earlier one is unknown, report that instead.
+            let concerns_only_last_attempt =
+                failure.advice() != Advice::FixRequest || failure.refused_by_clock_ms().is_some();
+            if concerns_only_last_attempt {
+                return Err(earlier_unknown_outcome.unwrap_or(failure));
+            }
+            return Err(failure);
         }
     }
 
-    async fn undo_import(&self, shard_id: u32, database: SqlDatabase, generation: u64) {
+    /// Removes the import's database if it is unfinished and has this generation. A failure is only
+    /// logged.
+    async fn undo_import(&self, running: &RunningImport<'_>, generation: u64) {
+        // The import's own deadline may have passed.
         let deadline = Instant::now() + UNDO_TIMEOUT;
         loop {
-            let request = SqlRemoveRequest {
-                database: Some(database.clone()),
-                request_id: None,
-            };
-            let undo = Kind::SqlRemove(pb::SqlRemove {
-                request: Some(request),
-                unfinished_only: true,
-                generation,
-            });
-            match self
-                .removal_step(shard_id, Command::own(undo), deadline, true)
-                .await
-            {
-                Ok((true, _)) => {}
-                Ok((false, _)) => return,
+            let command = removal_of_unfinished(&running.database, generation);
+            let step = self
+                .removal_step(running.shard_id, command, deadline, MAY_FORWARD)
+                .await;
+
+            match step {
+                Ok(step) if step.has_more => {}
+                Ok(_) => return,
                 Err(failure) => {
-                    tracing::warn!(%failure, dbname = database.dbname, "a failed import was not undone");
+                    tracing::warn!(
+                        %failure,
+                        dbname = running.database.dbname,
+                        "a failed import was not undone"
+                    );
                     return;
                 }
             }
@@ -317,36 +346,60 @@ impl Databases {
             let Route::Here(shard) = &route else {
                 return Ok(route);
             };
-            let mut waited = await_consistency(shard, consistency, deadline).await;
-            if waited.is_ok() && consistency != ReadConsistency::Stale && shard.may_have_locks() {
-                waited = shard
-                    .await_unlocked(
-                        Footprint::of_key(&cirrus_proto::routing::key_of_user(user)),
-                        deadline,
-                    )
-                    .await;
-            }
-            match waited.and_then(|()| check_user(shard, user)) {
-                Ok(()) => return Ok(route),
-                Err(failure) => {
-                    self.router
-                        .pause_before_retry(shard_id, failure, deadline, may_forward)
-                        .await?
-                }
-            }
+
+            let Err(failure) = await_readable(shard, user, consistency, deadline).await else {
+                return Ok(route);
+            };
+            self.router
+                .pause_before_retry(shard_id, failure, deadline, may_forward)
+                .await?;
         }
     }
 }
 
+/// Waits until this node's replica can serve a user's databases with the given consistency. Fails
+/// if a split has moved them to another shard.
+async fn await_readable(
+    shard: &Arc<Shard>,
+    user: &[u8],
+    consistency: ReadConsistency,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    await_consistency(shard, consistency, deadline).await?;
+
+    // A transaction that has locked the user may have been acknowledged already. Only a stale read
+    // may miss its writes.
+    if consistency != ReadConsistency::Stale && shard.may_have_locks() {
+        let footprint = Footprint::of_key(&cirrus_proto::routing::key_of_user(user));
+        shard.await_unlocked(footprint, deadline).await?;
+    }
+    check_user(shard, user)
+}
+
+/// Returns the command that removes more of what an unfinished import or removal has left behind.
+fn removal_of_unfinished(database: &SqlDatabase, generation: u64) -> Command {
+    let request = SqlRemoveRequest {
+        database: Some(database.clone()),
+        request_id: None,
+    };
+    Command::own(Kind::SqlRemove(pb::SqlRemove {
+        request: Some(request),
+        unfinished_only: true,
+        generation,
+    }))
+}
+
 /// If a database is busy only because the node that imported or removed it has failed, returns the
 /// unfinished database's generation.
-fn abandoned(failure: &Failure) -> Option<u64> {
-    let number = |name| failure.metadata.get(name)?.parse::<u64>().ok();
-    let is_abandoned = failure.reason == Reason::DatabaseBusy
-        && number(IDLE_MS)? >= cirrus_proto::limits::IMPORT_ABANDONED_AFTER_MS;
-    if is_abandoned {
-        number(GENERATION)
-    } else {
-        None
+fn abandoned_generation(failure: &Failure) -> Option<u64> {
+    if failure.reason != Reason::DatabaseBusy {
+        return None;
     }
+
+    let metadata_number = |name| failure.metadata.get(name)?.parse::<u64>().ok();
+    let idle_ms = metadata_number(IDLE_MS)?;
+    if idle_ms < cirrus_proto::limits::IMPORT_ABANDONED_AFTER_MS {
+        return None;
+    }
+    metadata_number(GENERATION)
 }

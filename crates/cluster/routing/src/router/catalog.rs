@@ -7,7 +7,7 @@ use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::Executed;
 use tokio::time::Instant;
 
-use super::Router;
+use super::{MAY_FORWARD, Router};
 
 impl Router {
     /// Sends a query to the catalog's leader, and returns its result.
@@ -17,21 +17,21 @@ impl Router {
         deadline: Instant,
     ) -> Result<Option<query_result::Kind>, Failure> {
         let query = Query::own(kind, ReadConsistency::Linearizable);
-        Ok(self
-            .query(CATALOG_SHARD, &query, deadline, true)
-            .await?
-            .value
-            .kind)
+        let routed = self
+            .query(CATALOG_SHARD, &query, deadline, MAY_FORWARD)
+            .await?;
+        Ok(routed.value.kind)
     }
 
     /// Commits a change in the catalog, whose leader may be another node.
     pub async fn change_catalog(&self, kind: Kind, deadline: Instant) -> Result<Executed, Failure> {
         let command = Command::own(kind);
         cirrus_kv::validate(&command, &self.cluster.limits())?;
-        Ok(self
-            .command(CATALOG_SHARD, command, deadline, true)
-            .await?
-            .value)
+
+        let routed = self
+            .command(CATALOG_SHARD, command, deadline, MAY_FORWARD)
+            .await?;
+        Ok(routed.value)
     }
 
     /// Like [`Self::change_catalog`], but returns only when all later calls see the change.
@@ -41,35 +41,33 @@ impl Router {
         deadline: Instant,
     ) -> Result<Option<reply::Kind>, Failure> {
         let executed = self.change_catalog(kind, deadline).await?;
-        self.fence(executed.applied_index, deadline)
-            .await
-            .map_err(|failure| {
-                let text = format!(
-                    "the catalog has the change, but not every shard requires it yet: {failure}"
-                );
-                Failure {
-                    reason: Reason::OutcomeUnknown,
-                    message: text,
-                    ..failure
-                }
-            })?;
+
+        // The change is committed, so no failure may claim any more that nothing has happened.
+        if let Err(failure) = self.fence(executed.applied_index, deadline).await {
+            let message = format!(
+                "the catalog has the change, but not every shard requires it yet: {failure}"
+            );
+            return Err(Failure {
+                reason: Reason::OutcomeUnknown,
+                message,
+                ..failure
+            });
+        }
         Ok(executed.reply.kind)
     }
 
     /// Makes every data shard require the catalog up to `catalog_index`. If the copy on the shard's
     /// leader is older, later calls wait until it has caught up.
     pub async fn fence(&self, catalog_index: u64, deadline: Instant) -> Result<(), Failure> {
-        self.fence_shards(
-            RequireCatalog {
-                catalog_index,
-                ..Default::default()
-            },
-            deadline,
-        )
-        .await
+        let fence = RequireCatalog {
+            catalog_index,
+            ..Default::default()
+        };
+        self.fence_shards(fence, deadline).await
     }
 
-    /// Like [`Self::fence`], for any fence.
+    /// Like [`Self::fence`], but sends this command to every data shard, each time with the shard's
+    /// slots filled in.
     pub async fn fence_shards(
         &self,
         fence: RequireCatalog,
@@ -77,17 +75,20 @@ impl Router {
     ) -> Result<(), Failure> {
         loop {
             let map = self.shard_map()?;
-            let required = map.shards().map(|(shard_id, slots)| {
+            let commands = map.shards().map(|(shard_id, slots)| {
                 let kind = Kind::RequireCatalog(RequireCatalog {
                     slots: Some(slots),
                     ..fence.clone()
                 });
-                self.command(shard_id, Command::own(kind), deadline, true)
+                self.command(shard_id, Command::own(kind), deadline, MAY_FORWARD)
             });
-            match futures::future::try_join_all(required).await {
-                // A shard that was split off earlier has not inherited the index.
+
+            match futures::future::try_join_all(commands).await {
+                Ok(_) => return Ok(()),
+                // A shard that was split off earlier has not inherited the index, so begin again
+                // with the map that has it.
                 Err(failure) if self.has_newer_map(&map, &failure) => {}
-                result => return result.map(drop),
+                Err(failure) => return Err(failure),
             }
         }
     }

@@ -13,57 +13,61 @@ use cirrus_proto::{Failure, Reason, ShardMap};
 pub fn shard_of_command(command: &Command, map: &ShardMap) -> Result<u32, Failure> {
     let mut keys = cirrus_kv::keys(command);
     let mut databases = cirrus_kv::databases(command);
-    // Most commands have a key. If there is none, a key is built from the user of the first
-    // database.
-    let (first, is_user) = match keys.next() {
-        Some(key) => (key, false),
-        None => match databases.next() {
-            Some(database) => (&database.user, true),
-            None => return Err(Failure::invalid_field("operations", "must name a key")),
-        },
-    };
-    let shard_of_user = |user: &Bytes| map.shard_of(&key_of_user(user));
-    let shard_id = if is_user {
-        shard_of_user(first)
+
+    let first = if let Some(key) = keys.next() {
+        Subject::Key(key)
+    } else if let Some(database) = databases.next() {
+        Subject::User(&database.user)
     } else {
-        map.shard_of(first)
+        return Err(Failure::invalid_field("operations", "must name a key"));
     };
-    let other_keys = keys
-        .map(|key| (key, false))
-        .chain(databases.map(|database| (&database.user, true)));
-    for (other, other_is_user) in other_keys {
-        let other_id = if other_is_user {
-            shard_of_user(other)
-        } else {
-            map.shard_of(other)
-        };
-        if other_id != shard_id {
-            return Err(cross_shard(
-                (named(first, is_user), shard_id),
-                (named(other, other_is_user), other_id),
-            ));
+    let shard_id = first.shard_id(map);
+
+    let other_users = databases.map(|database| Subject::User(&database.user));
+    for other in keys.map(Subject::Key).chain(other_users) {
+        if other.shard_id(map) != shard_id {
+            return Err(cross_shard(first, other, map));
         }
     }
     Ok(shard_id)
 }
 
-/// Returns the text that names a key or a user in an error: the key itself, or the user's hash tag.
-fn named(key_or_user: &[u8], is_user: bool) -> String {
-    match is_user {
-        true => key_of_user(key_or_user).escape_ascii().to_string(),
-        false => key_or_user.escape_ascii().to_string(),
+/// Something in a command that belongs to one shard.
+#[derive(Clone, Copy)]
+enum Subject<'a> {
+    Key(&'a Bytes),
+    /// The user of a database.
+    User(&'a Bytes),
+}
+
+impl Subject<'_> {
+    #[inline]
+    fn shard_id(self, map: &ShardMap) -> u32 {
+        match self {
+            Subject::Key(key) => map.shard_of(key),
+            Subject::User(user) => map.shard_of(&key_of_user(user)),
+        }
+    }
+
+    /// Returns the text that names it in an error: the key itself, or the user's hash tag.
+    fn name(self) -> String {
+        match self {
+            Subject::Key(key) => key.escape_ascii().to_string(),
+            Subject::User(user) => key_of_user(user).escape_ascii().to_string(),
+        }
     }
 }
 
-fn cross_shard(
-    (first_key, first_id): (String, u32),
-    (other_key, other_id): (String, u32),
-) -> Failure {
+fn cross_shard(first: Subject<'_>, other: Subject<'_>, map: &ShardMap) -> Failure {
+    let first_key = first.name();
+    let first_id = first.shard_id(map);
+    let other_key = other.name();
+    let other_id = other.shard_id(map);
+
     let message = format!(
-        "keys \"{first_key}\" (shard {}) and \"{other_key}\" (shard {}) are in different shards; \
-         until the upgrade to version 0.3 is finished, keys of one atomic request need a common \
-         hash tag",
-        first_id, other_id
+        "keys \"{first_key}\" (shard {first_id}) and \"{other_key}\" (shard {other_id}) are in \
+         different shards; until the upgrade to version 0.3 is finished, keys of one atomic \
+         request need a common hash tag"
     );
     Failure::new(Reason::CrossShard, message)
         .with("key", first_key)

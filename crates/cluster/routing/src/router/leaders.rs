@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{Route, Router};
+use super::{MAY_FORWARD, Route, Router};
 
 /// How often a waiting request checks for a leader.
 const LEADER_RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(25));
@@ -92,7 +92,6 @@ impl Router {
         deadline: Instant,
         ask: impl Fn(Recipient) -> F,
     ) -> Result<T, Failure> {
-        const MAY_FORWARD: bool = true;
         loop {
             let leader = match self
                 .route(shard_id, deadline, MAY_FORWARD, Shard::leads)
@@ -122,6 +121,7 @@ impl Router {
         may_forward: bool,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
+            // A caller that looks up its shard again should find the one after the split.
             self.learn_split(&failure);
 
             if !failure.has_missed_leader() {
@@ -173,14 +173,14 @@ impl Router {
     /// broken.
     pub fn leader_of(&self, shard_id: u32) -> LeaderView {
         let shard = self.replication.shard(shard_id);
-        let own_view = match &shard {
+        let local_view = match &shard {
             Some(shard) => shard.leader().borrow().clone(),
             None => LeaderView::default(),
         };
-        let is_voter = own_view.is_here || shard.is_some_and(|shard| shard.is_established());
+        let is_voter = local_view.is_here || shard.is_some_and(|shard| shard.is_established());
 
         if let Some((term, node)) = self.replication.reported_leader(shard_id)
-            && (term > own_view.term || !is_voter || self.is_cut_off(&own_view, term, &node))
+            && (term > local_view.term || !is_voter || self.is_cut_off(&local_view, term, &node))
         {
             return LeaderView {
                 term,
@@ -189,22 +189,23 @@ impl Router {
             };
         }
         if is_voter {
-            return own_view;
+            return local_view;
         }
 
         // Without a voter here, only the other nodes' claims tell whether a leader is overdue.
-        let is_overdue = own_view.leader.is_none() && self.replication.is_long_unclaimed(shard_id);
+        let is_overdue =
+            local_view.leader.is_none() && self.replication.is_long_unclaimed(shard_id);
         LeaderView {
             is_overdue,
-            ..own_view
+            ..local_view
         }
     }
 
     /// Whether this node's replica does not hear from the node that claims to lead in the replica's
     /// own term, although that node answers calls.
-    fn is_cut_off(&self, own_view: &LeaderView, claimed_term: u64, leader: &Node) -> bool {
-        own_view.leader.is_none()
-            && claimed_term == own_view.term
+    fn is_cut_off(&self, local_view: &LeaderView, claimed_term: u64, leader: &Node) -> bool {
+        local_view.leader.is_none()
+            && claimed_term == local_view.term
             && self.replication.is_answering(leader.node_id)
     }
 
@@ -224,8 +225,8 @@ impl Router {
 
     /// Returns a random other node, if this one has no other way to learn who leads the shard.
     fn guess_leader(&self, shard_id: u32) -> Option<Recipient> {
-        let leaders_report = self.replication.feature_level() >= feature_level::LAYOUT;
-        if leaders_report || self.replication.shard(shard_id).is_some() {
+        let leaders_are_reported = self.replication.feature_level() >= feature_level::LAYOUT;
+        if leaders_are_reported || self.replication.shard(shard_id).is_some() {
             return None;
         }
 
@@ -233,6 +234,8 @@ impl Router {
         // or names the leader.
         let mut others = self.cluster.members();
         others.remove(&self.cluster.node_id());
+
+        // An empty range would panic. Without other nodes, position 0 finds nothing.
         let position = rand::random_range(0..others.len().max(1));
         others.values().nth(position).map(Recipient::from)
     }

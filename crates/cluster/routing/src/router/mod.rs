@@ -47,6 +47,9 @@ const DEPOSED_GRACE: Duration = Duration::from_millis(500);
 /// How often a forwarded request checks whether the node that received it still leads.
 const DEPOSED_POLL: Duration = Duration::from_millis(100);
 
+/// The value of `may_forward` for a request that any node may serve.
+pub(crate) const MAY_FORWARD: bool = true;
+
 /// A result, and the address of the node that returned it if that was another node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Routed<T> {
@@ -258,8 +261,8 @@ impl Router {
             }
             // An import that has begun must end before its deadline. Its sender pays afterwards.
             Some(command::Kind::SqlImport(part)) if part.first_page > 1 => None,
-            // It has had its turn as a query. The debt from that run must not keep it from ever
-            // finishing.
+            // This call has already waited for its share as a query. The debt from that run must
+            // not keep it from ever finishing.
             Some(command::Kind::ReadCall(_)) => None,
             _ => {
                 let claim = Claim::of_command(&command);
@@ -431,6 +434,7 @@ impl Router {
         let level = self.replication.feature_level();
         let request = match &query.kind {
             Some(query::Kind::Call(request)) if level >= feature_level::TRANSACTIONS => request,
+            // A new node assumes the first level until it has read the catalog.
             _ if level < feature_level::LAYOUT => return Err(Failure::unknown_feature_level()),
             _ => return Err(Failure::cross_shard()),
         };

@@ -25,15 +25,16 @@ const CATALOG_WAIT: Duration = Duration::from_millis(500);
 const CATALOG_POLL: Duration = Duration::from_millis(10);
 
 impl Router {
+    /// Returns the map, and creates it on first use. Fails with NOT_READY outside of a cluster.
     #[inline]
     fn map(&self) -> Result<&RwLock<Arc<ShardMap>>, Failure> {
         if let Some(map) = self.map.get() {
             return Ok(map);
         }
+
         let first_shard_count = self.cluster.require_info()?.first_shard_count;
-        Ok(self
-            .map
-            .get_or_init(|| Arc::new(ShardMap::even(first_shard_count)).into()))
+        let map_at_founding = || RwLock::new(Arc::new(ShardMap::even(first_shard_count)));
+        Ok(self.map.get_or_init(map_at_founding))
     }
 
     /// Returns the newest shard map that this node knows.
@@ -74,88 +75,114 @@ impl Router {
         let map = self.map()?;
         let scope = describe(command).scope();
         let level = self.replication.feature_level();
+
+        // With transactions across shards, it does not matter where the other keys are.
         if scope.may_have_several()
             && level >= feature_level::TRANSACTIONS
-            && let Some(first) = scope.slots().next()
+            && let Some(home_slots) = scope.slots().next()
         {
-            return Ok(map.read().find(first.first).0);
+            let (home_id, _) = map.read().find(home_slots.first);
+            return Ok(home_id);
         }
-        let found =
-            shard_of_command(command, &map.read()).map_err(|failure| match failure.reason {
-                Reason::CrossShard if level < feature_level::LAYOUT => {
-                    Failure::unknown_feature_level()
-                }
-                _ => failure,
-            });
-        found.or_else(|failure| {
-            // The request may have run before a split or a restore separated its keys. The shard of
-            // its first key then still has the reply.
-            let is_restored = self.cluster.layout().origin().is_some();
-            let first_shard_count = self.cluster.require_info()?.first_shard_count;
-            let origin =
-                |slots: SlotRange| routing::shard_of_slot(slots.first as u16, first_shard_count);
-            let mut slots = slots_of_command(command);
-            let first = slots.next().filter(|first| {
-                sessions::request_id(command).is_some()
-                    && (is_restored || slots.all(|other| origin(other) == origin(*first)))
-            });
-            first
-                .map(|first| map.read().find(first.first).0)
-                .ok_or(failure)
-        })
+
+        let common_shard = shard_of_command(command, &map.read());
+        let failure = match common_shard {
+            Ok(shard_id) => return Ok(shard_id),
+            // A new node assumes the first level until it has read the catalog.
+            Err(failure)
+                if failure.reason == Reason::CrossShard && level < feature_level::LAYOUT =>
+            {
+                Failure::unknown_feature_level()
+            }
+            Err(failure) => failure,
+        };
+
+        let Some(home_slots) = self.slots_of_earlier_reply(command)? else {
+            return Err(failure);
+        };
+        let (home_id, _) = map.read().find(home_slots.first);
+        Ok(home_id)
+    }
+
+    /// A command whose keys are in several shards may have run before a split or a restore
+    /// separated them. The shard of its first key then still has the reply. Returns that key's
+    /// slots, or `None` if there can be no such reply.
+    fn slots_of_earlier_reply(&self, command: &Command) -> Result<Option<SlotRange>, Failure> {
+        let is_restored = self.cluster.layout().origin().is_some();
+        let first_shard_count = self.cluster.require_info()?.first_shard_count;
+
+        let mut slots = slots_of_command(command);
+        let Some(home_slots) = slots.next() else {
+            return Ok(None);
+        };
+        // Replies are only stored under a request id.
+        if sessions::request_id(command).is_none() {
+            return Ok(None);
+        }
+
+        let founding_shard =
+            |slots: SlotRange| routing::shard_of_slot(slots.first as u16, first_shard_count);
+        let home_at_founding = founding_shard(home_slots);
+        let may_have_been_together =
+            is_restored || slots.all(|other| founding_shard(other) == home_at_founding);
+        Ok(may_have_been_together.then_some(home_slots))
     }
 
     /// Adds the layout's splits to the map, until it has `shard_count` shards or no further split
     /// has begun.
     fn grow_map(&self, layout: &StoredLayout, shard_count: u32) {
-        let Some(membership) = self
-            .cluster
-            .info()
-            .filter(|_| self.shard_count() < shard_count)
-        else {
+        let Some(cluster) = self.cluster.info() else {
             return;
         };
+        if self.shard_count() >= shard_count {
+            return;
+        }
         let Ok(map) = self.map() else { return };
+
+        // Each split creates the shard with the next id.
+        let new_shard_ids = cluster.first_shard_count + 1..=shard_count;
         let mut map = map.write();
-        for (new_shard_id, shard_id) in
-            (membership.first_shard_count + 1..=shard_count).zip(layout.begun_splits())
-        {
-            if new_shard_id == map.shard_count() + 1 {
-                self.replication.expect_leader(new_shard_id);
-                if let Err(failure) = Arc::make_mut(&mut map).split(shard_id) {
-                    tracing::error!(%failure, "the catalog has an impossible split");
-                }
+        for (new_shard_id, parent_id) in new_shard_ids.zip(layout.begun_splits()) {
+            let is_next_split = new_shard_id == map.shard_count() + 1;
+            if !is_next_split {
+                continue;
+            }
+
+            self.replication.expect_leader(new_shard_id);
+            if let Err(failure) = Arc::make_mut(&mut map).split(parent_id) {
+                tracing::error!(%failure, "the catalog has an impossible split");
             }
         }
     }
 
     /// Adds the complete splits to the map, and the running one if its new shard exists.
     pub fn notice_splits(&self, layout: &StoredLayout) {
-        let Some(membership) = self.cluster.info() else {
+        let Some(cluster) = self.cluster.info() else {
             return;
         };
-        let exists = |id: &u32| {
-            self.replication.stores_replica(*id) || self.replication.reported_leader(*id).is_some()
+
+        // Shards are numbered from 1, so the newest one's id is also their number.
+        let shard_count = match layout.running_split() {
+            Some(split) if self.has_seen_shard(split.new_shard_id) => split.new_shard_id,
+            _ => cluster.first_shard_count + layout.splits.len() as u32,
         };
-        let running = layout
-            .running_split()
-            .map(|split| split.new_shard_id)
-            .filter(exists);
-        self.grow_map(
-            layout,
-            running.unwrap_or(membership.first_shard_count + layout.splits.len() as u32),
-        );
+        self.grow_map(layout, shard_count);
+    }
+
+    /// Whether this node has a replica of the shard, or has heard of its leader.
+    fn has_seen_shard(&self, shard_id: u32) -> bool {
+        self.replication.stores_replica(shard_id)
+            || self.replication.reported_leader(shard_id).is_some()
     }
 
     /// If a shard refused a request because it was split, updates the map. Returns whether that was
     /// so, and the map now has the split.
     pub fn learn_split(&self, failure: &Failure) -> bool {
-        failure
-            .shard_count_after_split()
-            .is_some_and(|shard_count| {
-                self.grow_map(&self.cluster.layout(), shard_count);
-                self.shard_count() >= shard_count
-            })
+        let Some(shard_count) = failure.shard_count_after_split() else {
+            return false;
+        };
+        self.grow_map(&self.cluster.layout(), shard_count);
+        self.shard_count() >= shard_count
     }
 
     /// After a split has made `shard_id` refuse a request for `slots`: returns the shard that has
@@ -168,18 +195,19 @@ impl Router {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u32, Failure>> {
         Box::pin(async move {
-            let gives_up = deadline.min(Instant::now() + CATALOG_WAIT);
-            while !self.learn_split(&failure) && Instant::now() < gives_up {
+            let wait_until = deadline.min(Instant::now() + CATALOG_WAIT);
+            while !self.learn_split(&failure) && Instant::now() < wait_until {
                 tokio::time::sleep(CATALOG_POLL).await;
             }
             metrics::counter!("cirrus_requests_rerouted_total").increment(1);
+
             let Some(slots) = slots else {
                 return Err(failure);
             };
-            let (next, has) = self.shard_map()?.find(slots.first);
+            let (next_id, next_slots) = self.shard_map()?.find(slots.first);
             // Slots only ever move to higher ids, so a request cannot go round in circles.
-            if next > shard_id && has.covers(slots) {
-                Ok(next)
+            if next_id > shard_id && next_slots.covers(slots) {
+                Ok(next_id)
             } else {
                 Err(failure)
             }
@@ -196,29 +224,52 @@ impl Router {
     /// exist. And if a replica on this node still has its slots, that one is about to apply the
     /// split, which gives the new replica its data without a copy.
     pub fn accepts_empty_replica(&self, shard_id: u32) -> bool {
-        let (Some(membership), layout) = (self.cluster.info(), self.cluster.layout()) else {
+        let Some(cluster) = self.cluster.info() else {
             return false;
         };
-        let first_count = membership.first_shard_count;
-        if shard_id <= first_count || self.replication.stores_replica(shard_id) {
+        let layout = self.cluster.layout();
+        let first_shard_count = cluster.first_shard_count;
+        if shard_id <= first_shard_count || self.replication.stores_replica(shard_id) {
             return true;
         }
-        let parent_of = |child: u32| {
-            layout
-                .begun_splits()
-                .nth(child.checked_sub(first_count + 1)? as usize)
-        };
-        let mut lineage = std::iter::successors(Some(shard_id), |child| parent_of(*child));
-        let is_due = |child: u32| {
-            parent_of(child)
-                .and_then(|parent| self.replication.shard(parent))
-                .is_some_and(|parent| {
-                    parent.is_established()
-                        && parent
-                            .own_slots()
-                            .is_ok_and(|own| own.is_none_or(|own| own.shard_count < child))
-                })
-        };
-        parent_of(shard_id).is_some() && !lineage.any(is_due)
+
+        // Any other shard only exists if a split has created it.
+        if parent_of(shard_id, &layout, first_shard_count).is_none() {
+            return false;
+        }
+
+        // This node may be several splits behind, so any ancestor may still have the slots.
+        let mut child_id = shard_id;
+        while let Some(parent_id) = parent_of(child_id, &layout, first_shard_count) {
+            if self.has_yet_to_split(parent_id, child_id) {
+                return false;
+            }
+            child_id = parent_id;
+        }
+        true
     }
+
+    /// Whether this node has a voter of the parent shard that has not applied the split yet which
+    /// creates the child.
+    fn has_yet_to_split(&self, parent_id: u32, child_id: u32) -> bool {
+        let Some(parent) = self.replication.shard(parent_id) else {
+            return false;
+        };
+        if !parent.is_established() {
+            return false;
+        }
+
+        match parent.own_slots() {
+            Ok(Some(after_last_split)) => after_last_split.shard_count < child_id,
+            // It has never taken part in a split.
+            Ok(None) => true,
+            Err(_) => false,
+        }
+    }
+}
+
+/// Returns the shard whose split creates `shard_id`; `None` if no such split has begun.
+fn parent_of(shard_id: u32, layout: &StoredLayout, first_shard_count: u32) -> Option<u32> {
+    let split_index = shard_id.checked_sub(first_shard_count + 1)?;
+    layout.begun_splits().nth(split_index as usize)
 }
