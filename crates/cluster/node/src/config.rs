@@ -59,6 +59,7 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
+    /// Returns the settings by which the node creates or joins a cluster.
     pub(crate) fn membership(&self) -> MembershipConfig {
         MembershipConfig {
             join: self.join.clone(),
@@ -72,12 +73,14 @@ impl NodeConfig {
         }
     }
 
+    /// Returns the settings that the node reports in its status.
     pub(crate) fn reported(&self) -> ReportedConfig {
+        let expects_no_others = self.closed || self.expected_nodes == 1;
+        let joins_no_others = self.join.iter().all(|address| *address == self.address);
         ReportedConfig {
             zone: self.zone.clone(),
             preserve_downgrade: self.preserve_downgrade,
-            would_found_alone: (self.closed || self.expected_nodes == 1)
-                && self.join.iter().all(|address| *address == self.address),
+            would_found_alone: expects_no_others && joins_no_others,
             shared_settings: self.shared_settings.clone(),
         }
     }

@@ -73,9 +73,9 @@ impl ClusterNode {
             replication,
             evaluators,
             limits,
-            file,
+            identity_file,
             identity,
-            wanted,
+            wanted_replicas,
         } = open(&mut config)?;
         let disk = &config.machine.disk;
         let stores = &config.stores;
@@ -86,7 +86,8 @@ impl ClusterNode {
         let cluster = ClusterView::new(limits, config.sql, &replication, &evaluators);
         let peers = PeerClient::new(config.machine.connector.clone(), &replication);
         let router = Router::new(&cluster, &replication, &evaluators, &peers);
-        let watcher = CatalogWatcher::new(&cluster, &router, &replication, &evaluators, &file);
+        let watcher =
+            CatalogWatcher::new(&cluster, &router, &replication, &evaluators, &identity_file);
         let reader = ReplicaReader::new(&cluster, &router, &replication, &peers);
         let databases = Databases::new(&cluster, &router);
         let definitions = Definitions::new(&cluster, &router, &evaluators, &databases);
@@ -97,9 +98,9 @@ impl ClusterNode {
         Coordinator::start(&cluster, &router, &replication, &serving);
 
         // The parts that report their health, and the status that they report to.
-        let settings = Arc::new(config.security.clone());
+        let security_config = Arc::new(config.security.clone());
         let mut security = Security::new(
-            &settings,
+            &security_config,
             disk,
             &cluster,
             &router,
@@ -115,7 +116,7 @@ impl ClusterNode {
             &replication,
         );
         let split_reasons = SplitReasons::new(&cluster, &router, &replication);
-        let sources: Vec<Arc<dyn HealthSource>> = vec![
+        let health_sources: Vec<Arc<dyn HealthSource>> = vec![
             security.state().clone(),
             archivers.clone(),
             creator.clone(),
@@ -123,7 +124,7 @@ impl ClusterNode {
         ];
         let status = LocalStatus::new(
             config.reported(),
-            sources,
+            health_sources,
             &cluster,
             &router,
             &replication,
@@ -148,7 +149,7 @@ impl ClusterNode {
             &cluster,
             &replication,
             &peers,
-            &file,
+            &identity_file,
             &registrar,
             &tasks,
         );
@@ -156,7 +157,7 @@ impl ClusterNode {
         let placement = Placement::new(&cluster, &replication, &surveyor, &editor);
         let forwarded_commands = ForwardedCommands::new(&registrar, &editor);
         let recovery_peers = RecoveryPeers::new(&cluster, &router, &replication, &peers, &editor);
-        let steps = Reconciliation::new(
+        let reconciliation = Reconciliation::new(
             security.erasure().clone(),
             &cluster,
             &router,
@@ -164,7 +165,7 @@ impl ClusterNode {
             &recovery_peers,
         );
         let recovery = Recovery::new(
-            steps,
+            reconciliation,
             archivers.clone(),
             &cluster,
             &router,
@@ -185,22 +186,25 @@ impl ClusterNode {
             evaluators.quarantine().clone(),
         );
         let torn_search = TornSearch::new(&reader, &past);
-        let lock = RestoreLock::new(&cluster, &surveyor, &editor, &recovery_peers);
-        let restored = RestoredSecurity::new(&security, &evaluators);
+        let restore_lock = RestoreLock::new(&cluster, &surveyor, &editor, &recovery_peers);
+        let restored_security = RestoredSecurity::new(&security, &evaluators);
         let cluster_restore = ClusterRestore::new(
             stores.clone(),
             keys,
-            restored,
+            restored_security,
             &cluster,
             &router,
             &reader,
-            &lock,
+            &restore_lock,
         );
 
+        // All parts exist. Resume the node's membership, and read its catalog.
         membership.resume(identity, &config.data_dir).await?;
         watcher.refresh().await?;
+
+        // The background tasks.
         membership.start();
-        creator.start(wanted, &tasks);
+        creator.start(wanted_replicas, &tasks);
         watcher.start(&tasks);
         split_reasons.start(&tasks);
         security.start(&tasks);
@@ -229,6 +233,7 @@ impl ClusterNode {
             "cleaning up after calls and queries",
             evaluators.clone().evict_periodically(),
         );
+
         Ok(Arc::new(ClusterNode {
             replication,
             evaluators,
@@ -266,9 +271,9 @@ impl ClusterNode {
     /// The first of three steps that stop the node: ends its tasks, and hands over the leadership
     /// of every shard that has another reachable voter. The node continues as a follower, and
     /// forwards requests to the new leaders.
-    pub async fn hand_over(&self, bound: Duration) {
+    pub async fn hand_over(&self, timeout: Duration) {
         self.tasks.stop();
-        self.placement.hand_over(bound).await;
+        self.placement.hand_over(timeout).await;
     }
 
     /// From now on, immediately refuses requests to shards without a leader. Also ends requests
@@ -393,7 +398,7 @@ impl ClusterNode {
         &self.forwarded_commands
     }
 
-    /// Returns the part that goes on with a minority.
+    /// Returns the part that recovers a cluster of which only a minority of nodes is left.
     #[inline]
     pub fn recovery(&self) -> &Arc<Recovery> {
         &self.recovery
