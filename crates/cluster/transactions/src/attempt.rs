@@ -117,21 +117,24 @@ impl<'a> Attempt<'a> {
         })
     }
 
-    /// Begins with these locks, by shard.
+    /// Takes locks and runs the command in turn, until the attempt ends. The first round takes
+    /// `locks`, which are given by shard. Each later one locks what the run before it has missed.
     pub(crate) async fn run(
         &mut self,
         mut locks: BTreeMap<u32, Lock>,
         progress: &mut Progress,
     ) -> Ending {
-        let mut cpu = Duration::ZERO;
+        let mut discarded_cpu = Duration::ZERO;
         let mut first_refused_run = None;
-        for number in 1.. {
-            if let Err(ending) = self.check_runs(number, cpu) {
+        for run_number in 1.. {
+            if let Err(ending) = self.check_runs(run_number, discarded_cpu) {
                 return ending;
             }
+
+            // After a limit is exceeded, a few more runs may note that the procedure has failed.
             if self.remote.refusal.is_some() {
-                let first_refused = *first_refused_run.get_or_insert(number);
-                if number > first_refused + RUNS_AFTER_REFUSAL {
+                let first_refused = *first_refused_run.get_or_insert(run_number);
+                if run_number > first_refused + RUNS_AFTER_REFUSAL {
                     break;
                 }
             }
@@ -144,9 +147,9 @@ impl<'a> Attempt<'a> {
                 Err(ending) => return ending,
             };
 
-            cpu += needs.cpu;
+            discarded_cpu += needs.cpu;
             progress.step("run", || {
-                format!("run {number} with locks is discarded, since it needs more")
+                format!("run {run_number} with locks is discarded, since it needs more")
             });
             self.freeze_time(needs.now_ms);
             locks = match self.router.shard_map() {
@@ -213,7 +216,7 @@ impl<'a> Attempt<'a> {
 
         let cpu_ms = cpu.as_millis() as usize;
         let cpu_max_ms = self.limits.call_cpu_ms.saturating_mul(CPU_LIMITS_MAX) as usize;
-        if cpu_ms > cpu_max_ms && describe(self.handover.command()).properties().cost != Cost::Sql {
+        if cpu_ms > cpu_max_ms && !self.is_sql() {
             let earlier_runs = number - 1;
             return self.refuse(ExceededLimit {
                 field: "limits.call_cpu_ms",
@@ -226,6 +229,11 @@ impl<'a> Attempt<'a> {
             });
         }
         Ok(())
+    }
+
+    /// Whether the command is SQL, to which the limit on a call's processor time does not apply.
+    fn is_sql(&self) -> bool {
+        describe(self.handover.command()).properties().cost == Cost::Sql
     }
 
     fn check_read_bytes(&mut self) -> Result<(), Ending> {
@@ -245,9 +253,10 @@ impl<'a> Attempt<'a> {
         })
     }
 
-    /// Ends a client's request that has exceeded a limit. The cluster's own commands, such as a
-    /// schedule's, would only be sent again. They go on instead, and their procedure fails. So does
-    /// a call that wants its trace even if it fails.
+    /// Handles a limit that was exceeded. A client's request ends with the failure. The cluster's
+    /// own commands, such as a schedule's, would only be sent again. For them, this notes the
+    /// failure and returns `Ok`, so that they go on and their procedure fails. The same holds for a
+    /// call that wants its trace even if it fails.
     fn refuse(&mut self, exceeded: ExceededLimit) -> Result<(), Ending> {
         let failure = exceeded.into_failure();
         let command = self.handover.command();
@@ -289,6 +298,8 @@ impl<'a> Attempt<'a> {
             return Ok(());
         }
 
+        // A command that has been refused may exceed the limit, since it may need other shards to
+        // note that its procedure has failed.
         self.shards.extend(locks.keys());
         let actual = self.shards.len();
         let limit = self.limits.transaction_shards;
@@ -340,7 +351,7 @@ impl<'a> Attempt<'a> {
         answers: Vec<Result<Locked, Failure>>,
     ) -> Result<(), Ending> {
         let mut lost = None;
-        let mut worst_failure = None;
+        let mut worst_failure: Option<Failure> = None;
         for ((shard_id, lock), answer) in locks.into_iter().zip(answers) {
             let failure = match answer {
                 Ok(locked) if locked.conflicts => {
@@ -368,8 +379,12 @@ impl<'a> Attempt<'a> {
                     ..LockReceipt::default()
                 });
             }
+
             // The first failure that will not pass by itself counts, or else the last one.
-            if worst_failure.as_ref().is_none_or(Failure::suggests_failover) {
+            let has_lasting_failure = worst_failure
+                .as_ref()
+                .is_some_and(|earlier| !earlier.suggests_failover());
+            if !has_lasting_failure {
                 worst_failure = Some(failure);
             }
         }
@@ -383,6 +398,7 @@ impl<'a> Attempt<'a> {
         }
     }
 
+    /// Notes a lock that was granted, and makes the data that came with it available to later runs.
     fn accept_lock(&mut self, lock: Lock, locked: Locked) {
         // The commit must not have an earlier time than any of its locks.
         self.home.clock().catch_up(locked.clock_ms);

@@ -74,6 +74,9 @@ impl Unfinished {
                     .entry(shard_id)
                     .or_insert(ShardLocks { slots, buckets: 0 });
                 locks.buckets |= receipt.buckets;
+
+                // `find` takes a slot beyond the last one for the last one, so `max` ensures that
+                // the loop advances.
                 slot = slots.last.max(slot) + 1;
             }
         }
@@ -154,6 +157,7 @@ impl Completion {
         }
 
         if matches!(unfinished.decision, Decision::Committed(_)) {
+            // Records that are deleted at the same tick share a log entry.
             let now_ms = home.clock().now().now_ms;
             let until_tick_ms = FORGET_TICK_MS - now_ms % FORGET_TICK_MS;
             tokio::time::sleep(Duration::from_millis(until_tick_ms)).await;
@@ -242,8 +246,9 @@ pub(crate) async fn send(
     kind: Kind,
     deadline: Instant,
 ) -> Result<reply::Kind, Failure> {
+    const MAY_FORWARD: bool = true;
     let routed = router
-        .command(shard_id, Command::own(kind), deadline, true)
+        .command(shard_id, Command::own(kind), deadline, MAY_FORWARD)
         .await?;
     routed.value.reply.kind.ok_or_else(|| unexpected("nothing"))
 }

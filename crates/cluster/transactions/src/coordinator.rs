@@ -36,8 +36,8 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// Starts it. It should run for as long as any shard does. Each command keeps its place in its
-    /// shard's scheduler, which bounds their number.
+    /// Starts the coordinator as one of `tasks`. It should run for as long as any shard does. Each
+    /// command keeps its place in its shard's scheduler, which bounds their number.
     pub fn start(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,
@@ -58,9 +58,11 @@ impl Coordinator {
         }
     }
 
+    /// Coordinates each command that is handed over in a task of its own.
     async fn serve(self: Arc<Self>, mut handovers: mpsc::UnboundedReceiver<Handover>) {
         let mut running = JoinSet::new();
         while let Some(handover) = handovers.recv().await {
+            // The set holds on to tasks that have ended until they are joined.
             while let Some(ended) = running.try_join_next() {
                 if let Err(error) = ended {
                     tracing::error!(%error, "coordinating a transaction failed");
@@ -70,6 +72,7 @@ impl Coordinator {
         }
     }
 
+    /// Runs a transaction, answers its client, and then releases its locks.
     async fn coordinate(self: Arc<Self>, handover: Handover) {
         let Some(home) = self.replication.shard(handover.shard_id) else {
             let failure = self.router.elsewhere(handover.shard_id);
@@ -91,6 +94,7 @@ impl Coordinator {
         join_all(completions).await;
     }
 
+    /// Waits for the turn of the command's user, if it has one, and then runs the transaction.
     /// Returns the client's answer. Leaves the attempts that may still hold locks in `unfinished`.
     async fn decide(
         &self,
@@ -124,6 +128,8 @@ impl Coordinator {
         ticket.hold_during(attempts).await
     }
 
+    /// Makes attempts until one has an answer, or the deadline passes. Leaves those that may still
+    /// hold locks in `unfinished`.
     async fn try_until_deadline(
         &self,
         home: &Shard,

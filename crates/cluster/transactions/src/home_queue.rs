@@ -54,7 +54,8 @@ impl Ticket<'_> {
         }
     }
 
-    /// Does a transaction's work, and lets the next one begin if that takes long.
+    /// Does a transaction's work, and keeps the turn meanwhile. After [`TURN_MAX`], gives up the
+    /// turn and finishes the work without it.
     pub(crate) async fn hold_during<T>(self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         if let Ok(outcome) = tokio::time::timeout(TURN_MAX, &mut work).await {
@@ -70,8 +71,8 @@ impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         let mut users = self.queue.users.lock();
 
-        // Take the ticket's references while the map is locked, so that the last ticket sees that
-        // it is the last.
+        // Drop both of the ticket's references to the user's mutex while the map is locked. The
+        // last ticket then sees that only the map's reference is left.
         self.turn = None;
         self.turns = Turns::default();
 

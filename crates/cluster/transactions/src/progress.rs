@@ -72,7 +72,7 @@ impl Progress {
         }
     }
 
-    /// Notes a step that has just ended.
+    /// Adds a step that has just ended to the trace, if there is one and it has room.
     pub(crate) fn step(&mut self, operation: &str, text: impl FnOnce() -> String) {
         let Some(steps) = &mut self.steps else {
             return;
@@ -107,7 +107,8 @@ impl Progress {
         });
     }
 
-    /// Counts the request, and puts the steps before those of the procedure's last run.
+    /// Counts the request in the metrics. If it is a traced call, puts the transaction's steps into
+    /// its response, before those of the procedure's last run.
     pub(crate) fn end(self, result: &mut CommandResult) {
         let outcome = if result.is_ok() { "answered" } else { "failed" };
         metrics::counter!("cirrus_transactions_total", "outcome" => outcome).increment(1);

@@ -110,8 +110,8 @@ impl Resolver {
         }
     }
 
-    /// Reports how many transactions hold locks in a shard. Once there are none, it says so only
-    /// once.
+    /// Sets the gauges of a shard's locks: how many transactions hold some, and the age of the
+    /// oldest. A shard without locks is only published once, to reset its gauges.
     fn publish(&mut self, shard_id: u32, holders: usize, oldest_lock_ms: u64) {
         if holders > 0 {
             self.reported.insert(shard_id);
@@ -132,20 +132,27 @@ impl Resolver {
         }
     }
 
+    /// Resets the gauges of a shard's locks, unless they are 0 already.
+    fn publish_no_locks(&mut self, shard_id: u32) {
+        self.publish(shard_id, 0, 0);
+    }
+
+    /// Returns a shard's slots. It only stores them after a split, so until then the map has them.
     fn slots_of(&self, shard: &Shard) -> Result<Option<SlotRange>, Failure> {
         let own_slots = shard.own_slots()?.map(|own| own.range());
         let slots_in_map = self.router.shard_map()?.slots_of(shard.id());
         Ok(own_slots.or(slots_in_map))
     }
 
+    /// Looks for overdue locks and commit records in a shard, if its head says that it has any.
     async fn check(&mut self, shard: &Arc<Shard>) -> Result<(), Failure> {
         let head = match shard.head_in_memory() {
             Some(head) => head,
-            None => read(shard, |shard| ShardHead::load(&shard.view())).await?,
+            None => read_blocking(shard, |shard| ShardHead::load(&shard.view())).await?,
         };
 
         if head.lock_buckets == 0 {
-            self.publish(shard.id(), 0, 0);
+            self.publish_no_locks(shard.id());
         } else {
             self.check_locks(shard).await?;
         }
@@ -155,6 +162,7 @@ impl Resolver {
         Ok(())
     }
 
+    /// Publishes the gauges of a shard's locks, and starts to release those that are overdue.
     async fn check_locks(&mut self, shard: &Shard) -> Result<(), Failure> {
         let locks = shard.locks(None).await?;
         let holders = holders_of(&locks, shard.clock().now().now_ms);
@@ -185,6 +193,8 @@ impl Resolver {
         Ok(())
     }
 
+    /// Starts one attempt to release a transaction's locks. If it fails, a later round finds them
+    /// again.
     fn spawn_release(&mut self, shard: &Shard, mut unfinished: Unfinished) {
         let completion = self.completion.clone();
         self.spawn(shard, unfinished.transaction_id, async move {
@@ -196,6 +206,8 @@ impl Resolver {
         });
     }
 
+    /// Starts to finish the transactions with overdue commit records in a shard, unless this node
+    /// has scanned it recently in the same term.
     async fn check_commits(&mut self, shard: &Arc<Shard>) -> Result<(), Failure> {
         let term = shard.term();
         let now_ms = shard.clock().now().now_ms;
@@ -208,14 +220,14 @@ impl Resolver {
         }
         let is_new_leader = scan_in_term.is_none();
 
-        let mut commits = read(shard, |shard| commits::all(&shard.view())).await?;
+        let mut commits = read_blocking(shard, |shard| commits::all(&shard.view())).await?;
         let scan = Scan {
             term,
             at: Instant::now(),
         };
         self.scanned.insert(shard.id(), scan);
 
-        // A new leader has no coordinator for any of them.
+        // Young records are left to their coordinators. A new leader has none for any of them.
         if !is_new_leader {
             commits.retain(|commit| commit.committed_at_ms + OVERDUE_MS <= now_ms);
         }
@@ -225,13 +237,14 @@ impl Resolver {
             if (own_slots.first..=own_slots.last).contains(&commit.home_slot) {
                 self.spawn_finish(shard, commit);
             } else {
-                // This is a copy that a split has made.
+                // A split has made this copy. The home slot's shard finishes the transaction.
                 self.spawn_forget(shard, commit);
             }
         }
         Ok(())
     }
 
+    /// Starts to release a committed transaction's locks in all shards, and to delete its record.
     fn spawn_finish(&mut self, shard: &Arc<Shard>, commit: StoredCommit) {
         let completion = self.completion.clone();
         let home = shard.clone();
@@ -247,6 +260,7 @@ impl Resolver {
         });
     }
 
+    /// Starts to delete a commit record, without releasing any locks.
     fn spawn_forget(&mut self, shard: &Arc<Shard>, commit: StoredCommit) {
         let completion = self.completion.clone();
         let owner = shard.clone();
@@ -273,7 +287,7 @@ fn holders_of(locks: &[StoredLock], now_ms: u64) -> BTreeMap<u64, Holder> {
 }
 
 /// Reads a shard's state on a thread that may block.
-async fn read<T: Send + 'static>(
+async fn read_blocking<T: Send + 'static>(
     shard: &Arc<Shard>,
     read: fn(&Shard) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
@@ -298,7 +312,7 @@ impl Task for Resolver {
             .retain(|shard_id, _| shards.contains_key(shard_id));
         for shard_id in self.reported.clone() {
             if !shards.contains_key(&shard_id) {
-                self.publish(shard_id, 0, 0);
+                self.publish_no_locks(shard_id);
             }
         }
 
