@@ -9,7 +9,7 @@ use cirrus_proto::internal::v1::{self as pb, StoredBackups, Table, reply};
 use cirrus_proto::{Failure, Reason, feature_level};
 use prost::Message as _;
 
-use super::cluster::CLUSTER_KEY;
+use super::cluster::read_cluster;
 use super::events;
 use super::reads::{Committed, Reads, decode};
 
@@ -60,6 +60,7 @@ pub fn change_backups(
             CHANGE_BYTES_MAX,
         ));
     }
+
     let backups = command
         .backups
         .as_ref()
@@ -71,10 +72,8 @@ pub fn change_backups(
         );
         return Err(Failure::invalid_field("backups", problem));
     }
-    let cluster: pb::StoredCluster = decode(
-        "cluster entry",
-        Reads::get(transaction, CLUSTER_KEY)?.unwrap_or_default(),
-    )?;
+
+    let cluster = read_cluster(transaction)?.unwrap_or_default();
     if cluster.feature_level < feature_level::LAYOUT {
         return Err(Failure::new(
             Reason::ChangeRefused,
@@ -85,14 +84,13 @@ pub fn change_backups(
         let failure = Failure::new(Reason::NotReady, "another change to the backups came first");
         return Err(failure.retry_after(Duration::from_millis(20)));
     }
+
     events::record(&command.events, transaction)?;
-    write(
-        &StoredBackups {
-            version: backups.version + 1,
-            ..backups.clone()
-        },
-        transaction,
-    )?;
+    let changed = StoredBackups {
+        version: backups.version + 1,
+        ..backups.clone()
+    };
+    write(&changed, transaction)?;
     Ok(reply::Kind::Done(pb::Done {}))
 }
 
@@ -112,7 +110,9 @@ pub(super) fn stop_after_recovery(
         .map(|target| format!("the cluster no longer writes to {}", target.url))
         .collect();
     events::record(&texts, transaction)?;
-    backups.version = (backups.version + 1).max(u64::from(recoveries as u16) << CHANGE_BITS);
+
+    let first_version_after_recovery = u64::from(recoveries as u16) << CHANGE_BITS;
+    backups.version = first_version_after_recovery.max(backups.version + 1);
     write(&backups, transaction)
 }
 
@@ -123,6 +123,7 @@ mod tests {
     use cirrus_kv::{MemoryView, ShardHead};
     use cirrus_proto::limits::Limits;
 
+    use super::super::cluster::CLUSTER_KEY;
     use super::*;
 
     #[test]

@@ -31,19 +31,33 @@ pub(super) fn node_key(node_id: u64) -> Bytes {
 /// # Errors
 /// INTERNAL if the stored data is unreadable.
 pub fn cluster(view: &dyn View) -> Result<Option<pb::StoredCluster>, Failure> {
-    view.get(Table::Catalog, CLUSTER_KEY)?
-        .map(|bytes| decode("cluster entry", bytes))
-        .transpose()
+    read_cluster(&Committed(view))
+}
+
+/// Like [`cluster`], but can also read within a transaction.
+pub(super) fn read_cluster(reads: &dyn Reads) -> Result<Option<pb::StoredCluster>, Failure> {
+    let Some(stored) = reads.get(CLUSTER_KEY)? else {
+        return Ok(None);
+    };
+    Ok(Some(decode("cluster entry", stored)?))
+}
+
+pub(super) fn write_cluster(
+    cluster: &pb::StoredCluster,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    transaction.write(
+        Table::Catalog,
+        Bytes::from_static(CLUSTER_KEY),
+        cluster.encode_to_vec().into(),
+    )
 }
 
 /// Fails with CHANGE_REFUSED before the feature level of timers and messages. Version 0.2 would
 /// lose them, and let clients call handlers.
 pub(super) fn check_has_timers(reads: &dyn Reads) -> Result<(), Failure> {
-    let cluster = reads
-        .get(CLUSTER_KEY)?
-        .map(|bytes| decode::<pb::StoredCluster>("cluster entry", bytes))
-        .transpose()?;
-    check_level_has_timers(cluster.map_or(0, |cluster| cluster.feature_level))
+    let cluster = read_cluster(reads)?.unwrap_or_default();
+    check_level_has_timers(cluster.feature_level)
 }
 
 /// Fails with CHANGE_REFUSED if `level` is below the feature level of timers and messages.
@@ -76,18 +90,15 @@ pub struct KnownNode {
 fn known_node(stored: pb::StoredNode) -> Result<KnownNode, Failure> {
     let unreadable =
         |error: Malformed| Failure::internal(format!("the catalog's node is unreadable: {error}"));
-    let replaced = stored
-        .replaced_incarnations
-        .iter()
-        .map(|bytes| Incarnation::from_bytes(bytes));
-    Ok(KnownNode {
-        node: stored
-            .node
-            .unwrap_or_default()
-            .try_into()
-            .map_err(unreadable)?,
-        replaced: replaced.collect::<Result<_, _>>().map_err(unreadable)?,
-    })
+
+    let encoded_node = stored.node.unwrap_or_default();
+    let node: Node = encoded_node.try_into().map_err(unreadable)?;
+
+    let mut replaced = Vec::new();
+    for bytes in &stored.replaced_incarnations {
+        replaced.push(Incarnation::from_bytes(bytes).map_err(unreadable)?);
+    }
+    Ok(KnownNode { node, replaced })
 }
 
 /// Returns the cluster's nodes by id.
@@ -97,10 +108,11 @@ fn known_node(stored: pb::StoredNode) -> Result<KnownNode, Failure> {
 pub fn nodes(view: &dyn View) -> Result<BTreeMap<u64, KnownNode>, Failure> {
     let mut nodes = BTreeMap::new();
     for (key, value) in Committed(view).entries(NODE_PREFIX)? {
-        let id = key
+        let id_bytes = key
             .try_into()
             .map_err(|_| Failure::internal("the catalog has a malformed node key"))?;
-        nodes.insert(u64::from_be_bytes(id), known_node(decode("node", value)?)?);
+        let node = known_node(decode("node", value)?)?;
+        nodes.insert(u64::from_be_bytes(id_bytes), node);
     }
     Ok(nodes)
 }
@@ -114,32 +126,31 @@ pub fn create_cluster(
         .founding
         .as_ref()
         .ok_or_else(|| Failure::invalid_field("founding", "is missing"))?;
-    if Reads::get(transaction, CLUSTER_KEY)?.is_none() {
-        let stored = pb::StoredCluster {
-            cluster_id: founding.cluster_id.clone(),
-            shard_count: founding.shard_count,
-            feature_level: founding
-                .feature_level
-                .clamp(feature_level::FIRST, feature_level::MAX),
-            closed: founding.closed,
-            history_id: new_history_id(),
+    if Reads::get(transaction, CLUSTER_KEY)?.is_some() {
+        return Ok(reply::Kind::Done(pb::Done {}));
+    }
+
+    let cluster = pb::StoredCluster {
+        cluster_id: founding.cluster_id.clone(),
+        shard_count: founding.shard_count,
+        feature_level: founding
+            .feature_level
+            .clamp(feature_level::FIRST, feature_level::MAX),
+        closed: founding.closed,
+        history_id: new_history_id(),
+    };
+    write_cluster(&cluster, transaction)?;
+
+    for node in &founding.nodes {
+        let stored = pb::StoredNode {
+            node: Some(node.clone()),
+            replaced_incarnations: Vec::new(),
         };
         transaction.write(
             Table::Catalog,
-            Bytes::from_static(CLUSTER_KEY),
+            node_key(node.node_id),
             stored.encode_to_vec().into(),
         )?;
-        for node in &founding.nodes {
-            let stored = pb::StoredNode {
-                node: Some(node.clone()),
-                replaced_incarnations: Vec::new(),
-            };
-            transaction.write(
-                Table::Catalog,
-                node_key(node.node_id),
-                stored.encode_to_vec().into(),
-            )?;
-        }
     }
     Ok(reply::Kind::Done(pb::Done {}))
 }
@@ -151,28 +162,10 @@ pub fn register_node(
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
     let malformed = |error: Malformed| Failure::invalid_field("node", error.to_string());
-    let node: Node = command
-        .node
-        .clone()
-        .unwrap_or_default()
-        .try_into()
-        .map_err(malformed)?;
-    if Reads::get(transaction, CLUSTER_KEY)?.is_none() {
-        return Err(
-            Failure::new(Reason::NotReady, "the cluster is being created")
-                .retry_after(FOUNDING_PAUSE),
-        );
-    }
-    if super::layout::read(transaction)?
-        .removed_node_ids
-        .contains(&node.node_id)
-    {
-        let text = format!(
-            "node {} was removed, and ids are never reused: `cirrus cluster add` prints a new one",
-            node.node_id
-        );
-        return Err(Failure::new(Reason::NodeConflict, text));
-    }
+    let encoded_node = command.node.clone().unwrap_or_default();
+    let node: Node = encoded_node.try_into().map_err(malformed)?;
+    check_may_register(node.node_id, transaction)?;
+
     let key = node_key(node.node_id);
     let mut stored = pb::StoredNode {
         node: command.node.clone(),
@@ -181,25 +174,53 @@ pub fn register_node(
     if let Some(bytes) = Reads::get(transaction, &key)? {
         let before: pb::StoredNode = decode("node", bytes)?;
         let known = known_node(before.clone())?;
-        let conflict = |text: String| Err(Failure::new(Reason::NodeConflict, text));
-        if known.replaced.contains(&node.incarnation) {
-            return conflict(format!(
-                "{node} runs on data that was given up: move its data directory aside, and start \
-                 it again"
-            ));
-        }
+        check_data_is_current(&node, &known)?;
+
         stored.replaced_incarnations = before.replaced_incarnations;
         if known.node.incarnation != node.incarnation {
-            stored
-                .replaced_incarnations
-                .push(known.node.incarnation.to_bytes());
-        } else if known.node.starts > node.starts {
-            return conflict(format!(
-                "{node} runs on an older copy of its data: remove its data directory and start it \
-                 again"
-            ));
+            let replaced = known.node.incarnation.to_bytes();
+            stored.replaced_incarnations.push(replaced);
         }
     }
+
     transaction.write(Table::Catalog, key, stored.encode_to_vec().into())?;
     Ok(reply::Kind::Done(pb::Done {}))
+}
+
+/// Checks that the cluster exists, and has not removed a node with this id.
+fn check_may_register(node_id: u64, catalog: &dyn Reads) -> Result<(), Failure> {
+    if catalog.get(CLUSTER_KEY)?.is_none() {
+        let failure = Failure::new(Reason::NotReady, "the cluster is being created");
+        return Err(failure.retry_after(FOUNDING_PAUSE));
+    }
+
+    let layout = super::layout::read(catalog)?;
+    if layout.removed_node_ids.contains(&node_id) {
+        let text = format!(
+            "node {node_id} was removed, and ids are never reused: `cirrus cluster add` prints a \
+             new one"
+        );
+        return Err(Failure::new(Reason::NodeConflict, text));
+    }
+    Ok(())
+}
+
+/// Refuses a node that restarts on data which was replaced, or on an older copy of its data.
+fn check_data_is_current(node: &Node, known: &KnownNode) -> Result<(), Failure> {
+    if known.replaced.contains(&node.incarnation) {
+        let text = format!(
+            "{node} runs on data that was given up: move its data directory aside, and start it \
+             again"
+        );
+        return Err(Failure::new(Reason::NodeConflict, text));
+    }
+
+    let is_same_incarnation = known.node.incarnation == node.incarnation;
+    if is_same_incarnation && node.starts < known.node.starts {
+        let text = format!(
+            "{node} runs on an older copy of its data: remove its data directory and start it again"
+        );
+        return Err(Failure::new(Reason::NodeConflict, text));
+    }
+    Ok(())
 }

@@ -2,7 +2,7 @@
 //!
 //! | key | value |
 //! | --- | --- |
-//! | `event/` + the event's number modulo [`EVENTS_KEPT`], big-endian | `ClusterEvent` |
+//! | `event/` + the event's number modulo [`EVENTS_MAX`], big-endian | `ClusterEvent` |
 //! | `last-event` | the last event's number, as a protobuf `UInt64Value` |
 
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use super::reads::{Committed, Reads, decode};
 
 const LAST_EVENT_KEY: &[u8] = b"last-event";
 const EVENT_PREFIX: &[u8] = b"event/";
-const EVENTS_KEPT: u64 = 1000;
+const EVENTS_MAX: u64 = 1000;
 const EVENT_CHARACTERS_MAX: usize = 500;
 
 /// Returns the kept events, from the oldest to the latest.
@@ -24,23 +24,24 @@ const EVENT_CHARACTERS_MAX: usize = 500;
 /// # Errors
 /// INTERNAL if the stored data is unreadable.
 pub fn events(view: &dyn View) -> Result<Vec<ClusterEvent>, Failure> {
-    let stored = Committed(view).entries(EVENT_PREFIX)?.into_iter();
-    let mut events: Vec<ClusterEvent> = stored
-        .map(|(_, value)| decode("event", value))
-        .collect::<Result<_, _>>()?;
+    let mut events: Vec<ClusterEvent> = Vec::new();
+    for (_, stored) in Committed(view).entries(EVENT_PREFIX)? {
+        events.push(decode("event", stored)?);
+    }
+
+    // The keys form a ring, so their order is not that of the events.
     events.sort_by_key(|event| event.number);
     Ok(events)
 }
 
-/// Adds events. Each one replaces the oldest, once [`EVENTS_KEPT`] are stored.
+/// Adds events. Each one replaces the oldest, once [`EVENTS_MAX`] are stored.
 pub(super) fn record(texts: &[String], transaction: &mut Transaction<'_>) -> Result<(), Failure> {
     if texts.is_empty() {
         return Ok(());
     }
-    let mut number: u64 = decode(
-        "last event",
-        Reads::get(transaction, LAST_EVENT_KEY)?.unwrap_or_default(),
-    )?;
+
+    let last_number = Reads::get(transaction, LAST_EVENT_KEY)?.unwrap_or_default();
+    let mut number: u64 = decode("last event", last_number)?;
     for text in texts {
         number += 1;
         let text = text.chars().take(EVENT_CHARACTERS_MAX).collect();
@@ -49,9 +50,10 @@ pub(super) fn record(texts: &[String], transaction: &mut Transaction<'_>) -> Res
             at_ms: transaction.head().clock_ms,
             text,
         };
-        let key = [EVENT_PREFIX, &(number % EVENTS_KEPT).to_be_bytes()].concat();
+        let key = [EVENT_PREFIX, &(number % EVENTS_MAX).to_be_bytes()].concat();
         transaction.write(Table::Catalog, key.into(), event.encode_to_vec().into())?;
     }
+
     transaction.write(
         Table::Catalog,
         Bytes::from_static(LAST_EVENT_KEY),

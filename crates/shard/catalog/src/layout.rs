@@ -9,7 +9,7 @@ use cirrus_proto::internal::v1::{self as pb, StoredLayout, Table, reply};
 use cirrus_proto::{Failure, Reason, feature_level, settings};
 use prost::Message as _;
 
-use super::cluster::{CLUSTER_KEY, new_history_id, node_key};
+use super::cluster::{new_history_id, node_key, read_cluster, write_cluster};
 use super::reads::{Committed, Reads, decode};
 use super::{backups, events};
 
@@ -44,6 +44,7 @@ pub fn change_layout(
             CHANGE_BYTES_MAX,
         ));
     }
+
     let mut layout = command
         .layout
         .clone()
@@ -53,38 +54,35 @@ pub fn change_layout(
         let failure = Failure::new(Reason::NotReady, "another change to the cluster came first");
         return Err(failure.retry_after(Duration::from_millis(20)));
     }
-    let stored = Reads::get(transaction, CLUSTER_KEY)?;
-    let stored =
-        stored.ok_or_else(|| Failure::new(Reason::NotReady, "the cluster is being created"))?;
-    let cluster: pb::StoredCluster = decode("cluster entry", stored)?;
+
+    let Some(cluster) = read_cluster(transaction)? else {
+        let text = "the cluster is being created";
+        return Err(Failure::new(Reason::NotReady, text));
+    };
     check_splits(&layout, &before, cluster.shard_count)?;
-    let feature_level = raised_feature_level(&cluster, command.feature_level)?;
-    // Two groups of survivors may each be recovered, and then count the same number of recoveries.
-    let history_id = if layout.recoveries() == before.recoveries() {
-        cluster.history_id
-    } else {
-        new_history_id()
-    };
-    let changed = pb::StoredCluster {
-        feature_level,
-        history_id,
-        ..cluster.clone()
-    };
-    if changed != cluster {
-        transaction.write(
-            Table::Catalog,
-            Bytes::from_static(CLUSTER_KEY),
-            changed.encode_to_vec().into(),
-        )?;
+
+    let is_recovery = layout.recoveries() != before.recoveries();
+    let mut new_cluster = cluster.clone();
+    new_cluster.feature_level = raised_feature_level(&cluster, command.feature_level)?;
+    if is_recovery {
+        // The count cannot name the history: two groups of survivors may each be recovered, and
+        // then count the same number of recoveries.
+        new_cluster.history_id = new_history_id();
     }
-    check(&layout, &before, transaction)?;
-    for node_id in &layout.removed_node_ids[before.removed_node_ids.len()..] {
+    if new_cluster != cluster {
+        write_cluster(&new_cluster, transaction)?;
+    }
+
+    check_invariants(&layout, &before, transaction)?;
+    let newly_removed = &layout.removed_node_ids[before.removed_node_ids.len()..];
+    for node_id in newly_removed {
         transaction.remove(Table::Catalog, node_key(*node_id))?;
     }
     events::record(&command.events, transaction)?;
-    if layout.recoveries() != before.recoveries() {
+    if is_recovery {
         backups::stop_after_recovery(layout.recoveries(), transaction)?;
     }
+
     layout.version += 1;
     transaction.write(
         Table::Catalog,
@@ -94,16 +92,16 @@ pub fn change_layout(
     Ok(reply::Kind::Done(pb::Done {}))
 }
 
-fn raised_feature_level(cluster: &pb::StoredCluster, level: u32) -> Result<u32, Failure> {
+/// Returns the cluster's feature level after a request for `requested`. It never falls.
+fn raised_feature_level(cluster: &pb::StoredCluster, requested: u32) -> Result<u32, Failure> {
     let first = feature_level::LAYOUT;
     let last = feature_level::MAX;
-    match level.max(cluster.feature_level) {
-        raised if (first..=last).contains(&raised) => Ok(raised),
-        _ => Err(Failure::invalid_field(
-            "feature_level",
-            format!("must be {first} to {last}, not {level}"),
-        )),
+    let raised = requested.max(cluster.feature_level);
+    if !(first..=last).contains(&raised) {
+        let problem = format!("must be {first} to {last}, not {requested}");
+        return Err(Failure::invalid_field("feature_level", problem));
     }
+    Ok(raised)
 }
 
 /// Checks that the shard map only grows, by the split that was running.
@@ -112,72 +110,115 @@ fn check_splits(
     before: &StoredLayout,
     first_shard_count: u32,
 ) -> Result<(), Failure> {
-    let follows = match (
-        layout.splits.strip_prefix(&before.splits[..]),
-        before.running_split(),
-    ) {
-        (Some([]), running) => running.is_none() || running == layout.running_split(),
-        (Some([completed]), Some(running)) => *completed == running.shard_id,
-        _ => false,
-    };
-    if !follows
-        || layout
-            .planned_splits
-            .iter()
-            .skip(1)
-            .any(|split| split.running)
-    {
+    // Only the first of the planned splits may run.
+    let mut later_splits = layout.planned_splits.iter().skip(1);
+    if !continues_splits(layout, before) || later_splits.any(|split| split.running) {
         return Err(Failure::invalid_field(
             "layout",
             "splits run one at a time, and cannot be undone",
         ));
     }
-    layout.shard_map(first_shard_count, usize::MAX).map(drop)
+
+    // Building the map with all planned splits proves that each of them is possible.
+    layout.shard_map(first_shard_count, usize::MAX)?;
+    Ok(())
+}
+
+/// Whether the layout keeps all complete splits, and either keeps or completes the running one.
+fn continues_splits(layout: &StoredLayout, before: &StoredLayout) -> bool {
+    let Some(newly_completed) = layout.splits.strip_prefix(&before.splits[..]) else {
+        return false;
+    };
+    let Some(running) = before.running_split() else {
+        return newly_completed.is_empty();
+    };
+
+    match newly_completed {
+        [] => layout.running_split() == Some(running),
+        [shard_id] => *shard_id == running.shard_id,
+        _ => false,
+    }
 }
 
 /// Checks what every reader of the layout relies on.
-fn check(layout: &StoredLayout, before: &StoredLayout, catalog: &dyn Reads) -> Result<(), Failure> {
-    let invalid = |problem: String| Err(Failure::invalid_field("layout", problem));
-    let Some(removed) = layout
-        .removed_node_ids
-        .strip_prefix(&before.removed_node_ids[..])
-    else {
-        return invalid("a removed node cannot return".to_owned());
-    };
-    let is_vacated = |id: &u64| {
-        before
-            .nodes
-            .get(id)
-            .is_some_and(|node| node.state().is_leaving())
-            && !layout.nodes.contains_key(id)
-            && !before
-                .shards
-                .values()
-                .any(|shard| shard.voters.contains(id))
-    };
-    // A recovery also removes lost nodes whose arrival the catalog has lost.
-    let is_unknown = |id: &u64| {
-        before.is_recovering() && !before.nodes.contains_key(id) && !layout.nodes.contains_key(id)
-    };
-    if let Some(node_id) = removed.iter().find(|id| !is_vacated(id) && !is_unknown(id)) {
-        return invalid(format!("node {node_id} was not drained before its removal"));
+fn check_invariants(
+    layout: &StoredLayout,
+    before: &StoredLayout,
+    catalog: &dyn Reads,
+) -> Result<(), Failure> {
+    check_removals(layout, before)?;
+    check_nodes(layout, before, catalog)?;
+    check_voters(layout)?;
+
+    for (name, value) in layout.settings.iter().flat_map(|version| &version.values) {
+        settings::check(name, *value)?;
     }
-    if !before.nodes.is_empty() && layout.nodes.values().all(|node| node.state().is_leaving()) {
-        return invalid("at least one node must stay".to_owned());
+    Ok(())
+}
+
+/// Checks that removed nodes stay removed, and that only drained or lost nodes join them.
+fn check_removals(layout: &StoredLayout, before: &StoredLayout) -> Result<(), Failure> {
+    let removed_before = &before.removed_node_ids[..];
+    let Some(newly_removed) = layout.removed_node_ids.strip_prefix(removed_before) else {
+        return Err(invalid_layout("a removed node cannot return".to_owned()));
+    };
+
+    for node_id in newly_removed {
+        if layout.nodes.contains_key(node_id) || !may_be_removed(*node_id, before) {
+            let problem = format!("node {node_id} was not drained before its removal");
+            return Err(invalid_layout(problem));
+        }
     }
+    Ok(())
+}
+
+/// Whether a node is leaving, and is no longer a voter of any shard.
+fn may_be_removed(node_id: u64, layout: &StoredLayout) -> bool {
+    let Some(node) = layout.nodes.get(&node_id) else {
+        // A recovery also removes lost nodes whose arrival the catalog has lost.
+        return layout.is_recovering();
+    };
+
+    let is_voter = layout
+        .shards
+        .values()
+        .any(|shard| shard.voters.contains(&node_id));
+    node.state().is_leaving() && !is_voter
+}
+
+/// Checks that a node stays, and that all nodes of the layout are registered.
+fn check_nodes(
+    layout: &StoredLayout,
+    before: &StoredLayout,
+    catalog: &dyn Reads,
+) -> Result<(), Failure> {
+    let all_are_leaving = layout.nodes.values().all(|node| node.state().is_leaving());
+    if all_are_leaving && !before.nodes.is_empty() {
+        return Err(invalid_layout("at least one node must stay".to_owned()));
+    }
+
     for node_id in layout.nodes.keys() {
         if catalog.get(&node_key(*node_id))?.is_none() {
-            return invalid(format!("node {node_id} is not in the cluster"));
+            let problem = format!("node {node_id} is not in the cluster");
+            return Err(invalid_layout(problem));
         }
     }
+    Ok(())
+}
+
+fn check_voters(layout: &StoredLayout) -> Result<(), Failure> {
     for (shard_id, shard) in &layout.shards {
         let are_nodes = shard.voters.iter().all(|id| layout.nodes.contains_key(id));
-        if shard.voters.is_empty() || !are_nodes || !shard.voters.is_sorted_by(|a, b| a < b) {
-            return invalid(format!(
+        let are_ascending = shard.voters.is_sorted_by(|a, b| a < b);
+        if shard.voters.is_empty() || !are_nodes || !are_ascending {
+            return Err(invalid_layout(format!(
                 "the voters of shard {shard_id} must be one or more nodes, in ascending order"
-            ));
+            )));
         }
     }
-    let mut values = layout.settings.iter().flat_map(|version| &version.values);
-    values.try_for_each(|(name, value)| settings::check(name, *value))
+    Ok(())
+}
+
+fn invalid_layout(problem: String) -> Failure {
+    Failure::invalid_field("layout", problem)
 }

@@ -57,18 +57,16 @@ pub fn active(reads: &dyn Reads, name: &str) -> Result<Active, Failure> {
 /// LIBRARY_NOT_FOUND; INTERNAL if the stored data is unreadable.
 pub fn version(reads: &dyn Reads, name: &str, version: u64) -> Result<Versioned, Failure> {
     if let Some(header) = reads.get(&version_key(VERSION_PREFIX, name, version))? {
-        let source = reads
-            .get(&version_key(SOURCE_PREFIX, name, version))?
-            .ok_or_else(|| {
-                Failure::internal(format!(
-                    "the catalog has {name} version {version} without its source"
-                ))
-            })?;
+        let Some(source) = reads.get(&version_key(SOURCE_PREFIX, name, version))? else {
+            let text = format!("the catalog has {name} version {version} without its source");
+            return Err(Failure::internal(text));
+        };
         return Ok(Versioned {
             header: decode("library version", header)?,
             source,
         });
     }
+
     // A library that was stored before Cirrus kept several versions has only its own entry, which
     // contains its only version.
     let active = active(reads, name)?.versioned;
@@ -87,16 +85,18 @@ pub(crate) fn version_for(name: &str, activation: &LibraryActivation, key: &[u8]
         canary_percent,
         ..
     } = *activation;
-    match canary_version != 0 && share_of(name, canary_version, key) < canary_percent {
-        true => canary_version,
-        false => active_version,
+    let has_canary = canary_version != 0;
+    if has_canary && percentile_of(name, canary_version, key) < canary_percent {
+        canary_version
+    } else {
+        active_version
     }
 }
 
 /// Maps a key to a number from 0 to 99, which decides whether its calls run the canary. The number
 /// depends on the canary's version, so that it is not always the same keys that try a new version
 /// first. Keys with the same hash tag get the same number.
-fn share_of(name: &str, canary_version: u64, key: &[u8]) -> u32 {
+fn percentile_of(name: &str, canary_version: u64, key: &[u8]) -> u32 {
     let mut hash = Sha256::new();
     hash.update(name.as_bytes());
     hash.update(canary_version.to_be_bytes());
@@ -114,10 +114,9 @@ pub fn libraries(reads: &dyn Reads) -> Result<v1::ListLibrariesResponse, Failure
     for (_, value) in reads.entries(LIBRARY_PREFIX)? {
         let active = Active::new(decode("library", value)?)?;
         let header = active.versioned.header;
-        if let Some(limits) = active
-            .history
-            .limits
-            .filter(|limits| limits.concurrency > 0 || limits.cpu_percent > 0)
+        // A limit of 0 is no limit.
+        if let Some(limits) = active.history.limits
+            && (limits.concurrency > 0 || limits.cpu_percent > 0)
         {
             response.limits.insert(header.name.clone(), limits);
         }
@@ -133,26 +132,28 @@ pub fn libraries(reads: &dyn Reads) -> Result<v1::ListLibrariesResponse, Failure
 pub fn versions(reads: &dyn Reads, name: &str) -> Result<v1::ListLibraryVersionsResponse, Failure> {
     let active = active(reads, name)?;
     let mut versions = headers(reads, name)?;
+    // A library that was stored before Cirrus kept several versions has only its own entry.
     if versions.is_empty() {
         versions.push(active.versioned.header);
     }
+
+    // The response has the latest activation first.
     let mut previous = active.history.previous;
     previous.reverse();
-    let activation = Some(active.activation);
-    let limits = active.history.limits;
     Ok(v1::ListLibraryVersionsResponse {
         versions,
-        activation,
+        activation: Some(active.activation),
         previous,
-        limits,
+        limits: active.history.limits,
     })
 }
 
+/// Returns the headers of a library's stored versions, from the oldest to the newest.
 pub(super) fn headers(reads: &dyn Reads, name: &str) -> Result<Vec<v1::Library>, Failure> {
-    let found = reads
-        .entries(&[VERSION_PREFIX, name.as_bytes(), b"/"].concat())?
-        .into_iter();
-    found
+    let prefix = [VERSION_PREFIX, name.as_bytes(), b"/"].concat();
+    reads
+        .entries(&prefix)?
+        .into_iter()
         .map(|(_, value)| decode("library version", value))
         .collect()
 }
@@ -210,7 +211,7 @@ pub struct Active {
     pub(super) history: pb::LibraryHistory,
     /// Whether the entry was written before Cirrus kept several versions of a library. If so, the
     /// only version is stored in this entry, and not yet under keys of its own.
-    pub(super) alone: bool,
+    pub(super) predates_versions: bool,
 }
 
 impl Active {
@@ -223,7 +224,9 @@ impl Active {
         let header = stored
             .library
             .ok_or_else(|| Failure::internal("the catalog has a library without a header"))?;
-        let alone = stored.history.is_none();
+
+        // An entry without a history has one version, which has been active since its upload.
+        let predates_versions = stored.history.is_none();
         let history = stored.history.unwrap_or_else(|| pb::LibraryHistory {
             activation: Some(LibraryActivation {
                 active_version: header.version,
@@ -233,6 +236,7 @@ impl Active {
             last_version: header.version,
             ..Default::default()
         });
+
         let activation = history.activation.clone().unwrap_or_default();
         Ok(Active {
             versioned: Versioned {
@@ -241,7 +245,7 @@ impl Active {
             },
             activation,
             history,
-            alone,
+            predates_versions,
         })
     }
 }
@@ -269,12 +273,13 @@ fn collect_required(
     found: &mut Vec<LibrarySource>,
 ) -> Result<(), Failure> {
     for pin in &library.requires {
-        if found
+        let is_collected = found
             .iter()
-            .any(|known| known.name == pin.name && known.version == pin.version)
-        {
+            .any(|known| known.name == pin.name && known.version == pin.version);
+        if is_collected {
             continue;
         }
+
         let required = version(reads, &pin.name, pin.version)?.into_source();
         collect_required(reads, &required, found)?;
         found.push(required);

@@ -19,10 +19,10 @@ use super::terms::Terms;
 
 /// Maximum total size of cached sources, in bytes. A required library counts once for each library
 /// that requires it.
-const SOURCE_BYTES_KEPT: usize = 64 * 1024 * 1024;
+const SOURCE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Maximum number of cached versions.
-const VERSIONS_KEPT: usize = 1024;
+const VERSIONS_MAX: usize = 1024;
 
 /// A version of a library that is ready to be called.
 #[derive(Debug)]
@@ -30,6 +30,7 @@ pub struct Runnable {
     pub source: LibrarySource,
     /// The libraries that this version requires, each after its own requirements.
     pub required: Vec<LibrarySource>,
+    /// Sorted by name.
     declarations: Vec<ProcedureDeclaration>,
     /// Names of the exported functions, sorted.
     functions: Vec<String>,
@@ -51,10 +52,11 @@ impl Runnable {
 
     /// Returns the library's declaration of a function.
     pub fn declaration(&self, function: &str) -> Option<&ProcedureDeclaration> {
-        let place = self
+        let index = self
             .declarations
-            .binary_search_by(|declaration| declaration.name.as_str().cmp(function));
-        place.ok().map(|place| &self.declarations[place])
+            .binary_search_by(|declaration| declaration.name.as_str().cmp(function))
+            .ok()?;
+        Some(&self.declarations[index])
     }
 
     /// Whether the library exports a function with this name.
@@ -64,18 +66,20 @@ impl Runnable {
             .is_ok()
     }
 
+    /// Returns the size of this version's source, and of all that it requires.
     fn source_bytes(&self) -> usize {
-        self.source.source.len()
-            + self
-                .required
-                .iter()
-                .map(|library| library.source.len())
-                .sum::<usize>()
+        let mut bytes = self.source.source.len();
+        for library in &self.required {
+            bytes += library.source.len();
+        }
+        bytes
     }
 }
 
 #[derive(Default)]
-pub(crate) struct LibraryCache(Mutex<CachedLibraries>);
+pub(crate) struct LibraryCache {
+    cached: Mutex<CachedLibraries>,
+}
 
 #[derive(Default)]
 struct CachedLibraries {
@@ -89,10 +93,15 @@ struct CachedLibraries {
 
 #[derive(Default)]
 struct Library {
-    /// The activation, which determines the version for calls that do not name one, and the limits
-    /// on all calls.
-    entry: Option<(LibraryActivation, Terms)>,
+    settings: Option<LibrarySettings>,
     versions: HashMap<u64, Arc<Runnable>>,
+}
+
+/// What applies to all versions of a library.
+struct LibrarySettings {
+    /// Determines the version for calls that do not name one.
+    activation: LibraryActivation,
+    terms: Terms,
 }
 
 impl LibraryCache {
@@ -109,61 +118,84 @@ impl LibraryCache {
         procedure: &ProcedureName<'_>,
         key: &[u8],
     ) -> Result<(Arc<Runnable>, Terms), Failure> {
-        let mut cached = self.0.lock();
+        let mut cached = self.cached.lock();
         if cached.applied_next < applied_next || cached.is_full() {
             *cached = CachedLibraries {
                 applied_next,
                 ..CachedLibraries::default()
             };
         }
+
         let name = procedure.library;
-        let chosen = |activation: &LibraryActivation| {
-            procedure
-                .version
-                .unwrap_or_else(|| libraries::version_for(name, activation, key))
-        };
-        let (version, terms) = match cached
-            .libraries
-            .get(name)
-            .and_then(|known| known.entry.as_ref())
+        if let Some(library) = cached.libraries.get(name)
+            && let Some(settings) = &library.settings
         {
-            Some((activation, terms)) => (chosen(activation), *terms),
-            None => {
-                let active = libraries::active(reads, name)?;
-                let terms = Terms::of(&active.activation, active.limits());
-                let version = chosen(&active.activation);
-                cached.library(name).entry = Some((active.activation, terms));
-                if version == active.versioned.header.version {
-                    return Ok((cached.keep(Runnable::new(reads, active.versioned)?), terms));
-                }
-                (version, terms)
-            }
-        };
-        let runnable = match cached
-            .libraries
-            .get(name)
-            .and_then(|known| known.versions.get(&version))
-        {
-            Some(runnable) => runnable.clone(),
-            None => cached.keep(Runnable::new(
-                reads,
-                libraries::version(reads, name, version)?,
-            )?),
+            let version = version_to_run(procedure, &settings.activation, key);
+            let terms = settings.terms;
+            return Ok((cached.get_or_load(reads, name, version)?, terms));
+        }
+
+        let active = libraries::active(reads, name)?;
+        let terms = Terms::of(&active.activation, active.limits());
+        let version = version_to_run(procedure, &active.activation, key);
+        cached.library(name).settings = Some(LibrarySettings {
+            activation: active.activation,
+            terms,
+        });
+
+        // The library's entry includes the active version, which thus need not be read again.
+        let runnable = if version == active.versioned.header.version {
+            cached.insert(Runnable::new(reads, active.versioned)?)
+        } else {
+            cached.get_or_load(reads, name, version)?
         };
         Ok((runnable, terms))
     }
 }
 
+/// Returns the version that the procedure names, or else the one that is active for this key.
+#[inline]
+fn version_to_run(
+    procedure: &ProcedureName<'_>,
+    activation: &LibraryActivation,
+    key: &[u8],
+) -> u64 {
+    match procedure.version {
+        Some(version) => version,
+        None => libraries::version_for(procedure.library, activation, key),
+    }
+}
+
 impl CachedLibraries {
     fn is_full(&self) -> bool {
-        self.source_bytes > SOURCE_BYTES_KEPT || self.versions > VERSIONS_KEPT
+        self.source_bytes > SOURCE_BYTES_MAX || self.versions > VERSIONS_MAX
     }
 
     fn library(&mut self, name: &str) -> &mut Library {
         self.libraries.entry(name.to_owned()).or_default()
     }
 
-    fn keep(&mut self, runnable: Arc<Runnable>) -> Arc<Runnable> {
+    /// Returns a version from the cache, or else reads and caches it.
+    #[inline]
+    fn get_or_load(
+        &mut self,
+        reads: &dyn Reads,
+        name: &str,
+        version: u64,
+    ) -> Result<Arc<Runnable>, Failure> {
+        if let Some(library) = self.libraries.get(name)
+            && let Some(runnable) = library.versions.get(&version)
+        {
+            return Ok(runnable.clone());
+        }
+
+        let versioned = libraries::version(reads, name, version)?;
+        let runnable = Runnable::new(reads, versioned)?;
+        Ok(self.insert(runnable))
+    }
+
+    /// Caches a version, and returns it.
+    fn insert(&mut self, runnable: Arc<Runnable>) -> Arc<Runnable> {
         self.source_bytes += runnable.source_bytes();
         self.versions += 1;
         let LibrarySource { name, version, .. } = &runnable.source;

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use cirrus_kv::Transaction;
-use cirrus_lua::inspect;
+use cirrus_lua::{Inspected, LibrarySource, inspect};
 use cirrus_proto::internal::v1::{self as pb, Table, reply};
 use cirrus_proto::v1::{self, LibraryActivation};
 use cirrus_proto::{Failure, Reason};
@@ -16,7 +16,7 @@ use super::libraries::{
     Active, SOURCE_PREFIX, VERSION_PREFIX, Versioned, active, headers, library_key,
     library_not_found, required, version, version_key,
 };
-use super::reads::{Reads, decode};
+use super::reads::{Reads, decode, read_number};
 use super::schedules;
 
 /// Maximum number of versions of one library.
@@ -27,127 +27,30 @@ const PREVIOUS_MAX: usize = 16;
 
 const DELETED_PREFIX: &[u8] = b"deleted-library/";
 
+/// Returns the key under which a removed library's last version number is stored.
+fn deleted_key(name: &str) -> Bytes {
+    [DELETED_PREFIX, name.as_bytes()].concat().into()
+}
+
 /// Stores a source as the next version of its library, and activates it unless `stage_only` is set.
 pub fn upload(
     request: &v1::UploadLibraryRequest,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
-    let reads: &dyn Reads = transaction;
-    let inspected = inspect(
-        &request.name,
-        &request.source,
-        transaction.limits(),
-        &cirrus_lua_tyrant::EXTENSION,
-        &|name, named| {
-            let pin = || {
-                request
-                    .pins
-                    .iter()
-                    .find(|pin| pin.name == name)
-                    .map(|pin| pin.version)
-            };
-            let library = match named.or_else(pin) {
-                Some(number) => version(reads, name, number)?,
-                None => active(reads, name)?.versioned,
-            };
-            let library = library.into_source();
-            let mut found = required(reads, &library)?;
-            found.push(library);
-            Ok(found)
-        },
-    )?;
-    if inspected
-        .declarations
-        .iter()
-        .any(|declaration| declaration.trigger() != v1::Trigger::Unspecified)
-    {
-        super::cluster::check_has_timers(reads)?;
-    }
-    let required = |pin: &v1::LibraryPin| {
-        inspected
-            .requires
-            .iter()
-            .any(|requirement| requirement.written == pin.name)
-    };
-    if let Some(pin) = request.pins.iter().find(|pin| !required(pin)) {
-        let problem = format!(
-            "{} does not require {} without a version",
-            request.name, pin.name
-        );
-        return Err(Failure::invalid_field("pins", problem));
-    }
-    let previous = load(&request.name, transaction)?;
-    let last_version = match &previous {
-        Some(active) => {
-            check_version_count(&request.name, transaction)?;
-            active.history.last_version
-        }
-        None => deleted_version(&request.name, transaction)?,
-    };
-    if (1..=last_version).contains(&request.version.into()) {
-        let problem = format!(
-            "must be above {last_version}, the library's last version, not {}",
-            request.version
-        );
-        return Err(Failure::invalid_field("version", problem));
-    }
-    let pins = inspected.requires.into_iter();
-    let header = v1::Library {
-        name: request.name.clone(),
-        version: (last_version + 1).max(request.version.into()),
-        sha256: cirrus_proto::hex(&Sha256::digest(&request.source)),
-        functions: inspected.functions,
-        uploaded_at_ms: transaction.now_ms(),
-        source_bytes: request.source.len() as u64,
-        uploaded_by: request.uploaded_by.clone(),
-        requires: pins
-            .map(|pin| v1::LibraryRequirement {
-                written: pin.written,
-                name: pin.name,
-                version: pin.version,
-            })
-            .collect(),
-        declarations: inspected.declarations,
-    };
+    let inspected = inspect_source(request, transaction)?;
+    check_pins_are_required(request, &inspected)?;
+
+    let existing = load_for_change(&request.name, transaction)?;
+    let version = next_version(request, existing.as_ref(), transaction)?;
+    let header = header_of(request, inspected, version, transaction.now_ms());
     write_version(&header, &request.source, transaction)?;
+
     let uploaded = Versioned {
         header: header.clone(),
         source: request.source.clone(),
     };
-    let activation = LibraryActivation {
-        active_version: header.version,
-        activated_at_ms: transaction.now_ms(),
-        activated_by: request.uploaded_by.clone(),
-        ..Default::default()
-    };
-    let activation = match previous {
-        None => {
-            let history = pb::LibraryHistory {
-                activation: Some(activation.clone()),
-                ..Default::default()
-            };
-            write(
-                uploaded,
-                pb::LibraryHistory {
-                    last_version: header.version,
-                    ..history
-                },
-                transaction,
-            )?;
-            activation
-        }
-        Some(mut active) => {
-            active.history.last_version = header.version;
-            if request.stage_only {
-                let unchanged = active.activation.clone();
-                write(active.versioned, active.history, transaction)?;
-                unchanged
-            } else {
-                activate_as(uploaded, active, activation.clone(), transaction)?;
-                activation
-            }
-        }
-    };
+    let activation = update_entry(request, uploaded, existing, transaction)?;
+
     let response = v1::UploadLibraryResponse {
         library: Some(header),
         activation: Some(activation),
@@ -156,39 +59,198 @@ pub fn upload(
     Ok(reply::Kind::UploadLibrary(response))
 }
 
+/// Loads an uploaded source to find what it exports, declares and requires. Refuses handlers if the
+/// cluster has no timers and messages yet.
+fn inspect_source(
+    request: &v1::UploadLibraryRequest,
+    transaction: &Transaction<'_>,
+) -> Result<Inspected, Failure> {
+    let inspected = inspect(
+        &request.name,
+        &request.source,
+        transaction.limits(),
+        &cirrus_lua_tyrant::EXTENSION,
+        &|name, named_version| resolve_requirement(request, name, named_version, transaction),
+    )?;
+
+    let has_handlers = inspected
+        .declarations
+        .iter()
+        .any(|declaration| declaration.trigger() != v1::Trigger::Unspecified);
+    if has_handlers {
+        super::cluster::check_has_timers(transaction)?;
+    }
+    Ok(inspected)
+}
+
+/// Returns a library that an uploaded source requires, after all that it requires in turn. The
+/// version is the one that the source names, or else the request's pin, or else the active one.
+fn resolve_requirement(
+    request: &v1::UploadLibraryRequest,
+    name: &str,
+    named_version: Option<u64>,
+    reads: &dyn Reads,
+) -> Result<Vec<LibrarySource>, Failure> {
+    let pin = request.pins.iter().find(|pin| pin.name == name);
+    let pinned_version = pin.map(|pin| pin.version);
+    let versioned = match named_version.or(pinned_version) {
+        Some(number) => version(reads, name, number)?,
+        None => active(reads, name)?.versioned,
+    };
+
+    let library = versioned.into_source();
+    let mut libraries = required(reads, &library)?;
+    libraries.push(library);
+    Ok(libraries)
+}
+
+/// Checks that the source requires each pinned library, and does so without a version.
+fn check_pins_are_required(
+    request: &v1::UploadLibraryRequest,
+    inspected: &Inspected,
+) -> Result<(), Failure> {
+    for pin in &request.pins {
+        let is_required = inspected
+            .requires
+            .iter()
+            .any(|requirement| requirement.written == pin.name);
+        if !is_required {
+            let problem = format!(
+                "{} does not require {} without a version",
+                request.name, pin.name
+            );
+            return Err(Failure::invalid_field("pins", problem));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the number of an uploaded version. Fails if the library may have no further version, or
+/// if the request asks for a number that is not above all earlier ones.
+fn next_version(
+    request: &v1::UploadLibraryRequest,
+    existing: Option<&Active>,
+    transaction: &Transaction<'_>,
+) -> Result<u64, Failure> {
+    let last_version = match existing {
+        Some(library) => {
+            check_version_count(&request.name, transaction)?;
+            library.history.last_version
+        }
+        // Numbers are never reused, not even those of a library that was removed.
+        None => read_number(transaction, &deleted_key(&request.name), "version")?,
+    };
+
+    // A request for version 0 gets the next number.
+    let requested = u64::from(request.version);
+    if (1..=last_version).contains(&requested) {
+        let problem =
+            format!("must be above {last_version}, the library's last version, not {requested}");
+        return Err(Failure::invalid_field("version", problem));
+    }
+    Ok(requested.max(last_version + 1))
+}
+
+fn header_of(
+    request: &v1::UploadLibraryRequest,
+    inspected: Inspected,
+    version: u64,
+    now_ms: u64,
+) -> v1::Library {
+    let requires = inspected
+        .requires
+        .into_iter()
+        .map(|requirement| v1::LibraryRequirement {
+            written: requirement.written,
+            name: requirement.name,
+            version: requirement.version,
+        })
+        .collect();
+    v1::Library {
+        name: request.name.clone(),
+        version,
+        sha256: cirrus_proto::hex(&Sha256::digest(&request.source)),
+        functions: inspected.functions,
+        uploaded_at_ms: now_ms,
+        source_bytes: request.source.len() as u64,
+        uploaded_by: request.uploaded_by.clone(),
+        requires,
+        declarations: inspected.declarations,
+    }
+}
+
+/// Records an upload in the library's entry, and returns the activation that applies afterwards.
+fn update_entry(
+    request: &v1::UploadLibraryRequest,
+    uploaded: Versioned,
+    existing: Option<Active>,
+    transaction: &mut Transaction<'_>,
+) -> Result<LibraryActivation, Failure> {
+    let version = uploaded.header.version;
+    let activation = LibraryActivation {
+        active_version: version,
+        activated_at_ms: transaction.now_ms(),
+        activated_by: request.uploaded_by.clone(),
+        ..Default::default()
+    };
+
+    // Every library has an active version, so the first one is activated even with `stage_only`.
+    let Some(mut library) = existing else {
+        let history = pb::LibraryHistory {
+            activation: Some(activation.clone()),
+            last_version: version,
+            ..Default::default()
+        };
+        write_entry(uploaded, history, transaction)?;
+        return Ok(activation);
+    };
+
+    library.history.last_version = version;
+    if request.stage_only {
+        write_entry(library.versioned, library.history, transaction)?;
+        return Ok(library.activation);
+    }
+    activate_as(uploaded, library, activation.clone(), transaction)?;
+    Ok(activation)
+}
+
 /// Makes a stored version the active one or the canary.
 pub fn activate(
     request: &v1::ActivateLibraryRequest,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
-    let active =
-        load(&request.name, transaction)?.ok_or_else(|| library_not_found(&request.name))?;
-    let chosen = version(transaction, &request.name, request.version)?;
+    let library = load_existing(&request.name, transaction)?;
+    // A canary's source is not needed here, but reading it proves that the version exists.
+    let requested = version(transaction, &request.name, request.version)?;
+
+    let is_canary = request.canary_percent != 0;
+    if is_canary && request.version == library.activation.active_version {
+        let problem = format!(
+            "version {} is the active one, which cannot be its own canary",
+            request.version
+        );
+        return Err(Failure::invalid_field("version", problem));
+    }
+
     let mut activation = LibraryActivation {
         activated_at_ms: transaction.now_ms(),
         activated_by: request.activated_by.clone(),
         ..Default::default()
     };
-    let versioned = if request.canary_percent == 0 {
-        activation.active_version = request.version;
-        chosen
-    } else {
-        if request.version == active.activation.active_version {
-            let problem = format!(
-                "version {} is the active one, which cannot be its own canary",
-                request.version
-            );
-            return Err(Failure::invalid_field("version", problem));
-        }
-        activation.active_version = active.activation.active_version;
+    let active_version = if is_canary {
+        activation.active_version = library.activation.active_version;
         activation.canary_version = request.version;
         activation.canary_percent = request.canary_percent;
         Versioned {
-            header: active.versioned.header.clone(),
-            source: active.versioned.source.clone(),
+            header: library.versioned.header.clone(),
+            source: library.versioned.source.clone(),
         }
+    } else {
+        activation.active_version = request.version;
+        requested
     };
-    activate_as(versioned, active, activation.clone(), transaction)?;
+
+    activate_as(active_version, library, activation.clone(), transaction)?;
     Ok(reply::Kind::ActivateLibrary(v1::ActivateLibraryResponse {
         activation: Some(activation),
     }))
@@ -199,38 +261,32 @@ pub fn rollback(
     request: &v1::RollbackLibraryRequest,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
-    let mut active =
-        load(&request.name, transaction)?.ok_or_else(|| library_not_found(&request.name))?;
-    let undone = active.activation;
-    let active_version = if undone.canary_version != 0 {
+    let name = &request.name;
+    let library = load_existing(name, transaction)?;
+    let undone = library.activation;
+    let mut history = library.history;
+
+    // If a canary is running, only that ends.
+    let has_canary = undone.canary_version != 0;
+    let active_version = if has_canary {
         undone.active_version
+    } else if let Some(earlier) = pop_earlier_version(&mut history, undone.active_version) {
+        earlier
     } else {
-        // Find the latest activation with a different active version. This skips activations that
-        // only started a canary, since they kept the active version.
-        loop {
-            let Some(previous) = active.history.previous.pop() else {
-                let problem = format!(
-                    "library {} had no other version active before",
-                    request.name
-                );
-                return Err(
-                    Failure::new(Reason::NothingToRollBack, problem).with("library", &request.name)
-                );
-            };
-            if previous.active_version != undone.active_version {
-                break previous.active_version;
-            }
-        }
+        let problem = format!("library {name} had no other version active before");
+        return Err(Failure::new(Reason::NothingToRollBack, problem).with("library", name));
     };
+
     let activation = LibraryActivation {
         active_version,
         activated_at_ms: transaction.now_ms(),
         activated_by: request.activated_by.clone(),
         ..Default::default()
     };
-    let versioned = version(transaction, &request.name, active_version)?;
-    active.history.activation = Some(activation.clone());
-    write(versioned, active.history, transaction)?;
+    let versioned = version(transaction, name, active_version)?;
+    history.activation = Some(activation.clone());
+    write_entry(versioned, history, transaction)?;
+
     let response = v1::RollbackLibraryResponse {
         activation: Some(activation),
         undone: Some(undone),
@@ -238,22 +294,33 @@ pub fn rollback(
     Ok(reply::Kind::RollbackLibrary(response))
 }
 
+/// Removes earlier activations, back to the latest one with a different active version, and returns
+/// that version. This skips activations that only started a canary, since they kept the active one.
+fn pop_earlier_version(history: &mut pb::LibraryHistory, active_version: u64) -> Option<u64> {
+    while let Some(previous) = history.previous.pop() {
+        if previous.active_version != active_version {
+            return Some(previous.active_version);
+        }
+    }
+    None
+}
+
 /// Limits the resources of the library's calls. The limits apply to all its versions together.
 pub fn set_limits(
     request: &v1::SetLibraryLimitsRequest,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
-    let mut active =
-        load(&request.name, transaction)?.ok_or_else(|| library_not_found(&request.name))?;
-    let before = active.history.limits.take().unwrap_or_default();
+    let mut library = load_existing(&request.name, transaction)?;
+    let before = library.history.limits.take().unwrap_or_default();
     let limits = v1::LibraryLimits {
         concurrency: request.concurrency.unwrap_or(before.concurrency),
         cpu_percent: request.cpu_percent.unwrap_or(before.cpu_percent),
         set_at_ms: transaction.now_ms(),
         set_by: request.set_by.clone(),
     };
-    active.history.limits = Some(limits.clone());
-    write(active.versioned, active.history, transaction)?;
+
+    library.history.limits = Some(limits.clone());
+    write_entry(library.versioned, library.history, transaction)?;
     Ok(reply::Kind::SetLibraryLimits(
         v1::SetLibraryLimitsResponse {
             limits: Some(limits),
@@ -266,55 +333,67 @@ pub fn delete(
     request: &v1::DeleteLibraryRequest,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
-    let answer = |deleted| {
-        Ok(reply::Kind::DeleteLibrary(v1::DeleteLibraryResponse {
-            deleted,
-        }))
+    let mut response = v1::DeleteLibraryResponse { deleted: false };
+    let Some(library) = load_for_change(&request.name, transaction)? else {
+        return Ok(reply::Kind::DeleteLibrary(response));
     };
-    let Some(mut active) = load(&request.name, transaction)? else {
-        return answer(false);
-    };
-    let name = &request.name;
-    let stored: Vec<u64> = headers(transaction, name)?
+    let stored_versions: Vec<u64> = headers(transaction, &request.name)?
         .iter()
         .map(|header| header.version)
         .collect();
-    if request.version == 0 {
-        check_not_required(name, None, transaction)?;
-        check_not_scheduled(name, None, transaction)?;
-        for version in stored {
-            remove_version(name, version, transaction)?;
-        }
-        let last = Bytes::copy_from_slice(&active.history.last_version.to_be_bytes());
-        transaction.write(
-            Table::Catalog,
-            [DELETED_PREFIX, name.as_bytes()].concat().into(),
-            last,
-        )?;
-        transaction.remove(Table::Catalog, library_key(name))?;
-        return answer(true);
+
+    let is_whole_library = request.version == 0;
+    if is_whole_library {
+        delete_all_versions(&request.name, &library, &stored_versions, transaction)?;
+        response.deleted = true;
+    } else if stored_versions.contains(&request.version) {
+        delete_one_version(&request.name, library, request.version, transaction)?;
+        response.deleted = true;
     }
-    if !stored.contains(&request.version) {
-        return answer(false);
+    Ok(reply::Kind::DeleteLibrary(response))
+}
+
+/// Removes a library, unless it is in use. Only its last version number stays.
+fn delete_all_versions(
+    name: &str,
+    library: &Active,
+    versions: &[u64],
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    check_not_required(name, None, transaction)?;
+    check_not_scheduled(name, None, transaction)?;
+
+    for version in versions {
+        remove_version(name, *version, transaction)?;
     }
-    let activation = &active.activation;
-    for (role, version) in [
-        ("is the active one", activation.active_version),
-        ("is the canary", activation.canary_version),
-    ] {
-        if version == request.version {
-            return Err(in_use(name, format!("version {version} of {name} {role}")));
-        }
+    let last_version = Bytes::copy_from_slice(&library.history.last_version.to_be_bytes());
+    transaction.write(Table::Catalog, deleted_key(name), last_version)?;
+    transaction.remove(Table::Catalog, library_key(name))
+}
+
+/// Removes a stored version, unless it is in use.
+fn delete_one_version(
+    name: &str,
+    mut library: Active,
+    version: u64,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    if version == library.activation.active_version {
+        let problem = format!("version {version} of {name} is the active one");
+        return Err(in_use(name, problem));
     }
-    check_not_required(name, Some(request.version), transaction)?;
-    check_not_scheduled(name, Some(request.version), transaction)?;
-    remove_version(name, request.version, transaction)?;
-    active
-        .history
-        .previous
-        .retain(|previous| previous.active_version != request.version);
-    write(active.versioned, active.history, transaction)?;
-    answer(true)
+    if version == library.activation.canary_version {
+        let problem = format!("version {version} of {name} is the canary");
+        return Err(in_use(name, problem));
+    }
+    check_not_required(name, Some(version), transaction)?;
+    check_not_scheduled(name, Some(version), transaction)?;
+
+    remove_version(name, version, transaction)?;
+    // No rollback may return to this version.
+    let previous = &mut library.history.previous;
+    previous.retain(|activation| activation.active_version != version);
+    write_entry(library.versioned, library.history, transaction)
 }
 
 fn in_use(name: &str, problem: String) -> Failure {
@@ -328,18 +407,22 @@ fn check_not_required(
     version: Option<u64>,
     transaction: &Transaction<'_>,
 ) -> Result<(), Failure> {
-    for (_, header) in transaction.entries(VERSION_PREFIX)? {
-        let header: v1::Library = decode("library version", header)?;
-        let pinned = header
-            .requires
-            .iter()
-            .find(|pin| pin.name == name && version.is_none_or(|one| one == pin.version));
+    for (_, stored) in transaction.entries(VERSION_PREFIX)? {
+        let header: v1::Library = decode("library version", stored)?;
+
         // A library's own versions are removed together with it, so they do not prevent its
         // removal.
-        if let Some(pin) = pinned.filter(|_| version.is_some() || header.name != name) {
-            let by = format!("{}@{}", header.name, header.version);
-            let problem = format!("{name}@{} is required by {by}", pin.version);
-            return Err(in_use(name, problem).with("required_by", by));
+        if version.is_none() && header.name == name {
+            continue;
+        }
+
+        for requirement in &header.requires {
+            let is_same_version = version.is_none_or(|version| version == requirement.version);
+            if requirement.name == name && is_same_version {
+                let dependent = format!("{}@{}", header.name, header.version);
+                let problem = format!("{name}@{} is required by {dependent}", requirement.version);
+                return Err(in_use(name, problem).with("required_by", dependent));
+            }
         }
     }
     Ok(())
@@ -376,19 +459,25 @@ fn check_version_count(name: &str, transaction: &Transaction<'_>) -> Result<(), 
 
 /// Loads the library's entry, which the caller will change. If an older version of Cirrus stored
 /// the library's only version just in this entry, also stores that version under its own keys.
-fn load(name: &str, transaction: &mut Transaction<'_>) -> Result<Option<Active>, Failure> {
+fn load_for_change(
+    name: &str,
+    transaction: &mut Transaction<'_>,
+) -> Result<Option<Active>, Failure> {
     let Some(stored) = Reads::get(transaction, &library_key(name))? else {
         return Ok(None);
     };
-    let active = Active::new(decode("library", stored)?)?;
-    if active.alone {
-        write_version(
-            &active.versioned.header,
-            &active.versioned.source,
-            transaction,
-        )?;
+
+    let library = Active::new(decode("library", stored)?)?;
+    if library.predates_versions {
+        let Versioned { header, source } = &library.versioned;
+        write_version(header, source, transaction)?;
     }
-    Ok(Some(active))
+    Ok(Some(library))
+}
+
+/// Like [`load_for_change`], but fails with LIBRARY_NOT_FOUND if there is no such library.
+fn load_existing(name: &str, transaction: &mut Transaction<'_>) -> Result<Active, Failure> {
+    load_for_change(name, transaction)?.ok_or_else(|| library_not_found(name))
 }
 
 /// Adds the current activation to the history, and stores the new one.
@@ -402,11 +491,13 @@ fn activate_as(
     history.previous.push(before.activation);
     let excess = history.previous.len().saturating_sub(PREVIOUS_MAX);
     history.previous.drain(..excess);
+
     history.activation = Some(activation);
-    write(versioned, history, transaction)
+    write_entry(versioned, history, transaction)
 }
 
-fn write(
+/// Stores a library's entry, which consists of its active version and its history.
+fn write_entry(
     versioned: Versioned,
     history: pb::LibraryHistory,
     transaction: &mut Transaction<'_>,
@@ -420,6 +511,7 @@ fn write(
     transaction.write(Table::Catalog, key, stored.encode_to_vec().into())
 }
 
+/// Stores a version's source and header under their own keys.
 fn write_version(
     header: &v1::Library,
     source: &Bytes,
@@ -448,18 +540,6 @@ fn remove_version(
         transaction.remove(Table::Catalog, version_key(prefix, name, version))?;
     }
     Ok(())
-}
-
-fn deleted_version(name: &str, transaction: &Transaction<'_>) -> Result<u64, Failure> {
-    match Reads::get(transaction, &[DELETED_PREFIX, name.as_bytes()].concat())? {
-        None => Ok(0),
-        Some(bytes) => {
-            let bytes = bytes.as_ref().try_into();
-            Ok(u64::from_be_bytes(bytes.map_err(|_| {
-                Failure::internal("the catalog has a malformed version")
-            })?))
-        }
-    }
 }
 
 #[cfg(test)]

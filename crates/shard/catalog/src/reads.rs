@@ -16,10 +16,12 @@ pub trait Reads {
     /// Returns the entries whose keys begin with a prefix. The returned keys do not include the
     /// prefix.
     fn entries(&self, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Bytes)>, Failure> {
+        // The scan ends before the next prefix. Prefixes end with `/`, so this cannot overflow.
         let mut end = prefix.to_vec();
         if let Some(last) = end.last_mut() {
             *last += 1;
         }
+
         let mut found = Vec::new();
         self.scan(prefix, &end, &mut |key, value| {
             found.push((key[prefix.len()..].to_vec(), Bytes::copy_from_slice(value)));
@@ -52,8 +54,18 @@ impl Reads for Transaction<'_> {
     }
 }
 
-/// Decodes an entry. `what` names it in the failure.
-pub(crate) fn decode<M: Message + Default>(what: &str, bytes: Bytes) -> Result<M, Failure> {
+/// Decodes an entry. `name` describes it in the failure.
+pub(crate) fn decode<M: Message + Default>(name: &str, bytes: Bytes) -> Result<M, Failure> {
     M::decode(bytes)
-        .map_err(|error| Failure::internal(format!("the catalog's {what} is unreadable: {error}")))
+        .map_err(|error| Failure::internal(format!("the catalog's {name} is unreadable: {error}")))
+}
+
+/// Reads a big-endian number, or 0 if the key does not exist. `name` describes it in the failure.
+pub(crate) fn read_number(reads: &dyn Reads, key: &[u8], name: &str) -> Result<u64, Failure> {
+    let Some(stored) = reads.get(key)? else {
+        return Ok(0);
+    };
+    let bytes = <[u8; 8]>::try_from(&stored[..])
+        .map_err(|_| Failure::internal(format!("the catalog has a malformed {name}")))?;
+    Ok(u64::from_be_bytes(bytes))
 }

@@ -25,6 +25,7 @@ use super::reads::{Committed, Reads, decode};
 
 const ROLLOUT_PREFIX: &[u8] = b"sql-rollout/";
 const STABLE_PREFIX: &[u8] = b"sql-stable/";
+const DATABASES_PER_SECOND_MAX: u32 = 10_000;
 const DEFAULTS: SqlRolloutOptions = SqlRolloutOptions {
     percent: Some(100),
     databases_per_second: Some(100),
@@ -35,19 +36,18 @@ fn key(prefix: &[u8], dbname: &str) -> Bytes {
     [prefix, dbname.as_bytes()].concat().into()
 }
 
+/// Returns a dbname's rollout with its progress. The result is empty if there is none.
 pub(super) fn stored(reads: &dyn Reads, dbname: &str) -> Result<StoredRollout, Failure> {
-    decode(
-        "rollout",
-        reads.get(&key(ROLLOUT_PREFIX, dbname))?.unwrap_or_default(),
-    )
+    let bytes = reads.get(&key(ROLLOUT_PREFIX, dbname))?;
+    decode("rollout", bytes.unwrap_or_default())
 }
 
 /// Returns the version for requests, if a later one is being rolled out.
 pub(super) fn stable(reads: &dyn Reads, dbname: &str) -> Result<Option<StoredSchema>, Failure> {
-    reads
-        .get(&key(STABLE_PREFIX, dbname))?
-        .map(|stored| decode("schema", stored))
-        .transpose()
+    let Some(bytes) = reads.get(&key(STABLE_PREFIX, dbname))? else {
+        return Ok(None);
+    };
+    Ok(Some(decode("schema", bytes)?))
 }
 
 /// Returns the rollouts that are running, with their dbnames.
@@ -56,13 +56,10 @@ pub(super) fn stable(reads: &dyn Reads, dbname: &str) -> Result<Option<StoredSch
 /// INTERNAL if the catalog is unreadable.
 pub fn running_rollouts(view: &dyn View) -> Result<Vec<(String, StoredRollout)>, Failure> {
     let mut running = Vec::new();
-    for (dbname, stored) in Committed(view).entries(ROLLOUT_PREFIX)? {
-        let stored: StoredRollout = decode("rollout", stored)?;
-        if stored
-            .rollout
-            .as_ref()
-            .is_some_and(|rollout| rollout.state() == State::Running)
-        {
+    for (dbname, bytes) in Committed(view).entries(ROLLOUT_PREFIX)? {
+        let stored: StoredRollout = decode("rollout", bytes)?;
+        let state = stored.rollout.as_ref().map(SqlRollout::state);
+        if state == Some(State::Running) {
             running.push((String::from_utf8_lossy(&dbname).into_owned(), stored));
         }
     }
@@ -78,42 +75,43 @@ pub(super) fn begin(
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
     let dbname = &next.dbname;
-    let earlier = stored(transaction, &next.dbname)?;
-    let unfinished = earlier
-        .rollout
-        .as_ref()
-        .filter(|rollout| rollout.state() != State::Done)
-        .and_then(|rollout| rollout.options);
-    match (unfinished, options) {
-        (None, None) if earlier.rollout.is_none() => return Ok(()),
-        (None, None) => return transaction.remove(Table::Catalog, key(ROLLOUT_PREFIX, dbname)),
-        (None, Some(_)) => transaction.write(
-            Table::Catalog,
-            key(STABLE_PREFIX, dbname),
-            before.unwrap_or_default().encode_to_vec().into(),
-        )?,
-        (Some(_), _) => {}
+    let earlier = stored(transaction, dbname)?.rollout;
+    let unfinished_options = match &earlier {
+        Some(rollout) if rollout.state() != State::Done => rollout.options,
+        _ => None,
+    };
+
+    // Without a rollout, only the record of the earlier version's rollout must go.
+    if unfinished_options.is_none() && options.is_none() {
+        if earlier.is_some() {
+            transaction.remove(Table::Catalog, key(ROLLOUT_PREFIX, dbname))?;
+        }
+        return Ok(());
     }
-    let options = Some(merged(
-        unfinished.unwrap_or(DEFAULTS),
-        options.unwrap_or_default(),
-    )?);
+
+    // An unfinished rollout has already stored the version for requests, which stays.
+    if unfinished_options.is_none() {
+        let stable = before.unwrap_or_default().encode_to_vec();
+        transaction.write(Table::Catalog, key(STABLE_PREFIX, dbname), stable.into())?;
+    }
+
+    let inherited_options = unfinished_options.unwrap_or(DEFAULTS);
     let rollout = SqlRollout {
         version: next.version,
         state: State::Running.into(),
-        options,
+        options: Some(merged(inherited_options, options.unwrap_or_default())?),
         ..Default::default()
     };
-    store(
-        dbname,
-        StoredRollout {
-            revision: rand::random(),
-            ..Default::default()
-        },
-        rollout,
-        transaction,
-    )
-    .map(drop)
+    store(dbname, new_progress(), &rollout, transaction)
+}
+
+/// Returns the progress of a rollout that begins with the first database. Its new revision makes
+/// [`advance`] ignore pages that are still under way.
+fn new_progress() -> StoredRollout {
+    StoredRollout {
+        revision: rand::random(),
+        ..Default::default()
+    }
 }
 
 /// Changes the rollout of a dbname's current schema, as an operator has asked.
@@ -121,143 +119,144 @@ pub fn change(
     request: &SqlChangeRolloutRequest,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
-    let mut stored = stored(transaction, &request.dbname)?;
-    let Some(mut rollout) = stored
-        .rollout
-        .take()
-        .filter(|rollout| rollout.state() != State::Done)
-    else {
-        return Err(Failure::new(
-            Reason::ChangeRefused,
-            format!("dbname {:?} has no unfinished rollout", request.dbname),
-        ));
+    let mut progress = stored(transaction, &request.dbname)?;
+    let mut rollout = match progress.rollout.take() {
+        Some(rollout) if rollout.state() != State::Done => rollout,
+        _ => {
+            let text = format!("dbname {:?} has no unfinished rollout", request.dbname);
+            return Err(Failure::new(Reason::ChangeRefused, text));
+        }
     };
-    if !matches!(
-        request.state(),
-        State::Running | State::Paused | State::Done
-    ) {
+
+    let new_state = request.state();
+    if !matches!(new_state, State::Running | State::Paused | State::Done) {
         return Err(Failure::invalid_field(
             "state",
             "must be RUNNING, PAUSED or DONE",
         ));
     }
-    let before = rollout.options.unwrap_or(DEFAULTS);
-    let options = merged(before, request.options.unwrap_or_default())?;
-    let retries = stored.is_at_end || rollout.failed > before.failures_max();
-    if options.percent != before.percent || request.state() == State::Running && retries {
-        stored = StoredRollout {
-            revision: rand::random(),
-            ..Default::default()
-        };
+    let old_options = rollout.options.unwrap_or(DEFAULTS);
+    let new_options = merged(old_options, request.options.unwrap_or_default())?;
+
+    // Another percentage selects other databases. And a rollout that has reached its end or has
+    // failed too often cannot go on from where it is. Both begin with the first database again.
+    let selects_other_databases = new_options.percent != old_options.percent;
+    let cannot_continue = progress.is_at_end || rollout.failed > old_options.failures_max();
+    if selects_other_databases || (new_state == State::Running && cannot_continue) {
+        progress = new_progress();
         rollout.examined = 0;
         rollout.failed = 0;
     }
-    store(
-        &request.dbname,
-        stored,
-        SqlRollout {
-            state: request.state,
-            options: Some(options),
-            note: String::new(),
-            ..rollout
-        },
-        transaction,
-    )
+
+    rollout.state = request.state;
+    rollout.options = Some(new_options);
+    rollout.note.clear();
+    store(&request.dbname, progress, &rollout, transaction)?;
+    Ok(reply::Kind::SqlRollout(rollout))
 }
 
-/// Records a page of databases that a rollout has upgraded.
+/// Records a page of databases that a rollout has upgraded. If the rollout has begun again or
+/// recorded another page meanwhile, changes nothing and answers with an empty rollout.
 pub fn advance(
     page: &SqlAdvanceRollout,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
-    let mut stored = stored(transaction, &page.dbname)?;
-    let Some(mut rollout) = stored
-        .rollout
-        .take()
-        .filter(|_| stored.revision == page.revision)
-    else {
-        return Ok(reply::Kind::SqlRollout(SqlRollout::default()));
+    let mut progress = stored(transaction, &page.dbname)?;
+    let mut rollout = match progress.rollout.take() {
+        Some(rollout) if progress.revision == page.revision => rollout,
+        _ => return Ok(reply::Kind::SqlRollout(SqlRollout::default())),
     };
+
+    progress.revision = rand::random();
+    if let Some(token) = &page.next_page_token {
+        progress.page_token = token.clone();
+        progress.is_at_end = token.is_empty();
+    }
+
     let options = rollout.options.unwrap_or(DEFAULTS);
     let failed = rollout.failed.saturating_add(page.failed);
-    stored.revision = rand::random();
+    let has_too_many_failures = failed > options.failures_max();
+    let is_page_complete = page.next_page_token.is_some();
     rollout.upgraded = rollout.upgraded.saturating_add(page.upgraded);
     // An interrupted page is read again, and its failures must not count twice.
-    if page.next_page_token.is_some() || failed > options.failures_max() {
+    if is_page_complete || has_too_many_failures {
         rollout.examined = rollout.examined.saturating_add(page.examined);
         rollout.failed = failed;
     }
-    if let Some(token) = &page.next_page_token {
-        stored.page_token = token.clone();
-        stored.is_at_end = token.is_empty();
-    }
-    let (state, note) = match rollout.state() {
-        State::Running if failed > options.failures_max() => (
-            State::Stopped,
-            format!(
+
+    let mut state = rollout.state();
+    if state == State::Running {
+        let is_canary = options.percent() < 100;
+        if has_too_many_failures {
+            state = State::Stopped;
+            rollout.note = format!(
                 "{} failed, and at most {} may",
                 counted(failed, "upgrade"),
                 options.failures_max()
-            ),
-        ),
-        State::Running if stored.is_at_end && options.percent() < 100 => (
-            State::Paused,
-            format!("the canary of {} % is complete", options.percent()),
-        ),
-        State::Running if stored.is_at_end => (State::Done, String::new()),
-        state => (state, rollout.note.clone()),
-    };
-    store(
-        &page.dbname,
-        stored,
-        SqlRollout {
-            state: state.into(),
-            note,
-            ..rollout
-        },
-        transaction,
-    )
+            );
+        } else if progress.is_at_end && is_canary {
+            state = State::Paused;
+            rollout.note = format!("the canary of {} % is complete", options.percent());
+        } else if progress.is_at_end {
+            state = State::Done;
+            rollout.note.clear();
+        }
+    }
+    rollout.state = state.into();
+
+    store(&page.dbname, progress, &rollout, transaction)?;
+    Ok(reply::Kind::SqlRollout(rollout))
 }
 
+/// Stores a rollout with its progress. If it is done, also removes the stable version, so that
+/// requests get the new one.
 fn store(
     dbname: &str,
-    stored: StoredRollout,
-    rollout: SqlRollout,
+    progress: StoredRollout,
+    rollout: &SqlRollout,
     transaction: &mut Transaction<'_>,
-) -> Result<reply::Kind, Failure> {
+) -> Result<(), Failure> {
     if rollout.state() == State::Done {
         transaction.remove(Table::Catalog, key(STABLE_PREFIX, dbname))?;
     }
+
     let stored = StoredRollout {
         rollout: Some(rollout.clone()),
-        ..stored
+        ..progress
     };
     transaction.write(
         Table::Catalog,
         key(ROLLOUT_PREFIX, dbname),
         stored.encode_to_vec().into(),
-    )?;
-    Ok(reply::Kind::SqlRollout(rollout))
+    )
 }
 
+/// Checks the given options, and takes those that are not set from `before`.
 fn merged(
     before: SqlRolloutOptions,
     given: SqlRolloutOptions,
 ) -> Result<SqlRolloutOptions, Failure> {
-    for (field, value, limit) in [
-        ("percent", given.percent, 100),
-        ("databases_per_second", given.databases_per_second, 10_000),
-    ] {
-        if let Some(value) = value.filter(|value| !(1..=limit).contains(value)) {
-            return Err(Failure::invalid_field(
-                field,
-                format!("must be from 1 to {limit}, not {value}"),
-            ));
-        }
-    }
+    check_option("percent", given.percent, 100)?;
+    check_option(
+        "databases_per_second",
+        given.databases_per_second,
+        DATABASES_PER_SECOND_MAX,
+    )?;
+
     Ok(SqlRolloutOptions {
         percent: given.percent.or(before.percent),
         databases_per_second: given.databases_per_second.or(before.databases_per_second),
         failures_max: given.failures_max.or(before.failures_max),
     })
+}
+
+/// Checks that an option is from 1 to `limit`, if it is set.
+fn check_option(field: &'static str, value: Option<u32>, limit: u32) -> Result<(), Failure> {
+    if let Some(value) = value
+        && !(1..=limit).contains(&value)
+    {
+        let problem = format!("must be from 1 to {limit}, not {value}");
+        return Err(Failure::invalid_field(field, problem));
+    }
+    Ok(())
 }

@@ -15,15 +15,15 @@ use cirrus_lua::{Arguments, check_arguments, check_trigger};
 use cirrus_proto::internal::v1::{Table, reply};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{
-    DeleteScheduleRequest, DeleteScheduleResponse, MissedTicks, Schedule, ScheduleProcedureRequest,
-    ScheduleProcedureResponse, Trigger,
+    DeleteScheduleRequest, DeleteScheduleResponse, MissedTicks, ProcedureDeclaration, Schedule,
+    ScheduleProcedureRequest, ScheduleProcedureResponse, Trigger,
 };
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 
 use super::libraries;
-use super::reads::{Committed, Reads, decode};
+use super::reads::{Committed, Reads, decode, read_number};
 
 /// Maximum number of schedules in a cluster. A list of them fits in one message even if each has
 /// the maximum size.
@@ -31,6 +31,12 @@ pub const SCHEDULES_MAX: usize = 1000;
 
 /// Maximum length of a schedule's name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
+
+/// The length of the digest with which a generated name may end, in bytes.
+const NAME_DIGEST_BYTES: usize = 4;
+
+/// An error quotes at most this many characters of a function's name.
+const QUOTED_CHARACTERS_MAX: usize = 64;
 
 const PREFIX: &[u8] = b"schedule/";
 const LAST_ID_KEY: &[u8] = b"last-schedule";
@@ -44,10 +50,10 @@ fn schedule_key(name: &str) -> Bytes {
 /// # Errors
 /// INTERNAL if the stored data is unreadable.
 pub(crate) fn find(reads: &dyn Reads, name: &str) -> Result<Option<Schedule>, Failure> {
-    reads
-        .get(&schedule_key(name))?
-        .map(|stored| decode("schedule", stored))
-        .transpose()
+    let Some(stored) = reads.get(&schedule_key(name))? else {
+        return Ok(None);
+    };
+    Ok(Some(decode("schedule", stored)?))
 }
 
 /// Returns all schedules in a replica of the catalog, sorted by name.
@@ -76,7 +82,42 @@ pub fn create(
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
     let procedure = ProcedureName::parse(&request.procedure)?;
-    let mut schedule = Schedule {
+    let mut schedule = requested_schedule(request, transaction.now_ms());
+    check_callable(&procedure, &schedule, transaction)?;
+    if schedule.name.is_empty() {
+        schedule.name = name_of(&procedure, &schedule.key);
+    }
+
+    if let Some(existing) = find(transaction, &schedule.name)? {
+        if !has_same_settings(schedule, &existing) {
+            return Err(name_is_taken(&existing));
+        }
+        return Ok(reply::Kind::ScheduleProcedure(ScheduleProcedureResponse {
+            schedule: Some(existing),
+            created: false,
+        }));
+    }
+
+    check_schedule_count(transaction)?;
+    schedule.id = allocate_id(transaction)?;
+    transaction.write(
+        Table::Catalog,
+        schedule_key(&schedule.name),
+        schedule.encode_to_vec().into(),
+    )?;
+    Ok(reply::Kind::ScheduleProcedure(ScheduleProcedureResponse {
+        schedule: Some(schedule),
+        created: true,
+    }))
+}
+
+/// Returns the schedule that a request describes, still without an id.
+fn requested_schedule(request: &ScheduleProcedureRequest, now_ms: u64) -> Schedule {
+    let missed_ticks = match request.missed_ticks() {
+        MissedTicks::CatchUp => MissedTicks::CatchUp,
+        MissedTicks::Unspecified | MissedTicks::Skip => MissedTicks::Skip,
+    };
+    Schedule {
         name: request.name.clone(),
         id: 0,
         procedure: request.procedure.clone(),
@@ -85,60 +126,48 @@ pub fn create(
         args: request.args.clone(),
         values: request.values.clone(),
         every_ms: request.every_ms,
-        missed_ticks: match request.missed_ticks() {
-            MissedTicks::CatchUp => MissedTicks::CatchUp,
-            MissedTicks::Unspecified | MissedTicks::Skip => MissedTicks::Skip,
-        }
-        .into(),
-        created_at_ms: transaction.now_ms(),
+        missed_ticks: missed_ticks.into(),
+        created_at_ms: now_ms,
         created_by: request.created_by.clone(),
+    }
+}
+
+/// Whether two schedules differ at most in their ids, and in when and by whom they were created.
+fn has_same_settings(requested: Schedule, existing: &Schedule) -> bool {
+    let comparable = Schedule {
+        id: existing.id,
+        created_at_ms: existing.created_at_ms,
+        created_by: existing.created_by.clone(),
+        ..requested
     };
-    check_callable(&procedure, &schedule, transaction)?;
-    if schedule.name.is_empty() {
-        schedule.name = name_of(&procedure, &schedule.key);
+    comparable == *existing
+}
+
+/// Checks that the cluster may have one more schedule.
+fn check_schedule_count(reads: &dyn Reads) -> Result<(), Failure> {
+    let count = reads.entries(PREFIX)?.len();
+    if count < SCHEDULES_MAX {
+        return Ok(());
     }
-    let answer = |schedule, created| {
-        Ok(reply::Kind::ScheduleProcedure(ScheduleProcedureResponse {
-            schedule: Some(schedule),
-            created,
-        }))
-    };
-    if let Some(existing) = find(transaction, &schedule.name)? {
-        let Schedule {
-            id,
-            created_at_ms,
-            created_by,
-            ..
-        } = existing.clone();
-        return match (Schedule {
-            id,
-            created_at_ms,
-            created_by,
-            ..schedule
-        }) == existing
-        {
-            true => answer(existing, false),
-            false => Err(exists(&existing)),
-        };
-    }
-    let count = transaction.entries(PREFIX)?.len();
-    if count >= SCHEDULES_MAX {
-        let problem = format!("the cluster has {count} schedules, its limit; delete some");
-        let failure = Failure::new(Reason::SchedulesFull, problem);
-        return Err(failure.with("actual", count).with("limit", SCHEDULES_MAX));
-    }
-    schedule.id = last_id(transaction)?.max(super::layout::read(transaction)?.number_floor()) + 1;
+
+    let problem = format!("the cluster has {count} schedules, its limit; delete some");
+    let failure = Failure::new(Reason::SchedulesFull, problem);
+    Err(failure.with("actual", count).with("limit", SCHEDULES_MAX))
+}
+
+/// Returns an id that no schedule has had, and records it as used.
+fn allocate_id(transaction: &mut Transaction<'_>) -> Result<u64, Failure> {
+    let last_id = read_number(transaction, LAST_ID_KEY, "schedule id")?;
+    // The data shards may know ids up to the floor that the catalog has lost in a recovery.
+    let floor = super::layout::read(transaction)?.number_floor();
+    let id = last_id.max(floor) + 1;
+
     transaction.write(
         Table::Catalog,
         Bytes::from_static(LAST_ID_KEY),
-        Bytes::copy_from_slice(&schedule.id.to_be_bytes()),
+        Bytes::copy_from_slice(&id.to_be_bytes()),
     )?;
-    transaction.write(
-        Table::Catalog,
-        schedule_key(&schedule.name),
-        schedule.encode_to_vec().into(),
-    )?;
-    answer(schedule, true)
+    Ok(id)
 }
 
 /// Deletes a schedule. Its id is never reused.
@@ -168,15 +197,17 @@ pub(crate) fn schedule_of(
     library: &str,
     version: Option<u64>,
 ) -> Result<Option<Schedule>, Failure> {
-    let calls = |schedule: &Schedule| {
-        ProcedureName::parse(&schedule.procedure).is_ok_and(|procedure| {
-            procedure.library == library && (version.is_none() || procedure.version == version)
-        })
+    let calls_library = |schedule: &Schedule| {
+        let Ok(procedure) = ProcedureName::parse(&schedule.procedure) else {
+            return false;
+        };
+        let is_wanted_version = version.is_none() || procedure.version == version;
+        procedure.library == library && is_wanted_version
     };
-    Ok(all(reads)?.into_iter().find(calls))
+    Ok(all(reads)?.into_iter().find(calls_library))
 }
 
-fn exists(existing: &Schedule) -> Failure {
+fn name_is_taken(existing: &Schedule) -> Failure {
     let Schedule {
         name,
         procedure,
@@ -198,42 +229,54 @@ fn check_callable(
     schedule: &Schedule,
     reads: &dyn Reads,
 ) -> Result<(), Failure> {
-    let name = procedure.library;
+    let library = procedure.library;
     let version = match procedure.version {
         Some(version) => version,
-        None => libraries::version_for(
-            name,
-            &libraries::active(reads, name)?.activation,
-            &schedule.key,
-        ),
+        None => {
+            let active = libraries::active(reads, library)?;
+            libraries::version_for(library, &active.activation, &schedule.key)
+        }
     };
-    let header = libraries::version(reads, name, version)?.header;
-    if !header
-        .functions
-        .iter()
-        .any(|function| function == procedure.function)
-    {
-        let function: String = procedure.function.chars().take(64).collect();
-        let problem = format!("library {name} version {version} exports no function {function:?}");
-        return Err(Failure::new(Reason::FunctionNotFound, problem)
-            .with("library", name)
-            .with("function", function));
+    let header = libraries::version(reads, library, version)?.header;
+
+    let function = procedure.function;
+    let is_exported = header.functions.iter().any(|name| name == function);
+    if !is_exported {
+        return Err(function_not_found(library, version, function));
     }
-    let Some(declaration) = header
-        .declarations
-        .iter()
-        .find(|declared| declared.name == procedure.function)
-    else {
-        return Ok(());
-    };
+
+    let mut declarations = header.declarations.iter();
+    match declarations.find(|declaration| declaration.name == function) {
+        Some(declaration) => check_fits_declaration(schedule, declaration),
+        None => Ok(()),
+    }
+}
+
+fn function_not_found(library: &str, version: u64, function: &str) -> Failure {
+    let function: String = function.chars().take(QUOTED_CHARACTERS_MAX).collect();
+    let problem = format!("library {library} version {version} exports no function {function:?}");
+    Failure::new(Reason::FunctionNotFound, problem)
+        .with("library", library)
+        .with("function", function)
+}
+
+/// Checks that the function is no handler, and accepts the call of the schedule's first tick.
+fn check_fits_declaration(
+    schedule: &Schedule,
+    declaration: &ProcedureDeclaration,
+) -> Result<(), Failure> {
     check_trigger(&schedule.procedure, Some(declaration), Trigger::Unspecified)?;
-    let first = cirrus_kv::schedules::next(schedule, None, 0).tick();
-    let call = cirrus_kv::schedules::call_at(schedule, first, Some(declaration));
-    let arguments = match call.values.is_empty() {
-        true => Arguments::Strings(&call.args),
-        false => Arguments::Values(&call.values),
+
+    let first_tick = cirrus_kv::schedules::next(schedule, None, 0).tick();
+    let call = cirrus_kv::schedules::call_at(schedule, first_tick, Some(declaration));
+    let key_count = 1 + call.more_keys.len();
+    let arguments = if call.values.is_empty() {
+        Arguments::Strings(&call.args)
+    } else {
+        Arguments::Values(&call.values)
     };
-    check_arguments(declaration, 1 + call.more_keys.len(), arguments).map_err(|failure| {
+
+    check_arguments(declaration, key_count, arguments).map_err(|failure| {
         let hint =
             "behind its own arguments, a schedule adds only the parameters named tick and due_ms";
         Failure {
@@ -241,18 +284,6 @@ fn check_callable(
             ..failure
         }
     })
-}
-
-fn last_id(reads: &dyn Reads) -> Result<u64, Failure> {
-    match reads.get(LAST_ID_KEY)? {
-        None => Ok(0),
-        Some(bytes) => {
-            let bytes = bytes.as_ref().try_into();
-            Ok(u64::from_be_bytes(bytes.map_err(|_| {
-                Failure::internal("the catalog has a malformed schedule id")
-            })?))
-        }
-    }
 }
 
 /// Returns a name for an unnamed schedule, made from its procedure and key, so that a repeated
@@ -265,29 +296,26 @@ fn name_of(procedure: &ProcedureName<'_>, key: &[u8]) -> String {
         version,
         function,
     } = procedure;
-    let procedure = match version {
+    let prefix = match version {
         None => format!("{library}-{function}"),
         Some(version) => format!("{library}-{version}-{function}"),
     };
-    let allowed = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
-    let plain = key.iter().map(|byte| {
-        if allowed(byte) {
-            char::from(*byte)
-        } else {
-            '-'
-        }
-    });
-    let name: String = procedure.chars().chain(['-']).chain(plain).collect();
-    if name.len() <= NAME_BYTES_MAX && key.iter().all(allowed) {
+
+    let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
+    let mut name = format!("{prefix}-");
+    for byte in key {
+        let replaced = if is_allowed(byte) { *byte } else { b'-' };
+        name.push(char::from(replaced));
+    }
+    if name.len() <= NAME_BYTES_MAX && key.iter().all(is_allowed) {
         return name;
     }
-    let digest = Sha256::digest([procedure.as_bytes(), b"\0", key].concat());
-    let digest = cirrus_proto::hex(&digest[..4]);
-    let beginning: String = name
-        .chars()
-        .take(NAME_BYTES_MAX - 1 - digest.len())
-        .collect();
-    format!("{beginning}-{digest}")
+
+    // The digest tells apart keys that only differ in what is replaced or cut off.
+    let digest = Sha256::digest([prefix.as_bytes(), b"\0", key].concat());
+    let suffix = format!("-{}", cirrus_proto::hex(&digest[..NAME_DIGEST_BYTES]));
+    let beginning: String = name.chars().take(NAME_BYTES_MAX - suffix.len()).collect();
+    format!("{beginning}{suffix}")
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use super::reads::Reads;
 use super::{rollouts, schemas};
 
 /// Maximum number of cached dbnames, including those without a schema.
-const DBNAMES_KEPT: usize = 4096;
+const DBNAMES_MAX: usize = 4096;
 
 pub(crate) struct SchemaCache {
     cached: Mutex<CachedSchemas>,
@@ -30,6 +30,7 @@ struct CachedSchemas {
     /// `current` is valid as long as this is the index of the next log entry that the catalog will
     /// apply.
     applied_next: u64,
+    /// The schema for requests, by dbname. `None` records that the dbname has none.
     current: HashMap<String, Option<Arc<Schema>>>,
     /// The last compiled schema of each dbname.
     declared: HashMap<String, Arc<Schema>>,
@@ -57,10 +58,11 @@ impl SchemaCache {
         limits: &SqlLimits,
     ) -> Result<Option<Arc<Schema>>, Failure> {
         let mut cached = self.cached.lock();
-        if cached.applied_next < applied_next || cached.current.len() >= DBNAMES_KEPT {
+        if cached.applied_next < applied_next || cached.current.len() >= DBNAMES_MAX {
             cached.applied_next = cached.applied_next.max(applied_next);
             cached.current.clear();
         }
+
         if let Some(known) = cached.current.get(dbname) {
             return Ok(known.clone());
         }
@@ -68,6 +70,8 @@ impl SchemaCache {
             cached.current.insert(dbname.to_owned(), None);
             return Ok(None);
         };
+
+        // The newest version need not be compiled again just because the catalog has moved on.
         let compiled = cached
             .declared
             .get(dbname)
@@ -80,11 +84,13 @@ impl SchemaCache {
             Some(declared) => declared,
             None => self.load_and_cache(dbname, stored, limits)?,
         };
+        // During a rollout, requests get the stable version, which carries the newest one.
         let current = match rollouts::stable(reads, dbname)? {
             Some(stable) => Arc::new(self.load(stable, limits)?.with_rollout(declared)),
             None => declared,
         };
 
+        // If the cache has moved on to a later index, what was read here may be outdated.
         let mut cached = self.cached.lock();
         if cached.applied_next == applied_next {
             cached
@@ -103,22 +109,24 @@ impl SchemaCache {
         let schema = Arc::new(self.load(stored, limits)?);
 
         let mut cached = self.cached.lock();
-        if cached.declared.len() >= DBNAMES_KEPT {
+        if cached.declared.len() >= DBNAMES_MAX {
             cached.declared.clear();
         }
         cached.declared.insert(dbname.to_owned(), schema.clone());
         Ok(schema)
     }
 
-    /// A schema that version 0.2 has stored has no plan, so loading it runs its DDL.
+    /// Compiles a stored schema.
     fn load(&self, stored: StoredSchema, limits: &SqlLimits) -> Result<Schema, Failure> {
         if stored.plan.is_some() {
             return Schema::load(stored, limits);
         }
+
+        // A schema that version 0.2 has stored has no plan, so loading it runs its DDL. That is
+        // users' code, which must be quarantined if it crashes.
         let ddl = stored.ddl.clone();
+        let suspect = Suspect::definition(ddl.as_bytes());
         self.quarantine
-            .run(&Suspect::definition(ddl.as_bytes()), || {
-                Schema::load(stored, limits)
-            })?
+            .run(&suspect, || Schema::load(stored, limits))?
     }
 }

@@ -35,10 +35,10 @@ fn schema_key(dbname: &str) -> Bytes {
 
 /// Returns the current schema of a dbname, if it has one.
 pub fn current(reads: &dyn Reads, dbname: &str) -> Result<Option<StoredSchema>, Failure> {
-    reads
-        .get(&schema_key(dbname))?
-        .map(|stored| decode("schema", stored))
-        .transpose()
+    let Some(stored) = reads.get(&schema_key(dbname))? else {
+        return Ok(None);
+    };
+    Ok(Some(decode("schema", stored)?))
 }
 
 /// Like [`current`], but fails with SCHEMA_NOT_FOUND if there is no schema.
@@ -54,43 +54,47 @@ pub fn required(reads: &dyn Reads, dbname: &str) -> Result<StoredSchema, Failure
 
 /// Returns all schemas, sorted by dbname, without their DDL.
 pub fn all(reads: &dyn Reads) -> Result<Vec<SqlSchema>, Failure> {
-    let stored = reads.entries(SCHEMA_PREFIX)?.into_iter();
-    let bare = |(_, value): (Vec<u8>, Bytes)| {
-        let schema: StoredSchema = decode("schema", value)?;
+    let mut schemas = Vec::new();
+    for (_, stored) in reads.entries(SCHEMA_PREFIX)? {
+        let schema: StoredSchema = decode("schema", stored)?;
         let rollout = rollouts::stored(reads, &schema.dbname)?.rollout;
-        Ok(SqlSchema {
+        schemas.push(SqlSchema {
             ddl: String::new(),
             migrations: Vec::new(),
             rollout,
             ..SqlSchema::from(schema)
-        })
-    };
-    stored.map(bare).collect()
+        });
+    }
+    Ok(schemas)
 }
 
 /// Whether a request says the same as the current version.
 pub fn is_unchanged(current: &StoredSchema, request: &SqlPutSchemaRequest) -> bool {
-    (&current.ddl, &current.migrations)
-        == (
-            &request.ddl,
-            &cirrus_sql::in_stored_order(current, &request.migrations),
-        )
-        && request
-            .foreign_keys
-            .is_none_or(|on| on == current.foreign_keys)
+    let migrations = cirrus_sql::in_stored_order(current, &request.migrations);
+    let keeps_foreign_keys = request
+        .foreign_keys
+        .is_none_or(|enabled| enabled == current.foreign_keys);
+    current.ddl == request.ddl && current.migrations == migrations && keeps_foreign_keys
 }
 
-/// Version 0.2 ignores the plan: it adds what the DDL has, and then runs the migrations.
+/// Refuses a schema that nodes of version 0.2 would not apply in the same way. They ignore the
+/// plan: they add what the DDL has, and then run the migrations.
 fn check_old_nodes_agree(
     request: &SqlPutSchemaRequest,
     schema: &StoredSchema,
 ) -> Result<(), Failure> {
     let plan = schema.plan.clone().unwrap_or_default();
-    let needs_plan = match &plan.steps[..] {
-        [.., before, step] => step.last_migration > before.last_migration && !step.tables_first,
+    let must_migrate_first = match &plan.steps[..] {
+        [.., previous, latest] => {
+            let has_new_migrations = latest.last_migration > previous.last_migration;
+            has_new_migrations && !latest.tables_first
+        }
         _ => false,
     };
-    if needs_plan || plan.objects.is_empty() || schema.foreign_keys || request.rollout.is_some() {
+    let needs_plan = must_migrate_first || plan.objects.is_empty();
+    let has_new_options = schema.foreign_keys || request.rollout.is_some();
+
+    if needs_plan || has_new_options {
         let text = format!(
             "this schema needs feature level {}: see `cirrus upgrade status`",
             feature_level::TRANSACTIONS
@@ -98,6 +102,19 @@ fn check_old_nodes_agree(
         return Err(Failure::new(Reason::ChangeRefused, text));
     }
     Ok(())
+}
+
+/// Checks that one more dbname may have a schema.
+fn check_schema_count(reads: &dyn Reads) -> Result<(), Failure> {
+    let count = reads.entries(SCHEMA_PREFIX)?.len();
+    if count < SCHEMAS_MAX {
+        return Ok(());
+    }
+
+    let problem = format!("{count} dbnames have a schema, the limit");
+    Err(Failure::invalid_field("dbname", problem)
+        .with("actual", count)
+        .with("limit", SCHEMAS_MAX))
 }
 
 /// Stores the next version of a schema, after running its DDL and testing the upgrade from the
@@ -108,32 +125,26 @@ pub fn put(
     limits: &SqlLimits,
     level: u32,
 ) -> Result<reply::Kind, Failure> {
+    // Only the dbname is of interest here. The id's other parts are valid placeholders.
     DatabaseId::new(0, "user", request.dbname.clone()).check(limits)?;
+
     let before = current(transaction, &request.dbname)?;
-    if let Some(before) = &before
-        && is_unchanged(before, request)
-    {
-        let response = SqlPutSchemaResponse {
-            version: before.version,
-            changed: false,
-        };
-        return Ok(reply::Kind::SqlPutSchema(response));
-    }
-    if before.is_none() {
-        let count = Reads::entries(transaction, SCHEMA_PREFIX)?.len();
-        if count >= SCHEMAS_MAX {
-            let problem = format!("{count} dbnames have a schema, the limit");
-            return Err(Failure::invalid_field("dbname", problem)
-                .with("actual", count)
-                .with("limit", SCHEMAS_MAX));
+    match &before {
+        Some(before) if is_unchanged(before, request) => {
+            return Ok(reply::Kind::SqlPutSchema(SqlPutSchemaResponse {
+                version: before.version,
+                changed: false,
+            }));
         }
+        Some(_) => {}
+        None => check_schema_count(transaction)?,
     }
+
+    // The data shards may know versions up to the floor that the catalog has lost in a recovery.
     let floor = super::layout::read(transaction)?.number_floor();
-    let version = before
-        .as_ref()
-        .map_or(0, |before| before.version)
-        .max(floor)
-        + 1;
+    let last_version = before.as_ref().map_or(0, |before| before.version);
+    let version = last_version.max(floor) + 1;
+
     let schema = StoredSchema {
         created_at_ms: transaction.now_ms(),
         ..cirrus_sql::next_version(before.as_ref(), request, version, limits)?
@@ -141,6 +152,7 @@ pub fn put(
     if level < feature_level::TRANSACTIONS {
         check_old_nodes_agree(request, &schema)?;
     }
+
     rollouts::begin(before, &schema, request.rollout, transaction)?;
     transaction.write(
         Table::Catalog,
@@ -155,10 +167,10 @@ pub fn put(
 
 /// Returns the range of dbfiles that `POST /sphivedb` offers.
 pub fn sphivedb_settings(reads: &dyn Reads) -> Result<StoredSphivedbSettings, Failure> {
-    let stored = reads.get(SPHIVEDB_KEY)?;
-    stored.map_or(Ok(StoredSphivedbSettings::default()), |stored| {
-        decode("settings of SPHiveDB's protocol", stored)
-    })
+    match reads.get(SPHIVEDB_KEY)? {
+        Some(stored) => decode("settings of SPHiveDB's protocol", stored),
+        None => Ok(StoredSphivedbSettings::default()),
+    }
 }
 
 /// Whether the settings offer a dbfile.

@@ -31,13 +31,12 @@ impl Record for pb::StoredEncryption {
 /// INTERNAL if the stored data is unreadable.
 pub fn record<R: Record>(view: &dyn View) -> Result<(R, Bytes), Failure> {
     let stored = view.get(Table::Catalog, R::NAME.key())?.unwrap_or_default();
-    Ok((
-        super::reads::decode("security record", stored.clone())?,
-        stored,
-    ))
+    let record = super::reads::decode("security record", stored.clone())?;
+    Ok((record, stored))
 }
 
-/// Replaces one of the records for rights, secrets or encryption.
+/// Replaces one of the records for rights, secrets or encryption. Fails with CONDITION_FAILED if it
+/// has changed since the command's sender read it.
 pub fn replace_record(
     command: &ReplaceRecord,
     transaction: &mut Transaction<'_>,
@@ -45,15 +44,16 @@ pub fn replace_record(
     if command.record() == SecurityRecord::Unspecified {
         return Err(Failure::invalid_field("record", "is unknown"));
     }
+
     let key = Bytes::from_static(command.record().key());
-    if sha256(&transaction.read(Table::Catalog, &key)?.unwrap_or_default())
-        != command.expected_sha256[..]
-    {
+    let stored = transaction.read(Table::Catalog, &key)?.unwrap_or_default();
+    if sha256(&stored) != command.expected_sha256[..] {
         return Err(Failure::new(
             Reason::ConditionFailed,
             "another change came first",
         ));
     }
+
     transaction.write(Table::Catalog, key, command.value.clone())?;
     Ok(reply::Kind::Done(pb::Done {}))
 }

@@ -36,15 +36,16 @@ pub struct Terms {
 
 impl Terms {
     pub(crate) fn of(activation: &LibraryActivation, limits: Option<&LibraryLimits>) -> Self {
-        let (concurrency, cpu_percent) =
-            limits.map_or((0, 0), |limits| (limits.concurrency, limits.cpu_percent));
-        let limited_at_ms = limits.map_or(0, |limits| limits.set_at_ms);
-        Terms {
+        let mut terms = Terms {
             activated_at_ms: activation.activated_at_ms,
-            limited_at_ms,
-            concurrency,
-            cpu_percent,
+            ..Terms::default()
+        };
+        if let Some(limits) = limits {
+            terms.limited_at_ms = limits.set_at_ms;
+            terms.concurrency = limits.concurrency;
+            terms.cpu_percent = limits.cpu_percent;
         }
+        terms
     }
 
     /// Whether the library has a limit on its concurrency or its processor time.

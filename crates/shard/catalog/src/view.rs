@@ -12,7 +12,7 @@ use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{Schedule, SlotRange};
 use cirrus_proto::{Failure, Principal, Reason, feature_level};
 use cirrus_quarantine::Quarantine;
-use cirrus_replication::{Replication, StateView};
+use cirrus_replication::{Replication, Shard, StateView};
 use cirrus_sql::Schema;
 use cirrus_storage::ShardState;
 use tokio::time::Instant;
@@ -31,14 +31,23 @@ pub const CATALOG_WAIT: Duration = Duration::from_millis(500);
 /// the log index that the command names. A healthy replica never needs this long.
 const ENTRY_WAIT: Duration = Duration::from_secs(5);
 
+/// The log index that requires nothing: any state of the catalog will do.
+const ANY_INDEX: u64 = 0;
+
 /// Access to this node's replica of the catalog, which exists once the node belongs to a cluster.
 pub struct CatalogHandle {
-    /// With the number of shards that the cluster had at first.
-    replication: OnceLock<(Weak<Replication>, u32)>,
+    membership: OnceLock<Membership>,
     libraries: LibraryCache,
     schemas: SchemaCache,
     /// Whether the cluster is known to be at the highest feature level that this program supports.
     has_newest_level: AtomicBool,
+}
+
+/// What is known once the node belongs to a cluster.
+struct Membership {
+    replication: Weak<Replication>,
+    /// The number of data shards with which the cluster was created.
+    first_shard_count: u32,
 }
 
 /// The library version that a call runs, according to this node's catalog.
@@ -78,7 +87,7 @@ impl CatalogHandle {
     /// Creates a handle that is empty until [`Self::set`] is called.
     pub fn new(quarantine: Arc<Quarantine>) -> Self {
         CatalogHandle {
-            replication: OnceLock::new(),
+            membership: OnceLock::new(),
             libraries: LibraryCache::default(),
             schemas: SchemaCache::new(quarantine),
             has_newest_level: AtomicBool::new(false),
@@ -87,19 +96,28 @@ impl CatalogHandle {
 
     /// Sets the replica. Called once the node knows its cluster.
     pub fn set(&self, replication: &Arc<Replication>, shard_count: u32) {
+        let membership = Membership {
+            replication: Arc::downgrade(replication),
+            first_shard_count: shard_count,
+        };
         // If this fails, the same values were already set: neither changes while the node runs.
-        let _ = self
-            .replication
-            .set((Arc::downgrade(replication), shard_count));
+        let _ = self.membership.set(membership);
+    }
+
+    /// Returns the node's Raft groups; `None` before it knows its cluster, or after it stops.
+    #[inline]
+    fn replication(&self) -> Option<Arc<Replication>> {
+        self.membership.get()?.replication.upgrade()
+    }
+
+    #[inline]
+    fn find_replica(&self, shard_id: u32) -> Option<Arc<Shard>> {
+        self.replication()?.shard(shard_id)
     }
 
     /// Returns this node's replica of any shard. Fails with NO_LEADER.
-    pub fn replica(&self, shard_id: u32) -> Result<Arc<cirrus_replication::Shard>, Failure> {
-        let replica = self
-            .replication
-            .get()
-            .and_then(|(replication, _)| replication.upgrade()?.shard(shard_id));
-        replica.ok_or_else(|| {
+    pub fn replica(&self, shard_id: u32) -> Result<Arc<Shard>, Failure> {
+        self.find_replica(shard_id).ok_or_else(|| {
             Failure::new(
                 Reason::NoLeader,
                 format!("this node has no replica of shard {shard_id}"),
@@ -109,21 +127,24 @@ impl CatalogHandle {
 
     /// Returns the slots of the data shard with this head.
     pub fn slots_of(&self, shard_id: u32, head: &ShardHead) -> Result<SlotRange, Failure> {
-        let first = || {
-            self.replication
-                .get()
-                .filter(|(_, count)| (1..=*count).contains(&shard_id))
-        };
-        let slots = head
-            .own_slots
-            .map(|own| own.range())
-            .or_else(|| Some(SlotRange::at_founding(shard_id, first()?.1)));
-        slots.ok_or_else(|| {
-            Failure::new(
-                Reason::NotReady,
-                format!("the replica of shard {shard_id} is still empty"),
-            )
-        })
+        if let Some(own_slots) = head.own_slots {
+            return Ok(own_slots.range());
+        }
+
+        // A shard only stores its slots once it takes part in a split. One of the cluster's first
+        // shards has its original slots until then, and a later one has not got its data yet.
+        if let Some(membership) = self.membership.get()
+            && (1..=membership.first_shard_count).contains(&shard_id)
+        {
+            return Ok(SlotRange::at_founding(
+                shard_id,
+                membership.first_shard_count,
+            ));
+        }
+        Err(Failure::new(
+            Reason::NotReady,
+            format!("the replica of shard {shard_id} is still empty"),
+        ))
     }
 
     /// Returns where the data shard with this head ends.
@@ -145,18 +166,18 @@ impl CatalogHandle {
 
     /// Returns the feature level that is in force on this node.
     pub fn feature_level(&self) -> u32 {
+        // The level never falls, so the highest one need not be looked up again.
         if self.has_newest_level.load(Relaxed) {
             return feature_level::MAX;
         }
-        let replication = self
-            .replication
-            .get()
-            .and_then(|(replication, _)| replication.upgrade());
-        let level = replication.map_or(feature_level::FIRST, |replication| {
-            replication.feature_level()
-        });
-        self.has_newest_level
-            .fetch_or(level >= feature_level::MAX, Relaxed);
+
+        let level = match self.replication() {
+            Some(replication) => replication.feature_level(),
+            None => feature_level::FIRST,
+        };
+        if level >= feature_level::MAX {
+            self.has_newest_level.store(true, Relaxed);
+        }
         level
     }
 
@@ -175,18 +196,16 @@ impl CatalogHandle {
 
     /// Like [`CatalogHandle::entry_applied`], but for an index.
     pub async fn applied(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
-        if let Some((replication, _)) = self.replication.get()
-            && let Some(shard) = replication
-                .upgrade()
-                .and_then(|replication| replication.shard(CATALOG_SHARD))
-        {
-            let bound = deadline.min(Instant::now() + ENTRY_WAIT);
-            return shard
-                .wait_applied(index, bound)
-                .await
-                .map_err(|_| not_reached(index, ENTRY_WAIT));
-        }
-        self.check_applied(index)
+        let Some(catalog) = self.find_replica(CATALOG_SHARD) else {
+            // There is no replica to wait for, so this fails at once.
+            return self.check_applied(index);
+        };
+
+        let until = deadline.min(Instant::now() + ENTRY_WAIT);
+        catalog
+            .wait_applied(index, until)
+            .await
+            .map_err(|_| not_reached(index, ENTRY_WAIT))
     }
 
     /// Fails unless this node has applied the catalog up to `index`.
@@ -227,13 +246,12 @@ impl CatalogHandle {
     ) -> Result<(Option<Schedule>, u64), Failure> {
         let (_, state) = self.at_least(index, wait)?;
         let schedule = schedules::find(&Committed(&StateView(&state)), name)?;
+        let schedule = schedule.filter(|schedule| slots.has_key(&schedule.key));
+
         // Read the index after the schedule, so that it covers the state from which the schedule
         // was read.
         let catalog_index = state.applied().log_id.map_or(0, |applied| applied.index);
-        Ok((
-            schedule.filter(|schedule| slots.has_key(&schedule.key)),
-            catalog_index,
-        ))
+        Ok((schedule, catalog_index))
     }
 
     /// Whether the procedure is declared read-only, according to this node's current catalog.
@@ -241,13 +259,12 @@ impl CatalogHandle {
         let Ok(procedure) = ProcedureName::parse(procedure) else {
             return false;
         };
-        self.runnable(&procedure, key, 0, Duration::ZERO)
-            .is_ok_and(|found| {
-                found
-                    .runnable
-                    .declaration(procedure.function)
-                    .is_some_and(|declaration| declaration.read_only)
-            })
+        let Ok(found) = self.runnable(&procedure, key, ANY_INDEX, Duration::ZERO) else {
+            return false;
+        };
+
+        let declaration = found.runnable.declaration(procedure.function);
+        declaration.is_some_and(|declaration| declaration.read_only)
     }
 
     /// Returns the schema of a dbname, if it has one. First blocks, for at most `wait`, until this
@@ -270,26 +287,23 @@ impl CatalogHandle {
         &self,
         read: impl FnOnce(&dyn Reads) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let (_, state) = self.at_least(0, Duration::ZERO)?;
+        let (_, state) = self.at_least(ANY_INDEX, Duration::ZERO)?;
         read(&Committed(&StateView(&state)))
     }
 
-    /// Returns the next index that the catalog will apply, and a state that is at least as new.
+    /// Blocks, for at most `wait`, until this node has applied the catalog up to `index`. Returns
+    /// the next index that the catalog will apply, and a state that is at least as new.
     pub fn at_least(&self, index: u64, wait: Duration) -> Result<(u64, Arc<ShardState>), Failure> {
-        let replica = self
-            .replication
-            .get()
-            .and_then(|(replication, _)| replication.upgrade()?.shard(CATALOG_SHARD));
-        match replica {
-            Some(shard)
-                if index == 0 || shard.block_until_applied(index, Instant::now() + wait) =>
-            {
-                // Read the index first, so that the state is at least as new.
-                let applied_next = shard.applied_next();
-                Ok((applied_next, shard.state().clone()))
-            }
-            _ => Err(not_reached(index, wait)),
+        let Some(catalog) = self.find_replica(CATALOG_SHARD) else {
+            return Err(not_reached(index, wait));
+        };
+        if index != ANY_INDEX && !catalog.block_until_applied(index, Instant::now() + wait) {
+            return Err(not_reached(index, wait));
         }
+
+        // Read the index first, so that the state is at least as new.
+        let applied_next = catalog.applied_next();
+        Ok((applied_next, catalog.state().clone()))
     }
 }
 
