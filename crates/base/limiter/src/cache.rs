@@ -52,6 +52,7 @@ struct Rank {
 }
 
 impl Owner {
+    /// Returns `None` if the owner has no entries.
     fn rank(&self) -> Option<Rank> {
         self.sequences.first().map(|oldest| Rank {
             weight: self.weight,
@@ -139,17 +140,23 @@ impl<V, const CAPACITY: usize> FairCache<V, CAPACITY> {
         }
     }
 
+    /// Returns the key of the entry to evict, by the rules in the type's description.
     fn victim(&self, now_ms: u64) -> Option<u64> {
-        let (_, oldest) = self.keys_by_age.first_key_value()?;
-        let is_abandoned =
-            now_ms.saturating_sub(self.entries[oldest].added_at_ms) >= ABANDONED_AFTER_MS;
-        let heaviest = self.ranks.last()?;
-        if is_abandoned || heaviest.weight <= CAPACITY / PARTS {
-            return Some(*oldest);
+        let (_, oldest_key) = self.keys_by_age.first_key_value()?;
+        let age_ms = now_ms.saturating_sub(self.entries[oldest_key].added_at_ms);
+        if age_ms >= ABANDONED_AFTER_MS {
+            return Some(*oldest_key);
         }
-        Some(self.keys_by_age[&heaviest.oldest])
+
+        let heaviest = self.ranks.last()?;
+        let is_heavy = heaviest.weight > CAPACITY / PARTS;
+        if is_heavy {
+            return Some(self.keys_by_age[&heaviest.oldest]);
+        }
+        Some(*oldest_key)
     }
 
+    /// Changes what a tenant owns, and updates its rank. Forgets a tenant who has no entry left.
     fn change_owner(&mut self, tenant: Tenant, change: impl FnOnce(&mut Owner)) {
         let owner = self.owners.entry(tenant).or_default();
         if let Some(rank) = owner.rank() {

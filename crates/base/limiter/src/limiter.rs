@@ -23,7 +23,8 @@ pub struct Limiter {
 }
 
 struct Shared {
-    what: &'static str,
+    /// Names the limited things in errors, in the plural.
+    things: &'static str,
     capacity: usize,
     /// Outside the lock, which [`Tenant::NONE`] then never takes.
     in_use: AtomicUsize,
@@ -51,23 +52,23 @@ pub struct SteppedAside {
 }
 
 impl Limiter {
-    /// Creates a limiter. `what` names the limited things in errors, for example "scans".
-    pub fn new(what: &'static str, capacity: usize) -> Limiter {
-        Limiter::with_gauge(what, capacity, Gauge::noop())
+    /// Creates a limiter. `things` names the limited things in errors, for example "scans".
+    pub fn new(things: &'static str, capacity: usize) -> Limiter {
+        Limiter::with_gauge(things, capacity, Gauge::noop())
     }
 
     /// Creates a limiter whose use is shown by the metric `cirrus_requests_in_flight`.
-    pub fn with_metric(what: &'static str, capacity: usize) -> Limiter {
+    pub fn with_metric(things: &'static str, capacity: usize) -> Limiter {
         Limiter::with_gauge(
-            what,
+            things,
             capacity,
-            metrics::gauge!("cirrus_requests_in_flight", "kind" => what),
+            metrics::gauge!("cirrus_requests_in_flight", "kind" => things),
         )
     }
 
-    fn with_gauge(what: &'static str, capacity: usize, gauge: Gauge) -> Limiter {
+    fn with_gauge(things: &'static str, capacity: usize, gauge: Gauge) -> Limiter {
         let shared = Shared {
-            what,
+            things,
             capacity,
             in_use: AtomicUsize::new(0),
             holdings: Mutex::default(),
@@ -148,14 +149,15 @@ impl Permit {
         let shared = &self.shared;
         let growth = weight - self.weight;
         let mut holdings = shared.holdings.lock();
-        let in_use = shared.in_use.load(Ordering::Relaxed) + growth;
-        let free = shared
-            .capacity
-            .checked_sub(in_use)
-            .ok_or_else(|| shared.full(in_use))?;
-        let others = holdings.of(self.tenant).without(self.weight);
-        shares::check(others, free, shared.capacity)
-            .map_err(|exceeded| shared.share_exceeded(&exceeded, weight))?;
+        let in_use_after = shared.in_use.load(Ordering::Relaxed) + growth;
+        let Some(free_after) = shared.capacity.checked_sub(in_use_after) else {
+            return Err(shared.full(in_use_after));
+        };
+
+        let other_permits = holdings.of(self.tenant).without(self.weight);
+        if let Err(exceeded) = shares::check(other_permits, free_after, shared.capacity) {
+            return Err(shared.share_exceeded(&exceeded, weight));
+        }
 
         shared.take_capacity(growth)?;
         holdings.add(self.tenant, growth);
@@ -189,13 +191,14 @@ impl Reservation {
             self.permit = None;
             return Ok(());
         }
-        let Some(permit) = self
-            .permit
-            .as_mut()
-            .filter(|permit| permit.tenant == tenant)
-        else {
-            self.permit = Some(limiter.try_acquire_many(tenant, weight)?);
-            return Ok(());
+
+        let permit = match &mut self.permit {
+            Some(permit) if permit.tenant == tenant => permit,
+            // Another tenant's permit is only given back once the new one is granted.
+            _ => {
+                self.permit = Some(limiter.try_acquire_many(tenant, weight)?);
+                return Ok(());
+            }
         };
 
         debug_assert!(Arc::ptr_eq(&permit.shared, &limiter.shared));
@@ -210,6 +213,7 @@ impl Reservation {
 }
 
 impl Shared {
+    /// Counts a weight for a tenant, if the capacity and the tenant's share allow a weight of 1.
     #[inline]
     fn take(&self, tenant: Tenant, weight: usize) -> Result<(), Failure> {
         if tenant == Tenant::NONE {
@@ -220,20 +224,22 @@ impl Shared {
         // moment.
         let mut holdings = self.holdings.lock();
         let in_use = self.in_use.load(Ordering::Relaxed);
-        let free = self
-            .capacity
-            .checked_sub(in_use + 1)
-            .ok_or_else(|| self.full(in_use + weight))?;
-        shares::check(holdings.of(tenant), free, self.capacity)
-            .map_err(|exceeded| self.share_exceeded(&exceeded, weight))?;
+        let Some(free_after_one) = self.capacity.checked_sub(in_use + 1) else {
+            return Err(self.full(in_use + weight));
+        };
+        if let Err(exceeded) = shares::check(holdings.of(tenant), free_after_one, self.capacity) {
+            return Err(self.share_exceeded(&exceeded, weight));
+        }
 
         self.take_capacity(weight)?;
         holdings.add(tenant, weight);
         Ok(())
     }
 
+    /// Counts a weight as in use, unless nothing at all is free. It may thus exceed the capacity.
     #[inline]
     fn take_capacity(&self, weight: usize) -> Result<(), Failure> {
+        // There is no lock, so add first, and take it back if there was no room.
         let before = self.in_use.fetch_add(weight, Ordering::Relaxed);
         if before >= self.capacity {
             self.in_use.fetch_sub(weight, Ordering::Relaxed);
@@ -256,7 +262,7 @@ impl Shared {
     fn full(&self, actual: usize) -> Failure {
         let message = format!(
             "the node has {} {} under way, its limit",
-            self.capacity, self.what
+            self.capacity, self.things
         );
         let failure = Failure::new(Reason::TooManyRequests, message);
         failure
@@ -270,7 +276,7 @@ impl Shared {
         let Exceeded { who, held } = *exceeded;
         let message = format!(
             "{who} has {held} {} under way, its share of this node",
-            self.what
+            self.things
         );
         let failure = Failure::new(Reason::ShareExceeded, message);
         failure

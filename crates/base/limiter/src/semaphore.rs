@@ -38,35 +38,33 @@ impl FairSemaphore {
     /// # Errors
     /// INTERNAL if a semaphore was closed, which nothing does.
     pub async fn acquire(&self, user: &[u8]) -> Result<FairPermit, Failure> {
+        // If only reserved permits are left, the user first waits for its right to one of them.
         let mut right = None;
         if self.all.available_permits() <= self.reserved {
-            right = Some(
-                self.right_of(user)
-                    .acquire_owned()
-                    .await
-                    .map_err(Failure::internal)?,
-            );
+            let acquired = self.right_of(user).acquire_owned().await;
+            right = Some(acquired.map_err(Failure::internal)?);
         }
-        let permit = self
-            .all
-            .clone()
-            .acquire_owned()
-            .await
-            .map_err(Failure::internal)?;
+
+        let acquired = self.all.clone().acquire_owned().await;
         Ok(FairPermit {
-            _permit: permit,
+            _permit: acquired.map_err(Failure::internal)?,
             _right: right,
         })
     }
 
+    /// Returns the semaphore whose only permit is the user's right to a reserved permit.
     fn right_of(&self, user: &[u8]) -> Arc<Semaphore> {
         let mut users = self.users.lock();
-        users.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
-            users.retain(|_, right| right.strong_count() > 0);
-            let right = Arc::new(Semaphore::new(1));
-            users.insert(user.to_vec(), Arc::downgrade(&right));
-            right
-        })
+        if let Some(right) = users.get(user).and_then(Weak::upgrade) {
+            return right;
+        }
+
+        // Forget the users who neither have their right nor wait for it.
+        users.retain(|_, right| right.strong_count() > 0);
+
+        let right = Arc::new(Semaphore::new(1));
+        users.insert(user.to_vec(), Arc::downgrade(&right));
+        right
     }
 }
 

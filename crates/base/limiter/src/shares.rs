@@ -19,6 +19,7 @@ pub(crate) struct Exceeded {
 /// Decides whether a tenant gets one more permit, after which `free` would be left.
 pub(crate) fn check(held: Held, free: usize, capacity: usize) -> Result<(), Exceeded> {
     let reserve = capacity / CAPACITY_PER_RESERVE;
+    // Within the reserve, the share is 0, which only admits tenants who hold nothing.
     let share = if free < reserve {
         0
     } else {
@@ -29,18 +30,21 @@ pub(crate) fn check(held: Held, free: usize, capacity: usize) -> Result<(), Exce
         (None, None) => Ok(()),
         (None, Some(user)) => at_most("the user", user, share),
         (Some(account), None) => at_most("the caller's account", account, share),
+        // A user's first permit only counts against its account, which may use half of the reserve.
         (Some(account), Some(0)) => {
-            let share = if free < reserve / 2 {
+            let share_for_new_user = if free < reserve / 2 {
                 0
             } else {
                 free.saturating_mul(HELD_PER_FREE_FOR_NEW_USER)
             };
-            at_most("the caller's account", account, share)
+            at_most("the caller's account", account, share_for_new_user)
         }
         (Some(account), Some(user)) => {
             // Each permit that the account takes also lowers its share.
             let left_to_account = share.saturating_sub(account) / (HELD_PER_FREE + 1);
-            at_most("the user", user, left_to_account / HELD_PER_FREE)
+            // A third of what is left is a quarter of what the user has found.
+            let user_share = left_to_account / HELD_PER_FREE;
+            at_most("the user", user, user_share)
         }
     }
 }

@@ -38,7 +38,13 @@ impl Tenant {
         let Some(account) = caller.share_id() else {
             return Tenant::NONE;
         };
-        let user = (!caller.only_user.is_empty()).then(|| id_of((account, &caller.only_user)));
+
+        // The account is part of the id, so that users of the same name in other accounts differ.
+        let user = if caller.only_user.is_empty() {
+            None
+        } else {
+            Some(id_of((account, &caller.only_user)))
+        };
         Tenant {
             account: Id::new(account),
             user,
@@ -49,9 +55,12 @@ impl Tenant {
     /// [`Tenant::NONE`].
     #[inline]
     pub fn of_user(name: &[u8]) -> Tenant {
+        if name.is_empty() {
+            return Tenant::NONE;
+        }
         Tenant {
             account: None,
-            user: (!name.is_empty()).then(|| id_of(name)),
+            user: Some(id_of(name)),
         }
     }
 
@@ -62,7 +71,10 @@ impl Tenant {
             Principal::Client(caller) => caller.share_id(),
             Principal::Cluster => None,
         };
-        let account = share_id.map_or(Tenant::UNAUTHENTICATED.account, Id::new);
+        let account = match share_id {
+            Some(share_id) => Id::new(share_id),
+            None => Tenant::UNAUTHENTICATED.account,
+        };
         Tenant {
             account,
             ..Tenant::of_user(user)
@@ -97,6 +109,7 @@ impl Tenant {
     }
 }
 
+/// Hashes a name. 0 stands for no id, so that hash is replaced.
 #[inline]
 fn id_of(name: impl Hash) -> Id {
     static HASHER: LazyLock<DefaultHashBuilder> = LazyLock::new(DefaultHashBuilder::default);
