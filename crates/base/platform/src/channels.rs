@@ -15,14 +15,21 @@ impl Connector {
     /// Returns a gRPC channel that connects when it is first used, and again after its connection
     /// breaks.
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
-        match self.is_plain_tcp() {
-            true => endpoint.connect_lazy(),
-            false => endpoint.connect_with_connector_lazy(Dial(self.clone())),
+        if self.is_plain_tcp() {
+            return endpoint.connect_lazy();
         }
+
+        let dial = Dial {
+            connector: self.clone(),
+        };
+        endpoint.connect_with_connector_lazy(dial)
     }
 }
 
-struct Dial(Connector);
+/// A connector in the form in which tonic takes it.
+struct Dial {
+    connector: Connector,
+}
 
 impl Service<Uri> for Dial {
     type Response = TokioIo<Socket>;
@@ -33,12 +40,9 @@ impl Service<Uri> for Dial {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, address: Uri) -> Self::Future {
-        let address = address
-            .authority()
-            .map(ToString::to_string)
-            .unwrap_or_default();
-        let connector = self.0.clone();
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let address = uri.authority().map(ToString::to_string).unwrap_or_default();
+        let connector = self.connector.clone();
         async move { connector.connect(&address).await.map(TokioIo::new) }.boxed()
     }
 }

@@ -10,6 +10,9 @@ use std::path::Path;
 /// Version 1 has no word for "no limit", but a number near 2^63.
 const UNLIMITED_BYTES: u64 = 1 << 62;
 
+/// Version 2 has one hierarchy for all controllers, and names none of them.
+const VERSION_2: &str = "";
+
 /// The limits of a process. The default has none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ResourceLimits {
@@ -28,45 +31,72 @@ impl ResourceLimits {
     }
 
     fn from_files(read: impl Fn(&Path) -> Option<String>) -> ResourceLimits {
-        let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-        // A line is "NUMBER:CONTROLLERS:PATH", and version 2 names no controllers.
-        let numbers = |controller: &str, file: &str| -> Vec<u64> {
-            let lines = groups
-                .lines()
-                .filter_map(|line| line.split_once(':')?.1.split_once(':'));
-            let own = lines
-                .filter(|(controllers, _)| controllers.split(',').any(|name| name == controller));
-            // A container may see its own group at the root, and nothing at the path that the line
-            // names.
-            let ancestors =
-                own.flat_map(|(_, path)| Path::new(path.trim_start_matches('/')).ancestors());
-            let texts = ancestors.filter_map(|path| {
-                read(
-                    &Path::new("/sys/fs/cgroup")
-                        .join(controller)
-                        .join(path)
-                        .join(file),
-                )
-            });
-            texts
-                .filter_map(|text| text.split_whitespace().next()?.parse().ok())
-                .collect()
+        let groups = ControlGroups {
+            memberships: read(Path::new("/proc/self/cgroup")).unwrap_or_default(),
+            read: &read,
         };
-        let memory = [
-            numbers("", "memory.max"),
-            numbers("", "memory.high"),
-            numbers("memory", "memory.limit_in_bytes"),
+
+        let memory_limits = [
+            groups.limits(VERSION_2, "memory.max"),
+            groups.limits(VERSION_2, "memory.high"),
+            groups.limits("memory", "memory.limit_in_bytes"),
         ];
+        let lowest_memory_limit = memory_limits.into_iter().flatten().min();
+
+        let has_cpu_quota = !groups.limits(VERSION_2, "cpu.max").is_empty()
+            || !groups.limits("cpu", "cpu.cfs_quota_us").is_empty();
         ResourceLimits {
-            memory_bytes: memory
-                .concat()
-                .into_iter()
-                .min()
-                .filter(|bytes| *bytes < UNLIMITED_BYTES),
-            has_cpu_quota: !numbers("", "cpu.max").is_empty()
-                || !numbers("cpu", "cpu.cfs_quota_us").is_empty(),
+            memory_bytes: lowest_memory_limit.filter(|bytes| *bytes < UNLIMITED_BYTES),
+            has_cpu_quota,
         }
     }
+}
+
+/// The control groups to which this process belongs.
+struct ControlGroups<'a> {
+    /// The text of `/proc/self/cgroup`. Each line is "NUMBER:CONTROLLERS:PATH".
+    memberships: String,
+    read: &'a dyn Fn(&Path) -> Option<String>,
+}
+
+impl ControlGroups<'_> {
+    /// Returns the limits that a controller's file sets, in this process's group and its parents.
+    fn limits(&self, controller: &str, file: &str) -> Vec<u64> {
+        let root = Path::new("/sys/fs/cgroup").join(controller);
+
+        let mut limits = Vec::new();
+        for line in self.memberships.lines() {
+            let Some(group) = group_of(line, controller) else {
+                continue;
+            };
+            // The ancestors include the root. A container may see its own group there, and nothing
+            // at the path that the line names.
+            for ancestor in group.ancestors() {
+                if let Some(limit) = self.read_limit(&root.join(ancestor).join(file)) {
+                    limits.push(limit);
+                }
+            }
+        }
+        limits
+    }
+
+    /// Returns the number with which a file begins. Both "max" and "-1" mean that there is none.
+    fn read_limit(&self, path: &Path) -> Option<u64> {
+        let text = (self.read)(path)?;
+        let first_word = text.split_whitespace().next()?;
+        first_word.parse().ok()
+    }
+}
+
+/// Returns the relative path of the group in a line of `/proc/self/cgroup`, if the line is about
+/// this controller.
+fn group_of<'a>(line: &'a str, controller: &str) -> Option<&'a Path> {
+    let (_number, controllers_and_path) = line.split_once(':')?;
+    let (controllers, path) = controllers_and_path.split_once(':')?;
+    if !controllers.split(',').any(|name| name == controller) {
+        return None;
+    }
+    Some(Path::new(path.trim_start_matches('/')))
 }
 
 #[cfg(test)]

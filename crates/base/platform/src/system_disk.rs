@@ -29,8 +29,12 @@ impl Disk for SystemDisk {
         options.read(true).write(true).mode(0o600);
         match mode {
             OpenMode::Existing => {}
-            OpenMode::New => drop(options.create_new(true)),
-            OpenMode::Empty => drop(options.create(true).truncate(true)),
+            OpenMode::New => {
+                options.create_new(true);
+            }
+            OpenMode::Empty => {
+                options.create(true).truncate(true);
+            }
         }
         Ok(Arc::new(options.open(path)?))
     }
@@ -97,10 +101,10 @@ impl Disk for SystemDisk {
 
     fn usage(&self, path: &Path) -> io::Result<DiskUsage> {
         let disk = statvfs(path)?;
-        let size = disk.fragment_size();
+        let block_bytes = disk.fragment_size();
         Ok(DiskUsage {
-            total: size * disk.blocks(),
-            free: size * disk.blocks_available(),
+            total: block_bytes * disk.blocks(),
+            free: block_bytes * disk.blocks_available(),
         })
     }
 }

@@ -89,9 +89,13 @@ pub trait Task: Send + 'static {
     /// differently. By default, logs a failure when it first occurs: a fault as an error, and one
     /// that passes by itself, such as an election, only for debugging.
     fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {
-        let Some(failure) = failure.filter(|_| has_changed) else {
+        let Some(failure) = failure else {
             return;
         };
+        if !has_changed {
+            return;
+        }
+
         if failure.is_permanent() {
             tracing::error!(%failure, "{} failed", Self::NAME);
         } else {
@@ -102,7 +106,9 @@ pub trait Task: Send + 'static {
 
 /// Running tasks. Dropping the set stops them.
 #[derive(Default)]
-pub struct Tasks(Mutex<JoinSet<()>>);
+pub struct Tasks {
+    running: Mutex<JoinSet<()>>,
+}
 
 impl Tasks {
     /// Repeats a task until it is done, or the set stops.
@@ -113,23 +119,21 @@ impl Tasks {
     /// Runs work that has no rounds, such as the consumer of a queue. A panic ends only this work,
     /// and is logged with its name.
     pub fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
-        self.0
-            .lock()
-            .spawn(AssertUnwindSafe(work).catch_unwind().map(move |ended| {
-                if ended.is_err() {
-                    tracing::error!(
-                        "{name} has panicked, and is not done any more: restart the node"
-                    );
-                }
-            }));
+        let guarded = AssertUnwindSafe(work).catch_unwind().map(move |ended| {
+            if ended.is_err() {
+                tracing::error!("{name} has panicked, and is not done any more: restart the node");
+            }
+        });
+        self.running.lock().spawn(guarded);
     }
 
     /// Stops all tasks, each at its next `await`.
     pub fn stop(&self) {
-        self.0.lock().abort_all();
+        self.running.lock().abort_all();
     }
 }
 
+/// Runs a task's rounds at its cadence, until it is done.
 async fn repeat<T: Task>(mut task: T) {
     let Cadence {
         period,
@@ -139,15 +143,17 @@ async fn repeat<T: Task>(mut task: T) {
     if !starts_at_once {
         task.wait(Instant::now() + period).await;
     }
-    let mut last_problem = None;
+
+    let mut last_message = None;
     loop {
         let outcome = task.run().await;
-        let problem = outcome
-            .as_ref()
-            .err()
-            .map(|failure| failure.message.clone());
-        task.report(outcome.as_ref().err(), problem != last_problem);
-        last_problem = problem;
+
+        let failure = outcome.as_ref().err();
+        let message = failure.map(|failure| failure.message.clone());
+        let has_changed = message != last_message;
+        task.report(failure, has_changed);
+        last_message = message;
+
         match outcome {
             Ok(Next::Period) => task.wait(Instant::now() + period).await,
             Ok(Next::After(pause)) => task.wait(Instant::now() + pause).await,
@@ -169,7 +175,8 @@ pub fn log_failure(shard_id: u32, work: impl Display, failure: &Failure) {
 /// Pauses between two steps of long work, so that clients get three quarters of the time. `began`
 /// is the start of the last step.
 pub async fn throttle(began: Instant, pause_max: Duration) {
-    tokio::time::sleep((3 * began.elapsed()).min(pause_max)).await;
+    let pause = 3 * began.elapsed();
+    tokio::time::sleep(pause.min(pause_max)).await;
 }
 
 #[cfg(test)]

@@ -43,11 +43,11 @@ pub fn spawn_blocking<T: Send + 'static>(
     spawn_boxed(Box::new(work))
 }
 
-/// Tokio's code for a task is compiled again for each type of `work`. With a box, all work with the
-/// same result has one type.
+/// Does the work of [`spawn_blocking`]. Tokio's code for a task is compiled again for each type of
+/// `work`. With a box, all work with the same result has one type.
 fn spawn_boxed<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -> JoinHandle<T> {
-    if let Some(delay) = DELAY.get() {
-        let delay = delay();
+    if let Some(next_delay) = DELAY.get() {
+        let delay = next_delay();
         return tokio::spawn(async move {
             tokio::time::sleep(delay).await;
             work()

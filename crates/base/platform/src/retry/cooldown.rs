@@ -26,17 +26,19 @@ struct Pause {
 }
 
 impl Cooldown {
-    /// Begins a pause, which is `first` long unless there were failures before. A failure during a
-    /// pause only makes it begin again.
-    pub fn fail(&mut self, now: Instant, first: Duration) {
+    /// Begins a pause, which is `first_pause` long unless there were failures before. A failure
+    /// during a pause only makes it begin again.
+    pub fn fail(&mut self, now: Instant, first_pause: Duration) {
         let failures = match self.latest {
             Some(pause) if self.is_pausing(now) => pause.failures,
             Some(pause) if now < pause.began + FORGOTTEN_AFTER => pause.failures.saturating_add(1),
             _ => 1,
         };
+
+        let policy = RetryPolicy::exponential(first_pause, PAUSE_MAX);
         self.latest = Some(Pause {
             began: now,
-            length: RetryPolicy::exponential(first, PAUSE_MAX).pause_after(failures),
+            length: policy.pause_after(failures),
             failures,
         });
     }
