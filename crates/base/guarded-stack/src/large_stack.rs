@@ -19,10 +19,10 @@ use nix::libc;
 pub const STACK_BYTES: usize = 256 << 20;
 
 /// This much of the stack keeps its memory between runs. It is a multiple of every page size.
-const KEPT_BYTES: usize = 512 << 10;
+const RESIDENT_BYTES: usize = 512 << 10;
 
-/// What lies beyond the kept part until work has been there. Each frame writes its return address,
-/// so only a larger frame can skip it.
+/// The zeros that lie beyond the resident part until work has been there. Each frame writes its
+/// return address, so only a frame that is larger than the canary can skip it.
 static CANARY: [u8; 512] = [0; 512];
 
 thread_local! {
@@ -50,6 +50,7 @@ pub(crate) fn is_entered() -> bool {
 /// Returns how much of the large stack is in use; 0 outside of [`run`].
 #[inline]
 pub fn used_bytes() -> usize {
+    // The stack grows downwards, and a local variable lies near its current end.
     let marker = 0_u8;
     BASE.get().saturating_sub((&raw const marker).addr())
 }
@@ -61,12 +62,14 @@ pub(crate) struct Entered {
 }
 
 impl Entered {
+    /// Takes this thread's large stack, or maps one, and notes that the thread is about to run on
+    /// it.
     pub(crate) fn new() -> Entered {
-        let map = || {
+        let map_stack = || {
             DefaultStack::new(STACK_BYTES)
                 .expect("there is address space for the stack of Lua and SQLite")
         };
-        let stack = STACK.take().unwrap_or_else(map);
+        let stack = STACK.take().unwrap_or_else(map_stack);
         BASE.set(stack.base().get());
         Entered { stack: Some(stack) }
     }
@@ -95,11 +98,12 @@ impl Drop for Entered {
     }
 }
 
+/// If work has reached the canary, gives the memory beyond the resident part back to the system.
 #[allow(unsafe_code)]
 #[inline]
 fn release_deep_pages(stack: &mut DefaultStack) {
     let base = stack.base().get();
-    let canary = (base - KEPT_BYTES - CANARY.len()) as *const libc::c_void;
+    let canary = (base - RESIDENT_BYTES - CANARY.len()) as *const libc::c_void;
     // SAFETY: the canary lies within the stack's mapping, on which nothing runs any more.
     let is_intact = unsafe { libc::memcmp(canary, CANARY.as_ptr().cast(), CANARY.len()) } == 0;
     if is_intact {
@@ -107,7 +111,7 @@ fn release_deep_pages(stack: &mut DefaultStack) {
     }
 
     let lowest = (base - STACK_BYTES) as *mut libc::c_void;
-    // SAFETY: so does this range. Its pages read as zeros afterwards, which renews the canary. The
-    // call only fails for memory that is locked, which is meant to stay.
-    unsafe { libc::madvise(lowest, STACK_BYTES - KEPT_BYTES, libc::MADV_DONTNEED) };
+    // SAFETY: this range lies within the mapping, too. Its pages read as zeros afterwards, which
+    // renews the canary. The call only fails for memory that is locked, which is meant to stay.
+    unsafe { libc::madvise(lowest, STACK_BYTES - RESIDENT_BYTES, libc::MADV_DONTNEED) };
 }

@@ -23,6 +23,7 @@ const FAULTS: [Signal; 6] = [
 /// Rust's own handler, which says so if a thread's stack has overflowed.
 static PREVIOUS_SEGV_HANDLER: OnceLock<SigHandler> = OnceLock::new();
 
+/// Installs the handlers for faults, and for the signal that interrupts stalled work.
 pub(crate) fn install() -> nix::Result<()> {
     for signal in FAULTS {
         let previous = set_handler(signal, SigHandler::SigAction(on_fault))?;
@@ -34,7 +35,7 @@ pub(crate) fn install() -> nix::Result<()> {
     Ok(())
 }
 
-/// Returns the previous handler.
+/// Installs a signal's handler, and returns the previous one.
 fn set_handler(signal: Signal, handler: SigHandler) -> nix::Result<SigHandler> {
     // The stack may have overflowed, so handlers use the alternate one that Rust gives each thread.
     // And since they may never return, the signal must not be blocked while they run.
@@ -48,12 +49,14 @@ extern "C" fn on_stall(_: c_int) {
     safepoint();
 }
 
+/// Aborts the thread's supervised work. If there is none, lets the signal end the process.
 extern "C" fn on_fault(number: c_int, info: *mut siginfo_t, context: *mut c_void) {
     let signal = Signal::try_from(number).expect("the handler is installed for known signals");
     abort_if_supervised(Cause::Fault {
         signal: signal.as_str(),
     });
 
+    // The fault was outside of supervised work. Let Rust report a stack overflow first.
     if signal == Signal::SIGSEGV
         && let Some(SigHandler::SigAction(previous)) = PREVIOUS_SEGV_HANDLER.get()
     {

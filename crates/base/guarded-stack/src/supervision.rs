@@ -51,18 +51,22 @@ struct Supervision<'a> {
 /// The cause of the abort.
 #[inline]
 pub fn supervise<R>(report: &(dyn Fn(Cause) + Sync), work: impl FnOnce() -> R) -> Result<R, Cause> {
+    // `run_coroutine` is not generic and takes an `FnMut`, so the work and its result pass through
+    // options.
     let mut work = Some(work);
     let mut result = None;
     match run_coroutine(report, &mut || result = work.take().map(|work| work())) {
         Ok(()) => Ok(result.expect("the work has returned")),
         Err(cause) => {
-            // It may be half written.
+            // The result may be half written, so it must not be dropped.
             mem::forget(result);
             Err(cause)
         }
     }
 }
 
+/// Runs `work` as a coroutine on the large stack. The coroutine only yields if it is aborted, and
+/// this function then returns the cause.
 fn run_coroutine(report: &(dyn Fn(Cause) + Sync), work: &mut dyn FnMut()) -> Result<(), Cause> {
     if large_stack::is_entered() {
         work();
@@ -77,6 +81,7 @@ fn run_coroutine(report: &(dyn Fn(Cause) + Sync), work: &mut dyn FnMut()) -> Res
                 yielder,
                 report,
             };
+            // The supervision ends when it is dropped.
             supervision.begin();
             work();
         });
@@ -98,18 +103,23 @@ fn run_coroutine(report: &(dyn Fn(Cause) + Sync), work: &mut dyn FnMut()) -> Res
 }
 
 impl Supervision<'_> {
+    /// Starts the watchdog's count, and lets signal handlers find this supervision. The fence keeps
+    /// the compiler from swapping these steps, since a signal may come between them.
     fn begin(&self) {
         self.worker.begin_epoch(GRACE_MS);
         compiler_fence(Ordering::SeqCst);
         CURRENT.set(ptr::from_ref(self).cast());
     }
 
+    /// Undoes [`Self::begin`] in reverse order. An allowance of 0 tells the watchdog that no
+    /// supervised work is running.
     fn end(&self) {
         CURRENT.set(ptr::null());
         compiler_fence(Ordering::SeqCst);
         self.worker.begin_epoch(0);
     }
 
+    /// Waits until the watchdog has reported the cause, and then leaves the coroutine for good.
     fn abort(&self, cause: Cause) -> ! {
         self.end();
         self.worker.await_report(&Trap {
@@ -127,7 +137,7 @@ impl Drop for Supervision<'_> {
     }
 }
 
-/// Does nothing outside of supervised work.
+/// Calls `act` with this thread's supervision. Does nothing outside of supervised work.
 fn with_current(act: impl FnOnce(&Supervision<'_>)) {
     // SAFETY: a supervision does not move after it has set the pointer, and clears it before it
     // ends.
@@ -136,7 +146,7 @@ fn with_current(act: impl FnOnce(&Supervision<'_>)) {
     }
 }
 
-/// Returns only if this thread runs no supervised work.
+/// Aborts this thread's supervised work. Returns only if there is none.
 pub(crate) fn abort_if_supervised(cause: Cause) {
     with_current(|supervision| supervision.abort(cause));
 }

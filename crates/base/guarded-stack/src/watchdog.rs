@@ -44,23 +44,26 @@ pub fn start_watchdog() -> io::Result<()> {
     let watchdog = std::thread::Builder::new()
         .name("watchdog".to_owned())
         .spawn(watch)?;
+    // A worker that registered before the thread was known could not wake it.
     WATCHDOG.get_or_init(|| watchdog.thread().clone()).unpark();
     Ok(signals::install()?)
 }
 
+/// Samples all workers for ever: reports their aborted work, and stops work that has stalled.
 fn watch() {
     let mut samples = BTreeMap::new();
     loop {
         let workers = Worker::all();
-        let earlier = std::mem::take(&mut samples);
+        let earlier_samples = std::mem::take(&mut samples);
         for worker in &workers {
             worker.report_if_trapped();
-            if let Some(mut sample) = Sample::take(worker, earlier.get(&worker.thread_id)) {
+            if let Some(mut sample) = Sample::take(worker, earlier_samples.get(&worker.thread_id)) {
                 sample.stop_if_stalled(worker);
                 samples.insert(worker.thread_id, sample);
             }
         }
 
+        // A worker wakes this thread when it registers, or waits for a report.
         if workers.is_empty() {
             std::thread::park();
         } else {
@@ -70,7 +73,8 @@ fn watch() {
 }
 
 impl Sample {
-    /// Returns `None` unless the worker runs supervised work.
+    /// Measures a worker, and adds what it has used since the earlier sample. Returns `None` unless
+    /// the worker runs supervised work.
     fn take(worker: &Worker, earlier: Option<&Sample>) -> Option<Sample> {
         if worker.allowance_ms() == 0 {
             return None;
@@ -78,6 +82,7 @@ impl Sample {
         let epoch = worker.epoch();
         let cpu_time = worker.cpu_time()?;
 
+        // Each epoch has its own allowance, so the count begins again with a new one.
         let Some(earlier) = earlier.filter(|earlier| earlier.epoch == epoch) else {
             return Some(Sample {
                 epoch,
@@ -86,6 +91,8 @@ impl Sample {
                 marked_at: None,
             });
         };
+
+        // The thread's clock can jump, so one sample only counts up to a limit.
         let used = earlier.used
             + cpu_time
                 .saturating_sub(earlier.cpu_time)
@@ -97,7 +104,10 @@ impl Sample {
         })
     }
 
+    /// Marks a worker that has used up its allowance, so that its next safepoint aborts the work.
+    /// If it then reaches none for a while, interrupts it with a signal.
     fn stop_if_stalled(&mut self, worker: &Worker) {
+        // The allowance is 0 if the work has ended since the sample was taken.
         let allowance_ms = worker.allowance_ms();
         let is_overdue = allowance_ms > 0 && self.used >= Duration::from_millis(allowance_ms);
         match self.marked_at {

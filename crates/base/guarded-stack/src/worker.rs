@@ -96,11 +96,13 @@ impl Worker {
         worker
     }
 
+    /// Returns the workers whose threads still run.
     pub(crate) fn all() -> Vec<Arc<Worker>> {
         WORKERS.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Only the worker's own thread may call this.
+    /// Starts a new time limit, in processor time. 0 means that no supervised work runs. Only the
+    /// worker's own thread may call this.
     pub(crate) fn begin_epoch(&self, allowance_ms: u64) {
         self.epoch.store(self.epoch() + 1, Ordering::Relaxed);
         self.allowance_ms.store(allowance_ms, Ordering::Relaxed);
@@ -114,7 +116,7 @@ impl Worker {
         self.allowance_ms.load(Ordering::Relaxed)
     }
 
-    /// Returns `None` if the thread has ended.
+    /// Returns the processor time that the thread has used; `None` if it has ended.
     pub(crate) fn cpu_time(&self) -> Option<Duration> {
         clock_gettime(self.cpu_clock).ok().map(Duration::from)
     }
@@ -152,6 +154,7 @@ impl Worker {
             watchdog.unpark();
         }
 
+        // The watchdog clears the pointer once it has made the report.
         let began = Instant::now();
         while !self.trap.load(Ordering::Acquire).is_null() {
             if began.elapsed() > REPORT_TIMEOUT {
@@ -174,6 +177,7 @@ impl Worker {
     }
 }
 
+/// Writes a message to standard error, and ends the process without running any more of its code.
 fn exit_at_once(message: &[u8]) -> ! {
     // SAFETY: the pointer and the length belong to a slice. A signal handler may make both calls.
     unsafe {
