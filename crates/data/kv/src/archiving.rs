@@ -28,35 +28,48 @@ fn base_key(archive_id: u64) -> Bytes {
 }
 
 fn decode<M: Message + Default>(stored: Option<Bytes>) -> Result<Option<M>, Failure> {
-    stored
-        .map(M::decode)
-        .transpose()
-        .map_err(|error| Failure::internal(format!("the progress of an archive: {error}")))
+    let Some(stored) = stored else {
+        return Ok(None);
+    };
+    match M::decode(stored) {
+        Ok(message) => Ok(Some(message)),
+        Err(error) => Err(Failure::internal(format!(
+            "the progress of an archive: {error}"
+        ))),
+    }
+}
+
+/// Returns the shard's record of its archives, which is empty if it has never had one.
+fn read_archives(transaction: &Transaction<'_>) -> Result<StoredArchives, Failure> {
+    let stored = transaction.read(Table::Meta, KEY)?;
+    Ok(decode(stored)?.unwrap_or_default())
 }
 
 /// Returns how far the log is in each archive.
 pub fn logs(view: &dyn View) -> Result<Vec<ArchivedLogProgress>, Failure> {
-    Ok(decode::<StoredArchives>(view.get(Table::Meta, KEY)?)?
-        .unwrap_or_default()
-        .logs)
+    let stored = view.get(Table::Meta, KEY)?;
+    let archives: StoredArchives = decode(stored)?.unwrap_or_default();
+    Ok(archives.logs)
 }
 
 /// Returns the newest copy of the state in an archive.
 pub fn base(view: &dyn View, archive_id: u64) -> Result<Option<Base>, Failure> {
-    let Some(base) = decode::<Base>(view.get(Table::Meta, &base_key(archive_id))?)? else {
+    let stored = view.get(Table::Meta, &base_key(archive_id))?;
+    let Some(base) = decode::<Base>(stored)? else {
         return Ok(None);
     };
-    Ok(Some(after_erasure(
-        base,
-        view.get(Table::Meta, ERASED_KEY)?,
-    )))
+
+    let erased_at = view.get(Table::Meta, ERASED_KEY)?;
+    Ok(Some(after_erasure(base, erased_at)))
 }
 
 /// If a copy began before an erasure, marks it, and forgets the keys at which its chunks begin and
 /// end, since they may be the user's.
 fn after_erasure(mut base: Base, erased_at: Option<Bytes>) -> Base {
+    // Both times are big-endian, so their bytes compare like the numbers.
     let began_at = base.start.unwrap_or_default().clock_ms.to_be_bytes();
     base.precedes_erasure = erased_at.is_some_and(|erased_at| began_at[..] <= erased_at[..]);
+
     if base.precedes_erasure {
         for chunk in &mut base.chunks {
             chunk.first_key = Bytes::new();
@@ -66,26 +79,28 @@ fn after_erasure(mut base: Base, erased_at: Option<Bytes>) -> Base {
     base
 }
 
-fn store_base(archive_id: u64, base: Base, tx: &mut Transaction<'_>) -> Result<(), Failure> {
-    let base = after_erasure(base, tx.read(Table::Meta, ERASED_KEY)?);
-    tx.write_unlimited(
-        Table::Meta,
-        base_key(archive_id),
-        Some(base.encode_to_vec().into()),
-    );
+/// Stores the record of a copy, without its keys if it began before an erasure.
+fn store_base(
+    archive_id: u64,
+    base: Base,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    let erased_at = transaction.read(Table::Meta, ERASED_KEY)?;
+    let stored = Bytes::from(after_erasure(base, erased_at).encode_to_vec());
+    transaction.write_unlimited(Table::Meta, base_key(archive_id), Some(stored));
     Ok(())
 }
 
 /// Records that the copies which have begun until now may have the names of an erased user.
-pub fn note_erasure(tx: &mut Transaction<'_>) -> Result<(), Failure> {
-    let now = Bytes::copy_from_slice(&tx.now_ms().to_be_bytes());
-    tx.write_unlimited(Table::Meta, Bytes::from_static(ERASED_KEY), Some(now));
-    for log in decode::<StoredArchives>(tx.read(Table::Meta, KEY)?)?
-        .unwrap_or_default()
-        .logs
-    {
-        if let Some(base) = decode(tx.read(Table::Meta, &base_key(log.archive_id))?)? {
-            store_base(log.archive_id, base, tx)?;
+pub fn note_erasure(transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    let now = Bytes::copy_from_slice(&transaction.now_ms().to_be_bytes());
+    transaction.write_unlimited(Table::Meta, Bytes::from_static(ERASED_KEY), Some(now));
+
+    // Storing a copy's record again removes the keys that it names.
+    for log in read_archives(transaction)?.logs {
+        let stored = transaction.read(Table::Meta, &base_key(log.archive_id))?;
+        if let Some(base) = decode(stored)? {
+            store_base(log.archive_id, base, transaction)?;
         }
     }
     Ok(())
@@ -93,36 +108,41 @@ pub fn note_erasure(tx: &mut Transaction<'_>) -> Result<(), Failure> {
 
 /// Returns the index after which some archive still needs the log.
 pub fn needed_after(view: &dyn View) -> Result<Option<u64>, Failure> {
-    Ok(logs(view)?
-        .iter()
-        .flat_map(|log| log.end)
-        .map(|end| end.index)
-        .min())
+    let logs = logs(view)?;
+    let ends = logs.iter().filter_map(|log| log.end);
+    Ok(ends.map(|end| end.index).min())
 }
 
-pub(crate) fn note(command: &NoteArchive, tx: &mut Transaction<'_>) -> Result<Done, Failure> {
+/// Records the progress of an archive's log or of its copy. A command without a note makes the
+/// shard forget the archive.
+pub(crate) fn note(
+    command: &NoteArchive,
+    transaction: &mut Transaction<'_>,
+) -> Result<Done, Failure> {
     let archive_id = command.archive_id;
-    let mut stored: StoredArchives = decode(tx.read(Table::Meta, KEY)?)?.unwrap_or_default();
-    let position = stored
+    let mut archives = read_archives(transaction)?;
+    let old_position = archives
         .logs
         .iter()
         .position(|log| log.archive_id == archive_id);
+
     match &command.note {
-        // A late note must not leave a record of an archive that the shard has forgotten.
-        Some(Note::Base(_)) if position.is_none() => return Ok(Done {}),
         Some(Note::Base(base)) => {
-            return store_base(archive_id, base.clone(), tx).map(|()| Done {});
+            // A late note must not leave a record of an archive that the shard has forgotten.
+            if old_position.is_some() {
+                store_base(archive_id, base.clone(), transaction)?;
+            }
+            return Ok(Done {});
         }
-        Some(Note::Log(log)) => stored.logs.push(*log),
-        None => tx.write_unlimited(Table::Meta, base_key(archive_id), None),
+        Some(Note::Log(log)) => archives.logs.push(*log),
+        None => transaction.write_unlimited(Table::Meta, base_key(archive_id), None),
     }
-    if let Some(earlier) = position {
-        stored.logs.remove(earlier);
+
+    // The log's earlier progress is either replaced or forgotten.
+    if let Some(old_position) = old_position {
+        archives.logs.remove(old_position);
     }
-    tx.write_unlimited(
-        Table::Meta,
-        Bytes::from_static(KEY),
-        Some(stored.encode_to_vec().into()),
-    );
+    let stored = Bytes::from(archives.encode_to_vec());
+    transaction.write_unlimited(Table::Meta, Bytes::from_static(KEY), Some(stored));
     Ok(Done {})
 }

@@ -85,10 +85,12 @@ pub fn stage(
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
     for page in pages {
-        let parsed = PageSet::parse(&page.key).filter(|(set, _)| *set.user == *user);
-        let Some((set, Some(number))) = parsed else {
-            let problem = "must belong to the user's collections";
-            return Err(Failure::invalid_field("pages", problem));
+        let (set, number) = match PageSet::parse(&page.key) {
+            Some((set, Some(number))) if *set.user == *user => (set, number),
+            _ => {
+                let problem = "must belong to the user's collections";
+                return Err(Failure::invalid_field("pages", problem));
+            }
         };
 
         if number != OWNER_PAGE {

@@ -2,7 +2,7 @@
 
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Reply, SweepOutcome, reply};
+use cirrus_proto::internal::v1::{ChangeUserTimers, Command, Reply, SweepOutcome, reply};
 use cirrus_proto::v1::{SqlExecuteRequest, SqlExecuteResponse};
 
 use crate::commands::batch::evaluate_batch;
@@ -16,15 +16,15 @@ use crate::{Transaction, archiving, split, sweep, timers};
 /// of them is a bug in the caller, and fails with `INTERNAL`.
 ///
 /// The command must have passed [`crate::validate`].
-pub fn evaluate(command: &Command, tx: &mut Transaction<'_>) -> Result<Reply, Failure> {
-    let savepoint = tx.savepoint();
-    let outcome = run(command, tx);
-    if outcome.is_err() {
-        tx.rollback_to(savepoint);
+pub fn evaluate(command: &Command, transaction: &mut Transaction<'_>) -> Result<Reply, Failure> {
+    let savepoint = transaction.savepoint();
+    match run(command, transaction) {
+        Ok(kind) => Ok(Reply { kind: Some(kind) }),
+        Err(failure) => {
+            transaction.rollback_to(savepoint);
+            Err(failure)
+        }
     }
-    Ok(Reply {
-        kind: Some(outcome?),
-    })
 }
 
 fn no_sql(_: &SqlExecuteRequest, _: &mut Transaction<'_>) -> Result<SqlExecuteResponse, Failure> {
@@ -32,32 +32,39 @@ fn no_sql(_: &SqlExecuteRequest, _: &mut Transaction<'_>) -> Result<SqlExecuteRe
 }
 
 #[deny(clippy::wildcard_enum_match_arm)]
-fn run(command: &Command, tx: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
+fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
     Ok(match &command.kind {
-        Some(Kind::Put(request)) => reply::Kind::Put(single_key::put(request, tx)?),
-        Some(Kind::Delete(request)) => reply::Kind::Delete(single_key::delete(request, tx)?.0),
+        Some(Kind::Put(request)) => reply::Kind::Put(single_key::put(request, transaction)?),
+        Some(Kind::Delete(request)) => {
+            reply::Kind::Delete(single_key::delete(request, transaction)?.response)
+        }
         Some(Kind::Increment(request)) => {
-            reply::Kind::Increment(single_key::increment(request, tx)?)
+            reply::Kind::Increment(single_key::increment(request, transaction)?)
         }
-        Some(Kind::ChangeItem(command)) => reply::Kind::Item(item::change(command, tx)?),
-        Some(Kind::Batch(request)) => reply::Kind::Batch(evaluate_batch(request, tx, &mut no_sql)?),
-        Some(Kind::Transact(request)) => reply::Kind::Transact(transact::transact(request, tx)?),
-        Some(Kind::SweepExpired(request)) => reply::Kind::Sweep(sweep::sweep(request, tx)?),
-        Some(Kind::AdvanceTimers(_)) => reply::Kind::Done(timers::advance(tx)?),
+        Some(Kind::ChangeItem(command)) => reply::Kind::Item(item::change(command, transaction)?),
+        Some(Kind::Batch(request)) => {
+            reply::Kind::Batch(evaluate_batch(request, transaction, &mut no_sql)?)
+        }
+        Some(Kind::Transact(request)) => {
+            reply::Kind::Transact(transact::transact(request, transaction)?)
+        }
+        Some(Kind::SweepExpired(request)) => {
+            reply::Kind::Sweep(sweep::sweep(request, transaction)?)
+        }
+        Some(Kind::AdvanceTimers(_)) => reply::Kind::Done(timers::advance(transaction)?),
         Some(Kind::ChangeTimers(command)) => {
-            let changed = command
-                .request
-                .as_ref()
-                .map_or(Ok(0), |request| timers::change(tx, &command.user, request))?;
-            reply::Kind::Sweep(SweepOutcome {
-                removed: changed,
-                more: false,
-            })
+            reply::Kind::Sweep(change_timers(command, transaction)?)
         }
-        Some(Kind::SplitShard(request)) => reply::Kind::Done(split::split(request, tx)?),
-        Some(Kind::NoteArchive(request)) => reply::Kind::Done(archiving::note(request, tx)?),
-        Some(Kind::Resolve(request)) => reply::Kind::Resolution(commits::resolve(request, tx)?),
-        Some(Kind::ForgetCommit(request)) => reply::Kind::Done(commits::forget(request, tx)?),
+        Some(Kind::SplitShard(request)) => reply::Kind::Done(split::split(request, transaction)?),
+        Some(Kind::NoteArchive(request)) => {
+            reply::Kind::Done(archiving::note(request, transaction)?)
+        }
+        Some(Kind::Resolve(request)) => {
+            reply::Kind::Resolution(commits::resolve(request, transaction)?)
+        }
+        Some(Kind::ForgetCommit(request)) => {
+            reply::Kind::Done(commits::forget(request, transaction)?)
+        }
         Some(
             Kind::Call(_)
             | Kind::ReadCall(_)
@@ -100,5 +107,21 @@ fn run(command: &Command, tx: &mut Transaction<'_>) -> Result<reply::Kind, Failu
             ));
         }
         None => return Err(Failure::invalid_field("kind", "no command is set")),
+    })
+}
+
+/// Retries or drops a user's timers. The reply has the form of a sweep's, with the number of
+/// changed timers as `removed`.
+fn change_timers(
+    command: &ChangeUserTimers,
+    transaction: &mut Transaction<'_>,
+) -> Result<SweepOutcome, Failure> {
+    let changed = match &command.request {
+        Some(request) => timers::change(transaction, &command.user, request)?,
+        None => 0,
+    };
+    Ok(SweepOutcome {
+        removed: changed,
+        more: false,
     })
 }

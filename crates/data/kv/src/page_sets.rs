@@ -254,10 +254,8 @@ fn is_due(stored: &[u8], now_ms: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use cirrus_proto::limits::Limits;
-
     use super::*;
-    use crate::{MemoryView, ShardHead};
+    use crate::MemoryShard;
 
     const PAGES: u8 = 200;
     /// The key whose value is the id of the set in use.
@@ -302,156 +300,144 @@ mod tests {
     const OLD: TestSet = TestSet { id: 5 };
     const NEW: TestSet = TestSet { id: 9 };
 
-    #[derive(Default)]
-    struct Shard {
-        state: MemoryView,
-        head: ShardHead,
+    /// Stages the pages with these numbers, which are counted from 0.
+    fn stage_pages(shard: &mut MemoryShard, set: &TestSet, numbers: Range<u32>) {
+        let page_count = numbers.end;
+        let pages =
+            numbers.map(|number| effect::put(Table::Objects, set.page_key(number), "page".into()));
+        shard
+            .try_run(|transaction| stage(set, pages, page_count, transaction))
+            .unwrap();
     }
 
-    impl Shard {
-        /// Runs one transaction, and applies its effects unless it fails.
-        fn run<T>(
-            &mut self,
-            work: impl FnOnce(&mut Transaction<'_>) -> Result<T, Failure>,
-        ) -> Result<T, Failure> {
-            let mut transaction = Transaction::new(&self.state, self.head, &Limits::DEFAULT);
-            let outcome = work(&mut transaction)?;
+    /// Publishes a set, and switches the owner to it.
+    fn switch(shard: &mut MemoryShard, set: &TestSet, page_count: u32) -> Result<(), Failure> {
+        shard.try_run(|transaction| {
+            publish(set, page_count, transaction)?;
+            let owner = Bytes::from_static(OWNER);
+            transaction.write(Table::Objects, owner, vec![set.id].into())
+        })
+    }
 
-            let (effects, _) = transaction.finish();
-            self.state.apply(&effects);
-            Ok(outcome)
-        }
+    fn sweep_once(shard: &mut MemoryShard) -> SweepOutcome {
+        shard.try_run(sweep::<TestSet>).unwrap()
+    }
 
-        /// Stages the pages with these numbers, which are counted from 0.
-        fn stage(&mut self, set: &TestSet, numbers: Range<u32>) {
-            let page_count = numbers.end;
-            let pages = numbers
-                .map(|number| effect::put(Table::Objects, set.page_key(number), "page".into()));
-            self.run(|transaction| stage(set, pages, page_count, transaction))
-                .unwrap();
-        }
+    fn count_pages(shard: &MemoryShard, set: &TestSet) -> usize {
+        let keys = shard.view.table(Table::Objects).keys();
+        keys.filter(|key| key.starts_with(&[PAGES, set.id])).count()
+    }
 
-        /// Publishes a set, and switches the owner to it.
-        fn switch(&mut self, set: &TestSet, page_count: u32) -> Result<(), Failure> {
-            self.run(|transaction| {
-                publish(set, page_count, transaction)?;
-                let owner = Bytes::from_static(OWNER);
-                transaction.write(Table::Objects, owner, vec![set.id].into())
-            })
-        }
-
-        fn sweep(&mut self) -> SweepOutcome {
-            self.run(sweep::<TestSet>).unwrap()
-        }
-
-        fn page_count(&self, set: &TestSet) -> usize {
-            let keys = self.state.table(Table::Objects).keys();
-            keys.filter(|key| key.starts_with(&[PAGES, set.id])).count()
-        }
-
-        fn record(&self, set: &TestSet) -> Option<&[u8]> {
-            let stored = self.state.table(Table::Objects).get(&set.record_key())?;
-            Some(&stored[..])
-        }
+    fn stored_record<'s>(shard: &'s MemoryShard, set: &TestSet) -> Option<&'s [u8]> {
+        let stored = shard.view.table(Table::Objects).get(&set.record_key())?;
+        Some(&stored[..])
     }
 
     #[test]
     fn a_sweep_deletes_the_replaced_set_and_leaves_the_published_one() {
-        let mut shard = Shard::default();
-        shard.stage(&OLD, 0..4);
-        shard.switch(&OLD, 4).unwrap();
-        shard.stage(&NEW, 0..3);
-        shard.switch(&NEW, 3).unwrap();
-        shard.run(|transaction| retire(&OLD, transaction)).unwrap();
+        let mut shard = MemoryShard::default();
+        stage_pages(&mut shard, &OLD, 0..4);
+        switch(&mut shard, &OLD, 4).unwrap();
+        stage_pages(&mut shard, &NEW, 0..3);
+        switch(&mut shard, &NEW, 3).unwrap();
+        shard
+            .try_run(|transaction| retire(&OLD, transaction))
+            .unwrap();
 
         shard.head.clock_ms += 2 * ABANDONED_AFTER_MS;
-        let outcome = shard.sweep();
+        let outcome = sweep_once(&mut shard);
         assert_eq!(outcome.removed, 5, "four pages and their record");
         assert!(!outcome.more);
-        assert_eq!(shard.page_count(&OLD), 0);
-        assert_eq!(shard.page_count(&NEW), 3);
-        assert_eq!(shard.record(&OLD), None);
-        assert_eq!(shard.record(&NEW), None);
+        assert_eq!(count_pages(&shard, &OLD), 0);
+        assert_eq!(count_pages(&shard, &NEW), 3);
+        assert_eq!(stored_record(&shard, &OLD), None);
+        assert_eq!(stored_record(&shard, &NEW), None);
     }
 
     #[test]
     fn a_set_is_abandoned_only_long_after_its_last_page() {
-        let mut shard = Shard::default();
-        shard.stage(&NEW, 0..2);
+        let mut shard = MemoryShard::default();
+        stage_pages(&mut shard, &NEW, 0..2);
         shard.head.clock_ms = 1020;
-        shard.stage(&NEW, 2..3);
+        stage_pages(&mut shard, &NEW, 2..3);
 
         shard.head.clock_ms += ABANDONED_AFTER_MS - 1;
-        assert_eq!(shard.sweep().removed, 0);
+        assert_eq!(sweep_once(&mut shard).removed, 0);
 
         shard.head.clock_ms += 1;
-        shard.sweep();
-        assert_eq!(shard.state.count(Table::Objects), 0);
+        sweep_once(&mut shard);
+        assert_eq!(shard.view.count(Table::Objects), 0);
     }
 
     #[test]
     fn only_a_complete_set_is_published() {
-        let mut shard = Shard::default();
-        let missing = shard.switch(&NEW, 0).unwrap_err();
+        let mut shard = MemoryShard::default();
+        let missing = switch(&mut shard, &NEW, 0).unwrap_err();
         assert_eq!(missing.reason, Reason::ConditionFailed);
 
-        shard.stage(&NEW, 0..2);
-        let incomplete = shard.switch(&NEW, 3).unwrap_err();
+        stage_pages(&mut shard, &NEW, 0..2);
+        let incomplete = switch(&mut shard, &NEW, 3).unwrap_err();
         assert_eq!(incomplete.reason, Reason::ConditionFailed);
     }
 
     #[test]
     fn a_partly_swept_set_is_neither_continued_nor_published() {
-        let mut shard = Shard::default();
+        let mut shard = MemoryShard::default();
         let page_count = SWEPT_MAX as u32 + 10;
-        shard.stage(&NEW, 0..page_count);
+        stage_pages(&mut shard, &NEW, 0..page_count);
         shard.head.clock_ms += 2 * ABANDONED_AFTER_MS;
-        assert!(shard.sweep().more);
-        assert_eq!(shard.page_count(&NEW), 10);
+        assert!(sweep_once(&mut shard).more);
+        assert_eq!(count_pages(&shard, &NEW), 10);
 
-        let continued = shard.run(|transaction| check_staged(&NEW, transaction));
+        let continued = shard.try_run(|transaction| check_staged(&NEW, transaction));
         assert_eq!(continued.unwrap_err().reason, Reason::NotReady);
-        let published = shard.switch(&NEW, page_count);
+        let published = switch(&mut shard, &NEW, page_count);
         assert_eq!(published.unwrap_err().reason, Reason::ConditionFailed);
 
-        assert!(!shard.sweep().more);
-        assert_eq!(shard.state.count(Table::Objects), 0);
+        assert!(!sweep_once(&mut shard).more);
+        assert_eq!(shard.view.count(Table::Objects), 0);
     }
 
     #[test]
     fn a_retired_set_keeps_the_pages_that_its_owner_uses() {
-        let mut shard = Shard::default();
-        shard.stage(&OLD, 0..4);
-        shard.switch(&OLD, 4).unwrap();
-        shard.run(|transaction| retire(&OLD, transaction)).unwrap();
+        let mut shard = MemoryShard::default();
+        stage_pages(&mut shard, &OLD, 0..4);
+        switch(&mut shard, &OLD, 4).unwrap();
+        shard
+            .try_run(|transaction| retire(&OLD, transaction))
+            .unwrap();
 
-        shard.sweep();
-        assert_eq!(shard.page_count(&OLD), 4);
-        assert_eq!(shard.record(&OLD), None);
+        sweep_once(&mut shard);
+        assert_eq!(count_pages(&shard, &OLD), 4);
+        assert_eq!(stored_record(&shard, &OLD), None);
     }
 
     #[test]
     fn only_a_staged_set_is_discarded() {
-        let mut shard = Shard::default();
-        shard.stage(&OLD, 0..4);
-        shard.switch(&OLD, 4).unwrap();
-        shard.stage(&NEW, 0..3);
+        let mut shard = MemoryShard::default();
+        stage_pages(&mut shard, &OLD, 0..4);
+        switch(&mut shard, &OLD, 4).unwrap();
+        stage_pages(&mut shard, &NEW, 0..3);
 
         for set in [&OLD, &NEW] {
-            shard.run(|transaction| discard(set, transaction)).unwrap();
+            shard
+                .try_run(|transaction| discard(set, transaction))
+                .unwrap();
         }
-        assert_eq!(shard.record(&OLD), None);
-        assert_eq!(shard.record(&NEW), Some(RETIRED));
+        assert_eq!(stored_record(&shard, &OLD), None);
+        assert_eq!(stored_record(&shard, &NEW), Some(RETIRED));
     }
 
     #[test]
     fn records_keep_their_released_format() {
-        let mut shard = Shard::default();
+        let mut shard = MemoryShard::default();
         shard.head.clock_ms = 100;
-        shard.stage(&NEW, 0..3);
-        assert_eq!(shard.record(&NEW).unwrap(), [0x08, 100, 0x10, 3]);
+        stage_pages(&mut shard, &NEW, 0..3);
+        assert_eq!(stored_record(&shard, &NEW).unwrap(), [0x08, 100, 0x10, 3]);
 
-        shard.run(|transaction| retire(&NEW, transaction)).unwrap();
-        assert!(shard.record(&NEW).unwrap().is_empty());
+        shard
+            .try_run(|transaction| retire(&NEW, transaction))
+            .unwrap();
+        assert!(stored_record(&shard, &NEW).unwrap().is_empty());
     }
 }

@@ -8,6 +8,9 @@ use cirrus_proto::v1::{CallRequest, SlotRange};
 use crate::transactions::Footprint;
 use crate::{Right, Scope};
 
+/// What a client would need to send a query of the nodes.
+const INTERNAL: Right<'static> = Right::Internal("a query of the cluster itself");
+
 /// Everything that a node must know about a query, apart from how to answer it.
 #[derive(Clone, Copy, Debug)]
 pub struct QueryDescription<'q> {
@@ -34,72 +37,51 @@ pub enum Source<'q> {
 #[inline]
 #[deny(clippy::wildcard_enum_match_arm)]
 pub fn describe_query(query: &Query) -> QueryDescription<'_> {
-    const INTERNAL: Right<'static> = Right::Internal("a query of the cluster itself");
-    let (scope, right, source) = match &query.kind {
-        Some(Kind::Get(get)) => (
-            Scope::Keys(&get.key, &[]),
-            Right::ReadKey(&get.key),
-            Source::State,
-        ),
-        Some(Kind::Scan(scan)) => (
-            Scope::Slots(scan.slots),
-            Right::ReadPrefix(&scan.prefix),
-            Source::State,
-        ),
+    match &query.kind {
+        Some(Kind::Get(get)) => QueryDescription {
+            scope: Scope::Keys(&get.key, &[]),
+            right: Right::ReadKey(&get.key),
+            source: Source::State,
+        },
+        Some(Kind::Scan(scan)) => QueryDescription {
+            scope: Scope::Slots(scan.slots),
+            right: Right::ReadPrefix(&scan.prefix),
+            source: Source::State,
+        },
         // A call's other keys are checked while it runs.
-        Some(Kind::Call(request)) => (
-            Scope::Keys(&request.key, &[]),
-            Right::Call {
+        Some(Kind::Call(request)) => QueryDescription {
+            scope: Scope::Keys(&request.key, &[]),
+            right: Right::Call {
                 request,
                 read_only: true,
             },
-            Source::Procedure(request),
-        ),
+            source: Source::Procedure(request),
+        },
+
         Some(Kind::SqlQuery(request)) => {
             let database = request.database.as_ref();
-            (
-                Scope::Database(database),
-                Right::QueryDatabase(database),
-                Source::Databases,
-            )
+            of_databases(Scope::Database(database), Right::QueryDatabase(database))
         }
         Some(Kind::SqlDescribe(request)) => {
             let database = request.database.as_ref();
-            (
-                Scope::Database(database),
-                Right::ReadDatabase(database),
-                Source::Databases,
-            )
+            of_databases(Scope::Database(database), Right::ReadDatabase(database))
         }
         Some(Kind::SqlList(list)) => {
-            let dbname = list
-                .request
-                .as_ref()
-                .and_then(|request| request.dbname.as_deref());
-            (
-                Scope::Slots(list.slots),
-                Right::ListDatabases(dbname),
-                Source::Databases,
-            )
+            let request = list.request.as_ref();
+            let dbname = request.and_then(|request| request.dbname.as_deref());
+            of_databases(Scope::Slots(list.slots), Right::ListDatabases(dbname))
         }
         Some(Kind::SqlQueryAll(page)) => {
             let dbname = page.request.as_ref().map(|request| &request.dbname[..]);
             let slots = page.range.as_ref().and_then(|range| range.slots);
-            (
-                Scope::Slots(slots),
-                Right::QueryDatabases(dbname),
-                Source::Databases,
-            )
+            of_databases(Scope::Slots(slots), Right::QueryDatabases(dbname))
         }
-        Some(Kind::SqlTryUpgrade(trial)) => (
-            Scope::Database(trial.database.as_ref()),
-            INTERNAL,
-            Source::Databases,
-        ),
-        Some(Kind::Timers(request)) => (Scope::Slots(request.slots), INTERNAL, Source::State),
-        Some(Kind::ScheduleProgress(request)) => {
-            (Scope::Slots(request.slots), INTERNAL, Source::State)
+        Some(Kind::SqlTryUpgrade(trial)) => {
+            of_databases(Scope::Database(trial.database.as_ref()), INTERNAL)
         }
+
+        Some(Kind::Timers(request)) => internal(Scope::Slots(request.slots)),
+        Some(Kind::ScheduleProgress(request)) => internal(Scope::Slots(request.slots)),
         Some(
             Kind::ListLibraries(_)
             | Kind::GetLibrary(_)
@@ -109,12 +91,27 @@ pub fn describe_query(query: &Query) -> QueryDescription<'_> {
             | Kind::SqlListSchemas(_)
             | Kind::SqlGetSphivedbSettings(_),
         )
-        | None => (Scope::Shard, INTERNAL, Source::State),
-    };
+        | None => internal(Scope::Shard),
+    }
+}
+
+/// Describes a query that SQLite answers.
+#[inline]
+fn of_databases<'q>(scope: Scope<'q>, right: Right<'q>) -> QueryDescription<'q> {
     QueryDescription {
         scope,
         right,
-        source,
+        source: Source::Databases,
+    }
+}
+
+/// Describes a query of the shard's tables that only nodes send.
+#[inline]
+fn internal(scope: Scope<'_>) -> QueryDescription<'_> {
+    QueryDescription {
+        scope,
+        right: INTERNAL,
+        source: Source::State,
     }
 }
 
@@ -126,17 +123,20 @@ pub fn slots_of_query(query: &Query) -> Option<SlotRange> {
 /// Returns what must not be locked when the query reads; `None` if it reads no user's data, or
 /// notices locks by itself, as a call does.
 pub fn footprint_of_query(query: &Query) -> Option<Footprint> {
+    if let Some(Kind::Scan(scan)) = &query.kind {
+        // An empty end stands for no end.
+        let end = (!scan.end.is_empty()).then_some(&scan.end[..]);
+        return Some(Footprint::of_scan(&scan.start, end));
+    }
+
     let description = describe_query(query);
-    match (&query.kind, description.source, description.scope) {
-        (Some(Kind::Scan(scan)), ..) => Some(Footprint::of_scan(
-            &scan.start,
-            Some(&scan.end[..]).filter(|end| !end.is_empty()),
-        )),
-        (_, Source::State, Scope::Keys(key, _)) => Some(Footprint::of_key(key)),
-        (_, Source::Databases, Scope::Database(named)) => {
-            named.map(|database| Footprint::of_key(&key_of_user(&database.user)))
+    match (description.source, description.scope) {
+        (Source::State, Scope::Keys(key, _)) => Some(Footprint::of_key(key)),
+        (Source::Databases, Scope::Database(database)) => {
+            let user_key = key_of_user(&database?.user);
+            Some(Footprint::of_key(&user_key))
         }
-        (_, Source::Databases, _) => Some(Footprint::everything()),
-        (_, Source::State | Source::Procedure(_), _) => None,
+        (Source::Databases, _) => Some(Footprint::everything()),
+        (Source::State | Source::Procedure(_), _) => None,
     }
 }

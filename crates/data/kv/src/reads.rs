@@ -10,12 +10,12 @@ use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{ShardScan, ShardScanResult, Table};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{GetRequest, GetResponse, KeyValuePair};
+use cirrus_proto::v1::{GetRequest, GetResponse, KeyValuePair, ValueType};
 
 use crate::commands::single_key::get_response;
 use crate::state::bounds::check_key;
-use crate::state::encoding::{decode_header, decode_value, is_expired};
-use crate::{ExpiryCheck, ShardHead, View};
+use crate::state::encoding::{ValueHeader, decode_header, decode_value, is_expired};
+use crate::{ExpiryCheck, ShardHead, Value, View};
 
 /// Maximum number of keys that one page skips because they have expired or belong to other slots.
 const SKIPPED_KEYS_MAX: usize = 10_000;
@@ -31,27 +31,45 @@ pub fn get(
     limits: &Limits,
 ) -> Result<GetResponse, Failure> {
     check_key(&request.key, limits)?;
-    let read = || {
-        view.get(Table::Data, &request.key)?
-            .map(decode_value)
-            .transpose()
+
+    let found = match read_live(view, expiry, &request.key)? {
+        Some(value) => Some(value.into_string()?),
+        None => None,
     };
-    let mut found = read()?;
-    while let Some(value) = &found
-        && value.expires_at_ms != 0
-    {
-        if is_expired(value.expires_at_ms, ShardHead::load(view)?.clock_ms) {
-            // The clock was read after the value, so the value may have been replaced in between.
-            let again = read()?;
-            found = again.filter(|again| again.version != value.version);
-        } else {
-            found = found.filter(|value| !expiry.has_passed(value.expires_at_ms));
-            break;
+    Ok(get_response(found))
+}
+
+/// Returns a key's value, unless it has expired by the shard's stored clock or by the node's.
+#[inline]
+fn read_live(view: &dyn View, expiry: &ExpiryCheck, key: &[u8]) -> Result<Option<Value>, Failure> {
+    let mut found = read_stored(view, key)?;
+    while let Some(value) = found {
+        let never_expires = value.expires_at_ms == 0;
+        if never_expires {
+            return Ok(Some(value));
         }
+
+        let stored_clock_ms = ShardHead::load(view)?.clock_ms;
+        if !is_expired(value.expires_at_ms, stored_clock_ms) {
+            if expiry.has_passed(value.expires_at_ms) {
+                return Ok(None);
+            }
+            return Ok(Some(value));
+        }
+
+        // The clock was read after the value, so the value may have been replaced in between.
+        found = read_stored(view, key)?.filter(|newer| newer.version != value.version);
     }
-    Ok(get_response(
-        found.map(crate::Value::into_string).transpose()?,
-    ))
+    Ok(None)
+}
+
+/// Returns a key's value even if it has expired.
+#[inline]
+fn read_stored(view: &dyn View, key: &[u8]) -> Result<Option<Value>, Failure> {
+    match view.get(Table::Data, key)? {
+        Some(stored) => Ok(Some(decode_value(stored)?)),
+        None => Ok(None),
+    }
 }
 
 /// Returns one page of a shard's live (not expired) pairs in `[start, end)`. If `end` is empty, the
@@ -70,46 +88,76 @@ pub fn shard_scan(
     request: &ShardScan,
     limits: &Limits,
 ) -> Result<ShardScanResult, Failure> {
-    let stored_clock_ms = ShardHead::load(view)?.clock_ms;
-    let is_over = |expires_at_ms| {
-        is_expired(expires_at_ms, stored_clock_ms) || expiry.has_passed(expires_at_ms)
-    };
     let mut page = Page {
+        request,
+        expiry,
+        stored_clock_ms: ShardHead::load(view)?.clock_ms,
         result: ShardScanResult::default(),
-        keys_only: request.keys_only,
-        pairs_left: at_most(request.max_pairs, limits.scan_page_pairs),
-        bytes_left: at_most(request.max_bytes, limits.scan_page_bytes),
+        pairs_left: effective_limit(request.max_pairs, limits.scan_page_pairs),
+        bytes_left: effective_limit(request.max_bytes, limits.scan_page_bytes),
         skips_left: SKIPPED_KEYS_MAX,
+        visited_bytes: 0,
     };
-    let mut failed = None;
-    let mut visited_bytes = 0;
-    let end = (!request.end.is_empty()).then_some(&request.end[..]);
-    view.scan(Table::Data, &request.start, end, &mut |key, stored| {
-        if visited_bytes >= VISITED_BYTES_MAX {
-            page.result.next_start = Bytes::copy_from_slice(key);
-            return ControlFlow::Break(());
-        }
-        visited_bytes += stored.len();
-        if request.slots.is_some_and(|slots| !slots.has_key(key)) {
-            return page.skip(key);
-        }
-        page.add(key, stored, &is_over).unwrap_or_else(|failure| {
-            failed = Some(failure);
+
+    let mut outcome = Ok(());
+    let mut visit = |key: &[u8], stored: &[u8]| match page.visit(key, stored) {
+        Ok(flow) => flow,
+        Err(failure) => {
+            outcome = Err(failure);
             ControlFlow::Break(())
-        })
-    })?;
-    failed.map_or(Ok(page.result), Err)
+        }
+    };
+    let end = (!request.end.is_empty()).then_some(&request.end[..]);
+    view.scan(Table::Data, &request.start, end, &mut visit)?;
+
+    outcome?;
+    Ok(page.result)
 }
 
-struct Page {
+/// A page of a scan, while it is being filled.
+struct Page<'r> {
+    request: &'r ShardScan,
+    expiry: &'r ExpiryCheck,
+    stored_clock_ms: u64,
     result: ShardScanResult,
-    keys_only: bool,
     pairs_left: usize,
     bytes_left: usize,
     skips_left: usize,
+    /// The size of all values that were looked at, including skipped ones.
+    visited_bytes: usize,
 }
 
-impl Page {
+impl Page<'_> {
+    /// Adds or skips the next stored pair, or ends the page before it.
+    fn visit(&mut self, key: &[u8], stored: &[u8]) -> Result<ControlFlow<()>, Failure> {
+        if self.visited_bytes >= VISITED_BYTES_MAX {
+            self.result.next_start = Bytes::copy_from_slice(key);
+            return Ok(ControlFlow::Break(()));
+        }
+        self.visited_bytes += stored.len();
+
+        if self.request.slots.is_some_and(|slots| !slots.has_key(key)) {
+            return Ok(self.skip(key));
+        }
+        let header = decode_header(stored)?;
+        if self.has_expired(header.expires_at_ms) {
+            return Ok(self.skip(key));
+        }
+
+        let value = if self.request.keys_only {
+            Bytes::new()
+        } else {
+            decode_value(stored)?.value
+        };
+        Ok(self.add(key, value, header))
+    }
+
+    /// Whether an expiry has passed on the shard's stored clock, or on the node's.
+    fn has_expired(&self, expires_at_ms: u64) -> bool {
+        is_expired(expires_at_ms, self.stored_clock_ms) || self.expiry.has_passed(expires_at_ms)
+    }
+
+    /// Passes over a key, or ends the page before it if too many were skipped.
     fn skip(&mut self, key: &[u8]) -> ControlFlow<()> {
         if self.skips_left == 0 {
             self.result.next_start = Bytes::copy_from_slice(key);
@@ -119,48 +167,39 @@ impl Page {
         ControlFlow::Continue(())
     }
 
-    fn add(
-        &mut self,
-        key: &[u8],
-        stored: &[u8],
-        is_over: &dyn Fn(u64) -> bool,
-    ) -> Result<ControlFlow<()>, Failure> {
-        let header = decode_header(stored)?;
-        if is_over(header.expires_at_ms) {
-            return Ok(self.skip(key));
-        }
-        let value = if self.keys_only {
-            Bytes::new()
-        } else {
-            decode_value(stored)?.value
-        };
+    /// Adds a pair, or ends the page if it has no room.
+    fn add(&mut self, key: &[u8], value: Bytes, header: ValueHeader) -> ControlFlow<()> {
         let pair_bytes = key.len() + value.len();
-        if let Some(last) = self.result.pairs.last()
-            && (self.pairs_left == 0 || pair_bytes > self.bytes_left)
-        {
+        let has_room = self.pairs_left > 0 && pair_bytes <= self.bytes_left;
+        // The first pair is added whatever its size, or the scan would never get past it.
+        if !has_room && let Some(last) = self.result.pairs.last() {
             self.result.next_start = [&last.key[..], &[0]].concat().into();
-            return Ok(ControlFlow::Break(()));
+            return ControlFlow::Break(());
         }
         self.pairs_left = self.pairs_left.saturating_sub(1);
         self.bytes_left = self.bytes_left.saturating_sub(pair_bytes);
+
+        let value_type = match header.collection {
+            Some(collection) => collection.value_type,
+            None => i32::from(ValueType::STRING),
+        };
         self.result.pairs.push(KeyValuePair {
             key: Bytes::copy_from_slice(key),
             value,
             version: header.version,
             expires_at_ms: header.expires_at_ms,
             flags: header.flags,
-            value_type: header
-                .collection
-                .map_or(0, |collection| collection.value_type),
+            value_type,
         });
-        Ok(ControlFlow::Continue(()))
+        ControlFlow::Continue(())
     }
 }
 
-fn at_most(asked: u32, limit: usize) -> usize {
-    if asked == 0 {
-        limit
+/// Returns the lower one of a request's limit and the node's. A request without a limit has 0.
+fn effective_limit(requested: u32, node_limit: usize) -> usize {
+    if requested == 0 {
+        node_limit
     } else {
-        limit.min(asked as usize)
+        node_limit.min(requested as usize)
     }
 }

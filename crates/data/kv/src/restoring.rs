@@ -9,7 +9,7 @@ use cirrus_proto::{Failure, Reason};
 use crate::state::encoding::{decode_expiry_key, decode_value};
 use crate::state::head::Guard;
 use crate::state::revisions::VERSIONS_END;
-use crate::{Transaction, Value, effect, split, tables};
+use crate::{Transaction, Value, collections, effect, split, tables};
 
 /// Maximum size of the keys and values that the restore of one user changes. They must fit into one
 /// log entry.
@@ -17,78 +17,106 @@ pub const USER_KEY_BYTES_MAX: usize = 16 << 20;
 
 /// Returns the value that an effect stores in `TABLE_DATA`; `None` if it removes the key.
 pub fn value_of(effect: &Effect) -> Result<Option<Value>, Failure> {
-    effect::value_after(effect)
-        .cloned()
-        .map(decode_value)
-        .transpose()
+    match effect::value_after(effect) {
+        Some(stored) => Ok(Some(decode_value(stored.clone())?)),
+        None => Ok(None),
+    }
 }
 
 /// Repeats an effect of another cluster. No limit applies, since that cluster may have had higher
 /// ones.
-pub fn load(effect: &Effect, tx: &mut Transaction<'_>) -> Result<(), Failure> {
+pub fn load(effect: &Effect, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    let table = effect.table();
     let key = effect.key.clone();
     let stored = effect::value_after(effect).cloned();
+
     // The values of erased users arrive as deletions, whose keys must not enter this cluster's
     // history.
-    if stored.is_none() && tx.read(effect.table(), &key)?.is_none() {
+    if stored.is_none() && transaction.read(table, &key)?.is_none() {
         return Ok(());
     }
-    if effect.table() == Table::Data {
+
+    if table == Table::Data {
+        // A deletion counts as a value without a version, an expiry or pages.
         let value = value_of(effect)?.unwrap_or_default();
-        let replaced = if tx.head().has_dependent_entries() {
-            tx.stored(&key)?
+        let replaced = if transaction.head().has_dependent_entries() {
+            transaction.stored(&key)?
         } else {
             None
         };
-        tx.move_dependent_entries(
+        transaction.move_dependent_entries(
             &key,
             replaced.as_ref(),
             value.expires_at_ms,
             value.page_set(),
         );
-        continue_above(value.version, tx)?;
+        continue_above(value.version, transaction)?;
     }
-    tx.write_unlimited(effect.table(), key, stored);
+
+    transaction.write_unlimited(table, key, stored);
     Ok(())
 }
 
 /// Deletes an entry whose data key was destroyed, or such a value's entry in the expiry index.
 /// Leaves what was written since. Returns whether it has deleted an entry outside the index.
-pub fn remove_erased(table: Table, key: &Bytes, tx: &mut Transaction<'_>) -> Result<bool, Failure> {
-    split::forget_position_at(key, tx)?;
+pub fn remove_erased(
+    table: Table,
+    key: &Bytes,
+    transaction: &mut Transaction<'_>,
+) -> Result<bool, Failure> {
+    split::forget_position_at(key, transaction)?;
+
     if table == Table::Expiry {
-        let (expires_at_ms, of) = decode_expiry_key(key)?;
-        if tx.read(table, key)?.is_some()
-            && tx
-                .stored(of)?
-                .is_none_or(|value| value.expires_at_ms != expires_at_ms)
-        {
-            tx.move_expiry(&key.slice_ref(of), expires_at_ms, 0);
-        }
-    } else if tables::user_data(table).is_some() && tx.read(table, key)?.is_none() {
-        tx.write_unlimited(table, key.clone(), None);
-        return Ok(true);
+        remove_stale_expiry(key, transaction)?;
+        return Ok(false);
     }
-    Ok(false)
+    if tables::user_data(table).is_none() {
+        return Ok(false);
+    }
+
+    // Reads hide erased entries, so one that can be read was written after the erasure.
+    if transaction.read(table, key)?.is_some() {
+        return Ok(false);
+    }
+    transaction.write_unlimited(table, key.clone(), None);
+    Ok(true)
+}
+
+/// Deletes an entry of the expiry index, unless its key has a readable value with that expiry.
+fn remove_stale_expiry(
+    index_key: &Bytes,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    let (expires_at_ms, key) = decode_expiry_key(index_key)?;
+    if transaction.read(Table::Expiry, index_key)?.is_none() {
+        return Ok(());
+    }
+
+    let value = transaction.stored(key)?;
+    let is_in_use = value.is_some_and(|value| value.expires_at_ms == expires_at_ms);
+    if !is_in_use {
+        transaction.remove_expiry(&index_key.slice_ref(key), expires_at_ms);
+    }
+    Ok(())
 }
 
 /// Makes all later versions higher than this one.
-pub fn continue_above(version: u64, tx: &mut Transaction<'_>) -> Result<(), Failure> {
+pub fn continue_above(version: u64, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
     if version >= VERSIONS_END {
         return Err(Failure::invalid_field(
             "version",
             format!("{version} is higher than any cluster has counted"),
         ));
     }
-    let head = tx.head_mut();
+    let head = transaction.head_mut();
     head.revision = head.revision.max(version);
     Ok(())
 }
 
 /// Makes the leader notice changes in a user's slot, until [`publish`] is called with the same
 /// token. Replaces an earlier guard.
-pub fn guard(user_key: &[u8], token: u64, creations_only: bool, tx: &mut Transaction<'_>) {
-    tx.head_mut().guard = Some(Guard {
+pub fn guard(user_key: &[u8], token: u64, creations_only: bool, transaction: &mut Transaction<'_>) {
+    transaction.head_mut().guard = Some(Guard {
         token,
         slot: slot(user_key),
         creations_only,
@@ -102,20 +130,19 @@ pub fn publish(
     user: &[u8],
     token: u64,
     keys: &[Effect],
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
-    if tx
-        .head_mut()
-        .guard
-        .take()
-        .is_none_or(|guard| guard.token != token)
-    {
+    let guard = transaction.head_mut().guard.take();
+    let is_still_guarded = guard.is_some_and(|guard| guard.token == token);
+    if !is_still_guarded {
         return Err(Failure::new(
             Reason::ConditionFailed,
             "the user's data has changed in the meantime",
         ));
     }
-    tx.raise_limits(2 * USER_KEY_BYTES_MAX);
+
+    // A restore is bounded by `USER_KEY_BYTES_MAX`, not by the limits of an ordinary command.
+    transaction.raise_limits(2 * USER_KEY_BYTES_MAX);
     for effect in keys {
         if routing_key(&effect.key) != user {
             return Err(Failure::invalid_field(
@@ -123,17 +150,31 @@ pub fn publish(
                 "must all have the user as their routing key",
             ));
         }
-        match (
-            value_of(effect)?.filter(|value| tx.is_live(value)),
-            tx.get_any(&effect.key)?,
-        ) {
-            (Some(restored), Some(present)) if restored.has_contents_of(&present) => {}
-            (Some(mut restored), _) => {
-                crate::collections::adopt_staged(user, token, &mut restored, tx)?;
-                tx.put_any(Bytes::clone(&effect.key), restored)?;
-            }
-            (None, _) => drop(tx.delete(&effect.key)?),
-        }
+        restore_key(user, token, effect, transaction)?;
     }
+    Ok(())
+}
+
+/// Gives one key the contents of an effect, unless it has them already. If the restored value has
+/// expired meanwhile, the key is deleted.
+fn restore_key(
+    user: &[u8],
+    token: u64,
+    effect: &Effect,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    let restored = value_of(effect)?.filter(|value| transaction.is_live(value));
+    let present = transaction.get_any(&effect.key)?;
+
+    let Some(mut restored) = restored else {
+        transaction.delete(&effect.key)?;
+        return Ok(());
+    };
+    if present.is_some_and(|present| restored.has_contents_of(&present)) {
+        return Ok(());
+    }
+
+    collections::adopt_staged(user, token, &mut restored, transaction)?;
+    transaction.put_any(effect.key.clone(), restored)?;
     Ok(())
 }

@@ -84,27 +84,35 @@ pub fn name_of_progress(key: &[u8]) -> Option<&[u8]> {
 
 /// Returns the schedule's next step at this moment, given its progress.
 pub fn next(schedule: &Schedule, progress: Option<&ScheduleProgress>, now_ms: u64) -> Next {
-    let last = progress
-        .and_then(|progress| progress.last_run.as_ref())
-        .map_or(0, |run| run.tick);
+    // Ticks are counted from 1, so 0 stands for none.
+    let last_run = progress.and_then(|progress| progress.last_run.as_ref());
+    let last_run_number = last_run.map_or(0, |run| run.tick);
+    let next_number = last_run_number.saturating_add(1);
+
     // Schedules always have an interval; this only prevents a division by zero.
     let every_ms = schedule.every_ms.max(1);
-    let newest = now_ms.saturating_sub(schedule.created_at_ms) / every_ms;
-    let following = last.saturating_add(1);
-    let tick = |number: u64| Tick {
-        number,
-        due_at_ms: schedule
-            .created_at_ms
-            .saturating_add(number.saturating_mul(every_ms)),
-        skipped: number - following,
+    let newest_due_number = now_ms.saturating_sub(schedule.created_at_ms) / every_ms;
+
+    let tick = |number: u64| {
+        let since_creation_ms = number.saturating_mul(every_ms);
+        Tick {
+            number,
+            due_at_ms: schedule.created_at_ms.saturating_add(since_creation_ms),
+            skipped: number - next_number,
+        }
     };
-    if newest <= last {
-        return Next::Wait(tick(following));
+    if newest_due_number <= last_run_number {
+        return Next::Wait(tick(next_number));
     }
-    Next::Run(tick(match schedule.missed_ticks() {
-        MissedTicks::CatchUp => following.max(newest.saturating_sub(BACKLOG_MAX - 1)),
-        MissedTicks::Unspecified | MissedTicks::Skip => newest,
-    }))
+
+    let number = match schedule.missed_ticks() {
+        MissedTicks::CatchUp => {
+            let oldest_in_backlog = newest_due_number.saturating_sub(BACKLOG_MAX - 1);
+            next_number.max(oldest_in_backlog)
+        }
+        MissedTicks::Unspecified | MissedTicks::Skip => newest_due_number,
+    };
+    Next::Run(tick(number))
 }
 
 /// Returns the call that a schedule makes, without the arguments that [`call_at`] may add at each
@@ -132,20 +140,24 @@ pub fn call_at(
 ) -> CallRequest {
     let mut args = schedule.args.clone();
     let mut values = schedule.values.clone();
+
+    // A schedule has its arguments either as text or as typed values, never as both.
+    let argument_count = args.len().max(values.len());
     let parameters = declaration.map_or(&[][..], |declaration| &declaration.parameters);
-    let own = parameters.iter().skip(args.len().max(values.len()));
-    for parameter in own {
+    for parameter in parameters.iter().skip(argument_count) {
         let number = match parameter.name.as_str() {
             "tick" => tick.number,
             "due_ms" => tick.due_at_ms,
             _ => break,
         };
-        match schedule.values.is_empty() {
-            true => args.push(number.to_string().into()),
+        if schedule.values.is_empty() {
+            args.push(number.to_string().into());
+        } else {
             // This cast is safe: a tick's number and due time are far below 2^63.
-            false => values.push(LuaValue::from(number as i64)),
+            values.push(LuaValue::from(number as i64));
         }
     }
+
     CallRequest {
         procedure: schedule.procedure.clone(),
         key: schedule.key.clone(),
@@ -162,7 +174,8 @@ pub fn call_at(
 /// # Errors
 /// INTERNAL if the state is unreadable.
 pub fn load(view: &dyn View, name: &str) -> Result<Option<StoredScheduleProgress>, Failure> {
-    view.get(Table::Meta, &key(name))?.map(decode).transpose()
+    let stored = view.get(Table::Meta, &progress_key(name))?;
+    stored.map(decode).transpose()
 }
 
 /// Returns this schedule's progress in this shard; `None` if it never ran.
@@ -178,13 +191,10 @@ pub fn progress(view: &dyn View, schedule: &Schedule) -> Result<Option<ScheduleP
 /// # Errors
 /// INTERNAL if the state is unreadable.
 pub fn progress_in(
-    tx: &Transaction<'_>,
+    transaction: &Transaction<'_>,
     schedule: &Schedule,
 ) -> Result<Option<ScheduleProgress>, Failure> {
-    let stored = tx
-        .read(Table::Meta, &key(&schedule.name))?
-        .map(decode)
-        .transpose()?;
+    let stored = read_record(transaction, &progress_key(&schedule.name))?;
     Ok(of_schedule(stored, schedule))
 }
 
@@ -194,9 +204,11 @@ pub fn of_schedule(
     stored: Option<StoredScheduleProgress>,
     schedule: &Schedule,
 ) -> Option<ScheduleProgress> {
-    stored
-        .filter(|stored| stored.schedule_id == schedule.id)?
-        .progress
+    let stored = stored?;
+    if stored.schedule_id != schedule.id {
+        return None;
+    }
+    stored.progress
 }
 
 /// Returns the names and ids of all schedules that have a record in this shard.
@@ -204,28 +216,32 @@ pub fn of_schedule(
 /// # Errors
 /// INTERNAL if the state is unreadable.
 pub fn recorded(view: &dyn View) -> Result<Vec<(String, u64)>, Failure> {
-    let mut found = Vec::new();
-    let mut failed = None;
-    view.scan(Table::Meta, PREFIX, Some(PREFIX_END), &mut |key, stored| {
-        let name = String::from_utf8_lossy(&key[PREFIX.len()..]).into_owned();
-        match decode(Bytes::copy_from_slice(stored)) {
-            Ok(stored) => {
-                found.push((name, stored.schedule_id));
-                ControlFlow::Continue(())
-            }
-            Err(failure) => {
-                failed = Some(failure);
-                ControlFlow::Break(())
-            }
+    let mut schedules = Vec::new();
+    let mut outcome = Ok(());
+    let mut visit = |key: &[u8], stored: &[u8]| match decode(Bytes::copy_from_slice(stored)) {
+        Ok(record) => {
+            let name = String::from_utf8_lossy(&key[PREFIX.len()..]).into_owned();
+            schedules.push((name, record.schedule_id));
+            ControlFlow::Continue(())
         }
-    })?;
-    failed.map_or(Ok(found), Err)
+        Err(failure) => {
+            outcome = Err(failure);
+            ControlFlow::Break(())
+        }
+    };
+    view.scan(Table::Meta, PREFIX, Some(PREFIX_END), &mut visit)?;
+
+    outcome?;
+    Ok(schedules)
 }
 
-/// Stores the outcome of a tick. The record does not count towards the write-set limit, so that a
-/// scheduled call can write as much as any other call.
+/// Adds the outcome of a tick to the progress from `before` it, and stores the sum. Returns the run
+/// as it was stored, which may be shortened.
+///
+/// The record does not count towards the write-set limit, so that a scheduled call can write as
+/// much as any other call.
 pub fn record(
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
     schedule: &Schedule,
     before: Option<ScheduleProgress>,
     tick: Tick,
@@ -239,15 +255,13 @@ pub fn record(
         skipped: before.skipped + tick.skipped,
         last_run: Some(run.clone()),
     };
-    let stored = StoredScheduleProgress {
+
+    let record = StoredScheduleProgress {
         schedule_id: schedule.id,
         progress: Some(progress),
     };
-    tx.write_unlimited(
-        Table::Meta,
-        key(&schedule.name),
-        Some(stored.encode_to_vec().into()),
-    );
+    let stored = Bytes::from(record.encode_to_vec());
+    transaction.write_unlimited(Table::Meta, progress_key(&schedule.name), Some(stored));
     run
 }
 
@@ -256,19 +270,27 @@ pub fn record(
 /// # Errors
 /// INTERNAL if the state is unreadable.
 pub fn forget(
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
     name: &str,
 ) -> Result<Option<StoredScheduleProgress>, Failure> {
-    let key = key(name);
-    let stored = tx.read(Table::Meta, &key)?.map(decode).transpose()?;
+    let key = progress_key(name);
+    let stored = read_record(transaction, &key)?;
     if stored.is_some() {
-        tx.write_unlimited(Table::Meta, key, None);
+        transaction.write_unlimited(Table::Meta, key, None);
     }
     Ok(stored)
 }
 
-fn key(name: &str) -> Bytes {
+fn progress_key(name: &str) -> Bytes {
     [PREFIX, name.as_bytes()].concat().into()
+}
+
+fn read_record(
+    transaction: &Transaction<'_>,
+    key: &[u8],
+) -> Result<Option<StoredScheduleProgress>, Failure> {
+    let stored = transaction.read(Table::Meta, key)?;
+    stored.map(decode).transpose()
 }
 
 fn decode(stored: Bytes) -> Result<StoredScheduleProgress, Failure> {
@@ -276,15 +298,16 @@ fn decode(stored: Bytes) -> Result<StoredScheduleProgress, Failure> {
         .map_err(|error| Failure::internal(format!("a schedule's stored progress: {error}")))
 }
 
-/// Removes a result that is too large for the run's record, and shortens a failure's message.
+/// Bounds the size of a run's record: removes a result that is too large, shortens a failure's
+/// message, and drops all of its details but the procedure's own reason.
 fn shortened(mut run: ScheduleRun) -> ScheduleRun {
     run.result = run
         .result
         .filter(|result| result.encoded_len() <= RESULT_BYTES_MAX);
+
     if let Some(failure) = &mut run.failure {
-        failure
-            .message
-            .truncate(failure.message.floor_char_boundary(MESSAGE_BYTES_MAX));
+        let message_bytes = failure.message.floor_char_boundary(MESSAGE_BYTES_MAX);
+        failure.message.truncate(message_bytes);
         failure
             .metadata
             .retain(|name, _| name == "procedure_reason");

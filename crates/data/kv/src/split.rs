@@ -33,13 +33,16 @@ const _: () = {
     let mut with_slots = 0;
     while index < tables::ALL.len() {
         let description = tables::describe(tables::ALL[index]);
-        with_slots += !matches!(
+        let belongs_to_shard = matches!(
             description,
             Some(TableDescription {
                 ownership: Ownership::Shard,
                 ..
             })
-        ) as usize;
+        );
+        if !belongs_to_shard {
+            with_slots += 1;
+        }
         index += 1;
     }
     assert!(
@@ -58,43 +61,81 @@ pub struct Item {
     pub bytes: usize,
 }
 
-/// Returns the slots of the old and of the new shard.
-fn halves(request: &SplitShard) -> Result<[OwnSlots; 2], Failure> {
-    let halves = request.slots.and_then(SlotRange::halves);
-    let own = |SlotRange { first, last }| OwnSlots {
-        first,
-        last,
+impl Item {
+    /// Fails with `INTERNAL` if the key is malformed, and so has no slot.
+    fn new(table: Table, key: Bytes, bytes: usize) -> Result<Item, Failure> {
+        let Some(slot) = tables::slot_of(table, &key) else {
+            return Err(Failure::internal("a stored key names no database"));
+        };
+        Ok(Item {
+            table,
+            key,
+            slot,
+            bytes,
+        })
+    }
+}
+
+/// The outcome of one step of the sweep of leftovers.
+struct SweepStep {
+    /// Number of deleted entries.
+    removed: usize,
+    /// Where the next step begins; `None` if the sweep is complete.
+    next: Option<StatePosition>,
+}
+
+/// The slots of the two shards after a split.
+struct Halves {
+    old_shard: OwnSlots,
+    new_shard: OwnSlots,
+}
+
+/// Divides the slots. Fails with `INVALID_FIELD` if there are fewer than two.
+fn halves(request: &SplitShard) -> Result<Halves, Failure> {
+    let Some([lower, upper]) = request.slots.and_then(SlotRange::halves) else {
+        return Err(Failure::invalid_field("slots", "must be two or more"));
+    };
+
+    let after_split = |slots: SlotRange| OwnSlots {
+        first: slots.first,
+        last: slots.last,
+        // The new shard has the highest id, which is the number of data shards.
         shard_count: request.new_shard_id,
         has_leftovers: true,
     };
-    Ok(halves
-        .ok_or_else(|| Failure::invalid_field("slots", "must be two or more"))?
-        .map(own))
+    Ok(Halves {
+        old_shard: after_split(lower),
+        new_shard: after_split(upper),
+    })
 }
 
 /// Gives up the upper half of the slots. If this changes the head, the proposer must create the new
 /// shard in the same log entry.
-pub(crate) fn split(request: &SplitShard, tx: &mut Transaction<'_>) -> Result<Done, Failure> {
-    match tx.head().own_slots {
-        Some(own) if own.shard_count >= request.new_shard_id => {}
-        Some(own) if Some(own.range()) != request.slots => {
-            return Err(Failure::invalid_field(
-                "slots",
-                format!("must be the shard's own, {}", own.range()),
-            ));
+pub(crate) fn split(
+    request: &SplitShard,
+    transaction: &mut Transaction<'_>,
+) -> Result<Done, Failure> {
+    if let Some(own_slots) = transaction.head().own_slots {
+        let is_repeated = own_slots.shard_count >= request.new_shard_id;
+        if is_repeated {
+            return Ok(Done {});
         }
-        _ => {
-            tx.head_mut().own_slots = Some(halves(request)?[0]);
-            tx.write_unlimited(Table::Meta, SWEPT_KEY, None);
+        if Some(own_slots.range()) != request.slots {
+            let problem = format!("must be the shard's own, {}", own_slots.range());
+            return Err(Failure::invalid_field("slots", problem));
         }
     }
+
+    transaction.head_mut().own_slots = Some(halves(request)?.old_shard);
+    // The new leftovers may lie before the position of a running sweep, so it must begin again.
+    transaction.write_unlimited(Table::Meta, SWEPT_KEY, None);
     Ok(Done {})
 }
 
 /// Returns the head with which the new shard begins, given that of the shard which is split.
 pub fn new_head(request: &SplitShard, head: ShardHead) -> Result<ShardHead, Failure> {
     Ok(ShardHead {
-        own_slots: Some(halves(request)?[1]),
+        own_slots: Some(halves(request)?.new_shard),
         ..head
     })
 }
@@ -102,14 +143,18 @@ pub fn new_head(request: &SplitShard, head: ShardHead) -> Result<ShardHead, Fail
 /// Checks that the shard is still the command's home. Fails with `NO_LEADER` if a split has given
 /// its first key to another shard.
 pub fn check_slots(command: &Command, head: &ShardHead) -> Result<(), Failure> {
-    head.own_slots
-        .map_or(Ok(()), |own| own.check(slots_of_command(command).next()))
+    // A shard that was never split gets no requests for other shards.
+    let Some(own_slots) = head.own_slots else {
+        return Ok(());
+    };
+    let home_slots = slots_of_command(command).next();
+    own_slots.check(home_slots)
 }
 
 /// Takes one step of a walk through all keys and databases, including those of erased users.
 /// Returns the items, and the next position unless the walk has ended.
 pub fn walk(
-    tx: &Transaction<'_>,
+    transaction: &Transaction<'_>,
     from: &StatePosition,
 ) -> Result<(Vec<Item>, Option<StatePosition>), Failure> {
     let table = if from.in_databases {
@@ -117,130 +162,148 @@ pub fn walk(
     } else {
         Table::Data
     };
-    let mut next = (!from.in_databases).then(|| StatePosition {
-        in_databases: true,
-        ..Default::default()
-    });
-    let mut found = Vec::new();
-    let mut total = 0;
-    tx.scan_with_erased(table, &from.next_key, &mut |key, value| {
-        let bytes = key.len() + value.len();
+
+    let mut sizes = Vec::new();
+    let mut total_bytes = 0;
+    let mut next_key = None;
+    transaction.scan_with_erased(table, &from.next_key, &mut |key, value| {
         let key = Bytes::copy_from_slice(key);
-        if found.len() == STEP_ENTRIES || total >= STEP_BYTES {
-            next = Some(StatePosition {
-                next_key: key,
-                ..*from
-            });
+        if sizes.len() == STEP_ENTRIES || total_bytes >= STEP_BYTES {
+            next_key = Some(key);
             return ControlFlow::Break(());
         }
-        total += bytes;
-        found.push((key, bytes));
+        let bytes = key.len() + value.len();
+        total_bytes += bytes;
+        sizes.push((key, bytes));
         ControlFlow::Continue(())
     })?;
-    let item = |(key, bytes): (Bytes, usize)| {
-        let slot = tables::slot_of(table, &key);
-        Ok(Item {
-            table,
-            key,
-            bytes,
-            slot: slot.ok_or_else(|| Failure::internal("a stored key names no database"))?,
-        })
+
+    let mut items = Vec::with_capacity(sizes.len());
+    for (key, bytes) in sizes {
+        items.push(Item::new(table, key, bytes)?);
+    }
+
+    let next = match next_key {
+        Some(next_key) => Some(StatePosition { next_key, ..*from }),
+        None if from.in_databases => None,
+        // The keys have ended, and the databases follow.
+        None => Some(StatePosition {
+            in_databases: true,
+            ..Default::default()
+        }),
     };
-    Ok((
-        found
-            .into_iter()
-            .map(item)
-            .collect::<Result<_, Failure>>()?,
-        next,
-    ))
+    Ok((items, next))
 }
 
 /// Deletes the next leftovers. The position is part of the state, so any leader can go on.
-pub fn sweep_leftovers(tx: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
-    let Some(own) = tx.head().own_slots.filter(|own| own.has_leftovers) else {
-        return Ok(SweepOutcome::default());
+pub fn sweep_leftovers(transaction: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
+    let own_slots = match transaction.head().own_slots {
+        Some(own_slots) if own_slots.has_leftovers => own_slots,
+        _ => return Ok(SweepOutcome::default()),
     };
-    let from = swept(tx)?;
-    let (removed, next) = match from.in_expiry_index {
-        false => sweep_items(tx, own.range(), &from)?,
-        true => sweep_expiry_index(tx, own.range(), &from)?,
+
+    let from = sweep_position(transaction)?;
+    let step = if from.in_expiry_index {
+        sweep_expiry_index(transaction, own_slots.range(), &from)?
+    } else {
+        sweep_items(transaction, own_slots.range(), &from)?
     };
-    let outcome = SweepOutcome {
-        removed: removed as u32,
-        more: next.is_some(),
-    };
-    tx.write_unlimited(
-        Table::Meta,
-        SWEPT_KEY,
-        next.map(|next| next.encode_to_vec().into()),
-    );
-    tx.head_mut().own_slots = Some(OwnSlots {
-        has_leftovers: outcome.more,
-        ..own
+
+    let has_leftovers = step.next.is_some();
+    let stored_position = step.next.map(|next| Bytes::from(next.encode_to_vec()));
+    transaction.write_unlimited(Table::Meta, SWEPT_KEY, stored_position);
+    transaction.head_mut().own_slots = Some(OwnSlots {
+        has_leftovers,
+        ..own_slots
     });
-    Ok(outcome)
+
+    Ok(SweepOutcome {
+        removed: step.removed as u32,
+        more: has_leftovers,
+    })
 }
 
-fn swept(tx: &Transaction<'_>) -> Result<StatePosition, Failure> {
-    StatePosition::decode(tx.read(Table::Meta, &SWEPT_KEY)?.unwrap_or_default())
+/// Returns where the next step of the sweep begins. If nothing is stored, that is the first key.
+fn sweep_position(transaction: &Transaction<'_>) -> Result<StatePosition, Failure> {
+    let stored = transaction.read(Table::Meta, &SWEPT_KEY)?;
+    StatePosition::decode(stored.unwrap_or_default())
         .map_err(|error| Failure::internal(format!("the position of the last sweep: {error}")))
 }
 
 /// Makes the sweep begin again if its position is this key, which must not stay in the state.
-pub(crate) fn forget_position_at(key: &[u8], tx: &mut Transaction<'_>) -> Result<(), Failure> {
-    if tx.head().own_slots.is_some_and(|own| own.has_leftovers) && swept(tx)?.next_key == key {
-        tx.write_unlimited(Table::Meta, SWEPT_KEY, None);
+pub(crate) fn forget_position_at(
+    key: &[u8],
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    let own_slots = transaction.head().own_slots;
+    let is_sweeping = own_slots.is_some_and(|slots| slots.has_leftovers);
+    if is_sweeping && sweep_position(transaction)?.next_key == key {
+        transaction.write_unlimited(Table::Meta, SWEPT_KEY, None);
     }
     Ok(())
 }
 
-/// Returns the number of deleted items, and the next position.
+/// Takes one step of the walk, and deletes the items that lie outside the shard's slots.
 fn sweep_items(
-    tx: &mut Transaction<'_>,
-    own: SlotRange,
+    transaction: &mut Transaction<'_>,
+    own_slots: SlotRange,
     from: &StatePosition,
-) -> Result<(usize, Option<StatePosition>), Failure> {
-    let (mut items, next) = walk(tx, from)?;
-    items.retain(|item| !own.covers(item.slot));
+) -> Result<SweepStep, Failure> {
+    let (mut items, mut next) = walk(transaction, from)?;
+    items.retain(|item| !own_slots.covers(item.slot));
+
     let removed = items.len();
-    for Item { table, key, .. } in items {
-        let may_expire = table == Table::Data && tx.head().expiring_values > 0;
-        match if may_expire { tx.stored(&key)? } else { None } {
-            Some(value) => tx.sweep_value(key, &value),
-            None => tx.write_unlimited(table, key, None),
-        }
+    for item in items {
+        delete_item(transaction, item)?;
     }
-    let in_index = StatePosition {
-        in_databases: true,
-        in_expiry_index: true,
-        next_key: Bytes::new(),
-    };
-    Ok((
-        removed,
-        next.or((tx.head().expiring_values > 0).then_some(in_index)),
-    ))
+
+    // After the walk comes the expiry index, unless it is empty.
+    if next.is_none() && transaction.head().expiring_values > 0 {
+        next = Some(StatePosition {
+            in_databases: true,
+            in_expiry_index: true,
+            next_key: Bytes::new(),
+        });
+    }
+    Ok(SweepStep { removed, next })
 }
 
-/// An erased value no longer says when it expires, so its entry in the index, which has its name,
-/// must be found there.
+/// Deletes a leftover. A value is read first if it may have an entry in the expiry index.
+fn delete_item(transaction: &mut Transaction<'_>, item: Item) -> Result<(), Failure> {
+    let may_expire = item.table == Table::Data && transaction.head().expiring_values > 0;
+    if may_expire && let Some(value) = transaction.stored(&item.key)? {
+        transaction.sweep_value(item.key, &value);
+    } else {
+        transaction.write_unlimited(item.table, item.key, None);
+    }
+    Ok(())
+}
+
+/// Deletes the next entries of the expiry index whose keys lie outside the shard's slots.
+///
+/// Most were deleted together with their values. But an erased value no longer says when it
+/// expires, so its entry, which has its name, must be found here.
 fn sweep_expiry_index(
-    tx: &mut Transaction<'_>,
-    own: SlotRange,
+    transaction: &mut Transaction<'_>,
+    own_slots: SlotRange,
     from: &StatePosition,
-) -> Result<(usize, Option<StatePosition>), Failure> {
-    let mut index_keys = first_keys(tx, Table::Expiry, &from.next_key, None, STEP_ENTRIES + 1)?;
+) -> Result<SweepStep, Failure> {
+    // The key after the step's last one is where the next step begins.
+    let count = STEP_ENTRIES + 1;
+    let mut index_keys = first_keys(transaction, Table::Expiry, &from.next_key, None, count)?;
     let next = index_keys.get(STEP_ENTRIES).map(|next_key| StatePosition {
         next_key: next_key.clone(),
         ..*from
     });
     index_keys.truncate(STEP_ENTRIES);
+
     let mut removed = 0;
     for index_key in &index_keys {
         let (expires_at_ms, key) = decode_expiry_key(index_key)?;
-        if !own.has_key(key) {
-            tx.move_expiry(&index_key.slice_ref(key), expires_at_ms, 0);
+        if !own_slots.has_key(key) {
+            transaction.remove_expiry(&index_key.slice_ref(key), expires_at_ms);
             removed += 1;
         }
     }
-    Ok((removed, next))
+    Ok(SweepStep { removed, next })
 }

@@ -22,8 +22,10 @@ pub(crate) struct Budget {
 
 impl Budget {
     /// Whether one more removal is allowed.
-    pub(crate) fn allows(&self, tx: &Transaction<'_>) -> bool {
-        self.removed < self.limit && tx.write_set_bytes() < tx.limits().write_set_bytes
+    pub(crate) fn allows(&self, transaction: &Transaction<'_>) -> bool {
+        let is_write_set_full =
+            transaction.write_set_bytes() >= transaction.limits().write_set_bytes;
+        self.removed < self.limit && !is_write_set_full
     }
 
     pub(crate) fn spend(&mut self) {
@@ -37,15 +39,21 @@ impl Budget {
     }
 }
 
+/// Removes expired values and, if none of those are left, idle sessions.
 pub(crate) fn sweep(
     request: &SweepExpired,
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
 ) -> Result<SweepOutcome, Failure> {
     let mut budget = Budget {
         limit: request.limit as usize,
         removed: 0,
     };
-    let more = sweep_values(tx, &mut budget)? || sessions::sweep(tx, &mut budget)?;
+
+    let mut more = sweep_values(transaction, &mut budget)?;
+    if !more {
+        more = sessions::sweep(transaction, &mut budget)?;
+    }
+
     Ok(SweepOutcome {
         removed: budget.removed as u32,
         more,
@@ -53,25 +61,26 @@ pub(crate) fn sweep(
 }
 
 /// Removes expired values, as far as the budget allows. Returns whether some are left.
-fn sweep_values(tx: &mut Transaction<'_>, budget: &mut Budget) -> Result<bool, Failure> {
-    let end = tx.now_ms().checked_add(1).map(u64::to_be_bytes);
-    let expired = first_keys(
-        tx,
-        Table::Expiry,
-        &[],
-        end.as_ref().map(|end| &end[..]),
-        budget.candidates(),
-    )?;
-    for index_key in expired {
-        if !budget.allows(tx) {
+fn sweep_values(transaction: &mut Transaction<'_>, budget: &mut Budget) -> Result<bool, Failure> {
+    // The index is sorted by expiry, and a value that expires right now has expired.
+    let first_live_ms = transaction.now_ms().checked_add(1);
+    let end_key = first_live_ms.map(u64::to_be_bytes);
+    let end = end_key.as_ref().map(|end_key| &end_key[..]);
+    let index_keys = first_keys(transaction, Table::Expiry, &[], end, budget.candidates())?;
+
+    for index_key in index_keys {
+        if !budget.allows(transaction) {
             return Ok(true);
         }
+
         let (expires_at_ms, key) = decode_expiry_key(&index_key)?;
         let key = index_key.slice_ref(key);
-        match tx.stored(&key)? {
-            Some(stored) if stored.expires_at_ms == expires_at_ms => tx.sweep_value(key, &stored),
+        match transaction.stored(&key)? {
+            Some(stored) if stored.expires_at_ms == expires_at_ms => {
+                transaction.sweep_value(key, &stored)
+            }
             // The value was erased, so there is only the index entry to remove.
-            _ => tx.move_expiry(&key, expires_at_ms, 0),
+            _ => transaction.remove_expiry(&key, expires_at_ms),
         }
         budget.spend();
     }
@@ -80,14 +89,14 @@ fn sweep_values(tx: &mut Transaction<'_>, budget: &mut Budget) -> Result<bool, F
 
 /// Returns up to `count` of a table's keys in `[start, end)`.
 pub(crate) fn first_keys(
-    tx: &Transaction<'_>,
+    transaction: &Transaction<'_>,
     table: Table,
     start: &[u8],
     end: Option<&[u8]>,
     count: usize,
 ) -> Result<Vec<Bytes>, Failure> {
     let mut keys = Vec::new();
-    tx.scan_table(table, start, end, &mut |key, _| {
+    transaction.scan_table(table, start, end, &mut |key, _| {
         keys.push(Bytes::copy_from_slice(key));
         if keys.len() < count {
             ControlFlow::Continue(())

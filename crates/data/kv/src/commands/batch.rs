@@ -25,11 +25,13 @@ impl Description for BatchRequest {
         let reply::Kind::Batch(response) = reply else {
             return;
         };
-        for (one, result) in self.operations.iter().zip(&mut response.results) {
-            if let (Some(Operation::Delete(delete)), Some(write_result::Result::Delete(response))) =
-                (&one.operation, &mut result.result)
+
+        // Only a delete can show something of a key without the right to read it.
+        for (write, result) in self.operations.iter().zip(&mut response.results) {
+            if let Some(Operation::Delete(delete)) = &write.operation
+                && let Some(write_result::Result::Delete(deleted)) = &mut result.result
             {
-                single_key::redact_delete(delete, response, may_read);
+                single_key::redact_delete(delete, deleted, may_read);
             }
         }
     }
@@ -40,20 +42,18 @@ impl Description for BatchRequest {
         } else {
             Cost::Values(self.operations.len())
         };
+
         let only_deletes = self
             .operations
             .iter()
-            .all(|one| matches!(one.operation, Some(Operation::Delete(_))));
-        Properties::new(
-            Cause::Batch,
-            Shards::Data,
-            cost,
-            if only_deletes {
-                Space::NotNeeded
-            } else {
-                Space::Needed
-            },
-        )
+            .all(|write| matches!(write.operation, Some(Operation::Delete(_))));
+        let space = if only_deletes {
+            Space::NotNeeded
+        } else {
+            Space::Needed
+        };
+
+        Properties::new(Cause::Batch, Shards::Data, cost, space)
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -68,6 +68,7 @@ impl Description for BatchRequest {
             ));
         }
         check_count(self.operations.len(), limits)?;
+
         let mut write_bytes = 0;
         for (index, operation) in self.operations.iter().enumerate() {
             write_bytes += check_operation(operation.operation.as_ref(), limits)
@@ -77,30 +78,42 @@ impl Description for BatchRequest {
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        self.operations
-            .iter()
-            .flat_map(|one| &one.operation)
-            .try_for_each(|operation| match operation {
-                Operation::Put(put) => put.rights(require),
-                Operation::Delete(delete) => delete.rights(require),
-                Operation::Increment(increment) => increment.rights(require),
-                Operation::Sql(request) => sql::require_execute(request, false, require),
-            })
+        for write in &self.operations {
+            match &write.operation {
+                Some(Operation::Put(put)) => put.rights(require)?,
+                Some(Operation::Delete(delete)) => delete.rights(require)?,
+                Some(Operation::Increment(increment)) => increment.rights(require)?,
+                Some(Operation::Sql(request)) => {
+                    let are_scripts = false;
+                    sql::require_execute(request, are_scripts, require)?;
+                }
+                None => {}
+            }
+        }
+        Ok(())
     }
 }
 
 /// Checks an operation, and returns the minimum number of bytes that it writes.
 fn check_operation(operation: Option<&Operation>, limits: &Limits) -> Result<usize, Failure> {
     match operation {
-        Some(Operation::Put(put)) => check_nested(put, limits).map(|()| bytes_at_least(put)),
-        Some(Operation::Delete(delete)) => check_nested(delete, limits).map(|()| 0),
-        Some(Operation::Increment(increment)) => {
-            check_nested(increment, limits).map(|()| increment.key.len())
+        Some(Operation::Put(put)) => {
+            check_nested(put, limits)?;
+            Ok(bytes_at_least(put))
         }
-        // The size of its writes is checked when the statements run.
+        Some(Operation::Delete(delete)) => {
+            check_nested(delete, limits)?;
+            Ok(0)
+        }
+        Some(Operation::Increment(increment)) => {
+            check_nested(increment, limits)?;
+            Ok(increment.key.len())
+        }
         Some(Operation::Sql(request)) => {
-            no_request_id(request.request_id.as_ref())?;
-            sql::check_execute(request, limits).map(|()| 0)
+            check_no_request_id(request.request_id.as_ref())?;
+            sql::check_execute(request, limits)?;
+            // The size of its writes is checked when the statements run.
+            Ok(0)
         }
         None => Err(Failure::invalid_field("operation", "none is set")),
     }
@@ -108,7 +121,7 @@ fn check_operation(operation: Option<&Operation>, limits: &Limits) -> Result<usi
 
 /// Checks a command that is one operation of another.
 pub(super) fn check_nested(operation: &impl Description, limits: &Limits) -> Result<(), Failure> {
-    no_request_id(operation.request_id())?;
+    check_no_request_id(operation.request_id())?;
     operation.validate(limits)
 }
 
@@ -121,7 +134,7 @@ pub(super) fn bytes_at_least(put: &PutRequest) -> usize {
     }
 }
 
-fn no_request_id(id: Option<&RequestId>) -> Result<(), Failure> {
+fn check_no_request_id(id: Option<&RequestId>) -> Result<(), Failure> {
     match id {
         None => Ok(()),
         Some(_) => Err(Failure::invalid_field(
@@ -157,36 +170,13 @@ pub fn has_sql(request: &BatchRequest) -> bool {
 /// contains the earlier writes, so discard it or roll it back.
 pub fn evaluate_batch(
     request: &BatchRequest,
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
     sql: &mut RunSql<'_>,
 ) -> Result<BatchResponse, Failure> {
     let mut results = Vec::with_capacity(request.operations.len());
-    for (index, operation) in request.operations.iter().enumerate() {
-        let at_index = |failure| at_operation("operations", index, failure);
-        tx.check_reads().map_err(at_index)?;
-        let result = match &operation.operation {
-            Some(Operation::Put(put)) => {
-                let response = single_key::put(put, tx).map_err(at_index)?;
-                if !response.applied {
-                    return Err(condition_failed(index, response.version));
-                }
-                write_result::Result::Put(response)
-            }
-            Some(Operation::Delete(delete)) => {
-                let (response, held) = single_key::delete(delete, tx).map_err(at_index)?;
-                if !held {
-                    return Err(condition_failed(index, response.version));
-                }
-                write_result::Result::Delete(response)
-            }
-            Some(Operation::Increment(increment)) => write_result::Result::Increment(
-                single_key::increment(increment, tx).map_err(at_index)?,
-            ),
-            Some(Operation::Sql(statements)) => {
-                write_result::Result::Sql(sql(statements, tx).map_err(at_index)?)
-            }
-            None => return Err(at_index(Failure::invalid_field("operation", "none is set"))),
-        };
+    for (index, write) in request.operations.iter().enumerate() {
+        let result = run_operation(write.operation.as_ref(), transaction, sql)
+            .map_err(|failure| at_operation("operations", index, failure))?;
         results.push(WriteResult {
             result: Some(result),
         });
@@ -194,20 +184,44 @@ pub fn evaluate_batch(
     Ok(BatchResponse { results })
 }
 
-/// Adds the position of the failed operation to the message, and to the metadata as `operation`.
-pub(crate) fn at_operation(list: &str, index: usize, failure: Failure) -> Failure {
-    let field = failure
-        .metadata
-        .get("field")
-        .map(|field| format!("{list}[{index}].{field}"));
-    let message = format!("{list}[{index}]: {}", failure.message);
-    let failure = Failure { message, ..failure }.with("operation", index);
-    match field {
-        Some(field) => failure.with("field", field),
-        None => failure,
+/// Runs one operation of a batch. Fails with `CONDITION_FAILED` if its condition does not hold.
+fn run_operation(
+    operation: Option<&Operation>,
+    transaction: &mut Transaction<'_>,
+    sql: &mut RunSql<'_>,
+) -> Result<write_result::Result, Failure> {
+    transaction.check_reads()?;
+
+    match operation {
+        Some(Operation::Put(put)) => {
+            let response = single_key::put(put, transaction)?;
+            if !response.applied {
+                return Err(Failure::condition_failed(response.version));
+            }
+            Ok(write_result::Result::Put(response))
+        }
+        Some(Operation::Delete(delete)) => {
+            let deletion = single_key::delete(delete, transaction)?;
+            if !deletion.condition_holds {
+                return Err(Failure::condition_failed(deletion.response.version));
+            }
+            Ok(write_result::Result::Delete(deletion.response))
+        }
+        Some(Operation::Increment(increment)) => {
+            let response = single_key::increment(increment, transaction)?;
+            Ok(write_result::Result::Increment(response))
+        }
+        Some(Operation::Sql(request)) => Ok(write_result::Result::Sql(sql(request, transaction)?)),
+        None => Err(Failure::invalid_field("operation", "none is set")),
     }
 }
 
-fn condition_failed(index: usize, version: u64) -> Failure {
-    at_operation("operations", index, Failure::condition_failed(version))
+/// Adds the position of the failed operation in its list to the message, to the name of the field
+/// if there is one, and to the metadata as `operation`.
+pub(crate) fn at_operation(list: &str, index: usize, mut failure: Failure) -> Failure {
+    failure.message = format!("{list}[{index}]: {}", failure.message);
+    if let Some(field) = failure.metadata.get_mut("field") {
+        *field = format!("{list}[{index}].{field}");
+    }
+    failure.with("operation", index)
 }

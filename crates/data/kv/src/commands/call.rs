@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{CallRequest, Cause, ReadConsistency};
+use cirrus_proto::v1::{CallRequest, Cause, LuaValue, ReadConsistency};
 use cirrus_proto::value::VALUE_DEPTH_MAX;
 use prost::Message;
 
@@ -12,7 +12,7 @@ use super::description::{
     Cost, Description, Properties, Require, Right, Shards, Space, has_request_id,
 };
 use super::scope::Scope;
-use crate::state::bounds::check_key;
+use crate::state::bounds::{check_key, check_total_bytes};
 
 /// Maximum number of keys and arguments of a call, not counting its first key.
 const ARGUMENTS_MAX: usize = 1000;
@@ -49,6 +49,7 @@ impl Description for CallRequest {
     }
 }
 
+/// Checks the form, the number and the size of a call's arguments.
 fn check_arguments(request: &CallRequest, limits: &Limits) -> Result<(), Failure> {
     if !request.args.is_empty() && !request.values.is_empty() {
         return Err(Failure::invalid_field(
@@ -56,6 +57,7 @@ fn check_arguments(request: &CallRequest, limits: &Limits) -> Result<(), Failure
             "arguments are given as `args` or as `values`, not as both",
         ));
     }
+
     let count = request.more_keys.len() + request.args.len() + request.values.len();
     if count > ARGUMENTS_MAX {
         let problem = format!(
@@ -65,49 +67,42 @@ fn check_arguments(request: &CallRequest, limits: &Limits) -> Result<(), Failure
             .with("actual", count)
             .with("limit", ARGUMENTS_MAX));
     }
+
     for (index, value) in request.values.iter().enumerate() {
-        let field = format!("values[{index}]");
-        match value.depth() {
-            None => {
-                return Err(Failure::invalid_field(
-                    &field,
-                    "has a value without a kind in it",
-                ));
-            }
-            Some(depth) if depth > VALUE_DEPTH_MAX => {
-                let problem =
-                    format!("is nested {depth} deep, above the limit of {VALUE_DEPTH_MAX}");
-                return Err(Failure::invalid_field(&field, problem)
-                    .with("actual", depth)
-                    .with("limit", VALUE_DEPTH_MAX));
-            }
-            Some(_) => {}
-        }
+        check_nesting(index, value)?;
     }
-    let (field, bytes) = match request.values.is_empty() {
-        true => ("args", request.args.iter().map(Bytes::len).sum::<usize>()),
-        false => (
-            "values",
-            request.values.iter().map(Message::encoded_len).sum(),
-        ),
+
+    if request.values.is_empty() {
+        let bytes = request.args.iter().map(Bytes::len).sum();
+        check_total_bytes("args", bytes, limits)
+    } else {
+        let bytes = request.values.iter().map(Message::encoded_len).sum();
+        check_total_bytes("values", bytes, limits)
+    }
+}
+
+/// Checks that the typed argument at this index is not nested too deeply, and that all its parts
+/// have a kind.
+fn check_nesting(index: usize, value: &LuaValue) -> Result<(), Failure> {
+    let invalid = |problem: &str| Failure::invalid_field(&format!("values[{index}]"), problem);
+
+    let Some(depth) = value.depth() else {
+        return Err(invalid("has a value without a kind in it"));
     };
-    let limit = limits.write_set_bytes;
-    if bytes > limit {
-        return Err(Failure::invalid_field(
-            field,
-            format!("{bytes} bytes in all, above the limit of {limit}"),
-        )
-        .with("actual", bytes)
-        .with("limit", limit));
+    if depth > VALUE_DEPTH_MAX {
+        let problem = format!("is nested {depth} deep, above the limit of {VALUE_DEPTH_MAX}");
+        return Err(invalid(&problem)
+            .with("actual", depth)
+            .with("limit", VALUE_DEPTH_MAX));
     }
     Ok(())
 }
 
+/// Checks that a procedure's name has a dot with something on both sides.
 fn check_procedure(procedure: &str) -> Result<(), Failure> {
-    let parts = procedure.split_once('.');
-    match parts.is_some_and(|(library, function)| !library.is_empty() && !function.is_empty()) {
-        true => Ok(()),
-        false => Err(Failure::invalid_field(
+    match procedure.split_once('.') {
+        Some((library, function)) if !library.is_empty() && !function.is_empty() => Ok(()),
+        _ => Err(Failure::invalid_field(
             "procedure",
             "must be \"library.function\" or \"library@version.function\"",
         )),

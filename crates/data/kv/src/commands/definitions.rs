@@ -77,31 +77,41 @@ macro_rules! definitions {
 }
 
 definitions! {
-    UploadLibrary(UploadLibraryRequest): Cost::Long, Space::Needed, upload;
-    DeleteLibrary(DeleteLibraryRequest): Cost::Small, Space::NotNeeded, |request, _| name(&request.name);
-    ActivateLibrary(ActivateLibraryRequest): Cost::Small, Space::Needed, |request, _| activate(request);
-    RollbackLibrary(RollbackLibraryRequest): Cost::Small, Space::Needed, |request, _| rollback(request);
-    SetLibraryLimits(SetLibraryLimitsRequest): Cost::Small, Space::Needed, |request, _| library_limits(request);
-    ScheduleProcedure(ScheduleProcedureRequest): Cost::Small, Space::Needed, schedule;
-    DeleteSchedule(DeleteScheduleRequest): Cost::Small, Space::NotNeeded, |request, _| name(&request.name);
-    SqlChangeRollout(SqlChangeRolloutRequest): Cost::Small, Space::NotNeeded, |_, _| Ok(());
-    SqlPutSchema(SqlPutSchemaRequest): Cost::Long, Space::Needed, schema;
-    SqlPutSphivedbSettings(SqlPutSphivedbSettingsRequest): Cost::Small, Space::Needed, |request, _| sphivedb_settings(request);
+    UploadLibrary(UploadLibraryRequest):
+        Cost::Long, Space::Needed, check_upload;
+    DeleteLibrary(DeleteLibraryRequest):
+        Cost::Small, Space::NotNeeded, |request, _| check_name("name", &request.name);
+    ActivateLibrary(ActivateLibraryRequest):
+        Cost::Small, Space::Needed, |request, _| check_activation(request);
+    RollbackLibrary(RollbackLibraryRequest):
+        Cost::Small, Space::Needed, |request, _| check_rollback(request);
+    SetLibraryLimits(SetLibraryLimitsRequest):
+        Cost::Small, Space::Needed, |request, _| check_library_limits(request);
+    ScheduleProcedure(ScheduleProcedureRequest):
+        Cost::Small, Space::Needed, check_schedule;
+    DeleteSchedule(DeleteScheduleRequest):
+        Cost::Small, Space::NotNeeded, |request, _| check_name("name", &request.name);
+    SqlChangeRollout(SqlChangeRolloutRequest):
+        Cost::Small, Space::NotNeeded, |_, _| Ok(());
+    SqlPutSchema(SqlPutSchemaRequest):
+        Cost::Long, Space::Needed, check_schema;
+    SqlPutSphivedbSettings(SqlPutSphivedbSettingsRequest):
+        Cost::Small, Space::Needed, |request, _| check_sphivedb_settings(request);
 }
 
-fn upload(request: &UploadLibraryRequest, limits: &Limits) -> Result<(), Failure> {
-    name(&request.name)?;
+fn check_upload(request: &UploadLibraryRequest, limits: &Limits) -> Result<(), Failure> {
+    check_name("name", &request.name)?;
     limits.check_source("source", &request.source)?;
-    pins(&request.pins)?;
-    author("uploaded_by", &request.uploaded_by)
+    check_pins(&request.pins)?;
+    check_author("uploaded_by", &request.uploaded_by)
 }
 
-fn rollback(request: &RollbackLibraryRequest) -> Result<(), Failure> {
-    name(&request.name)?;
-    author("activated_by", &request.activated_by)
+fn check_rollback(request: &RollbackLibraryRequest) -> Result<(), Failure> {
+    check_name("name", &request.name)?;
+    check_author("activated_by", &request.activated_by)
 }
 
-fn sphivedb_settings(request: &SqlPutSphivedbSettingsRequest) -> Result<(), Failure> {
+fn check_sphivedb_settings(request: &SqlPutSphivedbSettingsRequest) -> Result<(), Failure> {
     if request.first_dbfile > request.last_dbfile {
         let problem = format!(
             "{} is below first_dbfile, {}",
@@ -113,7 +123,7 @@ fn sphivedb_settings(request: &SqlPutSphivedbSettingsRequest) -> Result<(), Fail
 }
 
 /// Checks a schema's fields. Errors in its SQL are found only when the SQL runs.
-fn schema(request: &SqlPutSchemaRequest, limits: &Limits) -> Result<(), Failure> {
+fn check_schema(request: &SqlPutSchemaRequest, limits: &Limits) -> Result<(), Failure> {
     if request.dbname.is_empty() {
         return Err(Failure::invalid_field("dbname", "must not be empty"));
     }
@@ -129,57 +139,53 @@ fn schema(request: &SqlPutSchemaRequest, limits: &Limits) -> Result<(), Failure>
     Ok(())
 }
 
-fn schedule(request: &ScheduleProcedureRequest, limits: &Limits) -> Result<(), Failure> {
+fn check_schedule(request: &ScheduleProcedureRequest, limits: &Limits) -> Result<(), Failure> {
+    // The name may be left out.
     if !request.name.is_empty() {
-        name(&request.name)?;
+        check_name("name", &request.name)?;
     }
-    let ScheduleProcedureRequest {
-        procedure,
-        more_keys,
-        args,
-        values,
-        every_ms,
-        missed_ticks,
-        created_by,
-        ..
-    } = request;
+
     schedules::call(request).validate(limits)?;
-    within(
-        "procedure",
-        procedure.len(),
-        "bytes",
-        SCHEDULE_PROCEDURE_BYTES_MAX,
-    )?;
-    within(
-        "args",
-        more_keys.len() + args.len() + values.len(),
-        "keys and arguments",
-        SCHEDULE_ARGUMENTS_MAX,
-    )?;
-    let bytes = more_keys
-        .iter()
-        .chain(args)
-        .map(Bytes::len)
-        .chain(values.iter().map(Message::encoded_len))
-        .sum();
-    within("args", bytes, "bytes in all", SCHEDULE_ARGUMENT_BYTES_MAX)?;
-    if !EVERY_MS.contains(every_ms) {
+    check_schedule_size(request)?;
+
+    let every_ms = request.every_ms;
+    if !EVERY_MS.contains(&every_ms) {
         let least = EVERY_MS.start();
         let most = EVERY_MS.end();
         let problem = format!("must be {least} to {most} milliseconds, not {every_ms}");
         return Err(Failure::invalid_field("every_ms", problem).with("actual", every_ms));
     }
-    if MissedTicks::try_from(*missed_ticks).is_err() {
-        return Err(Failure::invalid_field(
-            "missed_ticks",
-            format!("{missed_ticks} is no MissedTicks"),
-        ));
+    if MissedTicks::try_from(request.missed_ticks).is_err() {
+        let problem = format!("{} is no MissedTicks", request.missed_ticks);
+        return Err(Failure::invalid_field("missed_ticks", problem));
     }
-    author("created_by", created_by)
+
+    check_author("created_by", &request.created_by)
 }
 
-fn activate(request: &ActivateLibraryRequest) -> Result<(), Failure> {
-    name(&request.name)?;
+/// Checks a schedule's call against the limits for schedules, which are lower than those for other
+/// calls.
+fn check_schedule_size(request: &ScheduleProcedureRequest) -> Result<(), Failure> {
+    let name_bytes = request.procedure.len();
+    check_limit(
+        "procedure",
+        name_bytes,
+        "bytes",
+        SCHEDULE_PROCEDURE_BYTES_MAX,
+    )?;
+
+    let count = request.more_keys.len() + request.args.len() + request.values.len();
+    check_limit("args", count, "keys and arguments", SCHEDULE_ARGUMENTS_MAX)?;
+
+    let key_bytes: usize = request.more_keys.iter().map(Bytes::len).sum();
+    let text_bytes: usize = request.args.iter().map(Bytes::len).sum();
+    let value_bytes: usize = request.values.iter().map(Message::encoded_len).sum();
+    let bytes = key_bytes + text_bytes + value_bytes;
+    check_limit("args", bytes, "bytes in all", SCHEDULE_ARGUMENT_BYTES_MAX)
+}
+
+fn check_activation(request: &ActivateLibraryRequest) -> Result<(), Failure> {
+    check_name("name", &request.name)?;
     if request.version == 0 {
         return Err(Failure::invalid_field(
             "version",
@@ -193,60 +199,72 @@ fn activate(request: &ActivateLibraryRequest) -> Result<(), Failure> {
         );
         return Err(Failure::invalid_field("canary_percent", problem));
     }
-    author("activated_by", &request.activated_by)
+    check_author("activated_by", &request.activated_by)
 }
 
-fn pins(pins: &[LibraryPin]) -> Result<(), Failure> {
+fn check_pins(pins: &[LibraryPin]) -> Result<(), Failure> {
     if pins.len() > PINS_MAX {
         let problem = format!("{} pins, above the limit of {PINS_MAX}", pins.len());
         return Err(Failure::invalid_field("pins", problem)
             .with("actual", pins.len())
             .with("limit", PINS_MAX));
     }
+
     for (index, pin) in pins.iter().enumerate() {
-        name(&pin.name).map_err(|failure| at_operation("pins", index, failure))?;
-        if pin.version == 0 {
-            return Err(at_operation(
-                "pins",
-                index,
-                Failure::invalid_field("version", "must be a number from 1"),
-            ));
-        }
-        if pins[..index].iter().any(|other| other.name == pin.name) {
-            let problem = Failure::invalid_field("name", format!("{} is pinned twice", pin.name));
-            return Err(at_operation("pins", index, problem));
-        }
+        check_pin(pin, &pins[..index]).map_err(|failure| at_operation("pins", index, failure))?;
     }
     Ok(())
 }
 
-fn library_limits(request: &SetLibraryLimitsRequest) -> Result<(), Failure> {
-    name(&request.name)?;
+fn check_pin(pin: &LibraryPin, earlier_pins: &[LibraryPin]) -> Result<(), Failure> {
+    check_name("name", &pin.name)?;
+    if pin.version == 0 {
+        return Err(Failure::invalid_field("version", "must be a number from 1"));
+    }
+    if earlier_pins.iter().any(|earlier| earlier.name == pin.name) {
+        let problem = format!("{} is pinned twice", pin.name);
+        return Err(Failure::invalid_field("name", problem));
+    }
+    Ok(())
+}
+
+fn check_library_limits(request: &SetLibraryLimitsRequest) -> Result<(), Failure> {
+    check_name("name", &request.name)?;
     if request.concurrency.is_none() && request.cpu_percent.is_none() {
         return Err(Failure::invalid_field(
             "concurrency",
             "it or cpu_percent must be set",
         ));
     }
-    for (field, value, most) in [
-        ("concurrency", request.concurrency, CONCURRENCY_MAX),
-        ("cpu_percent", request.cpu_percent, CPU_PERCENT_MAX),
-    ] {
-        if let Some(actual) = value.filter(|&value| value > most) {
-            let problem = format!("must be 1 to {most}, or 0 for no limit, not {actual}");
-            return Err(Failure::invalid_field(field, problem)
-                .with("actual", actual)
-                .with("limit", most));
-        }
+
+    check_library_limit("concurrency", request.concurrency, CONCURRENCY_MAX)?;
+    check_library_limit("cpu_percent", request.cpu_percent, CPU_PERCENT_MAX)?;
+    check_author("set_by", &request.set_by)
+}
+
+/// Checks one of a library's limits, if the request sets it.
+fn check_library_limit(field: &str, value: Option<u32>, most: u32) -> Result<(), Failure> {
+    if let Some(actual) = value
+        && actual > most
+    {
+        let problem = format!("must be 1 to {most}, or 0 for no limit, not {actual}");
+        return Err(Failure::invalid_field(field, problem)
+            .with("actual", actual)
+            .with("limit", most));
     }
-    author("set_by", &request.set_by)
+    Ok(())
 }
 
-fn author(field: &'static str, author: &str) -> Result<(), Failure> {
-    within(field, author.len(), "bytes", AUTHOR_BYTES_MAX)
+fn check_author(field: &'static str, author: &str) -> Result<(), Failure> {
+    check_limit(field, author.len(), "bytes", AUTHOR_BYTES_MAX)
 }
 
-fn within(field: &'static str, actual: usize, unit: &str, limit: usize) -> Result<(), Failure> {
+fn check_limit(
+    field: &'static str,
+    actual: usize,
+    unit: &str,
+    limit: usize,
+) -> Result<(), Failure> {
     if actual > limit {
         let problem = format!("is {actual} {unit}, above the limit of {limit}");
         return Err(Failure::invalid_field(field, problem)
@@ -254,9 +272,4 @@ fn within(field: &'static str, actual: usize, unit: &str, limit: usize) -> Resul
             .with("limit", limit));
     }
     Ok(())
-}
-
-/// Checks the name of a library or a schedule.
-pub(super) fn name(name: &str) -> Result<(), Failure> {
-    check_name("name", name)
 }

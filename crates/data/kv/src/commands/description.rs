@@ -83,7 +83,10 @@ pub struct Properties {
 }
 
 impl Properties {
+    /// Returns the usual properties of a command. Those of data shards are isolated, unless they
+    /// are the cluster's maintenance.
     pub(super) const fn new(cause: Cause, shards: Shards, cost: Cost, space: Space) -> Self {
+        let is_maintenance = matches!(cause, Cause::Maintenance | Cause::Expiry);
         Properties {
             cause,
             shards,
@@ -91,8 +94,7 @@ impl Properties {
             space,
             is_leaders_own: false,
             runs_during_restore: false,
-            isolated: matches!(shards, Shards::Data)
-                && !matches!(cause, Cause::Maintenance | Cause::Expiry),
+            isolated: matches!(shards, Shards::Data) && !is_maintenance,
             catalog_index: None,
         }
     }

@@ -8,17 +8,22 @@ use cirrus_proto::internal::v1::{
     SqlAdvanceRollout, SqlUpgrade, SweepExpired,
 };
 use cirrus_proto::limits::Limits;
+use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{Cause, RequestId, SlotRange};
 
 use super::description::{
     Cost, Description, INTERNAL, Properties, Require, Shards, Space, has_request_id,
 };
 use super::scope::Scope;
-use super::{definitions, sql};
+use super::sql;
 
 /// A command of the nodes that is safe to repeat, and so has no request id.
 pub(super) trait Internal {
-    fn summary(&self) -> (Properties, Scope<'_>);
+    /// See [`Description::properties`].
+    fn properties(&self) -> Properties;
+
+    /// See [`Description::scope`].
+    fn scope(&self) -> Scope<'_>;
 
     /// Checks the fields, if any of them can be wrong regardless of the state.
     fn check(&self) -> Result<(), Failure> {
@@ -28,11 +33,11 @@ pub(super) trait Internal {
 
 impl<C: Internal> Description for C {
     fn properties(&self) -> Properties {
-        self.summary().0
+        Internal::properties(self)
     }
 
     fn scope(&self) -> Scope<'_> {
-        self.summary().1
+        Internal::scope(self)
     }
 
     fn validate(&self, _: &Limits) -> Result<(), Failure> {
@@ -59,145 +64,154 @@ pub(super) struct SweepPages;
 pub(super) struct Missing;
 
 impl Internal for CreateCluster {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(
-                Cause::Maintenance,
-                Shards::Catalog,
-                Cost::Small,
-                Space::Needed,
-            )
-            .leaders_own(),
-            Scope::Shard,
+    fn properties(&self) -> Properties {
+        Properties::new(
+            Cause::Maintenance,
+            Shards::Catalog,
+            Cost::Small,
+            Space::Needed,
         )
+        .leaders_own()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 }
 
 impl Internal for RegisterNode {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(
-                Cause::Maintenance,
-                Shards::Catalog,
-                Cost::Small,
-                Space::NotNeeded,
-            )
-            .during_restore(),
-            Scope::Shard,
+    fn properties(&self) -> Properties {
+        Properties::new(
+            Cause::Maintenance,
+            Shards::Catalog,
+            Cost::Small,
+            Space::NotNeeded,
         )
+        .during_restore()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 }
 
 impl Internal for ChangeLayout {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(
-                Cause::Maintenance,
-                Shards::Catalog,
-                Cost::Small,
-                Space::NotNeeded,
-            )
-            .during_restore(),
-            Scope::Shard,
+    fn properties(&self) -> Properties {
+        Properties::new(
+            Cause::Maintenance,
+            Shards::Catalog,
+            Cost::Small,
+            Space::NotNeeded,
         )
+        .during_restore()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 }
 
 impl Internal for ChangeBackups {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(
-                Cause::Maintenance,
-                Shards::Catalog,
-                Cost::Small,
-                Space::NotNeeded,
-            )
-            .during_restore(),
-            Scope::Shard,
+    fn properties(&self) -> Properties {
+        Properties::new(
+            Cause::Maintenance,
+            Shards::Catalog,
+            Cost::Small,
+            Space::NotNeeded,
         )
+        .during_restore()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 }
 
 impl Internal for ReplaceRecord {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        // A restore needs the roles and the erasures.
+    fn properties(&self) -> Properties {
+        // Archives leave out maintenance, and a restore needs the roles and the erasures.
         let cause = if self.record() == SecurityRecord::Secrets {
             Cause::Maintenance
         } else {
             Cause::Definition
         };
-        (
-            Properties::new(cause, Shards::Catalog, Cost::Long, Space::NotNeeded).during_restore(),
-            Scope::Shard,
-        )
+        Properties::new(cause, Shards::Catalog, Cost::Long, Space::NotNeeded).during_restore()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 }
 
 impl Internal for RequireCatalog {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        let properties = Properties::new(
+    fn properties(&self) -> Properties {
+        Properties::new(
             Cause::Maintenance,
             Shards::All,
             Cost::Small,
             Space::NotNeeded,
-        );
-        (
-            properties
-                .during_restore()
-                .after_catalog(self.catalog_index),
-            Scope::Slots(self.slots),
         )
+        .during_restore()
+        .after_catalog(self.catalog_index)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Slots(self.slots)
     }
 }
 
 impl Internal for RunSchedule {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        let properties = Properties::new(Cause::Schedule, Shards::Data, Cost::Long, Space::Needed);
-        (
-            properties.after_catalog(self.catalog_index),
-            Scope::Slots(self.slots),
-        )
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Schedule, Shards::Data, Cost::Long, Space::Needed)
+            .after_catalog(self.catalog_index)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Slots(self.slots)
     }
 
     fn check(&self) -> Result<(), Failure> {
-        definitions::name(&self.name)
+        check_name("name", &self.name)
     }
 }
 
 impl Internal for SqlUpgrade {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(Cause::SqlUpgrade, Shards::Data, Cost::Long, Space::Needed),
-            Scope::Database(self.database.as_ref()),
-        )
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::SqlUpgrade, Shards::Data, Cost::Long, Space::Needed)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Database(self.database.as_ref())
     }
 
     fn check(&self) -> Result<(), Failure> {
-        sql::named_database(self.database.as_ref()).map(drop)
+        sql::named_database(self.database.as_ref())?;
+        Ok(())
     }
 }
 
 impl Internal for SqlAdvanceRollout {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(
-                Cause::Definition,
-                Shards::Catalog,
-                Cost::Small,
-                Space::NotNeeded,
-            ),
-            Scope::Shard,
+    fn properties(&self) -> Properties {
+        Properties::new(
+            Cause::Definition,
+            Shards::Catalog,
+            Cost::Small,
+            Space::NotNeeded,
         )
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 }
 
 impl Internal for SweepExpired {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(Cause::Expiry, Shards::All, Cost::Small, Space::NotNeeded)
-                .leaders_own(),
-            Scope::Shard,
-        )
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Expiry, Shards::All, Cost::Small, Space::NotNeeded).leaders_own()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 
     fn check(&self) -> Result<(), Failure> {
@@ -210,85 +224,90 @@ impl Internal for SweepExpired {
 }
 
 impl Internal for SweepPages {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(Cause::Expiry, Shards::Data, Cost::Long, Space::NotNeeded)
-                .leaders_own(),
-            Scope::Shard,
-        )
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Expiry, Shards::Data, Cost::Long, Space::NotNeeded).leaders_own()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 }
 
 impl Internal for SplitShard {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(
-                Cause::Maintenance,
-                Shards::Data,
-                Cost::Small,
-                Space::NotNeeded,
-            )
-            .leaders_own(),
-            Scope::Shard,
+    fn properties(&self) -> Properties {
+        Properties::new(
+            Cause::Maintenance,
+            Shards::Data,
+            Cost::Small,
+            Space::NotNeeded,
         )
+        .leaders_own()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 }
 
 impl Internal for SweepLeftovers {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(
-                Cause::Maintenance,
-                Shards::Data,
-                Cost::Long,
-                Space::NotNeeded,
-            )
-            .leaders_own(),
-            Scope::Shard,
+    fn properties(&self) -> Properties {
+        Properties::new(
+            Cause::Maintenance,
+            Shards::Data,
+            Cost::Long,
+            Space::NotNeeded,
         )
+        .leaders_own()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 }
 
 impl Internal for NoteArchive {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(
-                Cause::Maintenance,
-                Shards::All,
-                Cost::Small,
-                Space::NotNeeded,
-            )
-            .leaders_own(),
-            Scope::Shard,
+    fn properties(&self) -> Properties {
+        Properties::new(
+            Cause::Maintenance,
+            Shards::All,
+            Cost::Small,
+            Space::NotNeeded,
         )
+        .leaders_own()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 }
 
 impl Internal for RestoreUser {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(Cause::Restore, Shards::Data, Cost::Long, Space::Needed),
-            Scope::Slots(Some(SlotRange::of_user(&self.user))),
-        )
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Restore, Shards::Data, Cost::Long, Space::Needed)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Slots(Some(SlotRange::of_user(&self.user)))
     }
 }
 
 impl Internal for RemoveErased {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(Cause::Delete, Shards::Data, Cost::Long, Space::NotNeeded)
-                .not_isolated(),
-            Scope::Shard,
-        )
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Delete, Shards::Data, Cost::Long, Space::NotNeeded).not_isolated()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 }
 
 impl Internal for Missing {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(Cause::Unspecified, Shards::All, Cost::Small, Space::Needed),
-            Scope::Shard,
-        )
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Unspecified, Shards::All, Cost::Small, Space::Needed)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 
     fn check(&self) -> Result<(), Failure> {

@@ -49,11 +49,10 @@ impl Description for ChangeItem {
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
         require(Right::WriteKey(&self.key))?;
-        if is_blind(self) {
-            Ok(())
-        } else {
-            require(Right::ReadKey(&self.key))
+        if !is_blind(self) {
+            require(Right::ReadKey(&self.key))?;
         }
+        Ok(())
     }
 }
 
@@ -62,112 +61,173 @@ fn is_blind(command: &ChangeItem) -> bool {
     command.mode() == Mode::Set && command.cas.is_none()
 }
 
+/// What a command does, given the item that it has found.
+enum Action {
+    /// It stores this item.
+    Store(Value),
+    /// It removes this item.
+    Remove(Value),
+    /// It changes nothing, and answers with this status.
+    Refuse(Status),
+}
+
+/// Evaluates one of memcached's writes.
 pub(crate) fn change(
     command: &ChangeItem,
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
 ) -> Result<ItemOutcome, Failure> {
-    let mode = command.mode();
-    let now_ms = tx.now_ms();
-    let only = |status: Status| {
-        Ok(ItemOutcome {
-            status: status.into(),
-            ..Default::default()
-        })
+    let now_ms = transaction.now_ms();
+    let action = match read_item(command, transaction)? {
+        Some(old) => action_for_existing(command, old)?,
+        None => action_for_missing(command, now_ms)?,
     };
-    let new = |exptime| Value {
+
+    match action {
+        Action::Store(item) => store(command, item, transaction),
+        Action::Remove(old) => {
+            transaction.remove_value(command.key.clone(), &old)?;
+            Ok(outcome_without_item(Status::Done))
+        }
+        Action::Refuse(status) => Ok(outcome_without_item(status)),
+    }
+}
+
+/// Returns the item that a command is about to change. A blind command reads nothing, and treats
+/// the item as missing. Only a delete accepts a collection.
+fn read_item(
+    command: &ChangeItem,
+    transaction: &Transaction<'_>,
+) -> Result<Option<Value>, Failure> {
+    if is_blind(command) {
+        Ok(None)
+    } else if command.mode() == Mode::Delete {
+        transaction.get_any(&command.key)
+    } else {
+        transaction.get(&command.key)
+    }
+}
+
+fn action_for_existing(command: &ChangeItem, mut item: Value) -> Result<Action, Failure> {
+    let has_other_version = command.cas.is_some_and(|cas| cas != item.version);
+    match command.mode() {
+        Mode::Unspecified => return Err(missing_mode()),
+        Mode::Add => return Ok(Action::Refuse(Status::NotStored)),
+        _ if has_other_version => return Ok(Action::Refuse(Status::Exists)),
+        Mode::Delete => return Ok(Action::Remove(item)),
+
+        Mode::Set | Mode::Replace => item = new_item(command),
+        // It changes only the expiry, which `store` does for all modes.
+        Mode::Touch => {}
+        Mode::Append => item.value = [&item.value[..], &command.value].concat().into(),
+        Mode::Prepend => item.value = [&command.value[..], &item.value].concat().into(),
+        // In memcached, an increment wraps around, and a decrement stops at 0.
+        Mode::Increment => {
+            let number = parse_counter(&item.value)?.wrapping_add(command.delta);
+            item.value = number.to_string().into();
+        }
+        Mode::Decrement => {
+            let number = parse_counter(&item.value)?.saturating_sub(command.delta);
+            item.value = number.to_string().into();
+        }
+    }
+    Ok(Action::Store(item))
+}
+
+fn action_for_missing(command: &ChangeItem, now_ms: u64) -> Result<Action, Failure> {
+    // The modes that change an item's value create it only if the command gives it an expiry.
+    let create_or_refuse = |status: Status| match command.initial_exptime {
+        Some(exptime) => Action::Store(Value {
+            expires_at_ms: expiry(exptime, now_ms),
+            ..new_item(command)
+        }),
+        None => Action::Refuse(status),
+    };
+
+    let action = match command.mode() {
+        Mode::Unspecified => return Err(missing_mode()),
+        Mode::Set | Mode::Replace if command.cas.is_some() => Action::Refuse(Status::NotFound),
+        Mode::Set | Mode::Add => Action::Store(new_item(command)),
+        Mode::Replace => Action::Refuse(Status::NotStored),
+        Mode::Delete | Mode::Touch => Action::Refuse(Status::NotFound),
+        Mode::Append | Mode::Prepend => create_or_refuse(Status::NotStored),
+        Mode::Increment | Mode::Decrement => create_or_refuse(Status::NotFound),
+    };
+    Ok(action)
+}
+
+/// Returns an item with the command's value and flags, which never expires.
+fn new_item(command: &ChangeItem) -> Value {
+    Value {
         value: command.value.clone(),
         flags: command.flags,
-        expires_at_ms: expiry(exptime, now_ms),
         ..Value::default()
+    }
+}
+
+/// Stores an item. It keeps its expiry unless the command has an `exptime`.
+fn store(
+    command: &ChangeItem,
+    item: Value,
+    transaction: &mut Transaction<'_>,
+) -> Result<ItemOutcome, Failure> {
+    let expires_at_ms = match command.exptime {
+        Some(exptime) => expiry(exptime, transaction.now_ms()),
+        None => item.expires_at_ms,
     };
-    let found = match mode {
-        _ if is_blind(command) => None,
-        Mode::Delete => tx.get_any(&command.key)?,
-        _ => tx.get(&command.key)?,
-    };
-    let Value {
-        value,
-        flags,
-        expires_at_ms,
-        ..
-    } = match (mode, found, command.initial_exptime) {
-        (Mode::Unspecified, ..) => return Err(Failure::invalid_field("mode", "must be set")),
-        (Mode::Add, Some(_), _) => return only(Status::NotStored),
-        (_, Some(old), _) if command.cas.is_some_and(|cas| cas != old.version) => {
-            return only(Status::Exists);
-        }
-        (Mode::Set | Mode::Replace, None, _) if command.cas.is_some() => {
-            return only(Status::NotFound);
-        }
-        (Mode::Set | Mode::Add, ..) | (Mode::Replace, Some(_), _) => new(0),
-        (Mode::Replace, None, _) | (Mode::Append | Mode::Prepend, None, None) => {
-            return only(Status::NotStored);
-        }
-        (Mode::Delete | Mode::Touch, None, _) | (_, None, None) => return only(Status::NotFound),
-        (_, None, Some(exptime)) => new(exptime),
-        (Mode::Delete, Some(old), _) => {
-            return tx
-                .remove_value(command.key.clone(), &old)
-                .and(only(Status::Done));
-        }
-        (Mode::Touch, Some(old), _) => old,
-        (Mode::Append, Some(old), _) => Value {
-            value: [&old.value[..], &command.value].concat().into(),
-            ..old
-        },
-        (Mode::Prepend, Some(old), _) => Value {
-            value: [&command.value[..], &old.value].concat().into(),
-            ..old
-        },
-        (Mode::Increment, Some(old), _) => {
-            counted(old, |number| number.wrapping_add(command.delta))?
-        }
-        (Mode::Decrement, Some(old), _) => {
-            counted(old, |number| number.saturating_sub(command.delta))?
-        }
-    };
-    let expires_at_ms = command
-        .exptime
-        .map_or(expires_at_ms, |exptime| expiry(exptime, now_ms));
-    let version = tx.put(command.key.clone(), value.clone(), expires_at_ms, flags)?;
-    let size_bytes = value.len() as u64;
-    let value = if command.returns_value || matches!(mode, Mode::Increment | Mode::Decrement) {
-        value
+    let key = command.key.clone();
+    let version = transaction.put(key, item.value.clone(), expires_at_ms, item.flags)?;
+
+    let size_bytes = item.value.len() as u64;
+    let is_counter = matches!(command.mode(), Mode::Increment | Mode::Decrement);
+    let value = if command.returns_value || is_counter {
+        item.value
     } else {
         Bytes::new()
     };
     Ok(ItemOutcome {
         status: Status::Done.into(),
         value,
-        flags,
+        flags: item.flags,
         version,
         expires_at_ms,
         size_bytes,
     })
 }
 
-fn expiry(exptime: i64, now_ms: u64) -> u64 {
-    let ms = exptime.unsigned_abs().saturating_mul(1000);
-    match exptime {
-        ..0 => now_ms,
-        0 => 0,
-        1..=RELATIVE_SECONDS_MAX => now_ms.saturating_add(ms),
-        _ => ms,
+fn outcome_without_item(status: Status) -> ItemOutcome {
+    ItemOutcome {
+        status: status.into(),
+        ..Default::default()
     }
 }
 
-fn counted(old: Value, count: impl Fn(u64) -> u64) -> Result<Value, Failure> {
-    let number = str::from_utf8(old.value.trim_ascii())
-        .ok()
-        .and_then(|text| text.parse().ok());
-    let number = number.ok_or_else(|| {
-        Failure::new(
-            Reason::NotANumber,
-            "the value is not a decimal unsigned 64-bit number",
-        )
-    })?;
-    Ok(Value {
-        value: count(number).to_string().into(),
-        ..old
-    })
+fn missing_mode() -> Failure {
+    Failure::invalid_field("mode", "must be set")
+}
+
+/// Converts memcached's exptime, in seconds, to an expiry in Unix milliseconds.
+fn expiry(exptime: i64, now_ms: u64) -> u64 {
+    let exptime_ms = exptime.unsigned_abs().saturating_mul(1000);
+    match exptime {
+        // The item expires at once.
+        ..0 => now_ms,
+        // It never expires.
+        0 => 0,
+        1..=RELATIVE_SECONDS_MAX => now_ms.saturating_add(exptime_ms),
+        // The exptime is a Unix time.
+        _ => exptime_ms,
+    }
+}
+
+/// Reads an item's value as a number, which white space may surround. Fails with `NOT_A_NUMBER`.
+fn parse_counter(value: &[u8]) -> Result<u64, Failure> {
+    if let Ok(text) = str::from_utf8(value.trim_ascii())
+        && let Ok(number) = text.parse::<u64>()
+    {
+        return Ok(number);
+    }
+    Err(Failure::new(
+        Reason::NotANumber,
+        "the value is not a decimal unsigned 64-bit number",
+    ))
 }

@@ -3,7 +3,7 @@
 use cirrus_proto::Principal;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
-use cirrus_proto::internal::v1::{Command, CommandRecord, Release};
+use cirrus_proto::internal::v1::{Command, CommandRecord};
 use cirrus_proto::routing::routing_key;
 
 use super::{databases, describe, keys};
@@ -11,13 +11,14 @@ use super::{databases, describe, keys};
 /// Returns a command's record, without the procedure and the number of effects. It shares the
 /// command's memory.
 pub fn record_of(command: &Command) -> CommandRecord {
-    if let Some(Kind::Release(Release {
-        origin: Some(origin),
-        ..
-    })) = &command.kind
+    // The writes of a transaction across shards are recorded as those of the request that made
+    // them.
+    if let Some(Kind::Release(release)) = &command.kind
+        && let Some(origin) = &release.origin
     {
         return origin.clone();
     }
+
     let description = describe(command);
     let mut record = CommandRecord {
         cause: description.properties().cause.into(),
@@ -32,18 +33,27 @@ pub fn record_of(command: &Command) -> CommandRecord {
         record.client_id = id.client_id.clone();
         record.sequence = id.sequence;
     }
+
+    add_target(&mut record, command);
+    record
+}
+
+/// Adds what a command is aimed at: the user of its first key, its first database, or the user that
+/// it restores.
+#[inline]
+fn add_target(record: &mut CommandRecord, command: &Command) {
     if let Some(key) = keys(command).next() {
         record.routing_key = key.slice_ref(routing_key(key));
     } else if let Some(database) = databases(command).next() {
         record.routing_key = database.user.clone();
         record.dbfile = database.dbfile;
         record.dbname.clone_from(&database.dbname);
-    } else if let Some(Kind::RestoreUser(step)) = &command.kind {
-        record.routing_key = step.user.clone();
-        if matches!(step.step, Some(Step::Publish(_))) {
-            record.sequence = step.token;
-            record.restored_to = step.moment;
+    } else if let Some(Kind::RestoreUser(restore)) = &command.kind {
+        record.routing_key = restore.user.clone();
+        if matches!(restore.step, Some(Step::Publish(_))) {
+            // A restore has no request id, so its token takes the place of the sequence.
+            record.sequence = restore.token;
+            record.restored_to = restore.moment;
         }
     }
-    record
 }

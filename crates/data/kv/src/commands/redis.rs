@@ -1,11 +1,11 @@
 //! Describes requests with Redis's commands. `cirrus-redis-commands` runs them.
 
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::RedisExecute;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::{key_of_user, routing_key};
 use cirrus_proto::v1::{Cause, RequestId};
+use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
 use super::batch::check_count;
@@ -45,21 +45,23 @@ impl Description for RedisExecute {
 
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
         check_key(&self.key, limits)?;
-        if self.within_user && !self.key.starts_with(&key_of_user(routing_key(&self.key))) {
+        if self.within_user && !begins_with_hash_tag(&self.key) {
             return Err(Failure::invalid_field(
                 "key",
                 "must begin with a hash tag, since within_user is set",
             ));
         }
+
         if self.units.is_empty() {
             return Err(Failure::invalid_field("units", "must not be empty"));
         }
         check_count(self.units.len().max(self.scripts.len()), limits)?;
+
         let actual = self.encoded_len();
         let limit = 2 * limits.write_set_bytes;
         if actual > limit {
             return Err(Failure::too_large(
-                cirrus_proto::Reason::WriteSetTooLarge,
+                Reason::WriteSetTooLarge,
                 "request",
                 actual,
                 limit,
@@ -72,4 +74,9 @@ impl Description for RedisExecute {
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
         require(Right::ReadKey(&self.key))
     }
+}
+
+fn begins_with_hash_tag(key: &[u8]) -> bool {
+    let hash_tag = key_of_user(routing_key(key));
+    key.starts_with(&hash_tag)
 }

@@ -28,39 +28,43 @@ impl<'r> Scope<'r> {
     /// Returns the keys, in order.
     #[inline]
     pub fn keys(self) -> impl Iterator<Item = &'r Bytes> {
-        let (key, more_keys, writes, transact): (_, &[Bytes], &[WriteOperation], _) = match self {
-            Scope::Keys(key, more_keys) => (Some(key), more_keys, &[], None),
-            Scope::Writes(writes) => (None, &[], writes, None),
-            Scope::Transact(transact) => (None, &[], &[], Some(transact)),
-            Scope::Database(_) | Scope::Slots(_) | Scope::Shard => (None, &[], &[], None),
-        };
-        let transact = transact.into_iter().flat_map(|transact| {
-            let operations = transact
-                .success
-                .iter()
-                .chain(&transact.failure)
-                .filter_map(transact_key);
-            transact
-                .compare
-                .iter()
-                .map(|compare| &compare.key)
-                .chain(operations)
-        });
-        key.into_iter()
+        // All kinds of scopes must return the same type of iterator. It chains all sources of keys,
+        // and those that this scope lacks stay empty.
+        let mut first_key = None;
+        let mut more_keys: &[Bytes] = &[];
+        let mut writes: &[WriteOperation] = &[];
+        let mut transact = None;
+        match self {
+            Scope::Keys(first, more) => {
+                first_key = Some(first);
+                more_keys = more;
+            }
+            Scope::Writes(operations) => writes = operations,
+            Scope::Transact(request) => transact = Some(request),
+            Scope::Database(_) | Scope::Slots(_) | Scope::Shard => {}
+        }
+
+        first_key
+            .into_iter()
             .chain(more_keys)
             .chain(writes.iter().filter_map(write_key))
-            .chain(transact)
+            .chain(transact.into_iter().flat_map(transact_keys))
     }
 
     /// Returns the databases, in order.
     #[inline]
     pub fn databases(self) -> impl Iterator<Item = &'r SqlDatabase> {
-        let (one, writes): (_, &[WriteOperation]) = match self {
-            Scope::Database(database) => (database, &[]),
-            Scope::Writes(writes) => (None, writes),
-            Scope::Keys(..) | Scope::Transact(_) | Scope::Slots(_) | Scope::Shard => (None, &[]),
-        };
-        one.into_iter()
+        // As in `keys`, the source that this scope lacks stays empty.
+        let mut only_database = None;
+        let mut writes: &[WriteOperation] = &[];
+        match self {
+            Scope::Database(database) => only_database = database,
+            Scope::Writes(operations) => writes = operations,
+            Scope::Keys(..) | Scope::Transact(_) | Scope::Slots(_) | Scope::Shard => {}
+        }
+
+        only_database
+            .into_iter()
             .chain(writes.iter().filter_map(write_database))
     }
 
@@ -68,30 +72,28 @@ impl<'r> Scope<'r> {
     /// databases.
     #[inline]
     pub fn slots(self) -> impl Iterator<Item = SlotRange> + 'r {
-        let stated = if let Scope::Slots(slots) = self {
-            slots
-        } else {
-            None
-        };
-        let of_users = self
+        let of_keys = self.keys().map(|key| SlotRange::of_key(key));
+        let of_databases = self
             .databases()
             .map(|database| SlotRange::of_user(&database.user));
-        self.keys()
-            .map(|key| SlotRange::of_key(key))
-            .chain(of_users)
-            .chain(stated)
+        let stated = match self {
+            Scope::Slots(slots) => slots,
+            _ => None,
+        };
+        of_keys.chain(of_databases).chain(stated)
     }
 
     /// Returns the user of the first key or database, for whom the request counts; empty if there
     /// is neither.
     #[inline]
     pub fn user(self) -> &'r [u8] {
-        let of_database = || self.databases().next().map(|database| &database.user[..]);
-        self.keys()
-            .next()
-            .map(|key| routing_key(key))
-            .or_else(of_database)
-            .unwrap_or_default()
+        if let Some(key) = self.keys().next() {
+            return routing_key(key);
+        }
+        match self.databases().next() {
+            Some(database) => &database.user[..],
+            None => &[],
+        }
     }
 
     /// Whether there may be more than one key or database.
@@ -121,6 +123,13 @@ fn write_database(operation: &WriteOperation) -> Option<&SqlDatabase> {
         | write_operation::Operation::Delete(_)
         | write_operation::Operation::Increment(_) => None,
     }
+}
+
+/// Returns the keys of a transaction's comparisons, and then those of both lists of operations.
+fn transact_keys(request: &TransactRequest) -> impl Iterator<Item = &Bytes> {
+    let compared_keys = request.compare.iter().map(|compare| &compare.key);
+    let operations = request.success.iter().chain(&request.failure);
+    compared_keys.chain(operations.filter_map(transact_key))
 }
 
 fn transact_key(operation: &TransactOperation) -> Option<&Bytes> {

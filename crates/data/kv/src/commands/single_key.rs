@@ -94,7 +94,8 @@ impl Description for IncrementRequest {
     }
 }
 
-/// Whoever may not read the key learns only that it has no value now.
+/// Hides a delete's outcome from a caller who may not read the key. That caller learns only that it
+/// has no value now.
 pub(super) fn redact_delete(
     request: &DeleteRequest,
     response: &mut DeleteResponse,
@@ -193,12 +194,18 @@ pub(crate) fn put(
     })
 }
 
-/// Returns the response, and whether the condition held. Without a condition, the second value is
-/// true even if the key is missing.
+/// The outcome of a delete.
+pub(crate) struct Deletion {
+    pub(crate) response: DeleteResponse,
+    /// Without a condition, this is true even if the key is missing.
+    pub(crate) condition_holds: bool,
+}
+
+/// Removes a key if it has a value and the request's condition holds.
 pub(crate) fn delete(
     request: &DeleteRequest,
     transaction: &mut Transaction<'_>,
-) -> Result<(DeleteResponse, bool), Failure> {
+) -> Result<Deletion, Failure> {
     let current = transaction.get_any(&request.key)?;
     let version = current.as_ref().map_or(0, |value| value.version);
     let condition_holds = holds(request.condition.as_ref(), version);
@@ -211,7 +218,10 @@ pub(crate) fn delete(
         transaction.remove_value(request.key.clone(), current)?;
         response.deleted = true;
     }
-    Ok((response, condition_holds))
+    Ok(Deletion {
+        response,
+        condition_holds,
+    })
 }
 
 /// Adds to a number that is stored as decimal text. A missing or expired key counts as 0, and only

@@ -8,7 +8,8 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::{
-    Cause, RequestId, SqlCell, SqlDatabase, SqlExecuteRequest, SqlRunRequest, SqlStatement,
+    Cause, RequestId, SqlCell, SqlConnection, SqlDatabase, SqlExecuteRequest, SqlRunRequest,
+    SqlStatement,
 };
 use prost::Message;
 
@@ -16,7 +17,10 @@ use super::description::{
     Cost, Description, Properties, Require, Right, Shards, Space, has_request_id,
 };
 use super::scope::Scope;
-use crate::state::bounds::check_write_set;
+use crate::state::bounds::{check_total_bytes, check_write_set};
+
+/// Length of the handle that names what a shard's leader keeps of a connection.
+const HANDLE_BYTES: usize = 16;
 
 impl Description for SqlExecute {
     fn request_id(&self) -> Option<&RequestId> {
@@ -24,11 +28,11 @@ impl Description for SqlExecute {
     }
 
     fn without_request_id(&self) -> Option<Kind> {
-        let mut bare = self.clone();
-        bare.request
-            .iter_mut()
-            .for_each(|request| request.request_id = None);
-        Some(Kind::SqlExecute(bare))
+        let mut copy = self.clone();
+        if let Some(request) = &mut copy.request {
+            request.request_id = None;
+        }
+        Some(Kind::SqlExecute(copy))
     }
 
     fn properties(&self) -> Properties {
@@ -36,11 +40,8 @@ impl Description for SqlExecute {
     }
 
     fn scope(&self) -> Scope<'_> {
-        Scope::Database(
-            self.request
-                .as_ref()
-                .and_then(|request| request.database.as_ref()),
-        )
+        let request = self.request.as_ref();
+        Scope::Database(request.and_then(|request| request.database.as_ref()))
     }
 
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
@@ -58,11 +59,11 @@ impl Description for SqlRemove {
     }
 
     fn without_request_id(&self) -> Option<Kind> {
-        let mut bare = self.clone();
-        bare.request
-            .iter_mut()
-            .for_each(|request| request.request_id = None);
-        Some(Kind::SqlRemove(bare))
+        let mut copy = self.clone();
+        if let Some(request) = &mut copy.request {
+            request.request_id = None;
+        }
+        Some(Kind::SqlRemove(copy))
     }
 
     fn properties(&self) -> Properties {
@@ -70,21 +71,20 @@ impl Description for SqlRemove {
     }
 
     fn scope(&self) -> Scope<'_> {
-        Scope::Database(
-            self.request
-                .as_ref()
-                .and_then(|request| request.database.as_ref()),
-        )
+        let request = self.request.as_ref();
+        Scope::Database(request.and_then(|request| request.database.as_ref()))
     }
 
     fn validate(&self, _: &Limits) -> Result<(), Failure> {
-        named_database(required(self.request.as_ref())?.database.as_ref()).map(drop)
+        let request = required(self.request.as_ref())?;
+        named_database(request.database.as_ref())?;
+        Ok(())
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
         let database = self.scope().databases().next();
         // The answer shows whether the database existed.
-        require_both(database, require)?;
+        require_write_and_read(database, require)?;
         require(Right::ChangeTables(database))
     }
 }
@@ -107,7 +107,7 @@ impl Description for SqlImport {
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
         // The answer shows whether the database existed.
-        require_both(self.database.as_ref(), require)?;
+        require_write_and_read(self.database.as_ref(), require)?;
         // The file brings its own tables, views and triggers.
         require(Right::ChangeTables(self.database.as_ref()))
     }
@@ -136,14 +136,14 @@ impl Description for SqlRunRequest {
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
         named_database(self.database.as_ref())?;
         if let Some(connection) = &self.connection
-            && connection.handle.len() != 16
-            && (connection.transaction != 0 || !connection.handle.is_empty())
+            && !has_plausible_handle(connection)
         {
             return Err(Failure::invalid_field(
                 "connection",
                 "is not one that a response gave",
             ));
         }
+
         match &self.action {
             Some(Action::Statement(statement)) => {
                 statements(std::slice::from_ref(statement), limits)
@@ -177,10 +177,12 @@ impl Description for SqlCommit {
 
     /// A repeated request may write other pages, so the request id is bound to the request itself.
     fn without_request_id(&self) -> Option<Kind> {
-        let origin = Command::decode(self.origin.clone())
-            .ok()
-            .and_then(|origin| origin.kind);
-        origin.or_else(|| Some(Kind::SqlCommit(Box::default())))
+        if let Ok(origin) = Command::decode(self.origin.clone())
+            && let Some(kind) = origin.kind
+        {
+            return Some(kind);
+        }
+        Some(Kind::SqlCommit(Box::default()))
     }
 
     fn properties(&self) -> Properties {
@@ -203,21 +205,34 @@ impl Description for SqlCommit {
     }
 
     fn validate(&self, _: &Limits) -> Result<(), Failure> {
-        named_database(self.database.as_ref()).map(drop)
+        named_database(self.database.as_ref())?;
+        Ok(())
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        require_both(self.database.as_ref(), require)
+        require_write_and_read(self.database.as_ref(), require)
     }
 }
 
+/// Whether a response may have given a connection this handle. It is empty if the leader keeps
+/// nothing, which is never so within a transaction.
+fn has_plausible_handle(connection: &SqlConnection) -> bool {
+    let is_in_transaction = connection.transaction != 0;
+    if connection.handle.is_empty() {
+        return !is_in_transaction;
+    }
+    connection.handle.len() == HANDLE_BYTES
+}
+
+/// Requires the rights to run statements that may write. `are_scripts` says whether each text may
+/// hold several statements.
 pub(super) fn require_execute(
     request: &SqlExecuteRequest,
     are_scripts: bool,
     require: Require<'_>,
 ) -> Result<(), Failure> {
     let database = request.database.as_ref();
-    require_both(database, require)?;
+    require_write_and_read(database, require)?;
     require(Right::SendSql {
         database,
         statements: &request.statements,
@@ -225,7 +240,10 @@ pub(super) fn require_execute(
     })
 }
 
-fn require_both(database: Option<&SqlDatabase>, require: Require<'_>) -> Result<(), Failure> {
+fn require_write_and_read(
+    database: Option<&SqlDatabase>,
+    require: Require<'_>,
+) -> Result<(), Failure> {
     require(Right::WriteDatabase(database))?;
     require(Right::ReadDatabase(database))
 }
@@ -263,36 +281,33 @@ pub fn statements(statements: &[SqlStatement], limits: &Limits) -> Result<(), Fa
             "a request needs at least one",
         ));
     }
+
     for (index, statement) in statements.iter().enumerate() {
-        let refused = |field: &str, problem: &str| {
-            Failure::invalid_field(&format!("statements[{index}].{field}"), problem)
-        };
-        if !statement.parameters.is_empty() && !statement.named_parameters.is_empty() {
-            return Err(refused(
-                "parameters",
-                "are given by position or by name, not both",
-            ));
-        }
-        if statement.parameters.iter().any(|cell| cell.kind.is_none()) {
-            return Err(refused("parameters", "has a cell without a kind"));
-        }
-        let has_kind =
-            |cell: &Option<SqlCell>| cell.as_ref().is_some_and(|cell| cell.kind.is_some());
-        if !statement
-            .named_parameters
-            .iter()
-            .all(|parameter| has_kind(&parameter.value))
-        {
-            return Err(refused("named_parameters", "has a cell without a kind"));
-        }
+        check_parameters(index, statement)?;
     }
-    let bytes = statements.iter().map(Message::encoded_len).sum::<usize>();
-    let limit = limits.write_set_bytes;
-    if bytes > limit {
-        let problem = format!("{bytes} bytes in all, above the limit of {limit}");
-        return Err(Failure::invalid_field("statements", problem)
-            .with("actual", bytes)
-            .with("limit", limit));
+
+    let bytes = statements.iter().map(Message::encoded_len).sum();
+    check_total_bytes("statements", bytes, limits)
+}
+
+/// Checks the parameters of the statement at this index.
+fn check_parameters(index: usize, statement: &SqlStatement) -> Result<(), Failure> {
+    let invalid = |field: &str, problem: &str| {
+        Failure::invalid_field(&format!("statements[{index}].{field}"), problem)
+    };
+    let has_kind = |cell: &SqlCell| cell.kind.is_some();
+
+    if !statement.parameters.is_empty() && !statement.named_parameters.is_empty() {
+        let problem = "are given by position or by name, not both";
+        return Err(invalid("parameters", problem));
+    }
+    if !statement.parameters.iter().all(has_kind) {
+        return Err(invalid("parameters", "has a cell without a kind"));
+    }
+    for parameter in &statement.named_parameters {
+        if !parameter.value.as_ref().is_some_and(has_kind) {
+            return Err(invalid("named_parameters", "has a cell without a kind"));
+        }
     }
     Ok(())
 }

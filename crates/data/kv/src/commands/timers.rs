@@ -12,50 +12,53 @@ use super::scope::Scope;
 pub(super) struct AdvanceTimers;
 
 impl Internal for RunTimer {
-    fn summary(&self) -> (Properties, Scope<'_>) {
+    fn properties(&self) -> Properties {
         let is_message = self.id.as_ref().is_some_and(|id| !id.receiver.is_empty());
         let cause = if is_message {
             Cause::Message
         } else {
             Cause::Timer
         };
-        let scope = self
-            .id
-            .as_ref()
-            .map_or(Scope::Shard, |id| Scope::Keys(&id.user, &[]));
-        (
-            Properties::new(cause, Shards::Data, Cost::Long, Space::Needed).leaders_own(),
-            scope,
-        )
+        Properties::new(cause, Shards::Data, Cost::Long, Space::Needed).leaders_own()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        match &self.id {
+            Some(id) => Scope::Keys(&id.user, &[]),
+            None => Scope::Shard,
+        }
     }
 }
 
 impl Internal for AdvanceTimers {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(
-                Cause::Maintenance,
-                Shards::Data,
-                Cost::Long,
-                Space::NotNeeded,
-            )
-            .leaders_own(),
-            Scope::Shard,
+    fn properties(&self) -> Properties {
+        Properties::new(
+            Cause::Maintenance,
+            Shards::Data,
+            Cost::Long,
+            Space::NotNeeded,
         )
+        .leaders_own()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 }
 
 impl Internal for ChangeUserTimers {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            Properties::new(Cause::Timer, Shards::Data, Cost::Long, Space::NotNeeded),
-            Scope::Keys(&self.user, &[]),
-        )
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Timer, Shards::Data, Cost::Long, Space::NotNeeded)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Keys(&self.user, &[])
     }
 
     fn check(&self) -> Result<(), Failure> {
-        self.request
-            .as_ref()
-            .map_or(Ok(()), crate::timers::check_change)
+        match &self.request {
+            Some(request) => crate::timers::check_change(request),
+            None => Ok(()),
+        }
     }
 }

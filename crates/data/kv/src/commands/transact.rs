@@ -12,7 +12,7 @@ use cirrus_proto::internal::v1::reply;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::compare::{Operator, Target};
 use cirrus_proto::v1::transact_operation::Operation;
-use cirrus_proto::v1::transact_result::Result as OneResult;
+use cirrus_proto::v1::transact_result::Result as OperationResult;
 use cirrus_proto::v1::{
     Cause, Compare, RequestId, TransactOperation, TransactRequest, TransactResponse, TransactResult,
 };
@@ -28,7 +28,8 @@ use crate::state::bounds::{check_key, check_value, check_write_set};
 impl Description for TransactRequest {
     /// A transaction that cannot write is safe to repeat, so nothing is stored for it.
     fn request_id(&self) -> Option<&RequestId> {
-        self.request_id.as_ref().filter(|_| may_write(self))
+        let id = self.request_id.as_ref()?;
+        may_write(self).then_some(id)
     }
 
     fn without_request_id(&self) -> Option<Kind> {
@@ -47,16 +48,19 @@ impl Description for TransactRequest {
         } else {
             &self.failure
         };
-        for (one, result) in operations.iter().zip(&mut response.results) {
-            if let (Some(Operation::Delete(delete)), Some(OneResult::Delete(response))) =
-                (&one.operation, &mut result.result)
+
+        // Only a delete can show something of a key without the right to read it.
+        for (step, result) in operations.iter().zip(&mut response.results) {
+            if let Some(Operation::Delete(delete)) = &step.operation
+                && let Some(OperationResult::Delete(deleted)) = &mut result.result
             {
-                single_key::redact_delete(delete, response, may_read);
+                single_key::redact_delete(delete, deleted, may_read);
             }
         }
     }
 
     fn properties(&self) -> Properties {
+        // Only one of the two lists runs.
         let values = self.compare.len() + self.success.len().max(self.failure.len());
         let space = if may_write(self) {
             Space::Needed
@@ -79,54 +83,72 @@ impl Description for TransactRequest {
             ));
         }
         check_count(count, limits)?;
-        for (index, one) in self.compare.iter().enumerate() {
-            check_compare(one, limits)
+
+        for (index, compare) in self.compare.iter().enumerate() {
+            check_compare(compare, limits)
                 .map_err(|failure| at_operation("compare", index, failure))?;
         }
-        for (list, operations) in [("success", &self.success), ("failure", &self.failure)] {
-            let mut write_bytes = 0;
-            for (index, operation) in operations.iter().enumerate() {
-                write_bytes += check_operation(operation, limits)
-                    .map_err(|failure| at_operation(list, index, failure))?;
-            }
-            check_write_set(write_bytes, limits)?;
-        }
-        Ok(())
+        check_operations("success", &self.success, limits)?;
+        check_operations("failure", &self.failure, limits)
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        self.compare
-            .iter()
-            .try_for_each(|compare| require(Right::ReadKey(&compare.key)))?;
-        self.success
-            .iter()
-            .chain(&self.failure)
-            .flat_map(|one| &one.operation)
-            .try_for_each(|operation| match operation {
-                Operation::Get(get) => require(Right::ReadKey(&get.key)),
-                Operation::Put(put) => put.rights(require),
-                Operation::Delete(delete) => delete.rights(require),
-                Operation::Increment(increment) => increment.rights(require),
-            })
+        for compare in &self.compare {
+            require(Right::ReadKey(&compare.key))?;
+        }
+
+        // It is not known yet which list will run, so the caller needs the rights for both.
+        for step in self.success.iter().chain(&self.failure) {
+            match &step.operation {
+                Some(Operation::Get(get)) => require(Right::ReadKey(&get.key))?,
+                Some(Operation::Put(put)) => put.rights(require)?,
+                Some(Operation::Delete(delete)) => delete.rights(require)?,
+                Some(Operation::Increment(increment)) => increment.rights(require)?,
+                None => {}
+            }
+        }
+        Ok(())
     }
 }
 
+/// Whether either list has another operation than a get.
 fn may_write(request: &TransactRequest) -> bool {
-    request
-        .success
-        .iter()
-        .chain(&request.failure)
-        .any(|one| !matches!(one.operation, Some(Operation::Get(_))))
+    let mut steps = request.success.iter().chain(&request.failure);
+    steps.any(|step| !matches!(step.operation, Some(Operation::Get(_))))
+}
+
+/// Checks the list of operations with this name, and that its writes can fit into a write set.
+fn check_operations(
+    list: &str,
+    operations: &[TransactOperation],
+    limits: &Limits,
+) -> Result<(), Failure> {
+    let mut write_bytes = 0;
+    for (index, operation) in operations.iter().enumerate() {
+        write_bytes += check_operation(operation, limits)
+            .map_err(|failure| at_operation(list, index, failure))?;
+    }
+    check_write_set(write_bytes, limits)
 }
 
 /// Checks an operation, and returns the minimum number of bytes that it writes.
 fn check_operation(operation: &TransactOperation, limits: &Limits) -> Result<usize, Failure> {
     match &operation.operation {
-        Some(Operation::Get(get)) => check_key(&get.key, limits).map(|()| 0),
-        Some(Operation::Put(put)) => check_nested(put, limits).map(|()| bytes_at_least(put)),
-        Some(Operation::Delete(delete)) => check_nested(delete, limits).map(|()| 0),
+        Some(Operation::Get(get)) => {
+            check_key(&get.key, limits)?;
+            Ok(0)
+        }
+        Some(Operation::Put(put)) => {
+            check_nested(put, limits)?;
+            Ok(bytes_at_least(put))
+        }
+        Some(Operation::Delete(delete)) => {
+            check_nested(delete, limits)?;
+            Ok(0)
+        }
         Some(Operation::Increment(increment)) => {
-            check_nested(increment, limits).map(|()| increment.key.len())
+            check_nested(increment, limits)?;
+            Ok(increment.key.len())
         }
         None => Err(Failure::invalid_field("operation", "none is set")),
     }
@@ -134,45 +156,41 @@ fn check_operation(operation: &TransactOperation, limits: &Limits) -> Result<usi
 
 fn check_compare(compare: &Compare, limits: &Limits) -> Result<(), Failure> {
     check_key(&compare.key, limits)?;
-    if !matches!(Operator::try_from(compare.operator), Ok(operator) if operator != Operator::Unspecified)
-    {
-        return Err(Failure::invalid_field(
-            "operator",
-            format!("{} is no operator", compare.operator),
-        ));
+
+    // An unknown number also reads as `Unspecified`.
+    if compare.operator() == Operator::Unspecified {
+        let problem = format!("{} is no operator", compare.operator);
+        return Err(Failure::invalid_field("operator", problem));
     }
+
     match &compare.target {
         Some(Target::Version(_)) => Ok(()),
         Some(Target::Value(value)) => check_value(value, limits),
-        None => Err(Failure::invalid_field(
-            "target",
-            "neither version nor value is set",
-        )),
+        None => Err(missing_target()),
     }
+}
+
+fn missing_target() -> Failure {
+    Failure::invalid_field("target", "neither version nor value is set")
 }
 
 /// Runs a transaction. If an operation fails, the later ones do not run, and the caller must roll
 /// back the writes.
 pub(crate) fn transact(
     request: &TransactRequest,
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
 ) -> Result<TransactResponse, Failure> {
-    let mut succeeded = true;
-    for (index, compare) in request.compare.iter().enumerate() {
-        if !compare_holds(compare, tx).map_err(|failure| at_operation("compare", index, failure))? {
-            succeeded = false;
-            break;
-        }
-    }
+    let succeeded = all_hold(&request.compare, transaction)?;
     let (list, operations) = if succeeded {
         ("success", &request.success)
     } else {
         ("failure", &request.failure)
     };
+
     let mut read_bytes = 0;
     let mut results = Vec::with_capacity(operations.len());
     for (index, operation) in operations.iter().enumerate() {
-        let result = run(operation, tx, &mut read_bytes)
+        let result = run_operation(operation, transaction, &mut read_bytes)
             .map_err(|failure| at_operation(list, index, failure))?;
         results.push(TransactResult {
             result: Some(result),
@@ -181,25 +199,39 @@ pub(crate) fn transact(
     Ok(TransactResponse { succeeded, results })
 }
 
-fn compare_holds(compare: &Compare, tx: &Transaction<'_>) -> Result<bool, Failure> {
-    tx.check_reads()?;
-    let found = tx.get_any(&compare.key)?;
-    let ordering = match (&compare.target, &found) {
-        (Some(Target::Version(version)), found) => {
-            found.as_ref().map_or(0, |value| value.version).cmp(version)
+/// Whether all comparisons hold. Stops at the first one that does not.
+fn all_hold(comparisons: &[Compare], transaction: &Transaction<'_>) -> Result<bool, Failure> {
+    for (index, compare) in comparisons.iter().enumerate() {
+        let holds = compare_holds(compare, transaction)
+            .map_err(|failure| at_operation("compare", index, failure))?;
+        if !holds {
+            return Ok(false);
         }
-        (Some(Target::Value(value)), Some(found)) => found
-            .value_type()
-            .check_is_string()
-            .map(|()| found.value.cmp(value))?,
-        (Some(Target::Value(_)), None) => return Ok(compare.operator() == Operator::NotEqual),
-        (None, _) => {
-            return Err(Failure::invalid_field(
-                "target",
-                "neither version nor value is set",
-            ));
+    }
+    Ok(true)
+}
+
+fn compare_holds(compare: &Compare, transaction: &Transaction<'_>) -> Result<bool, Failure> {
+    transaction.check_reads()?;
+    let found = transaction.get_any(&compare.key)?;
+
+    let ordering = match &compare.target {
+        Some(Target::Version(version)) => {
+            // A key without a value has the version 0.
+            let found_version = found.map_or(0, |found| found.version);
+            found_version.cmp(version)
         }
+        Some(Target::Value(value)) => {
+            // A missing value differs from all values, but is neither less nor greater.
+            let Some(found) = found else {
+                return Ok(compare.operator() == Operator::NotEqual);
+            };
+            found.value_type().check_is_string()?;
+            found.value.cmp(value)
+        }
+        None => return Err(missing_target()),
     };
+
     match compare.operator() {
         Operator::Equal => Ok(ordering == Ordering::Equal),
         Operator::NotEqual => Ok(ordering != Ordering::Equal),
@@ -209,33 +241,44 @@ fn compare_holds(compare: &Compare, tx: &Transaction<'_>) -> Result<bool, Failur
     }
 }
 
-fn run(
+/// Runs one operation. `read_bytes` is the total size of the values that the gets have returned.
+fn run_operation(
     operation: &TransactOperation,
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
     read_bytes: &mut usize,
-) -> Result<OneResult, Failure> {
-    tx.check_reads()?;
-    Ok(match &operation.operation {
+) -> Result<OperationResult, Failure> {
+    transaction.check_reads()?;
+
+    match &operation.operation {
         Some(Operation::Get(get)) => {
-            let response = single_key::get_response(tx.get(&get.key)?);
-            // Limit the total size, since a request of a few bytes could otherwise read gigabytes.
+            let response = single_key::get_response(transaction.get(&get.key)?);
             *read_bytes += response.value.len();
-            let limit = tx.limits().call_reply_bytes;
-            if *read_bytes > limit {
-                return Err(Failure::too_large(
-                    Reason::ResultTooLarge,
-                    "what the gets read",
-                    *read_bytes,
-                    limit,
-                ));
-            }
-            OneResult::Get(response)
+            check_read_bytes(*read_bytes, transaction.limits())?;
+            Ok(OperationResult::Get(response))
         }
-        Some(Operation::Put(put)) => OneResult::Put(single_key::put(put, tx)?),
-        Some(Operation::Delete(delete)) => OneResult::Delete(single_key::delete(delete, tx)?.0),
+        Some(Operation::Put(put)) => Ok(OperationResult::Put(single_key::put(put, transaction)?)),
+        Some(Operation::Delete(delete)) => {
+            let deletion = single_key::delete(delete, transaction)?;
+            Ok(OperationResult::Delete(deletion.response))
+        }
         Some(Operation::Increment(increment)) => {
-            OneResult::Increment(single_key::increment(increment, tx)?)
+            let response = single_key::increment(increment, transaction)?;
+            Ok(OperationResult::Increment(response))
         }
-        None => return Err(Failure::invalid_field("operation", "none is set")),
-    })
+        None => Err(Failure::invalid_field("operation", "none is set")),
+    }
+}
+
+/// Limits the total size of what the gets return, since a request of a few bytes could otherwise
+/// read gigabytes.
+fn check_read_bytes(read_bytes: usize, limits: &Limits) -> Result<(), Failure> {
+    if read_bytes > limits.call_reply_bytes {
+        return Err(Failure::too_large(
+            Reason::ResultTooLarge,
+            "what the gets read",
+            read_bytes,
+            limits.call_reply_bytes,
+        ));
+    }
+    Ok(())
 }

@@ -10,55 +10,60 @@ use super::description::{Cost, Description, Properties, Require, Right, Shards, 
 use super::internal::Internal;
 use super::scope::Scope;
 
-/// A restore needs locks and commit records, so their cause is not `Maintenance`.
-const fn properties(cost: Cost, space: Space) -> Properties {
+/// Returns the properties that the steps of a transaction share. A restore needs locks and commit
+/// records, so their cause is not `Maintenance`, which archives leave out.
+const fn step_properties(cost: Cost, space: Space) -> Properties {
     Properties::new(Cause::Transact, Shards::Data, cost, space).not_isolated()
 }
 
 impl Internal for Lock {
-    fn summary(&self) -> (Properties, Scope<'_>) {
+    fn properties(&self) -> Properties {
         let space = if self.needs_space {
             Space::Needed
         } else {
             Space::NotNeeded
         };
-        (
-            properties(Cost::Values(self.users.len().max(self.reads.len())), space),
-            Scope::Slots(self.slots),
-        )
+        let value_count = self.users.len().max(self.reads.len());
+        step_properties(Cost::Values(value_count), space)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Slots(self.slots)
     }
 }
 
 impl Internal for Release {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            properties(Cost::Values(self.writes.len()), Space::NotNeeded).during_restore(),
-            Scope::Slots(self.slots),
-        )
+    fn properties(&self) -> Properties {
+        step_properties(Cost::Values(self.writes.len()), Space::NotNeeded).during_restore()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Slots(self.slots)
     }
 }
 
 impl Internal for Resolve {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        let slot = SlotRange {
+    fn properties(&self) -> Properties {
+        step_properties(Cost::Small, Space::NotNeeded).during_restore()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Slots(Some(SlotRange {
             first: self.home_slot,
             last: self.home_slot,
-        };
-        (
-            properties(Cost::Small, Space::NotNeeded).during_restore(),
-            Scope::Slots(Some(slot)),
-        )
+        }))
     }
 }
 
 impl Internal for ForgetCommit {
-    fn summary(&self) -> (Properties, Scope<'_>) {
-        (
-            properties(Cost::Small, Space::NotNeeded)
-                .during_restore()
-                .leaders_own(),
-            Scope::Shard,
-        )
+    fn properties(&self) -> Properties {
+        step_properties(Cost::Small, Space::NotNeeded)
+            .during_restore()
+            .leaders_own()
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 }
 

@@ -125,6 +125,7 @@ pub fn admit(transaction: &mut Transaction<'_>, command: &Command) -> Result<Adm
 
     let client_id = session_id(command, id);
     let mut session = load(transaction, &client_id)?;
+    // Only the session of a caller with credentials has another name than its client id.
     if session.is_none() && client_id != id.client_id {
         session = from_before_credentials(transaction, id)?;
     }

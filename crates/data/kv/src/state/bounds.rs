@@ -42,3 +42,16 @@ pub(crate) fn check_write_set(bytes: usize, limits: &Limits) -> Result<(), Failu
     }
     Ok(())
 }
+
+/// Checks that the elements of a request's field are together no larger than a write set. Fails
+/// with `INVALID_FIELD`.
+pub(crate) fn check_total_bytes(field: &str, bytes: usize, limits: &Limits) -> Result<(), Failure> {
+    let limit = limits.write_set_bytes;
+    if bytes > limit {
+        let problem = format!("{bytes} bytes in all, above the limit of {limit}");
+        return Err(Failure::invalid_field(field, problem)
+            .with("actual", bytes)
+            .with("limit", limit));
+    }
+    Ok(())
+}

@@ -66,15 +66,21 @@ impl ShardHead {
 
     /// Loads the head from a shard's state. For a new shard, all its fields are 0.
     pub fn load(view: &dyn View) -> Result<ShardHead, Failure> {
-        view.get(Table::Meta, Self::KEY)?
-            .map_or(Ok(ShardHead::default()), Self::decode)
+        match view.get(Table::Meta, Self::KEY)? {
+            Some(stored) => Self::decode(stored),
+            None => Ok(ShardHead::default()),
+        }
     }
 
     /// Returns the head that an effect stores, if it stores one.
     pub fn stored_by(effect: &Effect) -> Result<Option<ShardHead>, Failure> {
-        let stored = effect::value_after(effect)
-            .filter(|_| effect.table() == Table::Meta && effect.key == Self::KEY);
-        stored.cloned().map(Self::decode).transpose()
+        if effect.table() != Table::Meta || effect.key != Self::KEY {
+            return Ok(None);
+        }
+        match effect::value_after(effect) {
+            Some(stored) => Ok(Some(Self::decode(stored.clone())?)),
+            None => Ok(None),
+        }
     }
 
     fn decode(stored: Bytes) -> Result<ShardHead, Failure> {

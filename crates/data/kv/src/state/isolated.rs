@@ -18,8 +18,9 @@ pub enum Reach<'r> {
     Cluster,
 }
 
-/// Makes a procedure's runs alike, so that keys which it makes from the time or from random numbers
-/// settle.
+/// The time and the random numbers that a procedure sees in each run of a transaction across
+/// shards. If they differed, keys that are made from them would differ too, and each run would miss
+/// new ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Replay {
     /// The seed of its random numbers.
@@ -66,11 +67,14 @@ pub trait IsolatedView: View {
 }
 
 /// A view whose scans of `TABLE_DATA` have a limited reach.
-pub(crate) struct Within<'w>(pub(crate) &'w dyn IsolatedView, pub(crate) Reach<'w>);
+pub(crate) struct Within<'w> {
+    pub(crate) view: &'w dyn IsolatedView,
+    pub(crate) reach: Reach<'w>,
+}
 
 impl View for Within<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        self.0.get(table, key)
+        self.view.get(table, key)
     }
 
     fn scan(
@@ -81,8 +85,8 @@ impl View for Within<'_> {
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
         match table {
-            Table::Data => self.0.scan_keys(self.1, start, end, visit),
-            _ => self.0.scan(table, start, end, visit),
+            Table::Data => self.view.scan_keys(self.reach, start, end, visit),
+            _ => self.view.scan(table, start, end, visit),
         }
     }
 }

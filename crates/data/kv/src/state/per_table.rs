@@ -7,8 +7,8 @@ use std::ops::{Bound, Index, IndexMut};
 use bytes::Bytes;
 use cirrus_proto::internal::v1::Table;
 
-/// The variants of `Table` are numbered from 0, and `Sql` is the last one. `crate::tables` checks
-/// that.
+/// The variants of `Table` are numbered from 0, and `Objects` is the last one. `crate::tables`
+/// checks that.
 pub(crate) const TABLE_COUNT: usize = Table::Objects as usize + 1;
 
 #[derive(Clone, Debug, Default)]

@@ -23,12 +23,15 @@ const FLOOR_KEY: Bytes = Bytes::from_static(b"revision_floor");
 
 /// Returns a revision above all that lost writes may have had, given the highest one that is known.
 pub fn above_lost_writes(known: u64, now_ms: u64) -> u64 {
-    let timed = now_ms.saturating_mul(VERSIONS_PER_MS);
-    match timed.min(TIMED_MAX) {
-        ahead if ahead > known => ahead,
-        // The time still tells two restores of one backup apart.
-        _ => known.saturating_add(LEAP + timed % LEAP),
+    let by_time = now_ms.saturating_mul(VERSIONS_PER_MS);
+    let capped = by_time.min(TIMED_MAX);
+    if capped > known {
+        return capped;
     }
+
+    // The clock is behind the known revision, so the revision leaps instead. The time still tells
+    // two restores of one backup apart.
+    known.saturating_add(LEAP + by_time % LEAP)
 }
 
 /// Returns the effect that makes later leaders count on from at least this revision. It is for a
@@ -42,7 +45,8 @@ pub fn floor_effect(revision: u64) -> Effect {
     )
 }
 
-/// Loads the head with which a leader begins.
+/// Loads the head with which a leader begins: the stored one, with its revision raised to that of
+/// the last [`floor_effect`].
 pub fn head_for_leader(view: &dyn View) -> Result<ShardHead, Failure> {
     let head = ShardHead::load(view)?;
     let Some(stored) = view.get(Table::Meta, &FLOOR_KEY)? else {

@@ -357,7 +357,7 @@ impl<'v> Transaction<'v> {
         end: Option<&[u8]>,
         visit: &mut impl FnMut(&[u8], Option<Value>) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
-        let within = self.isolation.map(|isolation| Within(isolation, reach));
+        let within = self.isolation.map(|view| Within { view, reach });
         let view: &dyn View = match &within {
             Some(within) => within,
             None => self.view,
@@ -593,7 +593,7 @@ impl<'v> Transaction<'v> {
     }
 
     /// Updates the expiry index after a key has got a value with this expiry and these pages, and
-    /// leaves its old pages to a sweep.
+    /// leaves its old pages to a sweep. For both, 0 stands for none, as after a removal.
     #[inline]
     pub(crate) fn move_dependent_entries(
         &mut self,
@@ -616,9 +616,9 @@ impl<'v> Transaction<'v> {
         }
     }
 
-    /// Updates the expiry index after a value was written. Does not check the write-set limit, so
-    /// that it cannot fail after that write.
-    pub(crate) fn move_expiry(&mut self, key: &Bytes, from_ms: u64, to_ms: u64) {
+    /// Moves a key's entry in the expiry index after its value was written. The time 0 stands for
+    /// no entry. Does not check the write-set limit, so that it cannot fail after that write.
+    fn move_expiry(&mut self, key: &Bytes, from_ms: u64, to_ms: u64) {
         // Another shard keeps its own index.
         if from_ms == to_ms || self.is_remote(key) {
             return;
@@ -632,6 +632,11 @@ impl<'v> Transaction<'v> {
             self.write_unlimited(Table::Expiry, expiry_key(to_ms, key), Some(Bytes::new()));
             self.head.expiring_values += 1;
         }
+    }
+
+    /// Removes a key's entry from the expiry index, and leaves its value alone.
+    pub(crate) fn remove_expiry(&mut self, key: &Bytes, expires_at_ms: u64) {
+        self.move_expiry(key, expires_at_ms, 0);
     }
 
     fn write_within_limit(

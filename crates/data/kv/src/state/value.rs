@@ -23,14 +23,20 @@ pub struct Value {
 impl Value {
     /// Whether two values differ at most in their versions, and in where their pages are.
     pub fn has_contents_of(&self, other: &Value) -> bool {
-        let contents = |of: &Value| {
-            let elements = of
-                .collection
-                .as_ref()
-                .map(|held| (held.value_type, held.root.clone(), held.stamp));
-            (of.value.clone(), of.expires_at_ms, of.flags, elements)
+        let has_same_elements = match (&self.collection, &other.collection) {
+            (None, None) => true,
+            // The stamp stands for the contents of all pages but the root.
+            (Some(left), Some(right)) => {
+                left.value_type == right.value_type
+                    && left.root == right.root
+                    && left.stamp == right.stamp
+            }
+            (Some(_), None) | (None, Some(_)) => false,
         };
-        contents(self) == contents(other)
+        let has_same_metadata =
+            self.expires_at_ms == other.expires_at_ms && self.flags == other.flags;
+
+        has_same_elements && has_same_metadata && self.value == other.value
     }
 
     /// Returns its type.
@@ -52,6 +58,7 @@ impl Value {
     /// Fails with `WRONG_TYPE` if this is a collection.
     #[inline]
     pub(crate) fn into_string(self) -> Result<Value, Failure> {
-        self.value_type().check_is_string().map(|()| self)
+        self.value_type().check_is_string()?;
+        Ok(self)
     }
 }

@@ -17,7 +17,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::Table;
 
-use super::database_keys::{push_string, unescape_borrowed};
+use super::database_keys::{END_BYTES, KIND_BYTES, push_string, unescape_borrowed};
 
 const PAGES: u8 = 7;
 /// The first byte of the records of sets that may be unused.
@@ -49,18 +49,19 @@ impl<'u> PageSet<'u> {
 
     /// Returns the set of a record's key, or the set and the number of a page's.
     pub fn parse(key: &'u [u8]) -> Option<(Self, Option<u64>)> {
-        let (user, rest) = unescape_borrowed(
-            key.get(1..)
-                .filter(|_| is_collection_entry(Table::Objects, key))?,
-        )?;
-        let (id, number) = rest.split_first_chunk()?;
-        Some((
-            PageSet {
-                user,
-                id: u64::from_be_bytes(*id),
-            },
-            number.try_into().ok().map(u64::from_be_bytes),
-        ))
+        if !is_collection_entry(Table::Objects, key) {
+            return None;
+        }
+        let (user, after_user) = unescape_borrowed(&key[KIND_BYTES..])?;
+        let (id, after_id) = after_user.split_first_chunk()?;
+        let set = PageSet {
+            user,
+            id: u64::from_be_bytes(*id),
+        };
+
+        // The key of a record ends after the id.
+        let page_number = after_id.try_into().ok().map(u64::from_be_bytes);
+        Some((set, page_number))
     }
 
     /// Returns the key of a page.
@@ -74,7 +75,8 @@ impl<'u> PageSet<'u> {
     }
 
     fn key(&self, kind: u8, suffix: &[u8]) -> Bytes {
-        let mut key = Vec::with_capacity(11 + self.user.len() + suffix.len());
+        const FIXED_BYTES: usize = KIND_BYTES + END_BYTES + size_of::<u64>();
+        let mut key = Vec::with_capacity(FIXED_BYTES + self.user.len() + suffix.len());
         key.push(kind);
         push_string(&mut key, &self.user);
         key.extend_from_slice(&self.id.to_be_bytes());

@@ -29,13 +29,21 @@ pub const UNUSED_SETS: u8 = 4;
 const ESCAPED: u8 = 0xff;
 const END: u8 = 0x01;
 
+/// Length of the first byte of a key in `TABLE_OBJECTS`, which says what the entry holds.
+pub(super) const KIND_BYTES: usize = 1;
+/// Length of the mark at the end of a string.
+pub(super) const END_BYTES: usize = 2;
+const DBFILE_BYTES: usize = size_of::<u32>();
+const SET_BYTES: usize = size_of::<u64>();
+const PAGE_NUMBER_BYTES: usize = size_of::<u32>();
+
 /// Returns the key of a database's entry.
 pub fn entry_key(id: &DatabaseId) -> Vec<u8> {
     key(ENTRIES, id)
 }
 
 /// Returns the common prefix of the keys of a database's pages: everything before the page's
-/// number.
+/// number. The keys of set 0 leave the set out.
 pub fn page_prefix(id: &DatabaseId, set: u64) -> Vec<u8> {
     match set {
         0 => key(PAGES, id),
@@ -52,8 +60,9 @@ pub fn set_record_key(id: &DatabaseId, set: u64) -> Bytes {
 
 /// Returns the database and the set whose record has this key; `None` for other keys.
 pub fn set_of_record(key: &[u8]) -> Option<(DatabaseId, u64)> {
-    let (id, rest) = parse(key.strip_prefix(&[UNUSED_SETS])?)?;
-    Some((id, u64::from_be_bytes(rest.try_into().ok()?)))
+    let (id, after_name) = parse(key.strip_prefix(&[UNUSED_SETS])?)?;
+    let set = u64::from_be_bytes(after_name.try_into().ok()?);
+    Some((id, set))
 }
 
 /// Returns the prefixes of a database's entry and of all its pages.
@@ -69,8 +78,11 @@ pub fn page_key(prefix: &[u8], number: u32) -> Bytes {
 /// Returns the first key after all keys that begin with `prefix`, which must contain a byte
 /// below 255.
 pub fn past(prefix: &[u8]) -> Vec<u8> {
+    // The last byte that can be raised is raised, and those after it are dropped.
     let mut end = prefix.to_vec();
-    while end.pop_if(|last| *last == u8::MAX).is_some() {}
+    while end.last() == Some(&u8::MAX) {
+        end.pop();
+    }
     if let Some(last) = end.last_mut() {
         *last += 1;
     }
@@ -90,62 +102,81 @@ pub fn entries_prefix(dbfile: Option<u32>, user_prefix: &[u8]) -> Vec<u8> {
 
 /// Returns the database whose entry has this key; `None` if this is not the key of an entry.
 pub fn database_of_entry(key: &[u8]) -> Option<DatabaseId> {
-    let (id, rest) = parse(key.strip_prefix(&[ENTRIES])?)?;
-    rest.is_empty().then_some(id)
+    let (id, after_name) = parse(key.strip_prefix(&[ENTRIES])?)?;
+    after_name.is_empty().then_some(id)
 }
 
 /// Returns the database whose page has this key; `None` if this is not the key of a page.
 pub fn database_of_page(key: &[u8]) -> Option<DatabaseId> {
-    let kind = *key.first()?;
-    let (id, rest) = parse(&key[1..])?;
-    matches!((kind, rest.len()), (PAGES, 4) | (PAGES_OF_SETS, 12)).then_some(id)
+    let (&kind, after_kind) = key.split_first()?;
+    let (id, after_name) = parse(after_kind)?;
+    is_page(kind, after_name).then_some(id)
+}
+
+/// Whether a key with this first byte, and these bytes after the database's name, is a page's.
+#[inline]
+fn is_page(kind: u8, after_name: &[u8]) -> bool {
+    match kind {
+        PAGES => after_name.len() == PAGE_NUMBER_BYTES,
+        PAGES_OF_SETS => after_name.len() == SET_BYTES + PAGE_NUMBER_BYTES,
+        _ => false,
+    }
 }
 
 /// Returns the user of an entry's key, and with `with_pages` also that of a page's. Each read and
 /// write of a database asks this, so it allocates only for names with a byte 0.
 pub(super) fn user_of_key(key: &[u8], with_pages: bool) -> Option<Cow<'_, [u8]>> {
-    let (user, rest) = unescape_borrowed(key.get(5..)?)?;
-    let (_, rest) = unescape_borrowed(rest).filter(|(dbname, _)| str::from_utf8(dbname).is_ok())?;
-    matches!(
-        (key[0], rest.len(), with_pages),
-        (ENTRIES, 0, _) | (PAGES, 4, true) | (PAGES_OF_SETS, 12, true)
-    )
-    .then_some(user)
+    let after_dbfile = key.get(KIND_BYTES + DBFILE_BYTES..)?;
+    let (user, after_user) = unescape_borrowed(after_dbfile)?;
+    let (dbname, after_name) = unescape_borrowed(after_user)?;
+    if str::from_utf8(&dbname).is_err() {
+        return None;
+    }
+
+    let kind = key[0];
+    let is_entry = kind == ENTRIES && after_name.is_empty();
+    if is_entry || (with_pages && is_page(kind, after_name)) {
+        return Some(user);
+    }
+    None
 }
 
 /// Returns the slot of the database to which an entry or a page belongs.
 pub fn slot_of_key(key: &[u8]) -> Option<SlotRange> {
-    Some(SlotRange::of_user(&parse(key.get(1..)?)?.0.user))
+    let (id, _) = parse(key.get(KIND_BYTES..)?)?;
+    Some(SlotRange::of_user(&id.user))
 }
 
 /// Parses the database's name in a key whose first byte has been removed. Also returns the bytes
 /// after the name.
 fn parse(key: &[u8]) -> Option<(DatabaseId, &[u8])> {
-    let (dbfile, rest) = key.split_first_chunk::<4>()?;
-    let (user, rest) = unescape(rest)?;
-    let (dbname, rest) = unescape(rest)?;
+    let (dbfile, after_dbfile) = key.split_first_chunk::<DBFILE_BYTES>()?;
+    let (user, after_user) = unescape(after_dbfile)?;
+    let (dbname, after_name) = unescape(after_user)?;
+
     let dbname = String::from_utf8(dbname).ok()?;
-    Some((
-        DatabaseId::new(u32::from_be_bytes(*dbfile), user, dbname),
-        rest,
-    ))
+    let id = DatabaseId::new(u32::from_be_bytes(*dbfile), user, dbname);
+    Some((id, after_name))
 }
 
+/// Encodes a key up to the end of the database's name, and leaves room for a page's number.
 fn key(kind: u8, id: &DatabaseId) -> Vec<u8> {
-    let mut key = Vec::with_capacity(9 + id.user.len() + id.dbname.len() + 4);
+    const FIXED_BYTES: usize = KIND_BYTES + DBFILE_BYTES + 2 * END_BYTES + PAGE_NUMBER_BYTES;
+    let mut key = Vec::with_capacity(FIXED_BYTES + id.user.len() + id.dbname.len());
     key.push(kind);
     key.extend(id.dbfile.to_be_bytes());
-    for text in [&id.user[..], id.dbname.as_bytes()] {
-        push_string(&mut key, text);
-    }
+    push_string(&mut key, &id.user);
+    push_string(&mut key, id.dbname.as_bytes());
     key
 }
 
+/// Appends a string to a key, with the mark at its end.
 pub(super) fn push_string(key: &mut Vec<u8>, text: &[u8]) {
     escape(key, text);
     key.extend([0, END]);
 }
 
+/// Appends a string without the mark at its end. Each byte 0 is followed by [`ESCAPED`].
 fn escape(into: &mut Vec<u8>, text: &[u8]) {
     for &byte in text {
         into.push(byte);
@@ -155,13 +186,20 @@ fn escape(into: &mut Vec<u8>, text: &[u8]) {
     }
 }
 
+/// Like [`unescape`], but copies only a string that contains a byte 0.
 pub(super) fn unescape_borrowed(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
-    match bytes.split_at(bytes.iter().position(|byte| *byte == 0)?) {
-        (text, [0, END, rest @ ..]) => Some((text.into(), rest)),
-        _ => unescape(bytes).map(|(text, rest)| (text.into(), rest)),
+    let first_zero = bytes.iter().position(|byte| *byte == 0)?;
+    let (text, from_zero) = bytes.split_at(first_zero);
+    if let [0, END, after_text @ ..] = from_zero {
+        return Some((Cow::Borrowed(text), after_text));
     }
+
+    let (text, after_text) = unescape(bytes)?;
+    Some((Cow::Owned(text), after_text))
 }
 
+/// Decodes the string with which `bytes` begins, and also returns the bytes after it. Returns
+/// `None` if it is malformed or has no end.
 pub(super) fn unescape(bytes: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let mut text = Vec::new();
     let mut rest = bytes;

@@ -205,15 +205,20 @@ pub fn user_data(table: Table) -> Option<UserData> {
 /// timer or a message. A key's owner is its routing key.
 pub fn owner_of(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'_, [u8]>> {
     match user_data(table)? {
-        UserData::Keys => Some(routing_key(key).into()),
+        UserData::Keys => Some(Cow::Borrowed(routing_key(key))),
         UserData::Databases if timer_keys::is_timer_entry(table, key) => {
-            timer_keys::user_of_key(key)
-                .filter(|_| with_pages)
-                .map(Cow::Owned)
+            if !with_pages {
+                return None;
+            }
+            timer_keys::user_of_key(key).map(Cow::Owned)
         }
-        UserData::Databases if is_collection_entry(table, key) => PageSet::parse(key)
-            .filter(|_| with_pages)
-            .map(|(set, _)| set.user),
+        UserData::Databases if is_collection_entry(table, key) => {
+            if !with_pages {
+                return None;
+            }
+            let (set, _) = PageSet::parse(key)?;
+            Some(set.user)
+        }
         UserData::Databases => database_keys::user_of_key(key, with_pages),
     }
 }
@@ -246,25 +251,32 @@ pub fn slot_of(table: Table, key: &[u8]) -> Option<SlotRange> {
 /// name, which no user has, stands for the cluster.
 pub fn sealed_for<'a>(command: &'a Command, effect: &'a Effect) -> Option<Cow<'a, [u8]>> {
     match describe(effect.table())?.sealing {
-        Sealing::Never => None,
         Sealing::ForOwner => owner_of(effect.table(), &effect.key, true),
-        Sealing::ForWriter(selects) => {
-            selects(&effect.key).then(|| crate::describe(command).scope().user().into())
+        Sealing::ForWriter(selects) if selects(&effect.key) => {
+            let writer = crate::describe(command).scope().user();
+            Some(Cow::Borrowed(writer))
         }
-        Sealing::ForCluster(selects) => selects(&effect.key).then_some(Cow::Borrowed(&[][..])),
+        Sealing::ForCluster(selects) if selects(&effect.key) => Some(Cow::Borrowed(&[][..])),
+        Sealing::Never | Sealing::ForWriter(_) | Sealing::ForCluster(_) => None,
     }
 }
 
 /// Whether a restore may write this key to a shard with these slots; the catalog has none.
 /// Everything else belongs to the cluster that is being filled.
 pub fn may_load(table: Table, key: &[u8], slots: Option<SlotRange>) -> bool {
-    describe(table).is_some_and(|description| match description.restore {
+    let Some(description) = describe(table) else {
+        return false;
+    };
+
+    let is_catalog = slots.is_none();
+    match description.restore {
         Restore::Rebuilt => false,
-        Restore::BySlot => slots
-            .zip(slot_of(table, key))
-            .is_some_and(|(slots, slot)| slots.covers(slot)),
+        Restore::BySlot => match (slots, slot_of(table, key)) {
+            (Some(slots), Some(slot)) => slots.covers(slot),
+            _ => false,
+        },
         Restore::Merged => true,
-        Restore::IntoDataShards(selects) => slots.is_some() && selects(key),
-        Restore::IntoCatalog(selects) => slots.is_none() && selects(key),
-    })
+        Restore::IntoDataShards(selects) => !is_catalog && selects(key),
+        Restore::IntoCatalog(selects) => is_catalog && selects(key),
+    }
 }

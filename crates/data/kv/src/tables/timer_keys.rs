@@ -18,7 +18,7 @@ use bytes::Bytes;
 use cirrus_proto::internal::v1::Table;
 use cirrus_proto::v1::TimerId;
 
-use super::database_keys::{push_string, unescape};
+use super::database_keys::{KIND_BYTES, push_string, unescape};
 
 /// The first byte of all keys but those of the due index.
 pub const RECORDS: u8 = 5;
@@ -27,6 +27,9 @@ pub const DUE: u8 = 6;
 const USAGE: u8 = 0;
 const TIMER: u8 = 1;
 const MESSAGES: u8 = 2;
+
+/// Length of the time in a key of the due index.
+const DUE_TIME_BYTES: usize = size_of::<u64>();
 
 /// Whether an entry belongs to timers and messages.
 #[inline]
@@ -60,12 +63,12 @@ pub(crate) fn source_key(id: &TimerId) -> Bytes {
 
 /// Returns the key of a timer or a message.
 pub fn record_key(id: &TimerId) -> Bytes {
-    match id.receiver.is_empty() {
-        true => source_key(id),
-        false => [&source_key(id)[..], &id.sequence.to_be_bytes()]
-            .concat()
-            .into(),
+    let source = source_key(id);
+    let is_timer = id.receiver.is_empty();
+    if is_timer {
+        return source;
     }
+    [&source[..], &id.sequence.to_be_bytes()].concat().into()
 }
 
 /// Returns the first key of the due index that has this time or a later one.
@@ -73,70 +76,69 @@ pub(crate) fn due_from(due_at_ms: u64) -> Vec<u8> {
     [&[DUE][..], &due_at_ms.to_be_bytes()].concat()
 }
 
+/// Returns the key of the due index for a timer, or for a message's queue.
 pub(crate) fn due_key(due_at_ms: u64, id: &TimerId) -> Bytes {
-    [&due_from(due_at_ms)[..], &source_key(id)[1..]]
-        .concat()
-        .into()
+    let source = source_key(id);
+    let from_user = &source[KIND_BYTES..];
+    [&due_from(due_at_ms)[..], from_user].concat().into()
 }
 
 /// Returns the time in a key of the due index; `None` for other keys.
 #[inline]
 pub(crate) fn due_time(key: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(
-        *key.strip_prefix(&[DUE])?.first_chunk()?,
-    ))
+    let after_kind = key.strip_prefix(&[DUE])?;
+    let due_at_ms = after_kind.first_chunk::<DUE_TIME_BYTES>()?;
+    Some(u64::from_be_bytes(*due_at_ms))
 }
 
 /// Returns the timer or the queue that a key of the due index names.
 pub(crate) fn id_of_due(key: &[u8]) -> Option<TimerId> {
-    Some(parse(key.strip_prefix(&[DUE])?.get(8..)?)?.0)
+    let after_kind = key.strip_prefix(&[DUE])?;
+    let (id, _) = parse(after_kind.get(DUE_TIME_BYTES..)?)?;
+    Some(id)
 }
 
 /// Returns the timer or the message that has this key; `None` for other keys.
 pub fn id_of_record(key: &[u8]) -> Option<TimerId> {
-    match parse(key.strip_prefix(&[RECORDS])?)? {
-        (id, _) if id.receiver.is_empty() => Some(id),
-        (id, sequence) => Some(TimerId {
-            sequence: u64::from_be_bytes(sequence.try_into().ok()?),
-            ..id
-        }),
+    let (mut id, after_receiver) = parse(key.strip_prefix(&[RECORDS])?)?;
+
+    // The key of a queue has no sequence, and so names no message.
+    let is_message = !id.receiver.is_empty();
+    if is_message {
+        id.sequence = u64::from_be_bytes(after_receiver.try_into().ok()?);
     }
+    Some(id)
 }
 
 /// Returns the user to whom any of these keys belongs; `None` for other keys.
 pub(crate) fn user_of_key(key: &[u8]) -> Option<Vec<u8>> {
     let from_user = match *key.first()? {
-        RECORDS => &key[1..],
-        DUE => key.get(9..)?,
+        RECORDS => &key[KIND_BYTES..],
+        DUE => key.get(KIND_BYTES + DUE_TIME_BYTES..)?,
         _ => return None,
     };
-    Some(unescape(from_user)?.0)
+    let (user, _) = unescape(from_user)?;
+    Some(user)
 }
 
 /// Parses a key from its user on. Also returns the bytes after a receiver.
 fn parse(key: &[u8]) -> Option<(TimerId, &[u8])> {
-    let (user, rest) = unescape(key)?;
-    let id = TimerId {
+    let (user, after_user) = unescape(key)?;
+    let mut id = TimerId {
         user: user.into(),
         ..TimerId::default()
     };
-    match rest.split_first()? {
-        (&TIMER, name) => Some((
-            TimerId {
-                name: Bytes::copy_from_slice(name),
-                ..id
-            },
-            &[],
-        )),
-        (&MESSAGES, rest) => unescape(rest).map(|(to, rest)| {
-            (
-                TimerId {
-                    receiver: to.into(),
-                    ..id
-                },
-                rest,
-            )
-        }),
+
+    match after_user {
+        [TIMER, name @ ..] => {
+            id.name = Bytes::copy_from_slice(name);
+            Some((id, &[]))
+        }
+        [MESSAGES, from_receiver @ ..] => {
+            let (receiver, after_receiver) = unescape(from_receiver)?;
+            id.receiver = receiver.into();
+            Some((id, after_receiver))
+        }
         _ => None,
     }
 }

@@ -29,12 +29,14 @@ pub struct DueScan {
 impl DueScan {
     /// Begins a pass at the head's time. Returns `None` if nothing can be due.
     pub fn begin(head: &ShardHead) -> Option<DueScan> {
-        (1..=head.clock_ms)
-            .contains(&head.next_timer_ms)
-            .then(|| DueScan {
-                next_key: Some(due_from(head.next_timer_ms)),
-                end: due_from(head.clock_ms + 1),
-            })
+        // The time 0 says that the shard has no timer or message to run.
+        if head.next_timer_ms == 0 || head.next_timer_ms > head.clock_ms {
+            return None;
+        }
+        Some(DueScan {
+            next_key: Some(due_from(head.next_timer_ms)),
+            end: due_from(head.clock_ms + 1),
+        })
     }
 
     /// Whether it has returned all entries.
@@ -50,67 +52,90 @@ impl DueScan {
     /// INTERNAL if the state is unreadable.
     pub fn next(
         &mut self,
-        tx: &Transaction<'_>,
+        transaction: &Transaction<'_>,
         count: usize,
         skipped: &BTreeSet<Bytes>,
     ) -> Result<Vec<(TimerId, u64)>, Failure> {
         let Some(start) = self.next_key.take() else {
             return Ok(Vec::new());
         };
+
         let mut ids = Vec::new();
-        let mut visited = 0;
-        tx.scan_table(Table::Objects, &start, Some(&self.end), &mut |key, _| {
-            if ids.len() == count || visited - ids.len() == SKIPPED_MAX {
+        let mut skipped_count = 0;
+        let mut visit = |key: &[u8], _: &[u8]| {
+            if ids.len() == count || skipped_count == SKIPPED_MAX {
                 self.next_key = Some(key.to_vec());
                 return ControlFlow::Break(());
             }
-            visited += 1;
-            ids.extend(own_id(tx, key).filter(|id| !skipped.contains(&id.user)));
+            match id_in_own_slots(transaction, key) {
+                Some(id) if !skipped.contains(&id.user) => ids.push(id),
+                _ => skipped_count += 1,
+            }
             ControlFlow::Continue(())
-        })?;
-        let with_calls = |id| {
-            let calls =
-                queue_of(tx, &id)?.map_or(1, |queue| queue.next_sequence - queue.first_sequence);
-            // Commands for the messages behind one that has failed would probably only repeat its
-            // wait.
-            let has_failed = calls > 1
-                && Timer::due(tx, &id)?.is_some_and(|first| first.stored.failure.is_some());
-            Ok((id, if has_failed { 1 } else { calls }))
         };
-        ids.into_iter().map(with_calls).collect()
+        transaction.scan_table(Table::Objects, &start, Some(&self.end), &mut visit)?;
+
+        let mut with_calls = Vec::with_capacity(ids.len());
+        for id in ids {
+            let calls = calls_max(transaction, &id)?;
+            with_calls.push((id, calls));
+        }
+        Ok(with_calls)
     }
 }
 
-fn own_id(tx: &Transaction<'_>, key: &[u8]) -> Option<TimerId> {
-    id_of_due(key).filter(|id| {
-        tx.head()
-            .own_slots
-            .is_none_or(|own| own.range().has_key(&id.user))
-    })
+/// Returns how many calls are worth trying for a timer or a queue that is due.
+fn calls_max(transaction: &Transaction<'_>, id: &TimerId) -> Result<u64, Failure> {
+    let Some(queue) = queue_of(transaction, id)? else {
+        return Ok(1);
+    };
+    let message_count = queue.next_sequence - queue.first_sequence;
+
+    // Commands for the messages behind one that has failed would probably only repeat its wait.
+    if message_count > 1
+        && let Some(first) = Timer::due(transaction, id)?
+        && first.stored.failure.is_some()
+    {
+        return Ok(1);
+    }
+    Ok(message_count)
+}
+
+/// Returns the timer or the queue that a key of the due index names; `None` if the key is
+/// malformed, or if a split has given its user to another shard.
+fn id_in_own_slots(transaction: &Transaction<'_>, key: &[u8]) -> Option<TimerId> {
+    let id = id_of_due(key)?;
+    match transaction.head().own_slots {
+        Some(own_slots) if !own_slots.range().has_key(&id.user) => None,
+        _ => Some(id),
+    }
 }
 
 /// Raises [`ShardHead::next_timer_ms`] to the time of the first entry.
 ///
 /// # Errors
 /// INTERNAL if the state is unreadable.
-pub fn advance(tx: &mut Transaction<'_>) -> Result<Done, Failure> {
-    let before_ms = tx.head().next_timer_ms;
+pub fn advance(transaction: &mut Transaction<'_>) -> Result<Done, Failure> {
+    let before_ms = transaction.head().next_timer_ms;
+
+    // If the scan finds no entry, the time stays 0, which says that nothing is due at any time.
     let mut next_ms = 0;
-    let mut skipped = 0;
-    tx.scan_table(
-        Table::Objects,
-        &due_from(before_ms),
-        Some(&[DUE + 1]),
-        &mut |key, _| {
-            let due_at_ms = due_time(key).unwrap_or(before_ms);
-            if own_id(tx, key).is_some() || (skipped >= SKIPPED_MAX && due_at_ms > before_ms) {
-                next_ms = due_at_ms;
-                return ControlFlow::Break(());
-            }
-            skipped += 1;
-            ControlFlow::Continue(())
-        },
-    )?;
-    tx.head_mut().next_timer_ms = next_ms;
+    let mut skipped_count = 0;
+    let mut visit = |key: &[u8], _: &[u8]| {
+        let due_at_ms = due_time(key).unwrap_or(before_ms);
+        // A long scan stops only at a later time, or the next one would skip the same entries.
+        let has_skipped_enough = skipped_count >= SKIPPED_MAX && due_at_ms > before_ms;
+        if id_in_own_slots(transaction, key).is_some() || has_skipped_enough {
+            next_ms = due_at_ms;
+            return ControlFlow::Break(());
+        }
+        skipped_count += 1;
+        ControlFlow::Continue(())
+    };
+    let start = due_from(before_ms);
+    let end = [DUE + 1];
+    transaction.scan_table(Table::Objects, &start, Some(&end), &mut visit)?;
+
+    transaction.head_mut().next_timer_ms = next_ms;
     Ok(Done {})
 }

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{ShardTimers, StoredTimer, Table};
-use cirrus_proto::v1::{ListTimersRequest, ListTimersResponse, SlotRange, TimerState};
+use cirrus_proto::v1::{self, ListTimersRequest, ListTimersResponse, SlotRange, TimerState};
 use prost::Message as _;
 
 use super::PAGE_SIZE_MAX;
@@ -41,52 +41,81 @@ pub fn page_size(request: &ListTimersRequest) -> Result<usize, Failure> {
 pub fn list(view: &dyn View, query: &ShardTimers) -> Result<ListTimersResponse, Failure> {
     let request = query.request.clone().unwrap_or_default();
     let slots = query.slots.unwrap_or(SlotRange::ALL);
-    let size = page_size(&request)?;
+    let timers_max = page_size(&request)?;
+
     let prefix = if request.user.is_empty() {
         vec![RECORDS]
     } else {
         user_prefix(&request.user)
     };
+    // The first page has an empty token, and no token may lead to keys before the prefix.
+    let start = prefix.as_slice().max(&request.page_token[..]);
+    let end = past(&prefix);
+
     let mut page = ListTimersResponse::default();
-    let mut failed = None;
+    let mut outcome = Ok(());
     let mut read_bytes = 0;
     let mut page_bytes = 0;
-    view.scan(
-        Table::Objects,
-        prefix.as_slice().max(&request.page_token[..]),
-        Some(&past(&prefix)),
-        &mut |key, stored| {
-            if page.timers.len() == size
-                || read_bytes >= READ_BYTES_MAX
-                || page_bytes >= PAGE_BYTES_MAX
-            {
-                page.next_page_token = Bytes::copy_from_slice(key);
-                return ControlFlow::Break(());
+    view.scan(Table::Objects, start, Some(&end), &mut |key, stored| {
+        let is_full = page.timers.len() == timers_max || page_bytes >= PAGE_BYTES_MAX;
+        if is_full || read_bytes >= READ_BYTES_MAX {
+            page.next_page_token = Bytes::copy_from_slice(key);
+            return ControlFlow::Break(());
+        }
+
+        read_bytes += key.len() + stored.len();
+        match listed_if_wanted(&request, slots, key, stored) {
+            Ok(Some(timer)) => {
+                page_bytes += timer.encoded_len();
+                page.timers.push(timer);
             }
-            read_bytes += key.len() + stored.len();
-            let Some(id) = id_of_record(key).filter(|id| slots.has_key(&id.user)) else {
-                return ControlFlow::Continue(());
-            };
-            match decode::<StoredTimer>(stored) {
-                Ok(stored)
-                    if (request.name.is_empty() || request.name == id.name)
-                        && passes(&request, &stored) =>
-                {
-                    let listed = Timer { id, stored }.listed();
-                    page_bytes += listed.encoded_len();
-                    page.timers.push(listed);
-                }
-                Ok(_) => {}
-                Err(failure) => failed = Some(failure),
-            }
-            ControlFlow::Continue(())
-        },
-    )?;
-    failed.map_or(Ok(page), Err)
+            Ok(None) => {}
+            Err(failure) => outcome = Err(failure),
+        }
+        ControlFlow::Continue(())
+    })?;
+
+    outcome?;
+    Ok(page)
 }
 
-fn passes(request: &ListTimersRequest, stored: &StoredTimer) -> bool {
-    let library = stored.procedure.split('.').next().unwrap_or_default();
-    ["", library, stored.procedure.as_str()].contains(&request.procedure.as_str())
-        && (request.state() == TimerState::Unspecified || request.state == stored.state)
+/// Returns what the list shows of an entry; `None` unless it is a timer or a message in these slots
+/// that the request asks for.
+fn listed_if_wanted(
+    request: &ListTimersRequest,
+    slots: SlotRange,
+    key: &[u8],
+    stored: &[u8],
+) -> Result<Option<v1::Timer>, Failure> {
+    let Some(id) = id_of_record(key) else {
+        return Ok(None);
+    };
+    if !slots.has_key(&id.user) {
+        return Ok(None);
+    }
+
+    let timer = Timer {
+        id,
+        stored: decode::<StoredTimer>(stored)?,
+    };
+    if !passes_filters(request, &timer) {
+        return Ok(None);
+    }
+    Ok(Some(timer.listed()))
+}
+
+/// Whether a timer has the request's name, procedure and state, as far as these are set.
+fn passes_filters(request: &ListTimersRequest, timer: &Timer) -> bool {
+    let has_name = request.name.is_empty() || request.name == timer.id.name;
+
+    // The request may name a whole library, or one of its functions.
+    let procedure = timer.stored.procedure.as_str();
+    let library = procedure.split('.').next().unwrap_or_default();
+    let wanted = request.procedure.as_str();
+    let has_procedure = wanted.is_empty() || wanted == library || wanted == procedure;
+
+    let has_state =
+        request.state() == TimerState::Unspecified || request.state == timer.stored.state;
+
+    has_name && has_procedure && has_state
 }

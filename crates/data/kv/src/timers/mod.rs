@@ -29,8 +29,8 @@ use prost::Message as _;
 
 pub use self::due_index::{DueScan, advance};
 pub use self::list::{list, page_size};
+use self::record::{NOT_DUE, check_room, decode, read, write};
 pub use self::record::{Timer, pause};
-use self::record::{decode, read, write};
 use crate::tables::timer_keys::{id_of_record, source_key};
 use crate::{Savepoint, Transaction};
 
@@ -52,6 +52,13 @@ pub const ATTEMPTS_MAX: u32 = 20;
 /// Maximum number of timers in a page of a list, and in a change.
 pub const PAGE_SIZE_MAX: usize = 1000;
 
+/// A queue without messages. It is never stored.
+const EMPTY_QUEUE: StoredMessageQueue = StoredMessageQueue {
+    first_sequence: 1,
+    next_sequence: 1,
+    bytes: 0,
+};
+
 /// The call that a timer or a message makes.
 #[derive(Clone, Debug)]
 pub struct HandlerCall {
@@ -64,7 +71,8 @@ pub struct HandlerCall {
 }
 
 impl HandlerCall {
-    fn stored(self, at_ms: u64, now_ms: u64) -> StoredTimer {
+    /// Returns the record of a new timer or message that makes this call. It is not due yet.
+    fn into_record(self, at_ms: u64, now_ms: u64) -> StoredTimer {
         StoredTimer {
             procedure: self.procedure,
             key: self.key,
@@ -84,27 +92,35 @@ impl HandlerCall {
 /// INVALID_FIELD for the name, TIMERS_FULL, WRITE_SET_TOO_LARGE, READ_ONLY. Nothing has changed
 /// then.
 pub fn set(
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
     name: Bytes,
     at_ms: u64,
     call: HandlerCall,
 ) -> Result<(), Failure> {
     let id = timer_id(&call.key, name)?;
-    let replaced = Timer::load(tx, id.clone())?;
+    let replaced = Timer::load(transaction, id.clone())?;
     let stored = StoredTimer {
-        due_at_ms: at_ms.max(tx.now_ms()),
-        ..call.stored(at_ms, tx.now_ms())
+        due_at_ms: at_ms.max(transaction.now_ms()),
+        ..call.into_record(at_ms, transaction.now_ms())
     };
-    Timer { id, stored }.insert(tx, replaced.as_ref())
+    Timer { id, stored }.insert(transaction, replaced.as_ref())
 }
 
 /// Deletes a timer of the key's user. Returns whether it existed.
 ///
 /// # Errors
 /// INVALID_FIELD for the name, WRITE_SET_TOO_LARGE, READ_ONLY.
-pub fn cancel(tx: &mut Transaction<'_>, key: &Bytes, name: Bytes) -> Result<bool, Failure> {
-    let timer = Timer::load(tx, timer_id(key, name)?)?;
-    Ok(timer.map(|timer| timer.remove(tx)).transpose()?.is_some())
+pub fn cancel(
+    transaction: &mut Transaction<'_>,
+    key: &Bytes,
+    name: Bytes,
+) -> Result<bool, Failure> {
+    let id = timer_id(key, name)?;
+    let Some(timer) = Timer::load(transaction, id)? else {
+        return Ok(false);
+    };
+    timer.remove(transaction)?;
+    Ok(true)
 }
 
 /// Stores a message from the user of `sender_key` to the user of the call's key, behind the earlier
@@ -113,48 +129,54 @@ pub fn cancel(tx: &mut Transaction<'_>, key: &Bytes, name: Bytes) -> Result<bool
 /// # Errors
 /// TIMERS_FULL, WRITE_SET_TOO_LARGE, READ_ONLY. Nothing has changed then.
 pub fn send(
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
     sender_key: &Bytes,
     call: HandlerCall,
 ) -> Result<(), Failure> {
-    let id = TimerId {
+    let mut id = TimerId {
         user: user_of(sender_key),
         receiver: user_of(&call.key),
         ..TimerId::default()
     };
     let queue_key = source_key(&id);
-    let now_ms = tx.now_ms();
-    let queue = read::<StoredMessageQueue>(tx, &queue_key)?;
-    let (first_sequence, sequence) =
-        queue.map_or((1, 1), |queue| (queue.first_sequence, queue.next_sequence));
+    let stored_queue = read::<StoredMessageQueue>(transaction, &queue_key)?;
+    let mut queue = stored_queue.unwrap_or(EMPTY_QUEUE);
+    id.sequence = queue.next_sequence;
+
+    // Only the first message of a queue is due, so that they are delivered in order.
+    let now_ms = transaction.now_ms();
+    let is_first = stored_queue.is_none();
     let stored = StoredTimer {
-        due_at_ms: if queue.is_none() { now_ms } else { 0 },
-        ..call.stored(now_ms, now_ms)
+        due_at_ms: if is_first { now_ms } else { NOT_DUE },
+        ..call.into_record(now_ms, now_ms)
     };
-    let message = Timer {
-        id: TimerId { sequence, ..id },
-        stored,
-    };
-    let count = sequence + 1 - first_sequence;
-    let bytes = queue.map_or(0, |queue| queue.bytes) + message.bytes();
-    let what = || {
-        format!(
-            "undelivered messages to {}",
-            message.id.receiver.escape_ascii()
-        )
-    };
-    message.check_room(what, (count, QUEUE_COUNT_MAX), (bytes, QUEUE_BYTES_MAX))?;
-    message.insert(tx, None)?;
-    write(
-        tx,
-        queue_key,
-        Some(StoredMessageQueue {
-            first_sequence,
-            next_sequence: sequence + 1,
-            bytes,
-        }),
-    );
+    let message = Timer { id, stored };
+
+    queue.next_sequence += 1;
+    queue.bytes += message.bytes();
+    check_queue_limits(&message.id, &queue)?;
+
+    message.insert(transaction, None)?;
+    write(transaction, queue_key, Some(queue));
     Ok(())
+}
+
+/// Fails with TIMERS_FULL if a message's queue has too many messages, or too many bytes.
+fn check_queue_limits(id: &TimerId, queue: &StoredMessageQueue) -> Result<(), Failure> {
+    let receiver = id.receiver.escape_ascii();
+    let count = queue.next_sequence - queue.first_sequence;
+    check_room(
+        &id.user,
+        count,
+        QUEUE_COUNT_MAX,
+        format_args!("undelivered messages to {receiver}"),
+    )?;
+    check_room(
+        &id.user,
+        queue.bytes,
+        QUEUE_BYTES_MAX,
+        format_args!("bytes of undelivered messages to {receiver}"),
+    )
 }
 
 /// Returns the timers and messages that were stored after a savepoint, and the ids of those that
@@ -163,25 +185,24 @@ pub fn send(
 /// # Errors
 /// INTERNAL if a record is unreadable.
 pub fn written_after(
-    tx: &Transaction<'_>,
+    transaction: &Transaction<'_>,
     savepoint: Savepoint,
 ) -> Result<(Vec<v1::Timer>, Vec<TimerId>), Failure> {
-    let mut stored = Vec::new();
-    let mut deleted = Vec::new();
-    for (key, record) in tx.written_after(savepoint, Table::Objects) {
-        match (id_of_record(key), record) {
-            (Some(id), Some(record)) => stored.push(
-                Timer {
-                    id,
-                    stored: decode(record.clone())?,
-                }
-                .listed(),
-            ),
-            (Some(id), None) => deleted.push(id),
-            (None, _) => {}
+    let mut timers = Vec::new();
+    let mut deleted_ids = Vec::new();
+    for (key, record) in transaction.written_after(savepoint, Table::Objects) {
+        let Some(id) = id_of_record(key) else {
+            continue;
+        };
+        match record {
+            Some(record) => {
+                let stored = decode(record.clone())?;
+                timers.push(Timer { id, stored }.listed());
+            }
+            None => deleted_ids.push(id),
         }
     }
-    Ok((stored, deleted))
+    Ok((timers, deleted_ids))
 }
 
 /// Checks a request to change timers.
@@ -199,19 +220,23 @@ pub fn check_change(request: &ChangeTimersRequest) -> Result<(), Failure> {
         );
         return Err(Failure::invalid_field("timers", problem));
     }
-    let is_valid =
-        |id: &TimerId| !id.user.is_empty() && id.name.is_empty() != id.receiver.is_empty();
-    match request
-        .timers
-        .iter()
-        .position(|timer| !timer.id.as_ref().is_some_and(is_valid))
-    {
-        Some(index) => Err(Failure::invalid_field(
-            &format!("timers[{index}].id"),
-            "needs a user, and a name or a receiver",
-        )),
-        None => Ok(()),
+
+    for (index, timer) in request.timers.iter().enumerate() {
+        if !timer.id.as_ref().is_some_and(is_valid_id) {
+            return Err(Failure::invalid_field(
+                &format!("timers[{index}].id"),
+                "needs a user, and a name or a receiver",
+            ));
+        }
     }
+    Ok(())
+}
+
+/// Whether an id has a user, and either a timer's name or a message's receiver, but not both.
+fn is_valid_id(id: &TimerId) -> bool {
+    let is_timer = !id.name.is_empty();
+    let is_message = !id.receiver.is_empty();
+    !id.user.is_empty() && is_timer != is_message
 }
 
 /// Retries or drops those of the request's timers and messages that belong to the user. Returns how
@@ -220,27 +245,50 @@ pub fn check_change(request: &ChangeTimersRequest) -> Result<(), Failure> {
 /// # Errors
 /// INTERNAL if the state is unreadable.
 pub fn change(
-    tx: &mut Transaction<'_>,
+    transaction: &mut Transaction<'_>,
     user: &[u8],
     request: &ChangeTimersRequest,
 ) -> Result<u32, Failure> {
     // The request's own limit bounds the writes.
-    tx.raise_limits(usize::MAX);
+    transaction.raise_limits(usize::MAX);
+
     let mut changed = 0;
     for listed in &request.timers {
-        let Some(id) = listed.id.clone().filter(|id| id.user == user) else {
+        let Some(timer) = load_listed(transaction, user, listed)? else {
             continue;
         };
-        let is_meant =
-            |timer: &Timer| [0, timer.stored.created_at_ms].contains(&listed.created_at_ms);
-        match Timer::load(tx, id)?.filter(is_meant) {
-            Some(timer) if request.action() == TimerAction::Drop => timer.remove(tx)?,
-            Some(timer) if timer.stored.state() != TimerState::Waiting => timer.retry(tx)?,
-            Some(_) | None => continue,
+
+        if request.action() == TimerAction::Drop {
+            timer.remove(transaction)?;
+            changed += 1;
+        } else if timer.stored.state() != TimerState::Waiting {
+            timer.retry(transaction)?;
+            changed += 1;
         }
-        changed += 1;
     }
     Ok(changed)
+}
+
+/// Loads a timer or a message that a list has shown. Returns `None` if it is another user's, is
+/// gone, or has been set again since.
+fn load_listed(
+    transaction: &Transaction<'_>,
+    user: &[u8],
+    listed: &v1::Timer,
+) -> Result<Option<Timer>, Failure> {
+    let id = match &listed.id {
+        Some(id) if id.user == user => id.clone(),
+        _ => return Ok(None),
+    };
+    let Some(timer) = Timer::load(transaction, id)? else {
+        return Ok(None);
+    };
+
+    // A request without the time of creation means whichever timer has the id now.
+    if listed.created_at_ms != 0 && listed.created_at_ms != timer.stored.created_at_ms {
+        return Ok(None);
+    }
+    Ok(Some(timer))
 }
 
 fn user_of(key: &Bytes) -> Bytes {

@@ -1,6 +1,8 @@
 //! One stored timer or message. Each change keeps the due index, the message's queue and the user's
 //! sums in step with it.
 
+use std::fmt;
+
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{
     Effect, StoredMessageQueue, StoredTimer, StoredTimerUsage, Table, TimerOutcome,
@@ -19,8 +21,13 @@ const BACKOFF_MAX_MS: u64 = 60 * 60 * 1000;
 /// The longest pause after an attempt that does not count. It grows with the delay, since each
 /// attempt writes the record again.
 const POSTPONED_MAX_MS: u64 = 60 * 1000;
+/// That pause is the delay so far, divided by this.
+const POSTPONED_DIVISOR: u64 = 8;
 /// Maximum length of a failure's message that a record keeps, in bytes.
 const MESSAGE_BYTES_MAX: usize = 256;
+
+/// The due time of a timer or a message that has no entry in the due index.
+pub(super) const NOT_DUE: u64 = 0;
 
 /// A stored timer or message.
 #[derive(Clone, Debug)]
@@ -36,20 +43,18 @@ pub(super) fn decode<M: Message + Default>(stored: impl bytes::Buf) -> Result<M,
 }
 
 pub(super) fn read<M: Message + Default>(
-    tx: &Transaction<'_>,
+    transaction: &Transaction<'_>,
     key: &[u8],
 ) -> Result<Option<M>, Failure> {
-    tx.read(Table::Objects, key)?.map(decode).transpose()
+    let stored = transaction.read(Table::Objects, key)?;
+    stored.map(decode).transpose()
 }
 
 /// Writes or removes a record regardless of the limit, so that nothing fails after an operation's
 /// first write.
-pub(super) fn write(tx: &mut Transaction<'_>, key: Bytes, record: Option<impl Message>) {
-    tx.write_unlimited(
-        Table::Objects,
-        key,
-        record.map(|record| record.encode_to_vec().into()),
-    );
+pub(super) fn write(transaction: &mut Transaction<'_>, key: Bytes, record: Option<impl Message>) {
+    let stored = record.map(|record| Bytes::from(record.encode_to_vec()));
+    transaction.write_unlimited(Table::Objects, key, stored);
 }
 
 impl Timer {
@@ -57,20 +62,30 @@ impl Timer {
     ///
     /// # Errors
     /// INTERNAL if the state is unreadable.
-    pub fn due(tx: &Transaction<'_>, id: &TimerId) -> Result<Option<Timer>, Failure> {
-        let sequence = queue_of(tx, id)?.map_or(0, |queue| queue.first_sequence);
-        let timer = Timer::load(
-            tx,
-            TimerId {
-                sequence,
-                ..id.clone()
-            },
-        )?;
-        Ok(timer.filter(|timer| (1..=tx.now_ms()).contains(&timer.stored.due_at_ms)))
+    pub fn due(transaction: &Transaction<'_>, id: &TimerId) -> Result<Option<Timer>, Failure> {
+        // A timer has no queue, and its sequence is always 0.
+        let sequence = queue_of(transaction, id)?.map_or(0, |queue| queue.first_sequence);
+        let first_id = TimerId {
+            sequence,
+            ..id.clone()
+        };
+        let Some(timer) = Timer::load(transaction, first_id)? else {
+            return Ok(None);
+        };
+
+        let due_at_ms = timer.stored.due_at_ms;
+        if due_at_ms == NOT_DUE || due_at_ms > transaction.now_ms() {
+            return Ok(None);
+        }
+        Ok(Some(timer))
     }
 
-    pub(super) fn load(tx: &Transaction<'_>, id: TimerId) -> Result<Option<Timer>, Failure> {
-        Ok(read(tx, &record_key(&id))?.map(|stored| Timer { id, stored }))
+    pub(super) fn load(
+        transaction: &Transaction<'_>,
+        id: TimerId,
+    ) -> Result<Option<Timer>, Failure> {
+        let stored = read(transaction, &record_key(&id))?;
+        Ok(stored.map(|stored| Timer { id, stored }))
     }
 
     /// Returns whether this is a timer or a message.
@@ -109,53 +124,21 @@ impl Timer {
     /// Stores it, unless that takes its user above a limit.
     pub(super) fn insert(
         &self,
-        tx: &mut Transaction<'_>,
+        transaction: &mut Transaction<'_>,
         replaced: Option<&Timer>,
     ) -> Result<(), Failure> {
-        let before = self.usage_without(tx, replaced)?;
-        let usage = StoredTimerUsage {
-            count: before.count + 1,
-            bytes: before.bytes + self.bytes(),
-        };
-        let what = || "timers and messages".to_owned();
-        self.check_room(
-            what,
-            (usage.count, USER_COUNT_MAX),
-            (usage.bytes, USER_BYTES_MAX),
-        )?;
-        tx.write(
-            Table::Objects,
-            record_key(&self.id),
-            self.stored.encode_to_vec().into(),
-        )?;
-        write(tx, usage_key(&self.id.user), Some(usage));
-        self.move_in_index(
-            tx,
-            replaced.map_or(0, |replaced| replaced.stored.due_at_ms),
-            self.stored.due_at_ms,
-        );
-        Ok(())
-    }
+        let mut usage = self.usage_without(transaction, replaced)?;
+        usage.count += 1;
+        usage.bytes += self.bytes();
+        check_user_limits(&self.id.user, &usage)?;
 
-    /// Fails with TIMERS_FULL if a number or a size is above its limit.
-    pub(super) fn check_room(
-        &self,
-        what: impl Fn() -> String,
-        count: (u64, u64),
-        bytes: (u64, u64),
-    ) -> Result<(), Failure> {
-        for (unit, (actual, limit)) in [("", count), (" bytes of", bytes)] {
-            if actual > limit {
-                let user = self.id.user.escape_ascii();
-                let text = format!(
-                    "user {user} would have {actual}{unit} {}, above the limit of {limit}",
-                    what()
-                );
-                return Err(Failure::new(Reason::TimersFull, text)
-                    .with("actual", actual)
-                    .with("limit", limit));
-            }
-        }
+        // Only this write can fail, so it comes first.
+        let record = Bytes::from(self.stored.encode_to_vec());
+        transaction.write(Table::Objects, record_key(&self.id), record)?;
+        write(transaction, usage_key(&self.id.user), Some(usage));
+
+        let old_due_at_ms = replaced.map_or(NOT_DUE, |replaced| replaced.stored.due_at_ms);
+        self.move_in_index(transaction, old_due_at_ms, self.stored.due_at_ms);
         Ok(())
     }
 
@@ -163,97 +146,116 @@ impl Timer {
     ///
     /// # Errors
     /// WRITE_SET_TOO_LARGE, READ_ONLY; INTERNAL if the state is unreadable.
-    pub fn remove(&self, tx: &mut Transaction<'_>) -> Result<(), Failure> {
-        let usage = self.usage_without(tx, Some(self))?;
-        tx.remove(Table::Objects, record_key(&self.id))?;
-        write(
-            tx,
-            usage_key(&self.id.user),
-            Some(usage).filter(|usage| usage.count > 0),
-        );
-        self.move_in_index(tx, self.stored.due_at_ms, 0);
-        let Some(mut queue) = queue_of(tx, &self.id)? else {
-            return Ok(());
-        };
+    pub fn remove(&self, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+        let usage = self.usage_without(transaction, Some(self))?;
+        transaction.remove(Table::Objects, record_key(&self.id))?;
+
+        // A user without timers and messages has no record of their sums.
+        let usage_record = (usage.count > 0).then_some(usage);
+        write(transaction, usage_key(&self.id.user), usage_record);
+        self.move_in_index(transaction, self.stored.due_at_ms, NOT_DUE);
+
+        match queue_of(transaction, &self.id)? {
+            Some(queue) => self.leave_queue(transaction, queue),
+            None => Ok(()),
+        }
+    }
+
+    /// Takes a deleted message out of its queue. If it was the first one, the next one becomes due.
+    /// If it was the only one, the queue is deleted.
+    fn leave_queue(
+        &self,
+        transaction: &mut Transaction<'_>,
+        mut queue: StoredMessageQueue,
+    ) -> Result<(), Failure> {
+        let queue_key = source_key(&self.id);
         queue.bytes = queue.bytes.saturating_sub(self.bytes());
         if queue.first_sequence != self.id.sequence {
-            write(tx, source_key(&self.id), Some(queue));
+            write(transaction, queue_key, Some(queue));
             return Ok(());
         }
-        // Messages that were dropped have left gaps.
-        let mut later = (queue.first_sequence + 1..queue.next_sequence).filter_map(|sequence| {
-            Timer::load(
-                tx,
-                TimerId {
-                    sequence,
-                    ..self.id.clone()
-                },
-            )
-            .transpose()
-        });
-        let next = later.next().transpose()?;
-        let queue = next.as_ref().map(|next| StoredMessageQueue {
-            first_sequence: next.id.sequence,
-            ..queue
-        });
-        write(tx, source_key(&self.id), queue);
-        if let Some(next) = next.filter(|next| next.stored.state() == TimerState::Waiting) {
-            next.reschedule(tx, tx.now_ms());
+
+        let Some(next) = self.next_in_queue(transaction, &queue)? else {
+            write(transaction, queue_key, None::<StoredMessageQueue>);
+            return Ok(());
+        };
+        queue.first_sequence = next.id.sequence;
+        write(transaction, queue_key, Some(queue));
+
+        // A message that is paused stays so until somebody retries it.
+        if next.stored.state() == TimerState::Waiting {
+            let now_ms = transaction.now_ms();
+            next.reschedule(transaction, now_ms);
         }
         Ok(())
     }
 
-    /// Records a failure, and chooses the time of the next attempt. A failure that passes by itself
-    /// does not count as an attempt.
-    pub fn fail(mut self, tx: &mut Transaction<'_>, mut failure: Failure) -> TimerOutcome {
-        let counts = failure.is_permanent();
-        self.stored.attempts += u32::from(counts);
-        let (outcome, state, due_at_ms) = match self.stored.attempts {
-            _ if !counts => {
-                let overdue_ms = tx
-                    .now_ms()
-                    .saturating_sub(self.stored.at_ms.max(self.stored.created_at_ms));
-                let pause_ms = (overdue_ms / 8).clamp(BACKOFF_MIN_MS, POSTPONED_MAX_MS);
-                (
-                    TimerOutcome::Postponed,
-                    TimerState::Retrying,
-                    tx.now_ms() + pause_ms,
-                )
+    /// Returns the message that follows this one in its queue, if there is one.
+    fn next_in_queue(
+        &self,
+        transaction: &Transaction<'_>,
+        queue: &StoredMessageQueue,
+    ) -> Result<Option<Timer>, Failure> {
+        // Messages that were dropped have left gaps.
+        for sequence in self.id.sequence + 1..queue.next_sequence {
+            let id = TimerId {
+                sequence,
+                ..self.id.clone()
+            };
+            if let Some(message) = Timer::load(transaction, id)? {
+                return Ok(Some(message));
             }
-            ATTEMPTS_MAX.. => (TimerOutcome::SetAside, TimerState::Failed, 0),
-            attempts => {
-                let pause_ms = (BACKOFF_MIN_MS << (attempts - 1)).min(BACKOFF_MAX_MS);
-                (
-                    TimerOutcome::Failed,
-                    TimerState::Retrying,
-                    tx.now_ms() + pause_ms,
-                )
-            }
-        };
-        failure
-            .message
-            .truncate(failure.message.floor_char_boundary(MESSAGE_BYTES_MAX));
-        failure
-            .metadata
-            .retain(|name, _| name == "procedure_reason");
-        self.stored.state = state.into();
-        self.stored.failure = Some(failure.into());
-        self.reschedule(tx, due_at_ms);
-        outcome
+        }
+        Ok(None)
     }
 
-    pub(super) fn retry(mut self, tx: &mut Transaction<'_>) -> Result<(), Failure> {
-        let is_first =
-            queue_of(tx, &self.id)?.is_none_or(|queue| queue.first_sequence == self.id.sequence);
-        let due_at_ms = if is_first {
-            self.stored.at_ms.max(tx.now_ms())
-        } else {
-            0
+    /// Records a failure, and chooses the time of the next attempt. A failure that passes by itself
+    /// does not count as an attempt.
+    pub fn fail(mut self, transaction: &mut Transaction<'_>, failure: Failure) -> TimerOutcome {
+        let counts_as_attempt = failure.is_permanent();
+        self.stored.failure = Some(shortened(failure).into());
+        self.stored.state = TimerState::Retrying.into();
+        let now_ms = transaction.now_ms();
+
+        if !counts_as_attempt {
+            let due_at_ms = now_ms + self.postponement_ms(now_ms);
+            self.reschedule(transaction, due_at_ms);
+            return TimerOutcome::Postponed;
+        }
+
+        self.stored.attempts += 1;
+        if self.stored.attempts >= ATTEMPTS_MAX {
+            self.stored.state = TimerState::Failed.into();
+            self.reschedule(transaction, NOT_DUE);
+            return TimerOutcome::SetAside;
+        }
+
+        let doublings = self.stored.attempts - 1;
+        let backoff_ms = (BACKOFF_MIN_MS << doublings).min(BACKOFF_MAX_MS);
+        self.reschedule(transaction, now_ms + backoff_ms);
+        TimerOutcome::Failed
+    }
+
+    /// Returns the pause after an attempt that does not count. It grows with the delay so far.
+    fn postponement_ms(&self, now_ms: u64) -> u64 {
+        // A timer that was set for a time in the past became due when it was set.
+        let first_due_at_ms = self.stored.at_ms.max(self.stored.created_at_ms);
+        let overdue_ms = now_ms.saturating_sub(first_due_at_ms);
+        (overdue_ms / POSTPONED_DIVISOR).clamp(BACKOFF_MIN_MS, POSTPONED_MAX_MS)
+    }
+
+    /// Forgets its failures, and makes it wait like a new one. A message that is not the first of
+    /// its queue becomes due only after the earlier ones.
+    pub(super) fn retry(mut self, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+        let due_at_ms = match queue_of(transaction, &self.id)? {
+            Some(queue) if queue.first_sequence != self.id.sequence => NOT_DUE,
+            _ => self.stored.at_ms.max(transaction.now_ms()),
         };
+
         self.stored.state = TimerState::Waiting.into();
         self.stored.attempts = 0;
         self.stored.failure = None;
-        self.reschedule(tx, due_at_ms);
+        self.reschedule(transaction, due_at_ms);
         Ok(())
     }
 
@@ -285,23 +287,21 @@ impl Timer {
         }
     }
 
-    fn reschedule(self, tx: &mut Transaction<'_>, due_at_ms: u64) {
-        self.move_in_index(tx, self.stored.due_at_ms, due_at_ms);
-        write(
-            tx,
-            record_key(&self.id),
-            Some(StoredTimer {
-                due_at_ms,
-                ..self.stored
-            }),
-        );
+    /// Stores its record with another due time, and moves its entry in the due index there.
+    fn reschedule(mut self, transaction: &mut Transaction<'_>, due_at_ms: u64) {
+        self.move_in_index(transaction, self.stored.due_at_ms, due_at_ms);
+        self.stored.due_at_ms = due_at_ms;
+        write(transaction, record_key(&self.id), Some(self.stored));
     }
 
-    fn move_in_index(&self, tx: &mut Transaction<'_>, from_ms: u64, to_ms: u64) {
-        for (due_at_ms, value) in [(from_ms, None), (to_ms, Some(Bytes::new()))] {
-            if due_at_ms != 0 {
-                tx.write_unlimited(Table::Objects, due_key(due_at_ms, &self.id), value);
-            }
+    /// Moves its entry in the due index. Either time may be [`NOT_DUE`].
+    fn move_in_index(&self, transaction: &mut Transaction<'_>, from_ms: u64, to_ms: u64) {
+        if from_ms != NOT_DUE {
+            transaction.write_unlimited(Table::Objects, due_key(from_ms, &self.id), None);
+        }
+        if to_ms != NOT_DUE {
+            let key = due_key(to_ms, &self.id);
+            transaction.write_unlimited(Table::Objects, key, Some(Bytes::new()));
         }
     }
 
@@ -313,28 +313,77 @@ impl Timer {
             + self.stored.value.len()) as u64
     }
 
+    /// Returns the sums of its user's timers and messages, less one that is about to be removed or
+    /// replaced.
     fn usage_without(
         &self,
-        tx: &Transaction<'_>,
-        other: Option<&Timer>,
+        transaction: &Transaction<'_>,
+        removed: Option<&Timer>,
     ) -> Result<StoredTimerUsage, Failure> {
-        let usage: StoredTimerUsage = read(tx, &usage_key(&self.id.user))?.unwrap_or_default();
-        Ok(StoredTimerUsage {
-            count: usage.count.saturating_sub(other.is_some().into()),
-            bytes: usage.bytes.saturating_sub(other.map_or(0, Timer::bytes)),
-        })
+        let key = usage_key(&self.id.user);
+        let mut usage: StoredTimerUsage = read(transaction, &key)?.unwrap_or_default();
+        if let Some(removed) = removed {
+            usage.count = usage.count.saturating_sub(1);
+            usage.bytes = usage.bytes.saturating_sub(removed.bytes());
+        }
+        Ok(usage)
     }
+}
+
+/// Fails with TIMERS_FULL if a user would have too many timers and messages, or too many bytes.
+fn check_user_limits(user: &[u8], usage: &StoredTimerUsage) -> Result<(), Failure> {
+    check_room(
+        user,
+        usage.count,
+        USER_COUNT_MAX,
+        format_args!("timers and messages"),
+    )?;
+    check_room(
+        user,
+        usage.bytes,
+        USER_BYTES_MAX,
+        format_args!("bytes of timers and messages"),
+    )
+}
+
+/// Fails with TIMERS_FULL if a number is above its limit. `unit` says what it counts.
+pub(super) fn check_room(
+    user: &[u8],
+    actual: u64,
+    limit: u64,
+    unit: fmt::Arguments<'_>,
+) -> Result<(), Failure> {
+    if actual <= limit {
+        return Ok(());
+    }
+
+    let user = user.escape_ascii();
+    let text = format!("user {user} would have {actual} {unit}, above the limit of {limit}");
+    Err(Failure::new(Reason::TimersFull, text)
+        .with("actual", actual)
+        .with("limit", limit))
+}
+
+/// Bounds the size of a failure in a record: shortens its message, and drops all of its details but
+/// the procedure's own reason.
+fn shortened(mut failure: Failure) -> Failure {
+    let message_bytes = failure.message.floor_char_boundary(MESSAGE_BYTES_MAX);
+    failure.message.truncate(message_bytes);
+    failure
+        .metadata
+        .retain(|name, _| name == "procedure_reason");
+    failure
 }
 
 /// Returns the queue of a message; `None` for a timer.
 pub(super) fn queue_of(
-    tx: &Transaction<'_>,
+    transaction: &Transaction<'_>,
     id: &TimerId,
 ) -> Result<Option<StoredMessageQueue>, Failure> {
     if id.receiver.is_empty() {
         Ok(None)
     } else {
-        read(tx, &source_key(id))
+        read(transaction, &source_key(id))
     }
 }
 
@@ -344,23 +393,20 @@ pub(super) fn queue_of(
 /// # Errors
 /// INTERNAL if the record is unreadable.
 pub fn pause(id: &TimerId, record: &[u8]) -> Result<Vec<Effect>, Failure> {
-    let stored: StoredTimer = decode(record)?;
+    let mut stored: StoredTimer = decode(record)?;
     if stored.state() == TimerState::Failed {
         return Ok(Vec::new());
     }
-    let in_index = (stored.due_at_ms != 0)
-        .then(|| effect::delete(Table::Objects, due_key(stored.due_at_ms, id)));
-    let paused = StoredTimer {
-        state: TimerState::Paused.into(),
-        due_at_ms: 0,
-        ..stored
-    };
-    Ok(in_index
-        .into_iter()
-        .chain([effect::put(
-            Table::Objects,
-            record_key(id),
-            paused.encode_to_vec().into(),
-        )])
-        .collect())
+
+    let mut effects = Vec::new();
+    if stored.due_at_ms != NOT_DUE {
+        let index_key = due_key(stored.due_at_ms, id);
+        effects.push(effect::delete(Table::Objects, index_key));
+    }
+
+    stored.state = TimerState::Paused.into();
+    stored.due_at_ms = NOT_DUE;
+    let paused = Bytes::from(stored.encode_to_vec());
+    effects.push(effect::put(Table::Objects, record_key(id), paused));
+    Ok(effects)
 }

@@ -55,6 +55,7 @@ impl Blocked {
 
     /// Notes a user that the command could not use, or [`ALL_USERS`].
     fn add_user(&mut self, user: &[u8]) {
+        // A footprint with a range concerns all users, so it also stands for too many of them.
         if user.is_empty() || self.footprint.users.len() >= BLOCKED_USERS_MAX {
             self.footprint.has_range = true;
         } else {
@@ -148,7 +149,7 @@ impl<'v> Isolation<'v> {
         Isolation {
             local,
             lock_buckets: head.lock_buckets,
-            has_leftovers: head.own_slots.is_some_and(|own| own.has_leftovers),
+            has_leftovers: head.own_slots.is_some_and(|slots| slots.has_leftovers),
             now_ms: head.clock_ms,
             boundary,
             scope,
@@ -390,6 +391,7 @@ impl<'v> Isolation<'v> {
             }
         }
 
+        // Without transactions across shards, a scan sees only this shard.
         if !self.boundary.is_open {
             return Ok(Vec::new());
         }
@@ -398,13 +400,16 @@ impl<'v> Isolation<'v> {
 
     /// Returns the slots below this shard's and those above them, for all users.
     fn all_other_slots(&self) -> Vec<RemotePart<'static>> {
-        let own = self.boundary.slots;
+        let own_slots = self.boundary.slots;
         let mut parts = Vec::new();
-        if own.first > 0 {
-            parts.push(RemotePart::of_slots(0, own.first - 1));
+        if own_slots.first > 0 {
+            parts.push(RemotePart::of_slots(0, own_slots.first - 1));
         }
-        if own.last < SlotRange::ALL.last {
-            parts.push(RemotePart::of_slots(own.last + 1, SlotRange::ALL.last));
+        if own_slots.last < SlotRange::ALL.last {
+            parts.push(RemotePart::of_slots(
+                own_slots.last + 1,
+                SlotRange::ALL.last,
+            ));
         }
         parts
     }

@@ -62,8 +62,8 @@ impl Needs {
         }
     }
 
-    /// Its user must have been added before, unless it is locked already. Once there is no room for
-    /// a user, there is none for its keys.
+    /// Notes a key to read. Its user must have been added before, unless it is locked already. Once
+    /// there is no room for a user, there is none for its keys.
     pub(super) fn add_key(&mut self, table: Table, key: &[u8]) {
         let missed = MissedKey {
             table,

@@ -268,6 +268,7 @@ pub fn release(
 
 /// Applies a write that another shard has committed. It keeps its version, and no limit applies.
 fn apply(write: &Effect, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    // The restore of a user must notice changed keys and new databases, as after a local write.
     if write.table() == Table::Data {
         transaction.note_change(&write.key)?;
     } else if let Some(id) = database_of_entry(&write.key)

@@ -57,7 +57,8 @@ fn without_repetitions<'u>(users: impl Iterator<Item = &'u [u8]>) -> Vec<&'u [u8
     distinct
 }
 
-/// Returns the missed key for as many further users as it is known for already.
+/// Returns the missed key with other users in place of its own. There are as many guesses as there
+/// are users for whom that key was fetched already, so that each run doubles their number.
 fn guess_from<'u>(missed: &MissedKey, users: &[&'u [u8]], remote: &RemoteData) -> Vec<Guess<'u>> {
     let table = missed.table;
     let mut known_count = 0;

@@ -71,14 +71,17 @@ impl RemoteData {
     pub fn add(&mut self, users: Vec<Bytes>, locked: Locked) {
         self.bytes += locked.encoded_len();
         self.revision = self.revision.max(locked.revision);
-        self.receipts.extend(locked.receipt);
         self.locked.extend(users);
+        if let Some(receipt) = locked.receipt {
+            self.receipts.push(receipt);
+        }
 
         for user in locked.users {
             // The first generation counts, since values may have been read with it.
             self.users.entry(user.name.clone()).or_insert(user);
         }
 
+        // The answer's reads are the ranges that were read, and the single keys that are missing.
         for read in locked.reads {
             if read.end.is_some() {
                 self.ranges.push(read);
@@ -137,16 +140,20 @@ impl RemoteData {
         }
     }
 
-    /// Finds a range that has this key, for a user or, if the name is empty, for all users in a
-    /// slot.
+    /// Finds the newest range that was read with this key and this slot in it, either for this user
+    /// or for all users. The empty name finds only ranges of the second kind.
     fn range_at(&self, table: Table, key: &[u8], slot: u32, user: &[u8]) -> Option<&RemoteRead> {
         self.ranges.iter().rev().find(|read| {
-            read.table() == table
-                && read
-                    .slots
-                    .is_some_and(|slots| (slots.first..=slots.last).contains(&slot))
-                && (read.user.is_empty() || read.user == user)
-                && is_within(key, &read.key, read.end.as_deref().unwrap_or_default())
+            let has_slot = read
+                .slots
+                .is_some_and(|slots| (slots.first..=slots.last).contains(&slot));
+            let has_user = read.user.is_empty() || read.user == user;
+            if read.table() != table || !has_slot || !has_user {
+                return false;
+            }
+
+            let end = read.end.as_deref().unwrap_or_default();
+            is_within(key, &read.key, end)
         })
     }
 
@@ -163,11 +170,11 @@ impl RemoteData {
         let mut lowest: Option<&[u8]> = None;
         let mut slot = slots.first;
         while slot <= slots.last {
-            let rest = SlotRange {
+            let remaining_slots = SlotRange {
                 first: slot,
                 last: slots.last,
             };
-            let coverage = self.coverage(table, start, rest, user);
+            let coverage = self.coverage(table, start, remaining_slots, user);
             if let Some(key) = coverage.first_unknown
                 && lowest.is_none_or(|lowest| key < lowest)
             {
@@ -191,6 +198,7 @@ impl RemoteData {
         while let Some(key) = first_unknown
             && let Some(read) = self.range_at(table, key, slots.first, user)
         {
+            // A range with an empty end goes on to the last key.
             first_unknown = read.end.as_deref().filter(|end| !end.is_empty());
             let last_slot_read = read.slots.map_or(slots.first, |read_slots| read_slots.last);
             last_slot = last_slot.min(last_slot_read);
