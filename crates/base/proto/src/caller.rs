@@ -115,7 +115,11 @@ impl Caller {
     /// tokens. The number is only valid in this process.
     pub fn share_id(&self) -> Option<u64> {
         static HASHER: LazyLock<DefaultHashBuilder> = LazyLock::new(DefaultHashBuilder::default);
-        (!self.is_anonymous()).then(|| HASHER.hash_one((self.kind, &self.name)))
+
+        if self.is_anonymous() {
+            return None;
+        }
+        Some(HASHER.hash_one((self.kind, &self.name)))
     }
 }
 

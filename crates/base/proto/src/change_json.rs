@@ -22,19 +22,12 @@ impl RequestId {
 
     /// Reads the format of [`RequestId::to_text`].
     pub fn from_text(text: &str) -> Option<RequestId> {
-        let (client, sequence) = text
-            .split_once('/')
-            .filter(|(client, _)| !client.is_empty())?;
-        let digit = |byte: &u8| char::from(*byte).to_digit(16);
-        let byte =
-            |pair: &[u8]| u8::try_from(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?).ok();
-        let client_id = client
-            .as_bytes()
-            .chunks(2)
-            .map(byte)
-            .collect::<Option<_>>()?;
+        let (client_id, sequence) = text.split_once('/')?;
+        if client_id.is_empty() {
+            return None;
+        }
         Some(RequestId {
-            client_id,
+            client_id: crate::from_hex(client_id)?.into(),
             sequence: sequence.parse().ok()?,
             ..RequestId::default()
         })
@@ -47,9 +40,13 @@ pub fn transaction_text(transaction_id: u64) -> String {
 }
 
 impl Change {
-    /// Returns the id of the transaction across shards of which the change is a part, as text.
+    /// Returns the id of the transaction across shards of which the change is a part, as text;
+    /// `None` if it is not a part of one.
     pub fn transaction(&self) -> Option<String> {
-        (self.transaction_id != 0).then(|| transaction_text(self.transaction_id))
+        match self.transaction_id {
+            0 => None,
+            transaction_id => Some(transaction_text(transaction_id)),
+        }
     }
 }
 
@@ -73,21 +70,25 @@ pub fn change_to_json(change: &Change) -> Value {
     })
 }
 
+/// Converts a changed key: with its new value, or only by its name if it was removed.
 fn key_to_json(changed: &ChangedKey) -> Value {
     let mut object = match &changed.pair {
-        Some(pair) if !changed.removed => pair_to_json(pair, false),
-        pair => {
-            let mut object = Map::new();
-            insert_bytes(
-                &mut object,
-                "key",
-                pair.as_ref().map_or(&[], |pair| &pair.key),
-            );
-            object.into()
+        Some(pair) if changed.removed => name_to_json(&pair.key),
+        Some(pair) => {
+            let keys_only = false;
+            pair_to_json(pair, keys_only)
         }
+        None => name_to_json(&[]),
     };
     object["removed"] = changed.removed.into();
     object
+}
+
+/// Returns an object that has only the name of a key.
+fn name_to_json(key: &[u8]) -> Value {
+    let mut object = Map::new();
+    insert_bytes(&mut object, "key", key);
+    object.into()
 }
 
 fn database_to_json(changed: &ChangedDatabase) -> Value {

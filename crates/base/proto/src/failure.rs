@@ -1,6 +1,6 @@
 //! A failed request: the reason, a human-readable message, and details for programs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::time::Duration;
 
@@ -118,13 +118,16 @@ impl Failure {
     /// Returns the gRPC status code for the reason. A procedure may choose the code for its error.
     /// In that case, the metadata contains the code's name as `code`.
     pub fn code(&self) -> Code {
-        let chosen = match (self.reason, self.metadata.get("code")) {
-            (Reason::ProcedureFailed, Some(name)) => PROCEDURE_CODES
-                .iter()
-                .find(|code| code_name(**code) == name),
-            _ => None,
-        };
-        chosen.copied().unwrap_or_else(|| self.reason.code())
+        if self.reason == Reason::ProcedureFailed
+            && let Some(name) = self.metadata.get("code")
+        {
+            for &code in PROCEDURE_CODES {
+                if code_name(code) == name {
+                    return code;
+                }
+            }
+        }
+        self.reason.code()
     }
 
     /// Returns what the sender of the request should do.
@@ -140,11 +143,10 @@ impl Failure {
     /// If a shard refused a request because of the time in its request id, returns the shard's
     /// clock, in Unix milliseconds.
     pub fn refused_by_clock_ms(&self) -> Option<u64> {
-        let clock_ms = self
-            .metadata
-            .get("clock_ms")
-            .filter(|_| self.reason == Reason::RequestIdExpired)?;
-        clock_ms.parse().ok()
+        if self.reason != Reason::RequestIdExpired {
+            return None;
+        }
+        self.metadata.get("clock_ms")?.parse().ok()
     }
 
     /// Restores a [`Failure`] from a status. Returns `None` if the status does not come from
@@ -186,8 +188,8 @@ impl From<Failure> for Status {
         if let Some(field) = failure.metadata.get("field") {
             details.add_bad_request_violation(field.clone(), failure.message.clone());
         }
-        let metadata: std::collections::HashMap<String, String> =
-            failure.metadata.into_iter().collect();
+
+        let metadata: HashMap<String, String> = failure.metadata.into_iter().collect();
         details.set_error_info(failure.reason.as_str(), ERROR_DOMAIN, metadata);
         Status::with_error_details(code, failure.message, details)
     }
@@ -212,12 +214,15 @@ impl From<Failure> for crate::v1::Failure {
 /// A reason that this version does not know becomes [`Reason::Internal`].
 impl From<crate::v1::Failure> for Failure {
     fn from(answer: crate::v1::Failure) -> Self {
+        let retry_after = match answer.retry_after_ms {
+            0 => None,
+            delay_ms => Some(Duration::from_millis(delay_ms)),
+        };
         Failure {
             reason: Reason::parse(&answer.reason).unwrap_or(Reason::Internal),
             message: answer.message,
             metadata: answer.metadata.into_iter().collect(),
-            retry_after: (answer.retry_after_ms > 0)
-                .then(|| Duration::from_millis(answer.retry_after_ms)),
+            retry_after,
         }
     }
 }

@@ -7,9 +7,17 @@ pub fn hex(bytes: &[u8]) -> String {
 
 /// Reads pairs of hexadecimal digits. Returns `None` if the text contains anything else.
 pub fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    text.as_bytes()
-        .chunks(2)
-        .map(|pair| Some((digit(pair.first()?)? << 4 | digit(pair.get(1)?)?) as u8))
-        .collect()
+    let mut bytes = Vec::with_capacity(text.len() / 2);
+    for pair in text.as_bytes().chunks(2) {
+        let &[high, low] = pair else {
+            return None;
+        };
+        bytes.push(digit_value(high)? * 16 + digit_value(low)?);
+    }
+    Some(bytes)
+}
+
+fn digit_value(digit: u8) -> Option<u8> {
+    let value = char::from(digit).to_digit(16)?;
+    Some(value as u8)
 }

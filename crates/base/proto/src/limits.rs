@@ -285,14 +285,22 @@ impl SqlLimits {
     /// more for each 4 MiB, and memory for a journal, a sorter and a copy.
     #[must_use]
     pub fn scaled_to(&self, size_bytes: usize) -> SqlLimits {
-        let factor = 1 + (size_bytes >> 22) as u64;
+        const STEP_BYTES: usize = 4 << 20;
+        // The time for an import grows more slowly.
+        const STEPS_PER_IMPORT_TIME: u64 = 16;
+        // The journal, the sorter and the copy.
+        const COPIES_IN_MEMORY: usize = 3;
+
+        let whole_steps = size_bytes / STEP_BYTES;
+        let time_factor = 1 + whole_steps as u64;
+        let import_time_factor = time_factor.div_ceil(STEPS_PER_IMPORT_TIME);
+        let more_memory_bytes = COPIES_IN_MEMORY * (whole_steps * STEP_BYTES);
+
         SqlLimits {
-            cpu_ms: self.cpu_ms.saturating_mul(factor),
-            upgrade_cpu_ms: self.upgrade_cpu_ms.saturating_mul(factor),
-            import_cpu_ms: self.import_cpu_ms.saturating_mul(factor.div_ceil(16)),
-            memory_bytes: self
-                .memory_bytes
-                .saturating_add(3 * (size_bytes >> 22 << 22)),
+            cpu_ms: self.cpu_ms.saturating_mul(time_factor),
+            upgrade_cpu_ms: self.upgrade_cpu_ms.saturating_mul(time_factor),
+            import_cpu_ms: self.import_cpu_ms.saturating_mul(import_time_factor),
+            memory_bytes: self.memory_bytes.saturating_add(more_memory_bytes),
             ..*self
         }
     }

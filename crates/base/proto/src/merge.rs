@@ -20,30 +20,33 @@ pub fn scan_merged<'c, E>(
     if changes.peek().is_none() {
         return base(visit);
     }
-    let mut stopped = false;
-    base(&mut |key, value| {
-        let mut flow = ControlFlow::Continue(());
-        let mut replaced = false;
+
+    // Visits the changes up to a key of the base, and then that key, unless it is changed itself.
+    let mut visit_up_to = |key: &[u8], value: &[u8]| -> ControlFlow<()> {
         while let Some((changed_key, change)) =
             changes.next_if(|(changed_key, _)| *changed_key <= key)
         {
-            replaced = changed_key == key;
             if let Some(new_value) = change {
-                flow = visit(changed_key, new_value);
+                visit(changed_key, new_value)?;
             }
-            if flow.is_break() {
-                break;
+            if changed_key == key {
+                return ControlFlow::Continue(());
             }
         }
-        if flow.is_continue() && !replaced {
-            flow = visit(key, value);
-        }
-        stopped = flow.is_break();
+        visit(key, value)
+    };
+
+    let mut has_stopped = false;
+    base(&mut |key, value| {
+        let flow = visit_up_to(key, value);
+        has_stopped = flow.is_break();
         flow
     })?;
-    if stopped {
+    if has_stopped {
         return Ok(());
     }
+
+    // The remaining changes come after the last key of the base.
     for (key, change) in changes {
         if let Some(value) = change
             && visit(key, value).is_break()

@@ -4,6 +4,8 @@ use crate::Failure;
 
 /// Maximum length of a name, in characters.
 pub const NAME_CHARACTERS_MAX: usize = 64;
+/// A failure quotes at most this many characters of a malformed name.
+const QUOTED_CHARACTERS_MAX: usize = 160;
 
 /// Whether a library or a schedule may have this name, which can contain letters, digits, `_` and
 /// `-`.
@@ -18,13 +20,13 @@ pub fn is_name(name: &str) -> bool {
 /// # Errors
 /// INVALID_FIELD.
 pub fn check_name(field: &str, name: &str) -> Result<(), Failure> {
-    match is_name(name) {
-        true => Ok(()),
-        false => Err(Failure::invalid_field(
+    if !is_name(name) {
+        return Err(Failure::invalid_field(
             field,
             "must be 1 to 64 letters, digits, '_' or '-'",
-        )),
+        ));
     }
+    Ok(())
 }
 
 /// A procedure's name: "library.function", or "library@version.function" for a specific version.
@@ -42,33 +44,41 @@ impl<'a> ProcedureName<'a> {
     /// Parses a name. Fails with INVALID_FIELD if the name has neither of these forms.
     pub fn parse(procedure: &'a str) -> Result<Self, Failure> {
         let malformed = || Self::malformed(procedure);
-        let (library, function) = procedure.split_once('.').ok_or_else(malformed)?;
-        let (library, version) = match library.split_once('@') {
-            None => (library, None),
-            Some((library, version)) => {
-                let plain = version.bytes().all(|byte| byte.is_ascii_digit());
-                let version = version.parse().ok().filter(|&version| plain && version > 0);
-                (library, Some(version.ok_or_else(malformed)?))
-            }
+        let (before_dot, function) = procedure.split_once('.').ok_or_else(malformed)?;
+
+        let mut name = ProcedureName {
+            library: before_dot,
+            version: None,
+            function,
         };
-        if library.is_empty() || function.is_empty() {
+        if let Some((library, version)) = before_dot.split_once('@') {
+            name.library = library;
+            name.version = Some(parse_version(version).ok_or_else(malformed)?);
+        }
+
+        if name.library.is_empty() || name.function.is_empty() {
             return Err(malformed());
         }
-        Ok(ProcedureName {
-            library,
-            version,
-            function,
-        })
+        Ok(name)
     }
 
     /// Returns the INVALID_FIELD failure for a string that is not a procedure's name.
     pub fn malformed(procedure: &str) -> Failure {
-        let problem = format!(
-            "must be \"library.function\" or \"library@version.function\", not {:?}",
-            procedure.chars().take(160).collect::<String>()
-        );
+        let quoted: String = procedure.chars().take(QUOTED_CHARACTERS_MAX).collect();
+        let problem =
+            format!("must be \"library.function\" or \"library@version.function\", not {quoted:?}");
         Failure::invalid_field("procedure", problem)
     }
+}
+
+/// Parses a version's number, which counts from 1.
+fn parse_version(text: &str) -> Option<u64> {
+    // `parse` alone would also accept a plus sign.
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let version: u64 = text.parse().ok()?;
+    (version > 0).then_some(version)
 }
 
 #[cfg(test)]

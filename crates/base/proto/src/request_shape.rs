@@ -82,7 +82,10 @@ pub(crate) fn check(shape: &'static Shape, message: &[u8]) -> Result<(), Failure
 /// # Errors
 /// Fails with INVALID_FIELD if the message's elements would take too much memory.
 pub fn check_link_message(message: &[u8]) -> Result<(), Failure> {
-    crate::internal::v1::LinkMessage::REQUEST.map_or(Ok(()), |shape| check(shape, message))
+    match crate::internal::v1::LinkMessage::REQUEST {
+        Some(shape) => check(shape, message),
+        None => Ok(()),
+    }
 }
 
 struct Tally {
@@ -97,6 +100,7 @@ struct Tally {
 struct Malformed;
 
 impl Tally {
+    /// Counts the elements of a message, and those of the messages that are nested in it.
     fn walk(
         &mut self,
         shape: &'static Shape,
@@ -107,22 +111,21 @@ impl Tally {
             let Some(field) = shape.fields.iter().find(|field| field.number == number) else {
                 continue;
             };
-            if field.element_bytes > 0 {
+
+            let is_repeated = field.element_bytes > 0;
+            if is_repeated {
                 self.count(field, depth);
-                // Nobody is charged for a request that is refused here, so it must be cheap.
-                if self.operations
-                    > self
-                        .operations_max
-                        .saturating_mul(OPERATIONS_COUNTED_FACTOR)
-                {
+                if self.has_given_up() {
                     break;
                 }
             }
-            if let Some(inner) = field.inner
-                && !element.is_empty()
-                && depth < DEPTH_MAX
-                && !self.is_refused()
-            {
+
+            let Some(inner) = field.inner else {
+                continue;
+            };
+            // The decoder refuses deeper messages by itself.
+            let may_have_elements = !element.is_empty() && depth < DEPTH_MAX;
+            if may_have_elements && !self.is_refused() {
                 self.walk(inner, element, depth + 1)?;
             }
         }
@@ -147,18 +150,26 @@ impl Tally {
         self.operations > self.operations_max || self.crossed_by.is_some()
     }
 
+    /// Whether there are so many operations that the others are not counted. Nobody is charged for
+    /// a request that is refused here, so it must be cheap.
+    #[inline]
+    fn has_given_up(&self) -> bool {
+        let counted_max = self
+            .operations_max
+            .saturating_mul(OPERATIONS_COUNTED_FACTOR);
+        self.operations > counted_max
+    }
+
+    /// Fails if what was counted exceeds a limit.
     fn judge(&self) -> Result<(), Failure> {
         if self.operations > self.operations_max {
             let mut failure = Failure::too_many_operations(self.operations, self.operations_max);
-            if self.operations
-                > self
-                    .operations_max
-                    .saturating_mul(OPERATIONS_COUNTED_FACTOR)
-            {
+            if self.has_given_up() {
                 failure.message.push_str(" (the rest was not counted)");
             }
             return Err(failure);
         }
+
         let Some(field) = self.crossed_by else {
             return Ok(());
         };
@@ -180,7 +191,8 @@ fn next_element<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, M
         let (number, length) = match **message {
             [] => return Ok(None),
             // This is a fast path for the smallest elements, of which there may be millions: their
-            // field number and length take one byte each.
+            // field number and length take one byte each. A varint below 0x80 has no further bytes,
+            // and a key has the wire type in its low three bits, and the field's number above them.
             [key @ ..0x80, length @ ..0x80, ..] if key & 7 == WireType::LengthDelimited as u8 => {
                 *message = &message[2..];
                 (u32::from(key >> 3), usize::from(length))
@@ -196,8 +208,9 @@ fn next_element<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, M
                 (number, usize::try_from(length).map_err(|_| Malformed)?)
             }
         };
-        let (element, rest) = message.split_at_checked(length).ok_or(Malformed)?;
-        *message = rest;
+
+        let (element, after_element) = message.split_at_checked(length).ok_or(Malformed)?;
+        *message = after_element;
         return Ok(Some((number, element)));
     }
 }

@@ -42,8 +42,15 @@ pub fn shard_of_key(key: &[u8], shard_count: u32) -> u32 {
 
 /// Returns the first and the last slot of a data shard in a new cluster.
 pub fn slots_of_shard(shard_id: u32, shard_count: u32) -> (u16, u16) {
-    let first = |shard: u32| (shard * u32::from(SLOT_COUNT)).div_ceil(shard_count);
-    (first(shard_id - 1) as u16, (first(shard_id) - 1) as u16)
+    // Rounding up makes this the inverse of `shard_of_slot`, which rounds down.
+    let slots_before = |shard_id: u32| {
+        let earlier_shards = shard_id - 1;
+        (earlier_shards * u32::from(SLOT_COUNT)).div_ceil(shard_count)
+    };
+
+    let first = slots_before(shard_id);
+    let last = slots_before(shard_id + 1) - 1;
+    (first as u16, last as u16)
 }
 
 /// Calculates CRC-16/XMODEM: polynomial 0x1021, initial value 0.

@@ -56,11 +56,16 @@ pub const SHARDS_PER_NODE: usize = 8;
 
 /// Returns a warning for somebody who asks for more shards than [`SHARDS_PER_NODE`].
 pub fn too_many_shards(shards: u32, nodes: usize) -> Option<String> {
-    let most = nodes.max(1) * SHARDS_PER_NODE;
-    let nodes = crate::counted(nodes.max(1), "node");
-    (shards as usize > most).then(|| {
-        format!("{shards} shards are slower than {most} on {nodes}, and shards cannot be merged")
-    })
+    let node_count = nodes.max(1);
+    let most = node_count * SHARDS_PER_NODE;
+    if shards as usize <= most {
+        return None;
+    }
+
+    let nodes_text = crate::counted(node_count, "node");
+    Some(format!(
+        "{shards} shards are slower than {most} on {nodes_text}, and shards cannot be merged"
+    ))
 }
 
 /// The size above which a shard is split, while there are few. See [`StoredLayout::split_mib`].
@@ -131,16 +136,14 @@ pub static ALL: [Definition; 11] = [
 /// # Errors
 /// INVALID_FIELD, with the names of all settings.
 pub fn find(name: &str) -> Result<&'static Definition, Failure> {
-    ALL.iter()
-        .find(|setting| setting.name == name)
-        .ok_or_else(|| {
-            let names = ALL.each_ref().map(|setting| setting.name).join(", ");
-            let name = format!("{name:.64}");
-            Failure::invalid_field(
-                "name",
-                format!("there is no setting {name:?}; the settings are {names}"),
-            )
-        })
+    if let Some(setting) = ALL.iter().find(|setting| setting.name == name) {
+        return Ok(setting);
+    }
+
+    let all_names = ALL.each_ref().map(|setting| setting.name).join(", ");
+    let shortened_name = format!("{name:.64}");
+    let problem = format!("there is no setting {shortened_name:?}; the settings are {all_names}");
+    Err(Failure::invalid_field("name", problem))
 }
 
 /// Checks a setting's name and value.
@@ -148,20 +151,20 @@ pub fn find(name: &str) -> Result<&'static Definition, Failure> {
 /// # Errors
 /// INVALID_FIELD.
 pub fn check(name: &str, value: u64) -> Result<(), Failure> {
-    let Definition { name, range, .. } = find(name)?;
-    match range.contains(&value) {
-        true => Ok(()),
-        false => Err(Failure::invalid_field(
-            name,
-            format!("must be {} to {}, not {value}", range.start(), range.end()),
-        )),
+    let setting = find(name)?;
+    let range = &setting.range;
+    if !range.contains(&value) {
+        let problem = format!("must be {} to {}, not {value}", range.start(), range.end());
+        return Err(Failure::invalid_field(setting.name, problem));
     }
+    Ok(())
 }
 
 impl StoredLayout {
     /// Returns the value to which a setting was set, if it was.
     pub fn set_value(&self, name: &str) -> Option<u64> {
-        self.settings.last()?.values.get(name).copied()
+        let newest_settings = self.settings.last()?;
+        newest_settings.values.get(name).copied()
     }
 
     /// Returns the current value of a setting that has a default.
@@ -191,23 +194,25 @@ impl StoredLayout {
     /// with every [`SHARDS_PER_NODE`] data shards for each node, so that more data makes larger
     /// shards rather than many.
     pub fn split_mib(&self) -> u64 {
+        // The catalog is no data shard.
         let data_shards = self.shards.len().saturating_sub(1);
-        let nodes = self.staying_nodes().max(1);
-        self.setting(&SPLIT_MIB)
-            * (1 + data_shards.saturating_sub(1) / (nodes * SHARDS_PER_NODE)) as u64
+        let shards_per_step = self.staying_nodes().max(1) * SHARDS_PER_NODE;
+        let steps = data_shards.div_ceil(shards_per_step).max(1);
+        self.setting(&SPLIT_MIB) * steps as u64
     }
 
-    /// Returns a node's limits: those that are set for the cluster, and otherwise the node's `own`.
-    pub fn limits(&self, own: Limits) -> Limits {
-        let or = |setting: Definition, own| {
-            self.set_value(setting.name)
-                .map_or(own, |value| value as usize)
+    /// Returns a node's limits: those that are set for the cluster, and otherwise those that the
+    /// node is configured with.
+    pub fn limits(&self, configured: Limits) -> Limits {
+        let set_or = |setting: Definition, fallback: usize| match self.set_value(setting.name) {
+            Some(value) => value as usize,
+            None => fallback,
         };
         Limits {
-            value_bytes: or(VALUE_BYTES, own.value_bytes),
-            write_set_bytes: or(WRITE_SET_BYTES, own.write_set_bytes),
-            library_bytes: or(LIBRARY_BYTES, own.library_bytes),
-            ..own
+            value_bytes: set_or(VALUE_BYTES, configured.value_bytes),
+            write_set_bytes: set_or(WRITE_SET_BYTES, configured.write_set_bytes),
+            library_bytes: set_or(LIBRARY_BYTES, configured.library_bytes),
+            ..configured
         }
     }
 }

@@ -19,38 +19,63 @@ pub const CATALOG_SHARD: u32 = 0;
 pub struct ShardMap {
     /// The slots of shard 1, 2, and so on.
     ranges: Vec<SlotRange>,
-    /// The last slot and the id of each shard, sorted.
-    ends: Vec<(u32, u32)>,
+    /// Where each shard ends, in the order of the slots.
+    ends: Vec<RangeEnd>,
+}
+
+/// The end of one shard's slots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct RangeEnd {
+    last_slot: u32,
+    shard_id: u32,
 }
 
 impl ShardMap {
     /// Returns the map of a new cluster.
     pub fn even(shard_count: u32) -> ShardMap {
         let shard_count = shard_count.clamp(1, SHARDS_MAX);
-        ShardMap::indexed(
-            (1..=shard_count)
-                .map(|shard_id| SlotRange::at_founding(shard_id, shard_count))
-                .collect(),
-        )
+        let ranges = (1..=shard_count)
+            .map(|shard_id| SlotRange::at_founding(shard_id, shard_count))
+            .collect();
+        ShardMap::indexed(ranges)
     }
 
     /// Returns the map in which shard 1, 2, and so on have these slots; `None` unless each slot
     /// occurs once.
     pub fn of_ranges(ranges: Vec<SlotRange>) -> Option<ShardMap> {
         let map = ShardMap::indexed(ranges);
-        let follows = |next, (_, shard_id): &(u32, u32)| {
-            let range = map
-                .slots_of(*shard_id)
-                .filter(|range| range.first == next && SlotRange::ALL.covers(*range))?;
-            Some(range.last + 1)
-        };
-        (map.ends.iter().try_fold(0, follows)? > SlotRange::ALL.last).then_some(map)
+
+        // In the order of their ends, each range must begin right after the one before it.
+        let mut next_slot = 0;
+        for end in &map.ends {
+            let range = map.slots_of(end.shard_id)?;
+            if range.first != next_slot || !SlotRange::ALL.covers(range) {
+                return None;
+            }
+            next_slot = range.last + 1;
+        }
+
+        let has_all_slots = next_slot > SlotRange::ALL.last;
+        has_all_slots.then_some(map)
     }
 
+    /// Returns the map in which shard 1, 2, and so on have these slots, without checking them.
     fn indexed(ranges: Vec<SlotRange>) -> ShardMap {
-        let mut ends: Vec<(u32, u32)> = ranges.iter().map(|range| range.last).zip(1..).collect();
+        let mut ends = Vec::with_capacity(ranges.len());
+        for (shard_id, range) in (1..).zip(&ranges) {
+            ends.push(RangeEnd {
+                last_slot: range.last,
+                shard_id,
+            });
+        }
         ends.sort_unstable();
         ShardMap { ranges, ends }
+    }
+
+    /// Returns the position in `ends` of the shard that has a slot.
+    #[inline]
+    fn position_of(&self, slot: u32) -> usize {
+        self.ends.partition_point(|end| end.last_slot < slot)
     }
 
     /// Returns the number of data shards, which is also the highest id.
@@ -65,21 +90,23 @@ impl ShardMap {
 
     /// Returns a shard's slots; `None` if the map has no such data shard.
     pub fn slots_of(&self, shard_id: u32) -> Option<SlotRange> {
-        self.ranges.get(shard_id.checked_sub(1)? as usize).copied()
+        // Data shards are numbered from 1.
+        let index = shard_id.checked_sub(1)?;
+        self.ranges.get(index as usize).copied()
     }
 
     /// Returns the shard that has a slot, and all its slots. Numbers beyond the last slot count as
     /// that one.
     pub fn find(&self, slot: u32) -> (u32, SlotRange) {
-        let (_, shard_id) = self.ends[self
-            .ends
-            .partition_point(|(last, _)| *last < slot.min(SlotRange::ALL.last))];
+        let position = self.position_of(slot.min(SlotRange::ALL.last));
+        let shard_id = self.ends[position].shard_id;
         (shard_id, self.ranges[shard_id as usize - 1])
     }
 
     /// Returns the shard that holds a key.
     pub fn shard_of(&self, key: &[u8]) -> u32 {
-        self.find(slot(key).into()).0
+        let (shard_id, _) = self.find(slot(key).into());
+        shard_id
     }
 
     /// Gives the upper half of a shard's slots to a new shard, and describes that.
@@ -100,14 +127,23 @@ impl ShardMap {
                 "the cluster has {count} shards, which is the limit"
             )));
         }
+
+        let new_shard_id = count + 1;
         self.ranges[shard_id as usize - 1] = lower;
         self.ranges.push(upper);
-        let at = self.ends.partition_point(|(last, _)| *last < upper.last);
-        self.ends
-            .splice(at..=at, [(lower.last, shard_id), (upper.last, count + 1)]);
+
+        // The old shard now ends earlier, and the new one ends where the old one did.
+        let position = self.position_of(upper.last);
+        self.ends[position].last_slot = lower.last;
+        let new_end = RangeEnd {
+            last_slot: upper.last,
+            shard_id: new_shard_id,
+        };
+        self.ends.insert(position + 1, new_end);
+
         Ok(Split {
             shard_id,
-            new_shard_id: count + 1,
+            new_shard_id,
             slots: Some(upper),
             ..Split::default()
         })
@@ -125,9 +161,10 @@ impl StoredLayout {
         for shard_id in &self.splits {
             map.split(*shard_id)?;
         }
-        for split in self.planned_splits.iter().take(planned) {
-            let next = map.split(split.shard_id)?;
-            if (next.new_shard_id, next.slots) != (split.new_shard_id, split.slots) {
+
+        for plan in self.planned_splits.iter().take(planned) {
+            let actual = map.split(plan.shard_id)?;
+            if actual.new_shard_id != plan.new_shard_id || actual.slots != plan.slots {
                 return Err(Failure::invalid_field(
                     "layout",
                     "a planned split does not follow from the earlier ones",
@@ -140,10 +177,9 @@ impl StoredLayout {
     /// Returns the shards whose splits have begun or are complete, in the order of the new shards'
     /// ids.
     pub fn begun_splits(&self) -> impl Iterator<Item = u32> {
-        self.splits
-            .iter()
-            .copied()
-            .chain(self.running_split().map(|split| split.shard_id))
+        let complete = self.splits.iter().copied();
+        let running = self.running_split().map(|split| split.shard_id);
+        complete.chain(running)
     }
 
     /// Returns the split that has begun, and is not known to be complete.

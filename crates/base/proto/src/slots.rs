@@ -49,19 +49,20 @@ impl SlotRange {
 
     /// Returns the lower and the upper half; `None` for a single slot.
     pub fn halves(self) -> Option<[SlotRange; 2]> {
+        if self.first >= self.last {
+            return None;
+        }
+
         let middle = self.first.midpoint(self.last);
-        (self.first < self.last).then(|| {
-            [
-                SlotRange {
-                    last: middle,
-                    ..self
-                },
-                SlotRange {
-                    first: middle + 1,
-                    ..self
-                },
-            ]
-        })
+        let lower = SlotRange {
+            first: self.first,
+            last: middle,
+        };
+        let upper = SlotRange {
+            first: middle + 1,
+            last: self.last,
+        };
+        Some([lower, upper])
     }
 }
 
@@ -101,10 +102,9 @@ impl Failure {
     /// If a shard refused a request because it was split, returns the number of shards that a
     /// current shard map has at least.
     pub fn shard_count_after_split(&self) -> Option<u32> {
-        self.metadata
-            .get(SHARD_COUNT_METADATA)
-            .filter(|_| self.reason == Reason::NoLeader)?
-            .parse()
-            .ok()
+        if self.reason != Reason::NoLeader {
+            return None;
+        }
+        self.metadata.get(SHARD_COUNT_METADATA)?.parse().ok()
     }
 }

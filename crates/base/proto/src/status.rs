@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::v1::{NodeDetails, NodeState, NodeStatus, StatusRequest, StatusResponse, StatusScope};
+use crate::v1::{
+    NodeDetails, NodeState, NodeStatus, ShardStatus, StatusRequest, StatusResponse, StatusScope,
+};
 
 impl From<StatusScope> for StatusRequest {
     fn from(scope: StatusScope) -> Self {
@@ -42,74 +44,25 @@ impl StatusResponse {
     /// Returns the details of the answering node. Version 0.1 reports none, so they are then taken
     /// from other fields.
     pub fn own_details(&self) -> NodeDetails {
-        self.node(self.answering_node_id)
-            .and_then(|node| node.details.clone())
-            .unwrap_or_else(|| NodeDetails {
-                version: self.version.clone(),
-                feature_level_max: self.feature_level,
-                not_ready: self.not_ready.clone(),
-                ..NodeDetails::default()
-            })
+        if let Some(node) = self.node(self.answering_node_id)
+            && let Some(details) = &node.details
+        {
+            return details.clone();
+        }
+
+        NodeDetails {
+            version: self.version.clone(),
+            feature_level_max: self.feature_level,
+            not_ready: self.not_ready.clone(),
+            ..NodeDetails::default()
+        }
     }
 }
 
 /// Converts a status to JSON, for the command line and HTTP.
 pub fn to_json(status: &StatusResponse) -> Value {
-    let nodes = status.nodes.iter().map(|node| {
-        json!({
-            "node_id": node.node_id,
-            "address": node.address,
-            "http_address": node.http_address,
-            "reachable": node.reachable,
-            "unreached_node_ids": node.unreached_node_ids,
-            "refusal": node.refusal,
-            "clock_ahead_ms": node.clock_ahead_ms,
-            "disk_low": node.disk_low,
-            "disk_failed": node.disk_failed,
-            "disk_wait_ms": node.disk_wait_ms,
-            "state": node.state().name(),
-            "zone": node.zone,
-            "round_trip_us": node.round_trip_us,
-            "replicas": node.replicas,
-            "leaders": node.leaders,
-            "state_bytes": node.state_bytes,
-            "lag_entries": node.lag_entries,
-            "details": node.details.as_ref().map(details_to_json),
-        })
-    });
-    let shards = status.shards.iter().map(|shard| {
-        let slots = shard
-            .slots
-            .iter()
-            .map(|range| json!({ "first": range.first, "last": range.last }));
-        let hot_users = shard
-            .hot_users
-            .iter()
-            .map(|hot| json!({ "user": hot.user.escape_ascii().to_string(), "waits": hot.waits }));
-        json!({
-            "shard_id": shard.shard_id,
-            "slots": slots.collect::<Vec<_>>(),
-            "leader_node_id": shard.leader_node_id,
-            "term": shard.term,
-            "voters": shard.voters,
-            "learners": shard.learners,
-            "lost_voters": shard.lost_voters,
-            "changing": shard.changing,
-            "lag_entries": shard.lag_entries,
-            "entries_per_second": shard.entries_per_second,
-            "split_reason": shard.split_reason,
-            "has_leftovers": shard.has_leftovers,
-            "locks": shard.locks,
-            "oldest_lock_ms": shard.oldest_lock_ms,
-            "hot_users": hot_users.collect::<Vec<_>>(),
-            "role": shard.role,
-            "problem": shard.problem,
-            "applied_index": shard.applied_index,
-            "last_log_index": shard.last_log_index,
-            "state_disk_bytes": shard.state_disk_bytes,
-            "state_memory_bytes": shard.state_memory_bytes,
-        })
-    });
+    let nodes = status.nodes.iter().map(node_to_json);
+    let shards = status.shards.iter().map(shard_to_json);
     json!({
         "cluster_id": status.cluster_id,
         "version": status.version,
@@ -122,14 +75,78 @@ pub fn to_json(status: &StatusResponse) -> Value {
     })
 }
 
+fn node_to_json(node: &NodeStatus) -> Value {
+    json!({
+        "node_id": node.node_id,
+        "address": node.address,
+        "http_address": node.http_address,
+        "reachable": node.reachable,
+        "unreached_node_ids": node.unreached_node_ids,
+        "refusal": node.refusal,
+        "clock_ahead_ms": node.clock_ahead_ms,
+        "disk_low": node.disk_low,
+        "disk_failed": node.disk_failed,
+        "disk_wait_ms": node.disk_wait_ms,
+        "state": node.state().name(),
+        "zone": node.zone,
+        "round_trip_us": node.round_trip_us,
+        "replicas": node.replicas,
+        "leaders": node.leaders,
+        "state_bytes": node.state_bytes,
+        "lag_entries": node.lag_entries,
+        "details": node.details.as_ref().map(details_to_json),
+    })
+}
+
+fn shard_to_json(shard: &ShardStatus) -> Value {
+    let slots = shard
+        .slots
+        .iter()
+        .map(|range| json!({ "first": range.first, "last": range.last }));
+    let hot_users = shard
+        .hot_users
+        .iter()
+        .map(|hot| json!({ "user": hot.user.escape_ascii().to_string(), "waits": hot.waits }));
+
+    json!({
+        "shard_id": shard.shard_id,
+        "slots": slots.collect::<Vec<_>>(),
+        "leader_node_id": shard.leader_node_id,
+        "term": shard.term,
+        "voters": shard.voters,
+        "learners": shard.learners,
+        "lost_voters": shard.lost_voters,
+        "changing": shard.changing,
+        "lag_entries": shard.lag_entries,
+        "entries_per_second": shard.entries_per_second,
+        "split_reason": shard.split_reason,
+        "has_leftovers": shard.has_leftovers,
+        "locks": shard.locks,
+        "oldest_lock_ms": shard.oldest_lock_ms,
+        "hot_users": hot_users.collect::<Vec<_>>(),
+        "role": shard.role,
+        "problem": shard.problem,
+        "applied_index": shard.applied_index,
+        "last_log_index": shard.last_log_index,
+        "state_disk_bytes": shard.state_disk_bytes,
+        "state_memory_bytes": shard.state_memory_bytes,
+    })
+}
+
 fn details_to_json(details: &NodeDetails) -> Value {
+    // A node without a forecast reports 0, which becomes null.
+    let disk_full_in_seconds = match details.disk_full_in_seconds {
+        0 => None,
+        seconds => Some(seconds),
+    };
+
     json!({
         "version": details.version,
         "feature_level_max": details.feature_level_max,
         "preserve_downgrade": details.preserve_downgrade,
         "disk_total_bytes": details.disk_total_bytes,
         "disk_free_bytes": details.disk_free_bytes,
-        "disk_full_in_seconds": (details.disk_full_in_seconds > 0).then_some(details.disk_full_in_seconds),
+        "disk_full_in_seconds": disk_full_in_seconds,
         "shared_settings": details.shared_settings,
         "not_ready": details.not_ready,
         "foreign_node": details.foreign_node,

@@ -17,16 +17,18 @@ pub fn was_never_sent(status: &Status) -> bool {
             let was_going_away = error.is_go_away() && error.is_remote();
             return was_going_away || error.reason() == Some(h2::Reason::REFUSED_STREAM);
         }
+
         // hyper reports this for requests that were still queued when the connection closed.
-        let still_here = error
+        let was_still_queued = error
             .downcast_ref::<hyper::Error>()
             .is_some_and(hyper::Error::is_canceled);
-        let refused = error
+        let was_refused = error
             .downcast_ref::<io::Error>()
             .is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
-        if still_here || refused || error.is::<tonic::ConnectError>() {
+        if was_still_queued || was_refused || error.is::<tonic::ConnectError>() {
             return true;
         }
+
         cause = error.source();
     }
     false

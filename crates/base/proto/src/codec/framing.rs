@@ -13,6 +13,8 @@ use tonic::Status;
 
 /// Length of a message's prefix, in bytes.
 pub const PREFIX_BYTES: usize = 5;
+/// The first byte of the prefix of a message that is not compressed.
+const UNCOMPRESSED: u8 = 0;
 
 /// Returns the length from a message's prefix, if the prefix has arrived completely.
 #[inline]
@@ -30,7 +32,7 @@ pub fn encode(message: &impl Message) -> Result<Bytes, Status> {
     let length = u32::try_from(bytes)
         .map_err(|_| Status::resource_exhausted(too_long(bytes, u32::MAX as usize)))?;
     let mut framed = Vec::with_capacity(PREFIX_BYTES + bytes);
-    framed.put_u8(0);
+    framed.put_u8(UNCOMPRESSED);
     framed.put_u32(length);
     message.encode_raw(&mut framed);
     Ok(framed.into())
@@ -76,7 +78,7 @@ impl OneMessage {
         let Some(length) = length(&self.framed) else {
             return Ok(());
         };
-        if self.framed[0] != 0 {
+        if self.framed[0] != UNCOMPRESSED {
             return Err(Status::internal(
                 "the message is marked as compressed, but no compression was agreed on",
             ));
@@ -84,10 +86,11 @@ impl OneMessage {
         if length > self.bytes_max {
             return Err(Status::out_of_range(too_long(length, self.bytes_max)));
         }
-        let missing = (PREFIX_BYTES + length).checked_sub(self.framed.len());
-        self.framed.reserve_exact(
-            missing.ok_or_else(|| Status::internal("the body has more than one message"))?,
-        );
+
+        let Some(missing_bytes) = (PREFIX_BYTES + length).checked_sub(self.framed.len()) else {
+            return Err(Status::internal("the body has more than one message"));
+        };
+        self.framed.reserve_exact(missing_bytes);
         Ok(())
     }
 
@@ -97,11 +100,13 @@ impl OneMessage {
     /// INTERNAL if the message is missing or incomplete.
     pub fn finish(self) -> Result<Bytes, Status> {
         let arrived = self.framed.len();
-        if length(&self.framed).is_none_or(|length| arrived != PREFIX_BYTES + length) {
+        let expected = length(&self.framed).map(|length| PREFIX_BYTES + length);
+        if expected != Some(arrived) {
             return Err(Status::internal(format!(
                 "the body ended after {arrived} bytes, without a whole message"
             )));
         }
+
         let mut message = Bytes::from(self.framed);
         message.advance(PREFIX_BYTES);
         Ok(message)

@@ -38,16 +38,20 @@ fn buffers() -> BufferSettings {
 /// # Errors
 /// Fails if it is malformed, or if its repeated fields have too many elements.
 pub fn decode_request<U: Message + Default + Shaped>(message: Bytes) -> Result<U, Status> {
-    U::REQUEST.map_or(Ok(()), |shape| request_shape::check(shape, &message))?;
+    if let Some(shape) = U::REQUEST {
+        request_shape::check(shape, &message)?;
+    }
     if message.len() < SHARED_ALWAYS_BYTES {
         return framing::decode(message);
     }
+
     let request: U = framing::decode(message.clone())?;
-    if request.encoded_len() > message.len() / 2 {
-        Ok(request)
-    } else {
-        framing::decode(request.encode_to_vec().into())
+    let is_mostly_padding = request.encoded_len() <= message.len() / 2;
+    if is_mostly_padding {
+        // Decoded from a copy without the padding, the request no longer keeps `message` in memory.
+        return framing::decode(request.encode_to_vec().into());
     }
+    Ok(request)
 }
 
 /// A codec for prost's messages.
@@ -116,7 +120,8 @@ impl<U: Message + Default + Shaped> Decoder for CountingDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        decode_request(buffer.copy_to_bytes(buffer.remaining())).map(Some)
+        let message = buffer.copy_to_bytes(buffer.remaining());
+        Ok(Some(decode_request(message)?))
     }
 
     fn buffer_settings(&self) -> BufferSettings {

@@ -3,9 +3,9 @@
 
 mod branch;
 
-use crate::internal::v1::{ArchiveEnd, ArchiveGap, BackupTarget, ShardEnd};
 use crate::internal::v1::{
-    CommandRecord, Effect, LogCursor, LogSegment, LoggedProposal, StoredBackups, StoredFence,
+    ArchiveEnd, BackupTarget, CommandRecord, Effect, LogCursor, LogSegment, LoggedProposal,
+    OwnSlots, Proposal, ShardEnd, StoredBackups, StoredFence,
 };
 use crate::v1::{ChangeAddress, Moment, SlotRange};
 use crate::{Failure, Reason};
@@ -47,29 +47,38 @@ impl LoggedCommand<'_> {
 impl LoggedProposal {
     /// Returns the entry's commands, in order.
     pub fn commands(&self, shard_id: u32) -> impl Iterator<Item = LoggedCommand<'_>> {
-        self.proposal.iter().flat_map(move |proposal| {
-            let mut rest = &proposal.effects[..];
-            proposal
-                .commands
-                .iter()
-                .zip(0..)
-                .map(move |(record, number)| {
-                    let effects;
-                    (effects, rest) = rest.split_at((record.effect_count as usize).min(rest.len()));
-                    let address = ChangeAddress {
-                        shard_id,
-                        index: self.index,
-                        number,
-                    };
-                    LoggedCommand {
-                        address,
-                        at_ms: proposal.clock_ms,
-                        record,
-                        effects,
-                    }
-                })
-        })
+        self.proposal
+            .iter()
+            .flat_map(move |proposal| commands_of(proposal, shard_id, self.index))
     }
+}
+
+/// Returns the commands of the proposal at this index of a shard's log, each with its effects.
+fn commands_of(
+    proposal: &Proposal,
+    shard_id: u32,
+    index: u64,
+) -> impl Iterator<Item = LoggedCommand<'_>> {
+    // The effects of all commands are in one list, in the order of the commands.
+    let mut remaining_effects = &proposal.effects[..];
+    let numbered_records = proposal.commands.iter().zip(0..);
+    numbered_records.map(move |(record, number)| {
+        // A count that is too high must not cause a panic.
+        let count = (record.effect_count as usize).min(remaining_effects.len());
+        let (effects, later_effects) = remaining_effects.split_at(count);
+        remaining_effects = later_effects;
+
+        LoggedCommand {
+            address: ChangeAddress {
+                shard_id,
+                index,
+                number,
+            },
+            at_ms: proposal.clock_ms,
+            record,
+            effects,
+        }
+    })
 }
 
 impl LogSegment {
@@ -95,16 +104,18 @@ impl LogSegment {
     /// Adds the entries of another segment that come after this one's. The other segment must not
     /// begin after this one's end.
     pub fn append(&mut self, next: LogSegment) {
-        if next.last_index > self.last_index {
-            self.entries.extend(
-                next.entries
-                    .into_iter()
-                    .filter(|entry| entry.index > self.last_index),
-            );
-            self.last_index = next.last_index;
-            self.fence = next.fence;
-            self.clock_ms = self.clock_ms.max(next.clock_ms);
+        if next.last_index <= self.last_index {
+            return;
         }
+
+        for entry in next.entries {
+            if entry.index > self.last_index {
+                self.entries.push(entry);
+            }
+        }
+        self.last_index = next.last_index;
+        self.fence = next.fence;
+        self.clock_ms = self.clock_ms.max(next.clock_ms);
     }
 
     /// Whether one of the entries splits the shard.
@@ -137,6 +148,8 @@ impl LogCursor {
         let Some(proposal) = &entry.proposal else {
             return;
         };
+
+        // The index and the fence name what was read completely, so they stay before this entry.
         self.fence = Some(StoredFence {
             term: proposal.term,
             sequence: proposal.sequence.saturating_sub(1),
@@ -157,17 +170,32 @@ impl LogCursor {
         self.index = entry.index;
         self.commands_read = 0;
         self.clock_ms = self.clock_ms.max(proposal.clock_ms);
-        let kept = proposal
-            .own_slots
-            .filter(|_| proposal.new_shard_head.is_some())?;
-        let slots = self.slots.as_mut().filter(|slots| slots.last > kept.last)?;
-        let given = SlotRange {
-            first: kept.last + 1,
-            last: std::mem::replace(&mut slots.last, kept.last),
+
+        let is_split = proposal.new_shard_head.is_some();
+        if !is_split {
+            return None;
+        }
+        self.follow_split(proposal.own_slots?)
+    }
+
+    /// Narrows the cursor to the slots that its shard keeps in a split. Returns the cursor for the
+    /// new shard, unless the reader follows none of its slots.
+    fn follow_split(&mut self, kept_slots: OwnSlots) -> Option<LogCursor> {
+        let followed = self.slots.as_mut()?;
+        if followed.last <= kept_slots.last {
+            return None;
+        }
+
+        let moved_slots = SlotRange {
+            first: kept_slots.last + 1,
+            last: followed.last,
         };
+        followed.last = kept_slots.last;
+
         Some(LogCursor {
-            shard_id: kept.shard_count,
-            slots: Some(given),
+            // The new shard has the highest id, which is the number of data shards.
+            shard_id: kept_slots.shard_count,
+            slots: Some(moved_slots),
             ..*self
         })
     }
@@ -194,29 +222,25 @@ impl Failure {
 impl ArchiveEnd {
     /// Returns the time that every shard has reached.
     pub fn reached_ms(&self) -> u64 {
-        // Earlier programs did not record it.
-        let of_shards = || {
-            self.shards
-                .values()
-                .map(|end| end.until_ms)
-                .min()
-                .unwrap_or(0)
-        };
-        if self.until_ms == 0 {
-            of_shards()
-        } else {
-            self.until_ms
+        if self.until_ms != 0 {
+            return self.until_ms;
         }
+
+        // Earlier programs did not record it.
+        let shard_times_ms = self.shards.values().map(|end| end.until_ms);
+        shard_times_ms.min().unwrap_or(0)
     }
 
     /// Returns how far the archive reached before the gap at which a reader has arrived, if it has
     /// arrived at one.
     pub fn before_gap(&self, shard_id: u32, index: u64) -> Option<ShardEnd> {
-        let is_at = |gap: &&ArchiveGap| {
-            gap.shard_id == shard_id
-                && (gap.before.unwrap_or_default().index..gap.last_index).contains(&index)
-        };
-        self.gaps.iter().find(is_at)?.before
+        for gap in &self.gaps {
+            let archived_index = gap.before.unwrap_or_default().index;
+            if gap.shard_id == shard_id && (archived_index..gap.last_index).contains(&index) {
+                return gap.before;
+            }
+        }
+        None
     }
 }
 
@@ -251,26 +275,21 @@ impl Moment {
         at_ms: u64,
         committed_at_ms: u64,
     ) -> bool {
-        self.includes_change(
-            address,
-            if self.before.is_some() {
-                at_ms
-            } else {
-                committed_at_ms
-            },
-        )
+        let is_only_a_time = self.before.is_none();
+        let counts_at_ms = if is_only_a_time {
+            committed_at_ms
+        } else {
+            at_ms
+        };
+        self.includes_change(address, counts_at_ms)
     }
 
     /// Whether the change with this address and time had happened at this moment.
     pub fn includes_change(&self, address: ChangeAddress, at_ms: u64) -> bool {
-        let ChangeAddress {
-            shard_id,
-            index,
-            number,
-        } = address;
         match self.before {
-            Some(before) if before.shard_id == shard_id => {
-                (index, number) < (before.index, before.number)
+            // In the shard of the change that the moment names, the order of the log decides.
+            Some(before) if before.shard_id == address.shard_id => {
+                (address.index, address.number) < (before.index, before.number)
             }
             _ => at_ms <= self.at_ms,
         }
@@ -289,7 +308,6 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::internal::v1::{OwnSlots, Proposal};
 
     fn entry(index: u64, effect_counts: &[u32]) -> LoggedProposal {
         let record = |count: &u32| CommandRecord {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde_json::{Map, Number, Value};
 
 use crate::v1::lua_value::Kind;
-use crate::v1::{KeyValuePair, LuaValue};
+use crate::v1::{KeyValuePair, LuaMap, LuaValue};
 
 /// Bytes that are not UTF-8 become an object with only this field, which contains them as base64.
 const BASE64: &str = "base64";
@@ -26,21 +26,25 @@ pub fn from_json(value: &Value) -> Result<LuaValue, String> {
         Value::Number(number) => integer_or_double(number, LuaValue::from, LuaValue::from)?,
         Value::String(text) => text.clone().into(),
         Value::Array(values) => values.iter().map(from_json).collect::<Result<_, _>>()?,
-        Value::Object(fields) => match base64_of(fields) {
-            Some(text) => decode_base64(text)?.into(),
-            None => {
-                let entries = fields
-                    .iter()
-                    .map(|(name, value)| Ok((name.clone(), from_json(value)?)));
-                entries
-                    .collect::<Result<Vec<(String, LuaValue)>, String>>()?
-                    .into_iter()
-                    .collect()
-            }
-        },
+        Value::Object(fields) => object_from_json(fields)?,
     })
 }
 
+/// Converts `{"base64": "…"}` to bytes, and any other object to a map.
+fn object_from_json(fields: &Map<String, Value>) -> Result<LuaValue, String> {
+    if let Some(text) = base64_of(fields) {
+        return Ok(decode_base64(text)?.into());
+    }
+
+    let mut entries = Vec::with_capacity(fields.len());
+    for (name, value) in fields {
+        entries.push((name.clone(), from_json(value)?));
+    }
+    Ok(entries.into_iter().collect())
+}
+
+/// Converts a number with `of_double` if it has a fraction or an exponent, and otherwise with
+/// `of_integer`. A whole number that is too large fails, and does not become an inexact double.
 fn integer_or_double<T>(
     number: &Number,
     of_integer: fn(i64) -> T,
@@ -55,7 +59,10 @@ fn integer_or_double<T>(
 
 /// Returns the text in `{"base64": "…"}`, or `None` for any other object.
 fn base64_of(fields: &Map<String, Value>) -> Option<&str> {
-    fields.get(BASE64).filter(|_| fields.len() == 1)?.as_str()
+    if fields.len() != 1 {
+        return None;
+    }
+    fields.get(BASE64)?.as_str()
 }
 
 /// Decodes the text in `{"base64": "…"}`.
@@ -75,18 +82,23 @@ pub fn to_json(value: &LuaValue) -> Value {
         Some(Kind::Boolean(boolean)) => Value::from(*boolean),
         Some(Kind::Int64(integer)) => Value::from(*integer),
         // JSON has no infinities and no NaN. Their names as strings are more useful than null.
-        Some(Kind::Double(double)) => {
-            Number::from_f64(*double).map_or_else(|| Value::from(double.to_string()), Value::Number)
-        }
-        Some(Kind::Bytes(bytes)) => text(bytes),
+        Some(Kind::Double(double)) => match Number::from_f64(*double) {
+            Some(number) => Value::Number(number),
+            None => Value::from(double.to_string()),
+        },
+        Some(Kind::Bytes(bytes)) => bytes_to_json(bytes),
         Some(Kind::List(list)) => list.values.iter().map(to_json).collect(),
-        Some(Kind::Map(map)) => {
-            let value_of = |value: &Option<LuaValue>| value.as_ref().map_or(Value::Null, to_json);
-            let entries = map.entries.iter();
-            let fields = entries.map(|entry| (key_text(&entry.key), value_of(&entry.value)));
-            Value::Object(fields.collect())
-        }
+        Some(Kind::Map(map)) => map_to_json(map),
     }
+}
+
+fn map_to_json(map: &LuaMap) -> Value {
+    let mut object = Map::new();
+    for entry in &map.entries {
+        let value = entry.value.as_ref().map_or(Value::Null, to_json);
+        object.insert(key_text(&entry.key), value);
+    }
+    Value::Object(object)
 }
 
 /// Maximum number of values in a request's JSON. Without a limit, a small request could fill the
@@ -95,6 +107,7 @@ pub const VALUES_MAX: usize = 250_000;
 
 /// Returns an upper bound on the number of values in a JSON text, without parsing it.
 pub fn count_values(json: &[u8]) -> usize {
+    // Each value but the outermost one follows a comma or an opening bracket outside a string.
     let mut values = 1;
     let mut in_text = false;
     let mut is_escaped = false;
@@ -140,17 +153,22 @@ pub fn pair_to_json(pair: &KeyValuePair, keys_only: bool) -> Value {
 /// Formats a map's key as text. Bytes that are not UTF-8 are escaped, as in `\xff`, so that
 /// different keys remain different.
 fn key_text(key: &[u8]) -> String {
-    std::str::from_utf8(key).map_or_else(|_| key.escape_ascii().to_string(), str::to_owned)
+    match std::str::from_utf8(key) {
+        Ok(text) => text.to_owned(),
+        Err(_) => key.escape_ascii().to_string(),
+    }
 }
 
-fn text(bytes: &Bytes) -> Value {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => Value::from(text),
-        Err(_) => Value::Object(Map::from_iter([(
-            BASE64.to_owned(),
-            Value::from(BASE64_STANDARD.encode(bytes)),
-        )])),
+/// Converts bytes to a string if they are UTF-8, and otherwise to `{"base64": "…"}`.
+fn bytes_to_json(bytes: &Bytes) -> Value {
+    if let Ok(text) = std::str::from_utf8(bytes) {
+        return Value::from(text);
     }
+
+    let encoded = BASE64_STANDARD.encode(bytes);
+    let mut object = Map::new();
+    object.insert(BASE64.to_owned(), Value::from(encoded));
+    Value::Object(object)
 }
 
 #[cfg(test)]

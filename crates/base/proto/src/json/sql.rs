@@ -18,15 +18,14 @@ pub fn cell_from_json(value: Value) -> Result<SqlCell, String> {
         Value::Bool(value) => Kind::Int64(value.into()),
         Value::Number(number) => integer_or_double(&number, Kind::Int64, Kind::Double)?,
         Value::String(text) => Kind::Text(text),
-        Value::Array(_) | Value::Object(_) => match value.as_object().and_then(base64_of) {
-            Some(text) => Kind::Blob(decode_base64(text)?.into()),
-            None => {
-                return Err(
-                    r#"a list or an object is no value of SQL; a blob is {"base64": "…"}"#
-                        .to_owned(),
-                );
-            }
-        },
+        Value::Array(_) | Value::Object(_) => {
+            let Some(text) = value.as_object().and_then(base64_of) else {
+                let problem =
+                    r#"a list or an object is no value of SQL; a blob is {"base64": "…"}"#;
+                return Err(problem.to_owned());
+            };
+            Kind::Blob(decode_base64(text)?.into())
+        }
     };
     Ok(SqlCell { kind: Some(kind) })
 }

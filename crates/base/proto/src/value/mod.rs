@@ -28,11 +28,14 @@ impl LuaValue {
     }
 }
 
-fn depth_above<'a>(mut values: impl Iterator<Item = Option<&'a LuaValue>>) -> Option<usize> {
-    let deepest = values.try_fold(0, |deepest: usize, value| {
-        Some(deepest.max(value?.depth()?))
-    });
-    deepest.map(|depth| depth + 1)
+/// Returns the depth of a list or a map with these values, which is one more than that of the
+/// deepest one; `None` if one of them is missing, or has an unknown type in it.
+fn depth_above<'a>(values: impl Iterator<Item = Option<&'a LuaValue>>) -> Option<usize> {
+    let mut deepest: usize = 0;
+    for value in values {
+        deepest = deepest.max(value?.depth()?);
+    }
+    Some(deepest + 1)
 }
 
 impl From<Kind> for LuaValue {

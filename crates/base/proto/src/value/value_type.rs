@@ -9,7 +9,14 @@ impl ValueType {
 
     /// Returns the name that Redis's TYPE gives it.
     pub fn name(self) -> &'static str {
-        ["string", "list", "hash", "set", "zset", "stream"][self as usize]
+        match self {
+            ValueType::Unspecified => "string",
+            ValueType::List => "list",
+            ValueType::Hash => "hash",
+            ValueType::Set => "set",
+            ValueType::Zset => "zset",
+            ValueType::Stream => "stream",
+        }
     }
 
     /// Checks that a key holds bytes.
