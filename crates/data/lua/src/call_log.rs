@@ -79,7 +79,7 @@ impl<'a> CallLog<'a> {
 
     /// Counts a line, and returns whether the call may log it. The first line above the limit is
     /// replaced with a warning.
-    pub(crate) fn has_room(&mut self) -> bool {
+    pub(crate) fn admit_line(&mut self) -> bool {
         self.lines += 1;
         if self.lines == LINES_MAX + 1 {
             self.write(LogLevel::Warn, "further lines of this call dropped");
@@ -87,34 +87,43 @@ impl<'a> CallLog<'a> {
         self.lines <= LINES_MAX
     }
 
+    /// Writes a line, or holds it back if the log does so.
     pub(crate) fn write(&mut self, level: LogLevel, text: &str) {
         match &mut self.held {
             Some(held) => held.push((level, text.to_owned())),
-            None => self.tell(level, text),
+            None => self.emit(level, text),
         }
     }
 
     /// Writes the lines that were held back, now that the call has ended.
     pub(crate) fn release(&mut self) {
-        for (level, text) in self.held.take().into_iter().flatten() {
-            self.tell(level, &text);
+        let Some(held) = self.held.take() else {
+            return;
+        };
+        for (level, text) in held {
+            self.emit(level, &text);
         }
     }
 
-    fn tell(&self, level: LogLevel, text: &str) {
+    /// Passes a line to the sink, and to the node's own log unless the sink is exclusive.
+    fn emit(&self, level: LogLevel, text: &str) {
         let CallLog {
             library,
             version,
             function,
             ..
         } = *self;
-        match level {
-            _ if self.sink.is_some_and(LogSink::is_exclusive) => {}
-            LogLevel::Error => tracing::error!(library, function, "{text}"),
-            LogLevel::Warn => tracing::warn!(library, function, "{text}"),
-            LogLevel::Info => tracing::info!(library, function, "{text}"),
-            LogLevel::Debug => tracing::debug!(library, function, "{text}"),
+
+        let is_for_sink_only = self.sink.is_some_and(LogSink::is_exclusive);
+        if !is_for_sink_only {
+            match level {
+                LogLevel::Error => tracing::error!(library, function, "{text}"),
+                LogLevel::Warn => tracing::warn!(library, function, "{text}"),
+                LogLevel::Info => tracing::info!(library, function, "{text}"),
+                LogLevel::Debug => tracing::debug!(library, function, "{text}"),
+            }
         }
+
         if let Some(sink) = self.sink {
             sink.write(LogLine {
                 library,

@@ -21,7 +21,7 @@ pub struct CallControl {
 
 #[derive(Debug)]
 struct State {
-    runs: bool,
+    is_running: bool,
     /// The running call, or the last one if none is running. The next call reuses its strings.
     call: RunningCall,
 }
@@ -55,7 +55,10 @@ impl CallControl {
             began: Instant::now(),
         };
         CallControl {
-            state: Mutex::new(State { runs: false, call }),
+            state: Mutex::new(State {
+                is_running: false,
+                call,
+            }),
             killed: Arc::default(),
         }
     }
@@ -63,26 +66,30 @@ impl CallControl {
     /// Returns the call that is running now.
     pub fn running(&self) -> Option<RunningCall> {
         let state = self.state.lock();
-        state.runs.then(|| state.call.clone())
+        state.is_running.then(|| state.call.clone())
     }
 
     /// Ends the call with this number at its next interrupt. Returns false if it has already ended.
     pub fn kill(&self, sequence: u64) -> bool {
+        // The lock is held while the flag is set, so that the kill cannot hit a later call.
         let state = self.state.lock();
-        let runs = state.runs && state.call.sequence == sequence;
-        if runs {
+        let is_running = state.is_running && state.call.sequence == sequence;
+        if is_running {
             self.killed.store(true, Relaxed);
         }
-        runs
+        is_running
     }
 
     pub(crate) fn killed(&self) -> Arc<AtomicBool> {
         self.killed.clone()
     }
 
+    /// Shows this call as the running one, under the next number.
     pub(crate) fn begin(&self, invocation: &Invocation<'_>) {
         let mut state = self.state.lock();
-        state.runs = true;
+        state.is_running = true;
+
+        // The last call's strings are reused, which saves allocations.
         let call = &mut state.call;
         call.sequence = call.sequence.wrapping_add(1);
         call.library.clone_from(&invocation.library.name);
@@ -91,13 +98,14 @@ impl CallControl {
         call.function.push_str(invocation.function);
         call.key = invocation.key.clone();
         call.began = Instant::now();
+
         self.killed.store(false, Relaxed);
     }
 
     /// Marks the call as ended, so that it can no longer be killed. Returns whether it was killed.
     pub(crate) fn end(&self) -> bool {
         let mut state = self.state.lock();
-        state.runs = false;
+        state.is_running = false;
         self.killed.swap(false, Relaxed)
     }
 }

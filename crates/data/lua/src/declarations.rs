@@ -28,7 +28,7 @@ const PARAMETERS_MAX: usize = 32;
 const DESCRIPTION_BYTES_MAX: usize = 4096;
 
 /// The parameter name that stands for any number of further arguments.
-pub(crate) const REST: &str = "...";
+pub(crate) const VARIADIC: &str = "...";
 
 const TYPES: [(&str, ParameterType); 7] = [
     ("any", ParameterType::Any),
@@ -39,6 +39,34 @@ const TYPES: [(&str, ParameterType); 7] = [
     ("list", ParameterType::List),
     ("map", ParameterType::Map),
 ];
+
+/// An error quotes at most this many characters of an unknown function's name.
+const QUOTED_NAME_CHARS_MAX: usize = 64;
+
+/// An error quotes at most this many characters of an unknown type.
+const QUOTED_TYPE_CHARS_MAX: usize = 40;
+
+/// A line that begins with `---`.
+struct CommentLine<'a> {
+    /// Its number in the source, counted from 1.
+    number: u32,
+    /// What follows the dashes, trimmed.
+    text: &'a str,
+}
+
+/// A line of the form "@name argument".
+struct Tag<'a> {
+    name: &'a str,
+    argument: &'a str,
+}
+
+impl<'a> CommentLine<'a> {
+    /// Returns the line's tag; `None` if it is ordinary text.
+    fn tag(&self) -> Option<Tag<'a>> {
+        let (name, argument) = split_word(self.text.strip_prefix('@')?);
+        Some(Tag { name, argument })
+    }
+}
 
 /// Returns the declarations in a source, sorted by name. `exports` lists the functions that the
 /// library exports, sorted.
@@ -51,22 +79,31 @@ pub(crate) fn declarations(
     exports: &[String],
 ) -> Result<Vec<ProcedureDeclaration>, Failure> {
     let source = String::from_utf8_lossy(source);
+    // The added empty line ends a block at the very end of the source.
+    let lines = source.lines().chain([""]);
+
     let mut declared: Vec<ProcedureDeclaration> = Vec::new();
     let mut block = Vec::new();
-    for (number, line) in (1..).zip(source.lines().chain([""])) {
+    for (number, line) in (1..).zip(lines) {
         if let Some(comment) = line.trim_start().strip_prefix("---") {
-            block.push((number, comment.trim()));
+            let text = comment.trim();
+            block.push(CommentLine { number, text });
             continue;
         }
-        if let Some(declaration) = declaration(library, &std::mem::take(&mut block), exports)? {
-            if declared.iter().any(|known| known.name == declaration.name) {
-                let problem = format!("{} is declared twice", declaration.name);
-                return Err(invalid(library, number - 1, &problem));
-            }
-            declared.push(declaration);
+
+        let ended_block = std::mem::take(&mut block);
+        let Some(declaration) = parse_block(library, &ended_block, exports)? else {
+            continue;
+        };
+        if declared.iter().any(|known| known.name == declaration.name) {
+            let last_line_of_block = number - 1;
+            let problem = format!("{} is declared twice", declaration.name);
+            return Err(invalid(library, last_line_of_block, &problem));
         }
+        declared.push(declaration);
     }
-    declared.sort_by(|a, b| a.name.cmp(&b.name));
+
+    declared.sort_by(|left, right| left.name.cmp(&right.name));
     Ok(declared)
 }
 
@@ -74,170 +111,200 @@ fn invalid(library: &str, line: u32, problem: &str) -> Failure {
     library_invalid(library, format!("{library}:{line}: {problem}"), Some(line))
 }
 
-fn declaration(
+/// Parses a block of comment lines. Returns `None` if it is an ordinary comment.
+fn parse_block(
     library: &str,
-    block: &[(u32, &str)],
+    block: &[CommentLine<'_>],
     exports: &[String],
 ) -> Result<Option<ProcedureDeclaration>, Failure> {
+    if find_tag(block, "procedure").is_none() {
+        check_ordinary_comment(library, block)?;
+        return Ok(None);
+    }
+
     let mut declaration = ProcedureDeclaration::default();
-    let line_of = |wanted| {
-        block
-            .iter()
-            .find(|(_, text)| tag(text).is_some_and(|(tag, _)| tag == wanted))
-    };
-    if let Some((line, _)) = line_of("on").filter(|_| line_of("procedure").is_none()) {
-        return Err(invalid(
-            library,
-            *line,
-            "@on needs @procedure NAME in the same comment",
-        ));
-    }
-    if line_of("procedure").is_none() {
-        // Other tools use tags such as @param too, but only Cirrus has @reach.
-        let alone = |(line, _): &(u32, &str)| {
-            Err(invalid(
-                library,
-                *line,
-                "@reach needs @procedure NAME in the same comment",
-            ))
-        };
-        return line_of("reach").map_or(Ok(None), alone);
-    }
     let mut description: Vec<&str> = Vec::new();
-    for &(line, text) in block {
-        let refused = |problem: &str| invalid(library, line, problem);
-        let Some((tag, rest)) = tag(text) else {
-            description.push(text);
-            continue;
-        };
-        match tag {
-            "procedure" if !declaration.name.is_empty() => {
-                return Err(refused("a second @procedure in one comment"));
-            }
-            "procedure"
-                if exports
-                    .binary_search_by(|export| (**export).cmp(rest))
-                    .is_err() =>
-            {
-                let shown: String = rest.chars().take(64).collect();
-                return Err(refused(&format!(
-                    "@procedure {shown:?}, but the library exports no such function"
-                )));
-            }
-            "procedure" => declaration.name = rest.to_owned(),
-            "read_only" if rest.is_empty() => declaration.read_only = true,
-            "reach" if rest == "cluster" => declaration.reaches_cluster = true,
-            "reach" if rest == "shard" => declaration.reaches_shard = true,
-            "on" if rest == "timer" => declaration.set_trigger(Trigger::Timer),
-            "on" if rest == "message" => declaration.set_trigger(Trigger::Message),
-            "key" => declaration
-                .keys
-                .push(name(rest.split_whitespace().next().unwrap_or("")).map_err(refused)?),
-            "param" => {
-                let parameter = parameter(rest).map_err(|problem| refused(&problem))?;
-                check_order(declaration.parameters.last(), &parameter).map_err(refused)?;
-                declaration.parameters.push(parameter);
-            }
-            "return" => declaration.returns = rest.to_owned(),
-            "limit" => limit(rest, &mut declaration).map_err(refused)?,
-            _ => {
-                return Err(refused(
-                    "unknown tag; there are @procedure NAME, @read_only, @reach cluster, @reach \
-                     shard, @on timer, @on message, @key NAME, @param NAME TYPE, @return TYPE, \
-                     @limit NAME VALUE",
-                ));
-            }
-        }
-        if declaration.parameters.len() > PARAMETERS_MAX || declaration.keys.len() > PARAMETERS_MAX
-        {
-            return Err(refused(&format!(
-                "more than {PARAMETERS_MAX} parameters or keys"
-            )));
+    for line in block {
+        match line.tag() {
+            Some(tag) => apply_tag(&mut declaration, tag, exports)
+                .map_err(|problem| invalid(library, line.number, &problem))?,
+            None => description.push(line.text),
         }
     }
-    if let Some((line, _)) = line_of("on").filter(|_| declaration.keys.len() > 1) {
-        return Err(invalid(library, *line, "a handler gets only one key"));
+
+    if let Some(number) = find_tag(block, "on")
+        && declaration.keys.len() > 1
+    {
+        return Err(invalid(library, number, "a handler gets only one key"));
     }
+
     declaration.description = description.join("\n").trim().to_owned();
     if declaration.description.len() > DESCRIPTION_BYTES_MAX {
-        let line = block.first().map_or(0, |(line, _)| *line);
-        return Err(invalid(
-            library,
-            line,
-            &format!("a description of more than {DESCRIPTION_BYTES_MAX} bytes"),
-        ));
+        let problem = format!("a description of more than {DESCRIPTION_BYTES_MAX} bytes");
+        return Err(invalid(library, block[0].number, &problem));
     }
     Ok(Some(declaration))
 }
 
-/// Parses "@tag rest".
-fn tag(text: &str) -> Option<(&str, &str)> {
-    let text = text.strip_prefix('@')?;
-    let (tag, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
-    Some((tag, rest.trim()))
+/// Fails if a block without `@procedure` was clearly meant as a declaration.
+fn check_ordinary_comment(library: &str, block: &[CommentLine<'_>]) -> Result<(), Failure> {
+    // Other tools use tags such as @param too, but only Cirrus has these.
+    for name in ["on", "reach"] {
+        if let Some(number) = find_tag(block, name) {
+            let problem = format!("@{name} needs @procedure NAME in the same comment");
+            return Err(invalid(library, number, &problem));
+        }
+    }
+    Ok(())
 }
 
-fn name(name: &str) -> Result<String, &'static str> {
-    match is_export_name(name) {
-        true => Ok(name.to_owned()),
-        false => Err("a name is letters, digits and _, and begins with a letter"),
+/// Returns the number of the first line that has the tag with this name.
+fn find_tag(block: &[CommentLine<'_>], name: &str) -> Option<u32> {
+    for line in block {
+        if line.tag().is_some_and(|tag| tag.name == name) {
+            return Some(line.number);
+        }
     }
+    None
+}
+
+/// Adds what a tag says to the declaration. Fails with a description of the mistake.
+fn apply_tag(
+    declaration: &mut ProcedureDeclaration,
+    tag: Tag<'_>,
+    exports: &[String],
+) -> Result<(), String> {
+    match (tag.name, tag.argument) {
+        ("procedure", name) => set_name(declaration, name, exports)?,
+        ("read_only", "") => declaration.read_only = true,
+        ("reach", "cluster") => declaration.reaches_cluster = true,
+        ("reach", "shard") => declaration.reaches_shard = true,
+        ("on", "timer") => declaration.set_trigger(Trigger::Timer),
+        ("on", "message") => declaration.set_trigger(Trigger::Message),
+        ("key", text) => {
+            let (name, _description) = split_word(text);
+            declaration.keys.push(parse_name(name)?);
+        }
+        ("param", text) => {
+            let parameter = parse_parameter(text)?;
+            check_order(declaration.parameters.last(), &parameter)?;
+            declaration.parameters.push(parameter);
+        }
+        ("return", text) => declaration.returns = text.to_owned(),
+        ("limit", text) => set_limit(declaration, text)?,
+        _ => {
+            let problem = "unknown tag; there are @procedure NAME, @read_only, @reach cluster, \
+                           @reach shard, @on timer, @on message, @key NAME, @param NAME TYPE, \
+                           @return TYPE, @limit NAME VALUE";
+            return Err(problem.to_owned());
+        }
+    }
+
+    if declaration.parameters.len() > PARAMETERS_MAX || declaration.keys.len() > PARAMETERS_MAX {
+        return Err(format!("more than {PARAMETERS_MAX} parameters or keys"));
+    }
+    Ok(())
+}
+
+/// Applies `@procedure name`. The name must be in `exports`, which is sorted.
+fn set_name(
+    declaration: &mut ProcedureDeclaration,
+    name: &str,
+    exports: &[String],
+) -> Result<(), String> {
+    if !declaration.name.is_empty() {
+        return Err("a second @procedure in one comment".to_owned());
+    }
+
+    let found = exports.binary_search_by(|export| export.as_str().cmp(name));
+    if found.is_err() {
+        let shown: String = name.chars().take(QUOTED_NAME_CHARS_MAX).collect();
+        return Err(format!(
+            "@procedure {shown:?}, but the library exports no such function"
+        ));
+    }
+
+    declaration.name = name.to_owned();
+    Ok(())
+}
+
+/// Splits text into its first word, and the trimmed remainder.
+fn split_word(text: &str) -> (&str, &str) {
+    let (word, remainder) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
+    (word, remainder.trim())
+}
+
+fn parse_name(name: &str) -> Result<String, &'static str> {
+    if !is_export_name(name) {
+        return Err("a name is letters, digits and _, and begins with a letter");
+    }
+    Ok(name.to_owned())
 }
 
 /// Parses "name type description". A "?" after the name or the type marks an optional parameter.
-fn parameter(text: &str) -> Result<ProcedureParameter, String> {
-    let (name_text, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
-    let rest = rest.trim_start();
-    let (type_text, description) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-    let (name_text, optional_name) = optional(name_text);
-    let (type_text, optional_type) = optional(type_text);
-    let Some((_, parameter_type)) = TYPES.iter().find(|(known, _)| *known == type_text) else {
-        let names: Vec<&str> = TYPES.iter().map(|(name, _)| *name).collect();
-        let shown: String = type_text.chars().take(40).collect();
-        return Err(format!(
-            "@param NAME TYPE: the type is one of {}, not {shown:?}",
-            names.join(", ")
-        ));
+fn parse_parameter(text: &str) -> Result<ProcedureParameter, String> {
+    let (name_word, after_name) = split_word(text);
+    let (type_word, description) = split_word(after_name);
+    let optional = name_word.ends_with('?') || type_word.ends_with('?');
+
+    let parameter_type = parse_type(without_question_mark(type_word))?;
+    let name = match without_question_mark(name_word) {
+        VARIADIC => VARIADIC.to_owned(),
+        name => parse_name(name)?,
     };
     Ok(ProcedureParameter {
-        name: if name_text == REST {
-            REST.to_owned()
-        } else {
-            name(name_text)?
-        },
-        r#type: (*parameter_type).into(),
-        optional: optional_name || optional_type,
-        description: description.trim().to_owned(),
+        name,
+        r#type: parameter_type.into(),
+        optional,
+        description: description.to_owned(),
     })
 }
 
-fn optional(text: &str) -> (&str, bool) {
-    text.strip_suffix('?')
-        .map_or((text, false), |text| (text, true))
+fn parse_type(word: &str) -> Result<ParameterType, String> {
+    for (name, parameter_type) in TYPES {
+        if name == word {
+            return Ok(parameter_type);
+        }
+    }
+
+    let names = TYPES.map(|(name, _)| name).join(", ");
+    let shown: String = word.chars().take(QUOTED_TYPE_CHARS_MAX).collect();
+    Err(format!(
+        "@param NAME TYPE: the type is one of {names}, not {shown:?}"
+    ))
 }
 
+fn without_question_mark(word: &str) -> &str {
+    word.strip_suffix('?').unwrap_or(word)
+}
+
+/// Fails unless the parameter `next` may follow `previous`.
 fn check_order(
-    last: Option<&ProcedureParameter>,
+    previous: Option<&ProcedureParameter>,
     next: &ProcedureParameter,
 ) -> Result<(), &'static str> {
-    match last {
-        Some(last) if last.name == REST => Err("... must be the last parameter"),
-        Some(last) if last.optional && !next.optional && next.name != REST => {
-            Err("a parameter that must be given cannot follow one that may be left out")
-        }
-        _ => Ok(()),
+    let Some(previous) = previous else {
+        return Ok(());
+    };
+    if previous.name == VARIADIC {
+        return Err("... must be the last parameter");
     }
+
+    let is_required = !next.optional && next.name != VARIADIC;
+    if previous.optional && is_required {
+        return Err("a parameter that must be given cannot follow one that may be left out");
+    }
+    Ok(())
 }
 
-/// Parses "name value".
-fn limit(text: &str, declaration: &mut ProcedureDeclaration) -> Result<(), &'static str> {
-    let (name, value) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
-    let value = value
-        .trim()
-        .parse()
-        .ok()
-        .filter(|&value| value > 0)
-        .ok_or("a limit is a whole number from 1")?;
+/// Applies `@limit name value`. `text` is what follows the tag's name.
+fn set_limit(declaration: &mut ProcedureDeclaration, text: &str) -> Result<(), &'static str> {
+    let (name, digits) = split_word(text);
+    let value = match digits.parse::<u64>() {
+        Ok(value) if value > 0 => value,
+        _ => return Err("a limit is a whole number from 1"),
+    };
+
     match name {
         "cpu_ms" => declaration.cpu_ms = value,
         "memory_bytes" => declaration.memory_bytes = value,

@@ -57,54 +57,53 @@ pub fn classify(error: &Error, library: &str) -> LuaErrorKind {
             classify(cause, library)
         }
         Error::MemoryError(_) => LuaErrorKind::OutOfMemory,
-        Error::RuntimeError(text) => raised(text, library),
-        other => raised(&other.to_string(), library),
+        Error::RuntimeError(text) => classify_text(text, library),
+        other => classify_text(&other.to_string(), library),
     }
 }
 
-fn raised(text: &str, library: &str) -> LuaErrorKind {
+/// Interprets the text of an error, and finds the line of `library` that caused it.
+fn classify_text(text: &str, library: &str) -> LuaErrorKind {
     // mlua appends the stack to the message.
     let (message, stack) = text.split_once("\nstack traceback:").unwrap_or((text, ""));
     if message.ends_with(OUT_OF_MEMORY) {
         return LuaErrorKind::OutOfMemory;
     }
-    // Errors that Luau raises in this crate's own Lua code begin with `prelude:0: `. Remove this
-    // prefix, since it means nothing to users.
-    let message = message
-        .strip_prefix(PRELUDE)
-        .and_then(|rest| rest.strip_prefix(":0: "))
-        .unwrap_or(message);
-    let message = truncated(message);
+
+    let message = truncated(without_prelude_position(message));
     if let Some(line) = line_at(message, library) {
         return LuaErrorKind::Raised {
             message: message.to_owned(),
             line: Some(line),
         };
     }
+
     // The error was raised by this crate's own Lua code, or has no position, so use the innermost
     // stack frame that is in the library.
-    match stack
+    let line = stack
         .lines()
-        .find_map(|frame| line_at(frame.trim_start(), library))
-    {
-        Some(line) => LuaErrorKind::Raised {
-            message: format!("{library}:{line}: {message}"),
-            line: Some(line),
-        },
-        None => LuaErrorKind::Raised {
-            message: message.to_owned(),
-            line: None,
-        },
-    }
+        .find_map(|frame| line_at(frame.trim_start(), library));
+    let message = match line {
+        Some(line) => format!("{library}:{line}: {message}"),
+        None => message.to_owned(),
+    };
+    LuaErrorKind::Raised { message, line }
+}
+
+/// Errors that Luau raises in this crate's own Lua code begin with `prelude:0: `. Removes this
+/// prefix, since it means nothing to users.
+fn without_prelude_position(message: &str) -> &str {
+    message
+        .strip_prefix(PRELUDE)
+        .and_then(|after_name| after_name.strip_prefix(":0: "))
+        .unwrap_or(message)
 }
 
 /// Returns the line number if the text begins with `library:line`.
 fn line_at(text: &str, library: &str) -> Option<u32> {
-    let rest = text.strip_prefix(library)?.strip_prefix(':')?;
-    let digits = rest
-        .find(|char: char| !char.is_ascii_digit())
-        .unwrap_or(rest.len());
-    rest[..digits].parse().ok()
+    let after_colon = text.strip_prefix(library)?.strip_prefix(':')?;
+    let digit_count = after_colon.bytes().take_while(u8::is_ascii_digit).count();
+    after_colon[..digit_count].parse().ok()
 }
 
 fn truncated(message: &str) -> &str {
@@ -129,18 +128,13 @@ pub fn library_invalid(library: &str, message: impl Into<String>, line: Option<u
 
 /// Turns the message of a syntax error, which begins with the line number, into a failure.
 pub(crate) fn syntax_error(library: &str, message: &str) -> Failure {
-    let (line, problem) = match message.split_once(": ") {
-        Some((line, problem)) => (line.parse().ok(), problem),
-        None => (None, message),
-    };
-    match line {
-        Some(line) => library_invalid(
-            library,
-            format!("{library}:{line}: {}", truncated(problem)),
-            Some(line),
-        ),
-        None => library_invalid(library, format!("{library}: {}", truncated(message)), None),
+    if let Some((digits, problem)) = message.split_once(": ")
+        && let Ok(line) = digits.parse::<u32>()
+    {
+        let message = format!("{library}:{line}: {}", truncated(problem));
+        return library_invalid(library, message, Some(line));
     }
+    library_invalid(library, format!("{library}: {}", truncated(message)), None)
 }
 
 /// Returns the failure for a call that used up its CPU time.
@@ -175,14 +169,8 @@ pub fn call_memory(library: &str, function: &str, limit_bytes: usize) -> Failure
 }
 
 /// Returns the failure for a call that returned nil or false although the caller requested the
-/// result as text.
-pub(crate) fn returned_nothing(nil: bool, in_table: bool) -> Failure {
-    let returned = match (nil, in_table) {
-        (true, false) => "nil",
-        (false, false) => "false",
-        (true, true) => "a table without a first element",
-        (false, true) => "a table that begins with false",
-    };
+/// result as text. `returned` describes the result.
+pub(crate) fn returned_nothing(returned: &str) -> Failure {
     let message = format!(
         "the procedure returned {returned}, which counts as a failure where the result is asked \
          for as text; nothing was written"

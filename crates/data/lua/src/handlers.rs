@@ -3,6 +3,8 @@
 use cirrus_proto::v1::{CallRequest, ProcedureDeclaration, Trigger};
 use cirrus_proto::{Failure, Reason};
 
+use crate::declarations::VARIADIC;
+
 /// Knows the functions that a call may name in `timer.set` and `send`.
 pub trait Handlers: std::fmt::Debug {
     /// Fails unless the function exists, takes this trigger ([`check_trigger`]), and the running
@@ -27,17 +29,18 @@ pub fn check_trigger(
     declaration: Option<&ProcedureDeclaration>,
     trigger: Trigger,
 ) -> Result<(), Failure> {
-    let problem = match (
-        declaration.map_or(Trigger::Unspecified, ProcedureDeclaration::trigger),
-        trigger,
-    ) {
-        (declared, _) if declared == trigger => return Ok(()),
-        (Trigger::Unspecified, Trigger::Timer) => return Ok(()),
-        (Trigger::Unspecified, _) => {
+    let declared = declaration.map_or(Trigger::Unspecified, ProcedureDeclaration::trigger);
+    let timer_calls_ordinary = trigger == Trigger::Timer && declared == Trigger::Unspecified;
+    if declared == trigger || timer_calls_ordinary {
+        return Ok(());
+    }
+
+    let problem = match declared {
+        Trigger::Unspecified => {
             "takes no messages: declare it with \"---@procedure NAME\" and \"---@on message\""
         }
-        (Trigger::Timer, _) => "is declared \"@on timer\", so only timers can call it",
-        (Trigger::Message, _) => "is declared \"@on message\", so only messages can call it",
+        Trigger::Timer => "is declared \"@on timer\", so only timers can call it",
+        Trigger::Message => "is declared \"@on message\", so only messages can call it",
     };
     Err(Failure::new(
         Reason::PermissionDenied,
@@ -48,9 +51,18 @@ pub fn check_trigger(
 /// Leaves out the arguments of a timer's call that an ordinary function does not declare, since it
 /// would refuse them.
 pub fn fit_arguments(request: &mut CallRequest, declaration: Option<&ProcedureDeclaration>) {
-    let ordinary = declaration.filter(|declaration| declaration.trigger() == Trigger::Unspecified);
-    if let Some([only]) = ordinary.map(|declaration| &declaration.parameters[..])
-        && only.name != crate::declarations::REST
+    let Some(declaration) = declaration else {
+        return;
+    };
+    // A declared handler accepts further arguments anyway.
+    if declaration.trigger() != Trigger::Unspecified {
+        return;
+    }
+
+    // A timer passes its value and its name. Only a single parameter is too few for them, since a
+    // function that declares none accepts anything.
+    if let [only] = declaration.parameters.as_slice()
+        && only.name != VARIADIC
     {
         request.values.truncate(1);
     }

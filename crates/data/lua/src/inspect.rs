@@ -62,10 +62,11 @@ pub fn inspect(
 ) -> Result<Inspected, Failure> {
     check_library_name(name)?;
     limits.check_source("source", source)?;
-    cirrus_guarded_stack::run(|| load(name, source, limits, extension, resolve))
+    cirrus_guarded_stack::run(|| inspect_source(name, source, limits, extension, resolve))
 }
 
-fn load(
+/// The part of [`inspect`] that runs users' code, and therefore needs the large stack.
+fn inspect_source(
     name: &str,
     source: &[u8],
     limits: &Limits,
@@ -77,29 +78,9 @@ fn load(
         .map_err(Failure::internal)?;
     machine
         .begin(limits, None)
-        .map_err(|error| invalid(name, &error))?;
-    let mut modules = Modules::default();
-    let mut requires: Vec<Requirement> = Vec::new();
-    // Run the source until it requires a library that is not loaded yet. Find that library, then
-    // run the source again.
-    let exports = loop {
-        let require = machine
-            .require(&requires, &modules)
-            .map_err(|error| invalid(name, &error))?;
-        let loaded = load_once(&machine, name, &bytecode, &require);
-        if machine.budget().is_exhausted() {
-            let limit = Duration::from_millis(limits.call_cpu_ms);
-            return Err(library_invalid(
-                name,
-                format!("{name} did not finish loading within {limit:?}"),
-                None,
-            ));
-        }
-        match require.missing().map_err(|error| invalid(name, &error))? {
-            None => break loaded.map_err(|error| in_library(name, error))?,
-            Some(written) => requires.push(find(name, &written, &machine, &mut modules, resolve)?),
-        }
-    };
+        .map_err(|error| lua_failure(name, &error))?;
+
+    let Loaded { exports, requires } = load(&machine, name, &bytecode, limits, resolve)?;
     if exports.is_empty() {
         let message = format!(
             "{name} exports nothing: return a table of functions, or define global functions \
@@ -107,6 +88,7 @@ fn load(
         );
         return Err(library_invalid(name, message, None));
     }
+
     let declarations = declarations(name, source, &exports)?;
     Ok(Inspected {
         functions: exports,
@@ -115,6 +97,47 @@ fn load(
     })
 }
 
+/// What running a library's top level has revealed.
+struct Loaded {
+    exports: Vec<String>,
+    requires: Vec<Requirement>,
+}
+
+/// Runs a library's top level. Whenever it requires a library that is not pinned yet, pins that
+/// library and starts again.
+fn load(
+    machine: &VirtualMachine,
+    name: &str,
+    bytecode: &[u8],
+    limits: &Limits,
+    resolve: &Resolve<'_>,
+) -> Result<Loaded, Failure> {
+    let to_failure = |error: mlua::Error| lua_failure(name, &error);
+    let mut modules = Modules::default();
+    let mut requires: Vec<Requirement> = Vec::new();
+
+    loop {
+        let require = machine.require(&requires, &modules).map_err(to_failure)?;
+        let outcome = load_once(machine, name, bytecode, &require);
+
+        // These two come before the outcome, since the source may have caught their errors.
+        if machine.budget().is_exhausted() {
+            let limit = Duration::from_millis(limits.call_cpu_ms);
+            let message = format!("{name} did not finish loading within {limit:?}");
+            return Err(library_invalid(name, message, None));
+        }
+        if let Some(written) = require.missing().map_err(to_failure)? {
+            let requirement = pin(name, &written, machine, &mut modules, resolve)?;
+            requires.push(requirement);
+            continue;
+        }
+
+        let exports = outcome.map_err(|error| script_failure(name, error))?;
+        return Ok(Loaded { exports, requires });
+    }
+}
+
+/// Runs a library's top level, and returns the names of the functions that it exports.
 fn load_once(
     machine: &VirtualMachine,
     name: &str,
@@ -126,25 +149,29 @@ fn load_once(
     functions_of(&defined.exports, name, machine)
 }
 
-/// Finds a library that a source requires, and loads it together with its own requirements.
-fn find(
+/// Finds the library that `name` requires as `written`, and loads it into `modules`, together with
+/// its own requirements. Returns the version that was found.
+fn pin(
     name: &str,
     written: &str,
     machine: &VirtualMachine,
     modules: &mut Modules,
     resolve: &Resolve<'_>,
 ) -> Result<Requirement, Failure> {
-    let about = |failure: Failure| {
+    let blame_requirement = |failure: Failure| {
         let message = format!("{name} requires {written:?}: {}", failure.message);
         library_invalid(name, message, None).with("required", written)
     };
-    let (required, version) = parse_requirement(written).map_err(about)?;
-    let found = resolve(required, version).map_err(|failure| match failure.reason {
-        Reason::Internal => failure,
-        _ => about(failure),
-    })?;
-    let version = found.last().map_or(0, |library| library.version);
-    for library in &found {
+
+    let (required, wanted_version) = parse_requirement(written).map_err(blame_requirement)?;
+    let libraries = match resolve(required, wanted_version) {
+        Ok(libraries) => libraries,
+        // A fault of the node does not make the source invalid.
+        Err(failure) if failure.reason == Reason::Internal => return Err(failure),
+        Err(failure) => return Err(blame_requirement(failure)),
+    };
+
+    for library in &libraries {
         if modules.get(&library.name, library.version).is_some() {
             continue;
         }
@@ -155,18 +182,15 @@ fn find(
             );
             return Err(library_invalid(name, message, None).with("limit", REQUIRED_MAX));
         }
+
         let bytecode = compile(&library.name, &library.source)?;
-        let defined = machine
-            .load(&library.name, &bytecode)
-            .map_err(ScriptError::Lua)
-            .and_then(|main| machine.define_pinned(library, &main, modules));
-        modules.insert(
-            library,
-            defined
-                .map_err(|error| about(in_library(&library.name, error)))?
-                .exports,
-        );
+        let exports = load_required(machine, library, &bytecode, modules)
+            .map_err(|error| blame_requirement(script_failure(&library.name, error)))?;
+        modules.insert(library, exports);
     }
+
+    // The required library itself comes last.
+    let version = libraries.last().map_or(0, |library| library.version);
     Ok(Requirement {
         written: written.to_owned(),
         name: required.to_owned(),
@@ -174,24 +198,37 @@ fn find(
     })
 }
 
-fn invalid(name: &str, error: &mlua::Error) -> Failure {
+/// Runs the top level of a library whose own requirements are in `modules`. Returns its exports.
+fn load_required(
+    machine: &VirtualMachine,
+    library: &LibrarySource,
+    bytecode: &[u8],
+    modules: &Modules,
+) -> Result<Table, ScriptError> {
+    let main = machine.load(&library.name, bytecode)?;
+    let defined = machine.define_pinned(library, &main, modules)?;
+    Ok(defined.exports)
+}
+
+/// Returns the failure for a library that raised an error while it loaded.
+fn lua_failure(name: &str, error: &mlua::Error) -> Failure {
     match classify(error, name) {
-        LuaErrorKind::OutOfMemory => library_invalid(
-            name,
-            format!("{name} uses up a call's memory as it loads"),
-            None,
-        ),
+        LuaErrorKind::OutOfMemory => {
+            let message = format!("{name} uses up a call's memory as it loads");
+            library_invalid(name, message, None)
+        }
         LuaErrorKind::Raised { message, line } => library_invalid(name, message, line),
     }
 }
 
-fn in_library(name: &str, error: ScriptError) -> Failure {
+fn script_failure(name: &str, error: ScriptError) -> Failure {
     match error {
-        ScriptError::Lua(error) => invalid(name, &error),
+        ScriptError::Lua(error) => lua_failure(name, &error),
         ScriptError::Failure(failure) => failure,
     }
 }
 
+/// Returns the sorted names of the functions that a library exports in this table.
 fn functions_of(
     exports: &Table,
     library: &str,
@@ -200,11 +237,13 @@ fn functions_of(
     let mut names = Vec::new();
     for pair in exports.pairs::<Value, Value>() {
         let (Value::String(name), Value::Function(_)) = pair? else {
+            // The table may have any number of other fields. The caller reports the timeout.
             if machine.budget().is_exhausted() {
                 break;
             }
             continue;
         };
+
         let Ok(name) = name.to_str() else { continue };
         if is_export_name(&name) {
             names.push(name.to_owned());
@@ -214,6 +253,7 @@ fn functions_of(
             return Err(library_invalid(library, message, None).into());
         }
     }
+
     names.sort_unstable();
     Ok(names)
 }

@@ -52,6 +52,15 @@ pub enum Arguments<'a> {
     Values(&'a [LuaValue]),
 }
 
+impl Arguments<'_> {
+    pub(crate) fn count(self) -> usize {
+        match self {
+            Arguments::Strings(strings) => strings.len(),
+            Arguments::Values(values) => values.len(),
+        }
+    }
+}
+
 /// A function's result.
 #[derive(Clone, Debug, PartialEq)]
 pub enum CallResult {

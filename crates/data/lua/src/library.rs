@@ -36,58 +36,58 @@ pub struct Requirement {
 pub fn parse_requirement(written: &str) -> Result<(&str, Option<u64>), Failure> {
     let (name, version) = match written.split_once('@') {
         None => (written, None),
-        Some((name, version)) => {
-            let number = version.parse().ok().filter(|&number| number > 0);
-            let problem = || {
-                Failure::invalid_field(
-                    "version",
-                    format!("a version is a number from 1, not {version:?}"),
-                )
-            };
-            (name, Some(number.ok_or_else(problem)?))
-        }
+        Some((name, version)) => (name, Some(parse_version(version)?)),
     };
     check_library_name(name)?;
     Ok((name, version))
 }
 
+fn parse_version(text: &str) -> Result<u64, Failure> {
+    match text.parse::<u64>() {
+        Ok(version) if version > 0 => Ok(version),
+        _ => {
+            let problem = format!("a version is a number from 1, not {text:?}");
+            Err(Failure::invalid_field("version", problem))
+        }
+    }
+}
+
 /// Fails if `name` is not a valid name for a library.
 pub fn check_library_name(name: &str) -> Result<(), Failure> {
-    if !is_name(name) {
-        let problem = format!(
-            "a library's name is 1 to {NAME_CHARACTERS_MAX} characters, letters, digits, '_' and \
-             '-'; got {:?}",
-            name.chars()
-                .take(NAME_CHARACTERS_MAX + 1)
-                .collect::<String>()
-        );
-        return Err(Failure::invalid_field("name", problem));
+    if is_name(name) {
+        return Ok(());
     }
-    Ok(())
+
+    // One character more than allowed is enough to show that a name is too long.
+    let shown: String = name.chars().take(NAME_CHARACTERS_MAX + 1).collect();
+    let problem = format!(
+        "a library's name is 1 to {NAME_CHARACTERS_MAX} characters, letters, digits, '_' and '-'; \
+         got {shown:?}"
+    );
+    Err(Failure::invalid_field("name", problem))
 }
 
 /// Whether a function with this name can be exported. Names that begin with `_` are private, and
 /// `require` belongs to the sandbox.
 pub(crate) fn is_export_name(name: &str) -> bool {
-    name != "require"
-        && name.len() <= NAME_CHARACTERS_MAX
-        && name.starts_with(|char: char| char.is_ascii_alphabetic())
-        && name
-            .chars()
-            .all(|char| char.is_ascii_alphanumeric() || char == '_')
+    if name == "require" || name.len() > NAME_CHARACTERS_MAX {
+        return false;
+    }
+
+    let begins_with_letter = name.starts_with(|char: char| char.is_ascii_alphabetic());
+    let is_word_char = |char: char| char.is_ascii_alphanumeric() || char == '_';
+    begins_with_letter && name.chars().all(is_word_char)
 }
 
 /// Compiles a library's source to Luau's bytecode.
 pub fn compile(name: &str, source: &[u8]) -> Result<Vec<u8>, Failure> {
     if let Err(error) = std::str::from_utf8(source) {
         let offset = error.valid_up_to();
-        let line = 1 + source[..offset]
-            .iter()
-            .filter(|&&byte| byte == b'\n')
-            .count() as u32;
+        let line = compiling::line_number(source, offset) as u32;
         let message = format!("{name}:{line}: the source is not UTF-8 at byte {offset}");
         return Err(library_invalid(name, message, Some(line)).with("offset", offset));
     }
+
     let levels = Levels {
         optimization: 1,
         safepoints: Safepoints::Sparse,

@@ -10,7 +10,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, counted};
 
-use crate::declarations::REST;
+use crate::declarations::VARIADIC;
 use crate::invocation::Arguments;
 use crate::text::EXACT_INTEGER_MAX;
 
@@ -55,107 +55,135 @@ pub(crate) fn check<'a>(
     key_count: usize,
     arguments: Arguments<'a>,
 ) -> Result<Checked<'a>, Failure> {
-    let ProcedureDeclaration {
-        name,
-        keys,
-        parameters,
-        ..
-    } = declaration;
-    if !keys.is_empty() && keys.len() != key_count {
-        let problem = format!(
-            "{name} takes {} ({}), got {key_count}",
-            counted(keys.len(), "key"),
-            keys.join(", ")
-        );
-        return Err(Failure::invalid_field("more_keys", problem));
-    }
-    if parameters.is_empty() {
+    check_key_count(declaration, key_count)?;
+
+    // A function that declares no parameters accepts any arguments.
+    if declaration.parameters.is_empty() {
         return Ok(match arguments {
             Arguments::Strings(strings) => Checked::Strings(strings),
             Arguments::Values(values) => Checked::Values(Cow::Borrowed(values)),
         });
     }
-    let count = match arguments {
-        Arguments::Strings(strings) => strings.len(),
-        Arguments::Values(values) => values.len(),
-    };
-    check_count(declaration, count, arguments)?;
-    let rest = parameters.last().filter(|last| last.name == REST);
-    let parameter = |index: usize| parameters.get(index).or(rest);
-    Ok(Checked::Values(match arguments {
+
+    check_argument_count(declaration, arguments)?;
+    match arguments {
         Arguments::Values(values) => {
-            for (index, value) in values.iter().enumerate() {
-                let Some(parameter) = parameter(index) else {
-                    continue;
-                };
-                if !fits(parameter, value) {
-                    return Err(mismatch(
-                        declaration,
-                        parameter,
-                        format!("values[{index}]"),
-                        &shown(value),
-                    ));
-                }
-            }
-            Cow::Borrowed(values)
+            check_types(declaration, values)?;
+            Ok(Checked::Values(Cow::Borrowed(values)))
         }
         Arguments::Strings(strings) => {
-            let typed = strings.iter().enumerate().map(|(index, text)| {
-                let parameter = parameter(index);
-                let kind = match parameter.map_or(ParameterType::Any, ProcedureParameter::r#type) {
-                    ParameterType::Any | ParameterType::String | ParameterType::Unspecified => {
-                        Some(Kind::Bytes(text.clone()))
-                    }
-                    ParameterType::Boolean => boolean(text),
-                    ParameterType::Integer => parse_integer(text).map(Kind::Int64),
-                    ParameterType::Number => number(text),
-                    ParameterType::List | ParameterType::Map => None,
-                };
-                match (kind, parameter) {
-                    (None, Some(parameter)) => {
-                        let text = format!("the text {}", quoted(text));
-                        Err(mismatch(
-                            declaration,
-                            parameter,
-                            format!("args[{index}]"),
-                            &text,
-                        ))
-                    }
-                    (kind, _) => Ok(LuaValue { kind }),
-                }
-            });
-            Cow::Owned(typed.collect::<Result<_, _>>()?)
+            let values = convert_strings(declaration, strings)?;
+            Ok(Checked::Values(Cow::Owned(values)))
         }
-    }))
+    }
 }
 
-fn check_count(
+/// Fails unless the call has as many keys as the function declares, if it declares any.
+fn check_key_count(declaration: &ProcedureDeclaration, key_count: usize) -> Result<(), Failure> {
+    let ProcedureDeclaration { name, keys, .. } = declaration;
+    if keys.is_empty() || keys.len() == key_count {
+        return Ok(());
+    }
+
+    let problem = format!(
+        "{name} takes {} ({}), got {key_count}",
+        counted(keys.len(), "key"),
+        keys.join(", ")
+    );
+    Err(Failure::invalid_field("more_keys", problem))
+}
+
+/// Fails if an argument does not have the type of its parameter.
+fn check_types(declaration: &ProcedureDeclaration, values: &[LuaValue]) -> Result<(), Failure> {
+    for (index, value) in values.iter().enumerate() {
+        if let Some(parameter) = parameter_at(declaration, index)
+            && !fits(parameter, value)
+        {
+            let field = format!("values[{index}]");
+            return Err(mismatch(declaration, parameter, field, &shown(value)));
+        }
+    }
+    Ok(())
+}
+
+/// Converts each argument to the type of its parameter. One without a parameter remains a string.
+fn convert_strings(
     declaration: &ProcedureDeclaration,
-    count: usize,
+    strings: &[Bytes],
+) -> Result<Vec<LuaValue>, Failure> {
+    let mut values = Vec::with_capacity(strings.len());
+    for (index, text) in strings.iter().enumerate() {
+        let Some(parameter) = parameter_at(declaration, index) else {
+            let kind = Kind::Bytes(text.clone());
+            values.push(LuaValue { kind: Some(kind) });
+            continue;
+        };
+
+        let Some(kind) = parse_as(parameter.r#type(), text) else {
+            let field = format!("args[{index}]");
+            let actual = format!("the text {}", quoted(text));
+            return Err(mismatch(declaration, parameter, field, &actual));
+        };
+        values.push(LuaValue { kind: Some(kind) });
+    }
+    Ok(values)
+}
+
+/// Returns the parameter for the argument with this index. A final `...` takes all later ones.
+fn parameter_at(declaration: &ProcedureDeclaration, index: usize) -> Option<&ProcedureParameter> {
+    let parameters = &declaration.parameters;
+    let variadic = parameters.last().filter(|last| last.name == VARIADIC);
+    parameters.get(index).or(variadic)
+}
+
+/// Parses text as a value of this type. Lists and maps cannot be given as text.
+fn parse_as(parameter_type: ParameterType, text: &Bytes) -> Option<Kind> {
+    match parameter_type {
+        ParameterType::Any | ParameterType::String | ParameterType::Unspecified => {
+            Some(Kind::Bytes(text.clone()))
+        }
+        ParameterType::Boolean => boolean(text),
+        ParameterType::Integer => parse_integer(text).map(Kind::Int64),
+        ParameterType::Number => number(text),
+        ParameterType::List | ParameterType::Map => None,
+    }
+}
+
+/// Fails if there are fewer or more arguments than the declaration allows.
+fn check_argument_count(
+    declaration: &ProcedureDeclaration,
     arguments: Arguments<'_>,
 ) -> Result<(), Failure> {
     let ProcedureDeclaration {
         name, parameters, ..
     } = declaration;
+
     // A handler gets all its arguments, whether it declares them or not.
-    let has_rest = parameters.last().is_some_and(|last| last.name == REST)
-        || declaration.trigger() != Trigger::Unspecified;
+    let is_handler = declaration.trigger() != Trigger::Unspecified;
+    let is_variadic = parameters.last().is_some_and(|last| last.name == VARIADIC);
+    let is_unlimited = is_handler || is_variadic;
     let least = parameters
         .iter()
-        .filter(|parameter| !parameter.optional && parameter.name != REST)
+        .filter(|parameter| !parameter.optional && parameter.name != VARIADIC)
         .count();
     let most = parameters.len();
-    if count >= least && (has_rest || count <= most) {
+
+    let count = arguments.count();
+    let has_too_many = count > most && !is_unlimited;
+    if count >= least && !has_too_many {
         return Ok(());
     }
+
     let field = match arguments {
         Arguments::Strings(_) => "args",
         Arguments::Values(_) => "values",
     };
-    let expected = match (least, has_rest) {
-        (least, true) => format!("at least {}", counted(least, "argument")),
-        (least, false) if least == most => counted(least, "argument"),
-        (least, false) => format!("{least} to {most} arguments"),
+    let expected = if is_unlimited {
+        format!("at least {}", counted(least, "argument"))
+    } else if least == most {
+        counted(least, "argument")
+    } else {
+        format!("{least} to {most} arguments")
     };
     let names: Vec<&str> = parameters
         .iter()
@@ -168,6 +196,7 @@ fn check_count(
     Err(Failure::invalid_field(field, problem).with("actual", count))
 }
 
+/// Whether a parameter accepts this value.
 fn fits(parameter: &ProcedureParameter, value: &LuaValue) -> bool {
     match (parameter.r#type(), &value.kind) {
         (_, None | Some(Kind::Nil(_))) => {
@@ -209,6 +238,7 @@ fn number(text: &[u8]) -> Option<Kind> {
     number.is_finite().then_some(Kind::Double(number))
 }
 
+/// Returns the failure for an argument of the wrong type. `actual` describes the argument.
 fn mismatch(
     declaration: &ProcedureDeclaration,
     parameter: &ProcedureParameter,
@@ -230,6 +260,7 @@ fn mismatch(
     Failure::invalid_field(&field, problem).with("parameter", name)
 }
 
+/// Describes a value for a message.
 fn shown(value: &LuaValue) -> String {
     match &value.kind {
         None | Some(Kind::Nil(_)) => "nil".to_owned(),
@@ -242,7 +273,11 @@ fn shown(value: &LuaValue) -> String {
     }
 }
 
+/// Quotes the beginning of an argument for a message.
 fn quoted(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(&bytes[..bytes.len().min(SHOWN_CHARS * 4)]);
-    format!("{:?}", text.chars().take(SHOWN_CHARS).collect::<String>())
+    // Convert no more bytes than necessary: a character takes at most 4.
+    let head = &bytes[..bytes.len().min(SHOWN_CHARS * 4)];
+    let text = String::from_utf8_lossy(head);
+    let shown: String = text.chars().take(SHOWN_CHARS).collect();
+    format!("{shown:?}")
 }

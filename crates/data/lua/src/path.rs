@@ -43,16 +43,17 @@ impl fmt::Display for Path {
 }
 
 fn is_identifier(name: &[u8]) -> bool {
-    name.first().is_some_and(|first| !first.is_ascii_digit())
-        && name
-            .iter()
-            .all(|&byte| byte.is_ascii_alphanumeric() || byte == b'_')
+    let Some(first) = name.first() else {
+        return false;
+    };
+    let is_word_byte = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
+    !first.is_ascii_digit() && name.iter().all(is_word_byte)
 }
 
+/// Returns the first [`NAME_CHARS`] characters of a name, for a message.
 pub(crate) fn shortened(name: &[u8]) -> String {
     // Convert no more bytes than necessary: a character takes at most 4.
-    String::from_utf8_lossy(&name[..name.len().min(NAME_CHARS * 4)])
-        .chars()
-        .take(NAME_CHARS)
-        .collect()
+    let head = &name[..name.len().min(NAME_CHARS * 4)];
+    let text = String::from_utf8_lossy(head);
+    text.chars().take(NAME_CHARS).collect()
 }

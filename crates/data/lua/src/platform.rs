@@ -8,7 +8,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// The clock and random numbers of the operating system or, for repeatable tests, simulated ones.
 /// Clones share the same simulation.
 #[derive(Clone, Debug, Default)]
-pub struct Platform(Option<Arc<Simulated>>);
+pub struct Platform {
+    /// `None` stands for the operating system.
+    simulated: Option<Arc<Simulated>>,
+}
 
 #[derive(Debug)]
 struct Simulated {
@@ -20,20 +23,23 @@ impl Platform {
     /// Simulates a clock that only moves when it is set, and random numbers that depend only on the
     /// seed.
     pub fn simulated(now_ms: u64, seed: u64) -> Self {
-        Platform(Some(Arc::new(Simulated {
+        let simulated = Simulated {
             now_ms: AtomicU64::new(now_ms),
             random: AtomicU64::new(seed),
-        })))
+        };
+        Platform {
+            simulated: Some(Arc::new(simulated)),
+        }
     }
 
     /// Whether the time and randomness are simulated for a test.
     pub(crate) fn is_simulated(&self) -> bool {
-        self.0.is_some()
+        self.simulated.is_some()
     }
 
     /// Returns the time since 1970.
     pub fn now(&self) -> Duration {
-        match &self.0 {
+        match &self.simulated {
             None => SystemTime::now()
                 .duration_since(UNIX_EPOCH)
                 .unwrap_or_default(),
@@ -43,28 +49,33 @@ impl Platform {
 
     /// Sets the simulated clock. Does nothing if the clock is the operating system's.
     pub fn set_now_ms(&self, now_ms: u64) {
-        if let Some(simulated) = &self.0 {
+        if let Some(simulated) = &self.simulated {
             simulated.now_ms.store(now_ms, Relaxed);
         }
     }
 
     /// Returns a random number. Scripts cannot predict it, except in tests.
     pub(crate) fn random(&self) -> u64 {
-        /// The increment of SplitMix64, a random number generator. It is odd, so that the state
-        /// only repeats after all 2^64 values.
-        const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
-        match &self.0 {
+        match &self.simulated {
             // The standard library hashes with random keys, so the result is unpredictable enough
             // for this.
             None => RandomState::new().hash_one(()),
-            Some(simulated) => {
-                let mut mixed = simulated.random.fetch_add(STEP, Relaxed).wrapping_add(STEP);
-                mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-                mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-                mixed ^ (mixed >> 31)
-            }
+            Some(simulated) => split_mix_64(&simulated.random),
         }
     }
+}
+
+/// Advances the state of SplitMix64, a random number generator, and returns its next number. The
+/// constants are those of its reference implementation.
+fn split_mix_64(state: &AtomicU64) -> u64 {
+    /// The increment is odd, so that the state only repeats after all 2^64 values.
+    const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
+
+    let previous = state.fetch_add(STEP, Relaxed);
+    let mut mixed = previous.wrapping_add(STEP);
+    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ (mixed >> 31)
 }
 
 #[cfg(test)]

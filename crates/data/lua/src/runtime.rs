@@ -13,10 +13,10 @@ use cirrus_proto::{Failure, Reason};
 use mlua::{Function, Value};
 
 use crate::KeyScope;
-use crate::api::Access;
 use crate::api::extension::{Extension, ExtensionState};
 use crate::api::sql::Sql;
 use crate::api::timers::Timers;
+use crate::api::{Access, RaisedFailure};
 use crate::call_log::{CallLog, LogSink};
 use crate::control::CallControl;
 use crate::databases::SqlDatabases;
@@ -25,6 +25,7 @@ use crate::invocation::{CallOutcome, CallResult, Invocation};
 use crate::library::{LibrarySource, compile, is_export_name};
 use crate::parameters::check;
 use crate::platform::Platform;
+use crate::values::from_lua;
 use crate::vm::machine::{Parameters, VirtualMachine};
 use crate::vm::modules::Modules;
 
@@ -283,9 +284,13 @@ impl Runtime {
         // time out instead of moving.
         let is_exhausted = budget.is_exhausted();
 
-        // If a call was stopped because other tasks must not wait for it or for the disk, or if its
-        // run is discarded, it will run again and log the same lines, so do not write them now.
-        let must_move = invocation.patience.is_some() && (is_exhausted || access.fault.is_some());
+        // A call that was stopped because other tasks must not wait for it, or for the disk, runs
+        // again on its own thread.
+        let others_wait = invocation.patience.is_some();
+        let was_stopped = is_exhausted || access.fault.is_some();
+        let must_move = others_wait && was_stopped;
+
+        // A run that is repeated logs the same lines again, so only the last run writes them.
         if was_killed {
             access.log.release();
         } else if must_move {
@@ -373,14 +378,17 @@ impl Runtime {
 
         let call_bytes_max = self.limits.call_memory_bytes;
         let garbage_bytes_max = GARBAGE_BYTES_MAX.min(call_bytes_max / 4);
-        let is_due =
+        // If the call has started the collector, a full collection stops it again.
+        let must_collect =
             machine.is_collecting() || machine.used_bytes() > self.idle_bytes + garbage_bytes_max;
-        if !is_due {
+        if !must_collect {
             return;
         }
 
         let collected = machine.collect_garbage();
         self.idle_bytes = machine.used_bytes();
+
+        // An idle machine may not hold on to more memory than a call may use.
         if collected.is_err() || self.idle_bytes > call_bytes_max {
             self.discard_machine();
         }
@@ -452,14 +460,16 @@ fn run_script(
         more_keys: invocation.more_keys,
         arguments: invocation.arguments,
     };
-    machine.call(
-        &function,
-        &defined.environment,
-        parameters,
-        access,
-        invocation.typed_result,
-        limits.call_reply_bytes,
-    )
+    let result = machine.call(&function, &defined.environment, parameters, access)?;
+
+    let bytes_max = limits.call_reply_bytes;
+    if invocation.typed_result {
+        let value = from_lua(machine.context(), &result, bytes_max)?;
+        Ok(CallResult::Value(value))
+    } else {
+        let bytes = machine.result_bytes(result, bytes_max)?;
+        Ok(CallResult::Bytes(bytes))
+    }
 }
 
 /// Returns a library's main function. Loads it into the current virtual machine if necessary.
@@ -510,7 +520,7 @@ fn script_failure(
     error: ScriptError,
     invocation: &Invocation<'_>,
     limits: &Limits,
-    raised: Option<(String, Failure)>,
+    raised: Option<RaisedFailure>,
 ) -> Failure {
     let library = &invocation.library.name;
     let function = invocation.function;
@@ -534,16 +544,17 @@ fn call_failed(
     library: &str,
     message: String,
     line: Option<u32>,
-    raised: Option<(String, Failure)>,
+    raised: Option<RaisedFailure>,
 ) -> Failure {
     let mut failure = match raised {
-        Some((text, failure)) if message.ends_with(&text) => failure,
+        Some(RaisedFailure { text, failure }) if message.ends_with(&text) => failure,
         _ => Failure::new(Reason::ProcedureFailed, message),
     };
     let Some(line) = line else {
         return failure;
     };
 
+    // A script's own error has the line in its message already, or must reach the caller unchanged.
     if failure.reason != Reason::ProcedureFailed {
         failure.message = format!("{library}:{line}: {}", failure.message);
     }

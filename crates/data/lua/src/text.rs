@@ -40,6 +40,7 @@ pub(crate) fn exact_integer(lua: &Lua, integer: i64) -> mlua::Result<Value> {
 pub fn integer(value: &Value) -> Option<i64> {
     match value {
         Value::Integer(integer) => Some(*integer),
+        // mlua reports all other whole numbers as integers, but not negative zero.
         Value::Number(0.0) => Some(0),
         Value::String(string) => parse_integer(&string.as_bytes()),
         _ => None,

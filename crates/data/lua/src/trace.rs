@@ -31,6 +31,12 @@ pub struct Step {
     pub text: String,
 }
 
+/// What a step was about: its [`Step::key`] and its [`Step::text`].
+pub(crate) struct StepDescription {
+    pub(crate) key: Bytes,
+    pub(crate) text: String,
+}
+
 /// Records a call's steps.
 #[derive(Debug)]
 pub struct Trace {
@@ -57,10 +63,13 @@ impl Trace {
         self.steps.borrow().len() >= STEPS_MAX
     }
 
-    pub(crate) fn step(&self, operation: String, key: Bytes, began: Instant, text: String) {
+    /// Records a step that has just ended, unless the trace is full.
+    pub(crate) fn record(&self, operation: String, began: Instant, description: StepDescription) {
         if self.is_full() {
             return;
         }
+
+        let StepDescription { key, text } = description;
         let key = key.slice(..key.len().min(KEY_BYTES_MAX));
         let at = began.duration_since(self.began);
         self.steps.borrow_mut().push(Step {
@@ -73,10 +82,14 @@ impl Trace {
     }
 }
 
-/// Returns an operation's first argument, if it is a string or a number.
+/// Returns an operation's first argument if it is a string or a number, and otherwise no bytes.
 pub(crate) fn key(lua: &Lua, arguments: &[Value]) -> Bytes {
-    arguments
-        .first()
-        .and_then(|argument| text(lua, argument).ok().flatten())
-        .unwrap_or_default()
+    let Some(argument) = arguments.first() else {
+        return Bytes::new();
+    };
+    match text(lua, argument) {
+        Ok(Some(key)) => key,
+        // Tracing must not make a call fail.
+        Ok(None) | Err(_) => Bytes::new(),
+    }
 }

@@ -24,8 +24,8 @@ use mlua::{Lua, Table, Value};
 use crate::api::pure::{Context, Returned};
 use crate::errors::ScriptError;
 use crate::path::{Step, shortened};
-use crate::text::{EXACT_INTEGER_MAX, type_name};
-use crate::walk::{Shape, Walk};
+use crate::text::type_name;
+use crate::walk::{Shape, Walk, is_list_position};
 
 /// Number of bytes that each value adds to the size of a result, in addition to the contents of
 /// strings.
@@ -33,46 +33,54 @@ const VALUE_BYTES: usize = 8;
 
 /// Converts an argument to Lua.
 pub fn to_lua(context: &Context, lua: &Lua, value: &LuaValue) -> mlua::Result<Returned> {
-    Ok(Returned::Value(match &value.kind {
+    let converted = match &value.kind {
         None | Some(Kind::Nil(_)) => Value::Nil,
         Some(Kind::Boolean(boolean)) => Value::Boolean(*boolean),
-        Some(Kind::Int64(integer))
-            if (-EXACT_INTEGER_MAX..=EXACT_INTEGER_MAX).contains(integer) =>
-        {
-            Value::Integer(*integer)
-        }
-        Some(Kind::Int64(integer)) => return Ok(Returned::Integer(*integer)),
+        Some(Kind::Int64(integer)) => return Ok(Returned::from_integer(*integer)),
         Some(Kind::Double(number)) => Value::Number(*number),
         Some(Kind::Bytes(bytes)) => Value::String(lua.create_string(bytes)?),
-        Some(Kind::List(list)) => {
-            let table = lua.create_table_with_capacity(list.values.len(), 0)?;
-            for (index, value) in list.values.iter().enumerate() {
-                context.set(&table, index + 1, within(context, lua, Some(value))?)?;
-            }
-            table.set_metatable(Some(context.array.clone()))?;
-            Value::Table(table)
-        }
-        Some(Kind::Map(map)) => {
-            let table = lua.create_table_with_capacity(0, map.entries.len())?;
-            for entry in &map.entries {
-                let key = lua.create_string(&entry.key)?;
-                context.set(&table, key, within(context, lua, entry.value.as_ref())?)?;
-            }
-            Value::Table(table)
-        }
-    }))
+        Some(Kind::List(list)) => Value::Table(list_to_lua(context, lua, list)?),
+        Some(Kind::Map(map)) => Value::Table(map_to_lua(context, lua, map)?),
+    };
+    Ok(Returned::Value(converted))
+}
+
+fn list_to_lua(context: &Context, lua: &Lua, list: &LuaList) -> mlua::Result<Table> {
+    let table = lua.create_table_with_capacity(list.values.len(), 0)?;
+    for (index, value) in list.values.iter().enumerate() {
+        let element = element_to_lua(context, lua, Some(value))?;
+        context.set(&table, index + 1, element)?;
+    }
+
+    // The mark keeps the table a list even if it is empty.
+    table.set_metatable(Some(context.array.clone()))?;
+    Ok(table)
+}
+
+fn map_to_lua(context: &Context, lua: &Lua, map: &LuaMap) -> mlua::Result<Table> {
+    let table = lua.create_table_with_capacity(0, map.entries.len())?;
+    for entry in &map.entries {
+        let key = lua.create_string(&entry.key)?;
+        let element = element_to_lua(context, lua, entry.value.as_ref())?;
+        context.set(&table, key, element)?;
+    }
+    Ok(table)
 }
 
 /// Converts a value inside a list or a map. Nil becomes `json.null`, since Lua tables cannot
 /// contain nil.
-fn within(context: &Context, lua: &Lua, value: Option<&LuaValue>) -> mlua::Result<Returned> {
-    let value = value.map_or(Ok(Returned::Value(Value::Nil)), |value| {
-        to_lua(context, lua, value)
-    })?;
-    Ok(match value {
-        Returned::Value(Value::Nil) => Returned::Value(Value::NULL),
-        other => other,
-    })
+fn element_to_lua(
+    context: &Context,
+    lua: &Lua,
+    value: Option<&LuaValue>,
+) -> mlua::Result<Returned> {
+    let Some(value) = value else {
+        return Ok(Returned::Value(Value::NULL));
+    };
+    match to_lua(context, lua, value)? {
+        Returned::Value(Value::Nil) => Ok(Returned::Value(Value::NULL)),
+        other => Ok(other),
+    }
 }
 
 /// Converts a result. Its size must not exceed `bytes_max`: each value counts as 8 bytes, plus the
@@ -85,14 +93,15 @@ pub fn from_lua(
     value: &Value,
     bytes_max: usize,
 ) -> Result<LuaValue, ScriptError> {
-    Reader {
+    let mut reader = Reader {
         walk: Walk::new(context, VALUE_DEPTH_MAX),
         bytes: 0,
         bytes_max,
-    }
-    .value(value)
+    };
+    reader.value(value)
 }
 
+/// Converts a Lua value, and adds up its size.
 struct Reader<'a> {
     walk: Walk<'a>,
     bytes: usize,
@@ -118,51 +127,60 @@ impl Reader<'_> {
     }
 
     fn table(&mut self, table: &Table) -> Result<Kind, ScriptError> {
-        let kind = match self
-            .walk
-            .enter(table)
-            .map_err(|problem| self.refused(problem))?
-        {
-            Shape::Map => self.map(table)?,
-            Shape::List(length) => self.list(table, length)?,
+        let kind = match self.walk.enter(table) {
+            Ok(Shape::Map) => self.map(table)?,
+            Ok(Shape::List(length)) => self.list(table, length)?,
+            Err(problem) => return Err(self.refused(problem)),
         };
         self.walk.leave();
         Ok(kind)
     }
 
     fn list(&mut self, table: &Table, length: usize) -> Result<Kind, ScriptError> {
-        let mut count = 0;
-        for pair in table.pairs::<Value, Value>() {
-            self.walk.tick()?;
-            match pair?.0 {
-                Value::Integer(key) if (1..=length as i64).contains(&key) => count += 1,
-                key => return Err(self.stray(&key, "a list")),
-            }
-        }
-        if count != length {
-            return Err(self.refused("the list has a hole: json.null can fill it"));
-        }
+        self.check_list_keys(table, length)?;
         // Check the size before memory is reserved. Each element is counted when it is converted.
-        self.check(length.saturating_mul(VALUE_BYTES))?;
+        self.check_room(length.saturating_mul(VALUE_BYTES))?;
+
         let mut values = Vec::with_capacity(length);
-        for place in 1..=length {
-            self.walk.path.push(Step::Element(place));
-            values.push(self.value(&table.raw_get(place)?)?);
+        for position in 1..=length {
+            self.walk.path.push(Step::Element(position));
+            let element: Value = table.raw_get(position)?;
+            values.push(self.value(&element)?);
             self.walk.path.pop();
         }
         Ok(Kind::List(LuaList { values }))
     }
 
+    /// Fails unless the table's keys are exactly the numbers from 1 to `length`.
+    fn check_list_keys(&mut self, table: &Table, length: usize) -> Result<(), ScriptError> {
+        let mut key_count = 0;
+        for pair in table.pairs::<Value, Value>() {
+            self.walk.tick()?;
+            let (key, _) = pair?;
+            if !is_list_position(&key, length) {
+                return Err(self.unexpected_key(&key, "a list"));
+            }
+            key_count += 1;
+        }
+
+        if key_count != length {
+            return Err(self.refused("the list has a hole: json.null can fill it"));
+        }
+        Ok(())
+    }
+
+    /// Converts a table whose keys must be strings. The entries are sorted by key.
     fn map(&mut self, table: &Table) -> Result<Kind, ScriptError> {
         let mut sorted = BTreeMap::new();
         for pair in table.pairs::<Value, Value>() {
             self.walk.tick()?;
             let (key, value) = pair?;
             let Value::String(key) = key else {
-                return Err(self.stray(&key, "a map"));
+                return Err(self.unexpected_key(&key, "a map"));
             };
             sorted.insert(self.bytes(&key.as_bytes())?, value);
         }
+
         let mut entries = Vec::with_capacity(sorted.len());
         for (key, value) in sorted {
             self.walk.path.push(Step::Field(key.to_vec()));
@@ -180,15 +198,16 @@ impl Reader<'_> {
         Ok(Bytes::copy_from_slice(bytes))
     }
 
+    /// Adds a value to the result's size. Fails if the result is too large, or the time is up.
     fn count(&mut self, bytes: usize) -> Result<(), ScriptError> {
         self.walk.tick()?;
-        self.check(bytes)?;
+        self.check_room(bytes)?;
         self.bytes += bytes;
         Ok(())
     }
 
     /// Fails if this many more bytes would make the result too large.
-    fn check(&self, more_bytes: usize) -> Result<(), ScriptError> {
+    fn check_room(&self, more_bytes: usize) -> Result<(), ScriptError> {
         let bytes = self.bytes.saturating_add(more_bytes);
         if bytes > self.bytes_max {
             return Err(Failure::too_large(
@@ -202,7 +221,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn stray(&self, key: &Value, kind: &str) -> ScriptError {
+    /// Returns the error for a key that is not allowed in this kind of table.
+    fn unexpected_key(&self, key: &Value, kind: &str) -> ScriptError {
         let key = match key {
             Value::String(name) => format!("the key {:?}", shortened(&name.as_bytes())),
             Value::Integer(number) => format!("the key {number}"),
@@ -211,6 +231,7 @@ impl Reader<'_> {
         self.refused(format!("the table would be {kind}, but has {key}"))
     }
 
+    /// Returns the error for a value that cannot be converted, with the path to that value.
     fn refused(&self, problem: impl std::fmt::Display) -> ScriptError {
         let message = format!(
             "the procedure's result has no form: {}: {problem}",

@@ -2,20 +2,20 @@
 
 use std::ffi::c_void;
 
-use mlua::Table;
+use mlua::{Table, Value};
 
 use crate::api::pure::Context;
 use crate::path::Path;
 
 /// Number of values between two checks of the CPU time.
-const VALUES_A_LOOK: u32 = 256;
+const VALUES_PER_CHECK: u32 = 256;
 
 pub(crate) struct Walk<'a> {
     pub(crate) context: &'a Context,
     /// The path from the whole value to the current one.
     pub(crate) path: Path,
     /// The tables on that path.
-    open: Vec<*const c_void>,
+    ancestors: Vec<*const c_void>,
     depth_max: usize,
     ticks: Ticks,
 }
@@ -33,7 +33,7 @@ impl<'a> Walk<'a> {
         Walk {
             context,
             path: Path::default(),
-            open: Vec::new(),
+            ancestors: Vec::new(),
             depth_max,
             ticks: Ticks::default(),
         }
@@ -49,35 +49,45 @@ impl<'a> Walk<'a> {
     /// length is not 0 or if it is marked as an array. Any other table is a map.
     pub(crate) fn enter(&mut self, table: &Table) -> Result<Shape, String> {
         let identity = table.to_pointer();
-        if self.open.contains(&identity) {
+        if self.ancestors.contains(&identity) {
             return Err("the table contains itself".to_owned());
         }
-        if self.open.len() == self.depth_max {
+        if self.ancestors.len() == self.depth_max {
             return Err(format!("nested deeper than {}", self.depth_max));
         }
-        self.open.push(identity);
-        let is_array = table
+        self.ancestors.push(identity);
+
+        let is_marked_as_array = table
             .metatable()
             .is_some_and(|metatable| metatable == self.context.array);
-        Ok(match table.raw_len() {
-            0 if !is_array => Shape::Map,
-            length => Shape::List(length),
-        })
+        let length = table.raw_len();
+        if length > 0 || is_marked_as_array {
+            Ok(Shape::List(length))
+        } else {
+            Ok(Shape::Map)
+        }
     }
 
     pub(crate) fn leave(&mut self) {
-        self.open.pop();
+        self.ancestors.pop();
     }
 }
 
-/// Counts values, and checks the CPU time after every [`VALUES_A_LOOK`] of them.
+/// Whether `key` is the position of an element in a list of this length.
+pub(crate) fn is_list_position(key: &Value, length: usize) -> bool {
+    matches!(key, Value::Integer(position) if (1..=length as i64).contains(position))
+}
+
+/// Counts values, and checks the CPU time after every [`VALUES_PER_CHECK`] of them.
 #[derive(Default)]
-pub(crate) struct Ticks(u32);
+pub(crate) struct Ticks {
+    count: u32,
+}
 
 impl Ticks {
     pub(crate) fn tick(&mut self, context: &Context) -> mlua::Result<()> {
-        self.0 = self.0.wrapping_add(1);
-        if self.0.is_multiple_of(VALUES_A_LOOK) {
+        self.count = self.count.wrapping_add(1);
+        if self.count.is_multiple_of(VALUES_PER_CHECK) {
             context.check_budget()
         } else {
             Ok(())

@@ -24,7 +24,10 @@ use sha2::{Digest, Sha256, Sha512};
 use uuid::{Builder, Uuid};
 
 use super::pure::{Context, PureFunction, Returned};
-use super::{Raised, expect_text, hex_value, in_pieces, string};
+use super::{Raised, expect_text, hex_digits, hex_value, in_pieces, string};
+
+/// The size of a block of SHA-256, in bytes.
+const SHA256_BLOCK_BYTES: usize = 64;
 
 pub(super) const FUNCTIONS: &[PureFunction] = &[
     PureFunction {
@@ -103,24 +106,26 @@ fn digest<D: Digest>(
     let bytes = expect_text(lua, "the argument", &arguments[0])?;
     let mut digest = D::new();
     in_pieces(context.budget(), &bytes, |piece| digest.update(piece))?;
-    returned(lua, &hex(&digest.finalize()))
+    string_result(lua, &hex(&digest.finalize()))
 }
 
 fn hmac_sha256(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
     let key = expect_text(lua, "key", &arguments[0])?;
     let bytes = expect_text(lua, "the message", &arguments[1])?;
+
     // HMAC replaces a key that is longer than a block with its digest. Compute this digest here, in
     // pieces, to check the CPU time in between.
-    let key = if key.len() > 64 {
+    let key = if key.len() > SHA256_BLOCK_BYTES {
         let mut digest = Sha256::new();
         in_pieces(context.budget(), &key, |piece| digest.update(piece))?;
         Bytes::copy_from_slice(&digest.finalize())
     } else {
         key
     };
+
     let mut mac = Hmac::<Sha256>::new_from_slice(&key).expect("HMAC takes keys of any length");
     in_pieces(context.budget(), &bytes, |piece| mac.update(piece))?;
-    returned(lua, &hex(&mac.finalize().into_bytes()))
+    string_result(lua, &hex(&mac.finalize().into_bytes()))
 }
 
 fn crc32(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
@@ -134,8 +139,10 @@ fn crc32(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, 
 
 fn base64_encode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
     let bytes = expect_text(lua, "the argument", &arguments[0])?;
-    context.check_memory(bytes.len().div_ceil(3).saturating_mul(4))?;
-    returned(lua, BASE64.encode(&bytes).as_bytes())
+    // Base64 has four characters for every three bytes.
+    let encoded_bytes = bytes.len().div_ceil(3).saturating_mul(4);
+    context.check_memory(encoded_bytes)?;
+    string_result(lua, BASE64.encode(&bytes).as_bytes())
 }
 
 fn base64_decode(_: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
@@ -143,7 +150,7 @@ fn base64_decode(_: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned
     let bytes = BASE64
         .decode(&text)
         .map_err(|problem| Raised::Misuse(format!("not base64: {problem}")))?;
-    returned(lua, &bytes)
+    string_result(lua, &bytes)
 }
 
 fn hex_encode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
@@ -153,7 +160,7 @@ fn hex_encode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Retur
     in_pieces(context.budget(), &bytes, |piece| {
         text.extend_from_slice(&hex(piece))
     })?;
-    returned(lua, &text)
+    string_result(lua, &text)
 }
 
 fn hex_decode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
@@ -164,60 +171,64 @@ fn hex_decode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Retur
             text.len()
         )));
     }
+
     let mut bytes = Vec::with_capacity(text.len() / 2);
-    let mut stray = None;
+    let mut decoded = Ok(());
     in_pieces(context.budget(), &text, |piece| {
-        for pair in piece.chunks_exact(2) {
-            match (hex_value(pair[0]), hex_value(pair[1])) {
-                (Some(high), Some(low)) => bytes.push(high << 4 | low),
-                (high, _) => {
-                    stray.get_or_insert(bytes.len() * 2 + if high.is_none() { 1 } else { 2 });
-                    break;
-                }
-            }
+        if decoded.is_ok() {
+            decoded = append_decoded_hex(piece, &mut bytes);
         }
     })?;
-    match stray {
-        Some(place) => Err(Raised::Misuse(format!("not hex: byte {place} is no digit"))),
-        None => returned(lua, &bytes),
+    decoded?;
+    string_result(lua, &bytes)
+}
+
+/// Decodes the next piece of a hexadecimal text. `bytes` holds the result of the earlier pieces.
+fn append_decoded_hex(piece: &[u8], bytes: &mut Vec<u8>) -> Result<(), Raised> {
+    let no_digit =
+        |position: usize| Raised::Misuse(format!("not hex: byte {position} is no digit"));
+
+    for pair in piece.chunks_exact(2) {
+        // Errors count positions in the whole text, from 1.
+        let position = bytes.len() * 2 + 1;
+        let high = hex_value(pair[0]).ok_or_else(|| no_digit(position))?;
+        let low = hex_value(pair[1]).ok_or_else(|| no_digit(position + 1))?;
+        bytes.push(high << 4 | low);
     }
+    Ok(())
 }
 
+/// `uuid()`: returns a random UUID, as text.
 fn uuid(context: &Context, lua: &Lua, _: &[Value]) -> Result<Returned, Raised> {
-    let uuid = match (&mut *context.uuid_seed().lock(), context.platform()) {
-        (Some(seed), _) => {
-            // A UUID shows only half of the next seed, so nobody can predict the following ones.
-            *seed = <sha2::Sha256 as sha2::Digest>::digest(*seed).into();
-            Builder::from_random_bytes(std::array::from_fn(|index| seed[index])).into_uuid()
-        }
-        (None, simulated) if simulated.is_simulated() => {
-            let bytes = (u128::from(simulated.random()) << 64 | u128::from(simulated.random()))
-                .to_be_bytes();
-            Builder::from_random_bytes(bytes).into_uuid()
-        }
-        _ => Uuid::new_v4(),
-    };
-    returned(
-        lua,
-        uuid.hyphenated()
-            .encode_lower(&mut Uuid::encode_buffer())
-            .as_bytes(),
-    )
+    let mut buffer = Uuid::encode_buffer();
+    let text = next_uuid(context).hyphenated().encode_lower(&mut buffer);
+    string_result(lua, text.as_bytes())
 }
 
-fn returned(lua: &Lua, bytes: &[u8]) -> Result<Returned, Raised> {
+/// Creates a UUID from the call's seed if it has one, and otherwise from the platform's generator.
+fn next_uuid(context: &Context) -> Uuid {
+    let mut call_seed = context.uuid_seed().lock();
+    if let Some(seed) = &mut *call_seed {
+        // A UUID shows only half of the next seed, so nobody can predict the following ones.
+        *seed = <Sha256 as Digest>::digest(*seed).into();
+        let first_half = std::array::from_fn(|index| seed[index]);
+        return Builder::from_random_bytes(first_half).into_uuid();
+    }
+
+    let platform = context.platform();
+    if platform.is_simulated() {
+        let high = u128::from(platform.random());
+        let low = u128::from(platform.random());
+        let bytes = (high << 64 | low).to_be_bytes();
+        return Builder::from_random_bytes(bytes).into_uuid();
+    }
+    Uuid::new_v4()
+}
+
+fn string_result(lua: &Lua, bytes: &[u8]) -> Result<Returned, Raised> {
     Ok(Returned::Value(string(lua, bytes)?))
 }
 
 fn hex(bytes: &[u8]) -> Vec<u8> {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    bytes
-        .iter()
-        .flat_map(|byte| {
-            [
-                DIGITS[usize::from(byte >> 4)],
-                DIGITS[usize::from(byte & 15)],
-            ]
-        })
-        .collect()
+    bytes.iter().copied().flat_map(hex_digits).collect()
 }

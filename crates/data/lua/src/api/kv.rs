@@ -38,6 +38,12 @@ use mlua::{Lua, Table, Value};
 use super::{Access, Answer, Operation, Raised, expect_text, one, prefix_end, pure, string};
 use crate::text::{exact_integer, integer, type_name};
 
+/// The version of a key that has no value.
+const NO_VERSION: u64 = 0;
+
+/// The expiry time, or the time to live, of a value that never expires.
+const NO_EXPIRY: u64 = 0;
+
 pub(crate) const OPERATIONS: &[Operation] = &[
     Operation {
         table: Some("kv"),
@@ -120,38 +126,45 @@ pub fn get(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answe
     }
 }
 
+/// `kv.put(key, value[, options])`: stores a value unless a condition in the options fails.
+/// Returns whether it did.
 fn put(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
     let value = expect_text(lua, "value", &arguments[1])?;
-    let mut stored_as = StoredAs::default();
+
+    let mut metadata = Metadata::default();
     let mut if_version = None;
     let mut if_absent = false;
     for (name, option) in options(arguments.get(2))? {
-        match (&*name, &option) {
-            ("if_version", _) => if_version = Some(whole(&name, &option, 0..=i64::MAX)? as u64),
-            ("if_absent", Value::Boolean(wanted)) => if_absent = *wanted,
-            ("if_absent", other) => {
-                return Err(Raised::Misuse(format!(
-                    "if_absent must be a boolean, got {}",
-                    type_name(other)
-                )));
-            }
-            _ => stored_as.read(access, &name, &option)?,
+        match &*name {
+            "if_version" => if_version = Some(whole_number(&name, &option, 0..=i64::MAX)? as u64),
+            "if_absent" => if_absent = boolean(&name, &option)?,
+            _ => metadata.apply_option(access, &name, &option)?,
         }
     }
+
+    // Without a condition, the old value need not be read.
     if if_absent || if_version.is_some() {
-        let found = access
-            .transaction
-            .get_any(&key)?
-            .map_or(0, |found| found.version);
-        if (if_absent && found != 0) || if_version.is_some_and(|wanted| wanted != found) {
+        let version = stored_version(access, &key)?;
+        let fails_if_absent = if_absent && version != NO_VERSION;
+        let fails_if_version = if_version.is_some_and(|expected| expected != version);
+        if fails_if_absent || fails_if_version {
             return one(Value::Boolean(false));
         }
     }
-    access.put(key, value, stored_as.expires_at_ms, stored_as.flags)?;
+
+    access.put(key, value, metadata.expires_at_ms, metadata.flags)?;
     one(Value::Boolean(true))
 }
 
+/// Returns the version of a key's value or collection, or [`NO_VERSION`].
+fn stored_version(access: &Access<'_, '_>, key: &[u8]) -> Result<u64, Failure> {
+    let found = access.transaction.get_any(key)?;
+    Ok(found.map_or(NO_VERSION, |found| found.version))
+}
+
+/// `kv.cas(key, expected, value[, options])`: stores a value if the old one equals `expected`,
+/// where nil stands for no value. Returns whether it did.
 fn compare_and_set(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
     let expected = match &arguments[1] {
@@ -159,55 +172,59 @@ fn compare_and_set(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) 
         value => Some(expect_text(lua, "expected", value)?),
     };
     let value = expect_text(lua, "value", &arguments[2])?;
-    let mut stored_as = StoredAs::default();
+    let mut metadata = Metadata::default();
     for (name, option) in options(arguments.get(3))? {
-        stored_as.read(access, &name, &option)?;
+        metadata.apply_option(access, &name, &option)?;
     }
-    let holds = access.transaction.get(&key)?.map(|found| found.value) == expected;
-    if holds {
-        access.put(key, value, stored_as.expires_at_ms, stored_as.flags)?;
+
+    let old_value = access.transaction.get(&key)?.map(|found| found.value);
+    if old_value != expected {
+        return one(Value::Boolean(false));
     }
-    one(Value::Boolean(holds))
+
+    access.put(key, value, metadata.expires_at_ms, metadata.flags)?;
+    one(Value::Boolean(true))
 }
 
+/// `kv.append(key, tail)`: returns the value's new size, in bytes.
 fn append(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
     let tail = expect_text(lua, "tail", &arguments[1])?;
-    one(Value::Integer(access.append(key, tail)? as i64))
+    let size = access.append(key, tail)?;
+    one(Value::Integer(size as i64))
 }
 
+/// `kv.version(key)`: returns the revision that wrote the value, or 0 if there is no value.
 fn version(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
-    let version = access
-        .transaction
-        .get_any(&key)?
-        .map_or(0, |found| found.version);
-    one(exact_integer(
-        lua,
-        i64::try_from(version).unwrap_or(i64::MAX),
-    )?)
+    let version = i64::try_from(stored_version(access, &key)?).unwrap_or(i64::MAX);
+    one(exact_integer(lua, version)?)
 }
 
+/// `kv.ttl(key)`: returns the milliseconds until the value expires; -1 if it never does, and nil if
+/// there is no value.
 fn ttl(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
-    let left = match access.transaction.get_any(&key)? {
-        None => return one(None),
-        Some(found) if found.expires_at_ms == 0 => -1,
-        Some(found) => {
-            let left = found
-                .expires_at_ms
-                .saturating_sub(access.transaction.now_ms());
-            i64::try_from(left).unwrap_or(i64::MAX)
-        }
+    let Some(found) = access.transaction.get_any(&key)? else {
+        return one(None);
     };
-    one(exact_integer(lua, left)?)
+    if found.expires_at_ms == NO_EXPIRY {
+        return one(Value::Integer(-1));
+    }
+
+    let now_ms = access.transaction.now_ms();
+    let left_ms = i64::try_from(found.expires_at_ms.saturating_sub(now_ms)).unwrap_or(i64::MAX);
+    one(exact_integer(lua, left_ms)?)
 }
 
+/// `kv.delete(key)`: returns whether the key had a value.
 fn delete(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
-    one(Value::Boolean(access.delete(&key)?.is_some()))
+    let deleted = access.delete(&key)?;
+    one(Value::Boolean(deleted.is_some()))
 }
 
+/// `kv.incr(key[, delta[, options]])`: adds `delta`, by default 1, and returns the sum.
 fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
     let delta = match arguments.get(1) {
@@ -219,13 +236,15 @@ fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Ans
             ))
         })?,
     };
-    let mut ttl_ms = 0;
+    let mut ttl_ms = NO_EXPIRY;
     for (name, option) in options(arguments.get(2))? {
         match &*name {
-            "ttl_ms" => ttl_ms = whole(&name, &option, 1..=i64::MAX)? as u64,
+            "ttl_ms" => ttl_ms = whole_number(&name, &option, 1..=i64::MAX)? as u64,
             _ => return Err(unknown_option(&name)),
         }
     }
+
+    // Evaluate the gRPC API's own command, so that both follow the same rules.
     access.begin_write(&key)?;
     let request = IncrementRequest {
         key,
@@ -240,47 +259,73 @@ fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Ans
     }
 }
 
+/// `kv.scan(start[, options])`: returns a page of pairs, and the key with which the next page
+/// begins, or nil.
 fn scan(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let mut start = expect_text(lua, "start", &arguments[0])?;
     let limits = access.transaction.limits();
-    let pairs_max = limits.scan_page_pairs;
     let bytes_max = limits.scan_page_bytes;
-    let mut limit = pairs_max;
-    let mut stop = None;
-    let mut from = None;
-    for (name, option) in options(arguments.get(1))? {
-        match &*name {
-            "stop" => stop = Some(expect_text(lua, &name, &option)?),
-            "from" => from = Some(expect_text(lua, &name, &option)?),
-            "limit" => limit = whole(&name, &option, 1..=pairs_max as i64)? as usize,
-            _ => return Err(unknown_option(&name)),
-        }
-    }
-    let end = stop.or_else(|| prefix_end(&start).map(Bytes::from));
-    if let Some(from) = from.filter(|from| *from > start) {
-        start = from;
-    }
+    let Scan { start, end, limit } = Scan::parse(lua, arguments, limits.scan_page_pairs)?;
 
     let pairs = pure::list(lua)?;
+    let is_empty_range = end.as_ref().is_some_and(|end| *end <= start);
+    if is_empty_range {
+        return one(Value::Table(pairs));
+    }
+
     let mut count = 0;
     let mut bytes = 0;
-    let mut next: Option<Bytes> = None;
-    if end.as_ref().is_none_or(|end| start < *end) {
-        access.scan(&start, end.as_deref(), |key, value| {
-            bytes += key.len() + value.len();
-            if count == limit || (count > 0 && bytes > bytes_max) {
-                next = Some(Bytes::copy_from_slice(key));
-                return Ok(false);
-            }
-            count += 1;
-            push_pair(lua, &pairs, key, &value).map(|()| true)
-        })?;
+    let mut next_key: Option<Bytes> = None;
+    access.scan(&start, end.as_deref(), |key, value| {
+        // The first pair is returned however large it is, so that every page makes progress.
+        bytes += key.len() + value.len();
+        let is_too_large = count > 0 && bytes > bytes_max;
+        if count == limit || is_too_large {
+            next_key = Some(Bytes::copy_from_slice(key));
+            return Ok(false);
+        }
+
+        push_pair(lua, &pairs, key, &value)?;
+        count += 1;
+        Ok(true)
+    })?;
+
+    match next_key {
+        Some(next_key) => Ok((Value::Table(pairs), string(lua, &next_key)?)),
+        None => one(Value::Table(pairs)),
     }
-    let next = next
-        .map(|key| string(lua, &key))
-        .transpose()?
-        .unwrap_or(Value::Nil);
-    Ok((Value::Table(pairs), next))
+}
+
+/// What `kv.scan` is asked for: up to `limit` pairs with `start <= key < end`.
+struct Scan {
+    start: Bytes,
+    end: Option<Bytes>,
+    limit: usize,
+}
+
+impl Scan {
+    /// Parses the arguments of `kv.scan`. `pairs_max` is the default and the maximum of the limit.
+    fn parse(lua: &Lua, arguments: &[Value], pairs_max: usize) -> Result<Scan, Raised> {
+        let mut start = expect_text(lua, "start", &arguments[0])?;
+        let mut limit = pairs_max;
+        let mut stop = None;
+        let mut from = None;
+        for (name, option) in options(arguments.get(1))? {
+            match &*name {
+                "stop" => stop = Some(expect_text(lua, &name, &option)?),
+                "from" => from = Some(expect_text(lua, &name, &option)?),
+                "limit" => limit = whole_number(&name, &option, 1..=pairs_max as i64)? as usize,
+                _ => return Err(unknown_option(&name)),
+            }
+        }
+
+        // Without `stop`, the first argument is a prefix.
+        let end = stop.or_else(|| prefix_end(&start).map(Bytes::from));
+        // `from` continues an earlier scan, and cannot widen the range.
+        if let Some(from) = from {
+            start = start.max(from);
+        }
+        Ok(Scan { start, end, limit })
+    }
 }
 
 fn push_pair(lua: &Lua, pairs: &Table, key: &[u8], value: &[u8]) -> mlua::Result<()> {
@@ -290,30 +335,36 @@ fn push_pair(lua: &Lua, pairs: &Table, key: &[u8], value: &[u8]) -> mlua::Result
     pairs.raw_push(pair)
 }
 
+/// `now()`: returns the shard's time, in Unix milliseconds.
 fn now(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
-    let replayed = access.transaction.replay().and_then(|replay| replay.now_ms);
-    one(Value::Number(
-        replayed.unwrap_or(access.transaction.now_ms()) as f64,
-    ))
+    // All runs of a transaction across shards must see the same time.
+    let replayed_ms = access.transaction.replay().and_then(|replay| replay.now_ms);
+    let now_ms = replayed_ms.unwrap_or(access.transaction.now_ms());
+    one(Value::Number(now_ms as f64))
 }
 
 /// A stored value's metadata, as set by a call's options.
 #[derive(Default)]
-struct StoredAs {
+struct Metadata {
     /// The time at which the value expires, in Unix milliseconds; 0 means never.
     expires_at_ms: u64,
     flags: u32,
 }
 
-impl StoredAs {
-    /// Reads one option of a call.
-    fn read(&mut self, access: &Access<'_, '_>, name: &str, option: &Value) -> Result<(), Raised> {
+impl Metadata {
+    /// Applies the option `ttl_ms` or `flags`. Fails for any other.
+    fn apply_option(
+        &mut self,
+        access: &Access<'_, '_>,
+        name: &str,
+        option: &Value,
+    ) -> Result<(), Raised> {
         match name {
             "ttl_ms" => {
-                let ttl_ms = whole(name, option, 1..=i64::MAX)?;
+                let ttl_ms = whole_number(name, option, 1..=i64::MAX)?;
                 self.expires_at_ms = access.transaction.now_ms().saturating_add(ttl_ms as u64);
             }
-            "flags" => self.flags = whole(name, option, 0..=i64::from(u32::MAX))? as u32,
+            "flags" => self.flags = whole_number(name, option, 0..=i64::from(u32::MAX))? as u32,
             _ => return Err(unknown_option(name)),
         }
         Ok(())
@@ -322,59 +373,68 @@ impl StoredAs {
 
 /// Returns a call's options by name. The caller must refuse unknown names, since a misspelt
 /// `ttl_ms` would otherwise keep a value forever.
-pub(super) fn options(table: Option<&Value>) -> Result<Vec<(String, Value)>, Raised> {
+pub(super) fn options(argument: Option<&Value>) -> Result<Vec<(String, Value)>, Raised> {
     /// Maximum number of options to read, which is more than any operation has.
     const OPTIONS_MAX: usize = 8;
-    match table {
-        None | Some(Value::Nil) => Ok(Vec::new()),
-        Some(Value::Table(table)) => {
-            let mut options = Vec::new();
-            for option in table.pairs::<Value, Value>().take(OPTIONS_MAX) {
-                let (name, value) = option?;
-                let name = match &name {
-                    Value::String(name) => name.to_string_lossy().chars().take(64).collect(),
-                    other => {
-                        return Err(Raised::Misuse(format!(
-                            "an option's name is a {}",
-                            type_name(other)
-                        )));
-                    }
-                };
-                options.push((name, value));
-            }
-            Ok(options)
+    /// Names are cut to this many characters, since errors quote them.
+    const NAME_CHARS_MAX: usize = 64;
+
+    let table = match argument {
+        None | Some(Value::Nil) => return Ok(Vec::new()),
+        Some(Value::Table(table)) => table,
+        Some(other) => {
+            let problem = format!("options must be a table, got {}", type_name(other));
+            return Err(Raised::Misuse(problem));
         }
-        Some(other) => Err(Raised::Misuse(format!(
-            "options must be a table, got {}",
-            type_name(other)
-        ))),
+    };
+
+    let mut options = Vec::new();
+    for pair in table.pairs::<Value, Value>().take(OPTIONS_MAX) {
+        let (key, value) = pair?;
+        let Value::String(name) = &key else {
+            let problem = format!("an option's name is a {}", type_name(&key));
+            return Err(Raised::Misuse(problem));
+        };
+        let name: String = name
+            .to_string_lossy()
+            .chars()
+            .take(NAME_CHARS_MAX)
+            .collect();
+        options.push((name, value));
     }
+    Ok(options)
 }
 
-pub(super) fn whole(
+/// Converts the argument or option `name`, which must be a whole number within `range`.
+pub(super) fn whole_number(
     name: &str,
     value: &Value,
     range: std::ops::RangeInclusive<i64>,
 ) -> Result<i64, Raised> {
-    match integer(value) {
-        Some(number) if range.contains(&number) => Ok(number),
-        Some(number) => Err(Failure::new(
-            Reason::InvalidField,
-            format!(
-                "{name} is {number}, outside {} to {}",
-                range.start(),
-                range.end()
-            ),
-        )
+    let Some(number) = integer(value) else {
+        let problem = format!("{name} must be a whole number, got {}", type_name(value));
+        return Err(Raised::Misuse(problem));
+    };
+    if range.contains(&number) {
+        return Ok(number);
+    }
+
+    let (least, most) = range.into_inner();
+    let message = format!("{name} is {number}, outside {least} to {most}");
+    let failure = Failure::new(Reason::InvalidField, message)
         .with("field", name)
         .with("actual", number)
-        .with("limit", range.end())
-        .into()),
-        None => Err(Raised::Misuse(format!(
-            "{name} must be a whole number, got {}",
-            type_name(value)
-        ))),
-    }
+        .with("limit", most);
+    Err(failure.into())
+}
+
+/// Converts the option `name`, which must be a boolean.
+fn boolean(name: &str, value: &Value) -> Result<bool, Raised> {
+    let Value::Boolean(boolean) = value else {
+        let problem = format!("{name} must be a boolean, got {}", type_name(value));
+        return Err(Raised::Misuse(problem));
+    };
+    Ok(*boolean)
 }
 
 pub(super) fn unknown_option(name: &str) -> Raised {

@@ -78,11 +78,12 @@ pub fn write(
     level: LogLevel,
     arguments: &[Value],
 ) -> Answer {
-    if !access.log.has_room() {
+    if !access.log.admit_line() {
         return one(None);
     }
-    let line = line(lua, arguments)?;
-    let line = String::from_utf8_lossy(&line);
+
+    let bytes = line(lua, arguments)?;
+    let line = String::from_utf8_lossy(&bytes);
     if access.trace.is_some() {
         access.logged = line.to_string();
     }

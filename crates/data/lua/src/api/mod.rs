@@ -33,7 +33,7 @@ use crate::api::sql::Sql;
 use crate::call_log::CallLog;
 use crate::platform::Platform;
 use crate::text::{text, type_name};
-use crate::trace::{self, Trace};
+use crate::trace::{self, StepDescription, Trace};
 use crate::vm::budget::CpuBudget;
 use crate::vm::unprotected::unprotected;
 
@@ -59,9 +59,9 @@ pub struct Access<'a, 'v> {
     pub environment: Option<Table>,
     /// The clock and the random numbers: the node's, or simulated ones in a test.
     pub platform: Platform,
-    /// The last failure that an operation raised, and its text as the script saw it. If the call's
-    /// final error message ends with this text, the call fails with this failure's reason.
-    pub(crate) raised: Option<(String, Failure)>,
+    /// The last failure that an operation raised. If the call's final error message ends with its
+    /// text, the call fails with this failure's reason.
+    pub(crate) raised: Option<RaisedFailure>,
     /// A failure of the node. The call fails with it, even if the script caught the error.
     pub(crate) fault: Option<Failure>,
     trace: Option<&'a Trace>,
@@ -69,7 +69,14 @@ pub struct Access<'a, 'v> {
     logged: String,
     /// For the trace: the database that the running operation uses, and a description of the
     /// statements. Only SQL operations set this.
-    described: Option<(Bytes, String)>,
+    described: Option<StepDescription>,
+}
+
+/// A failure that was raised in a script.
+pub(crate) struct RaisedFailure {
+    /// The error as the script saw it.
+    pub(crate) text: String,
+    pub(crate) failure: Failure,
 }
 
 impl<'a, 'v> Access<'a, 'v> {
@@ -125,16 +132,19 @@ impl<'a, 'v> Access<'a, 'v> {
 
     /// Appends to the stored value, keeping its expiry and flags. Returns the new size, in bytes.
     pub fn append(&mut self, key: Bytes, tail: Bytes) -> Result<usize, Failure> {
-        let (value, expires_at_ms, flags) = match self.transaction.get(&key)? {
-            Some(found) => (
-                Bytes::from([found.value, tail].concat()),
-                found.expires_at_ms,
-                found.flags,
-            ),
-            None => (tail, 0, 0),
+        let appended = match self.transaction.get(&key)? {
+            Some(found) => Stored {
+                value: Bytes::from([found.value, tail].concat()),
+                ..found
+            },
+            None => Stored {
+                value: tail,
+                ..Stored::default()
+            },
         };
-        let size = value.len();
-        self.put(key, value, expires_at_ms, flags)?;
+
+        let size = appended.value.len();
+        self.put(key, appended.value, appended.expires_at_ms, appended.flags)?;
         Ok(size)
     }
 
@@ -153,19 +163,30 @@ impl<'a, 'v> Access<'a, 'v> {
         mut visit: impl FnMut(&[u8], Bytes) -> mlua::Result<bool>,
     ) -> Result<(), Raised> {
         self.scope.check_scan(start, end)?;
-        let mut goes_on = Ok(true);
+
+        // Expired and hidden keys are skipped. There may be millions of them in a row, so the time
+        // is checked for them, too.
+        let mut visit_if_shown = |key: &[u8], stored: Option<Stored>| -> mlua::Result<bool> {
+            let shown = stored.filter(|_| self.scope.shows(key));
+            check_budget(self.budget)?;
+            match shown {
+                Some(shown) => visit(key, shown.value),
+                None => Ok(true),
+            }
+        };
+
+        // The transaction's scan cannot pass an error on, so the last outcome is checked after it.
+        let mut last_outcome = Ok(true);
+        let reach = self.scope.reach();
         self.transaction
-            .scan_within(self.scope.reach(), start, end, &mut |key, stored| {
-                let stored = stored.filter(|_| self.scope.shows(key));
-                goes_on = check_budget(self.budget)
-                    .and_then(|()| stored.map_or(Ok(true), |live| visit(key, live.value)));
-                if matches!(goes_on, Ok(true)) {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
+            .scan_within(reach, start, end, &mut |key, stored| {
+                last_outcome = visit_if_shown(key, stored);
+                match last_outcome {
+                    Ok(true) => ControlFlow::Continue(()),
+                    Ok(false) | Err(_) => ControlFlow::Break(()),
                 }
             })?;
-        goes_on?;
+        last_outcome?;
         Ok(())
     }
 
@@ -196,64 +217,87 @@ impl<'a, 'v> Access<'a, 'v> {
         Ok(key)
     }
 
-    /// Runs one operation for the script. Returns three values: the error to raise, or nil, and the
-    /// two results of the operation.
+    /// Runs one operation for the script. The first argument is the operation's index, which the
+    /// prelude adds. Returns three values: the error to raise, or nil, and the operation's two
+    /// results.
     pub fn enter(
         &mut self,
         lua: &Lua,
         mut arguments: MultiValue,
     ) -> mlua::Result<(Value, Value, Value)> {
-        let index = match arguments.pop_front() {
-            Some(Value::Integer(index)) => index as usize,
-            _ => usize::MAX,
+        let operation = match arguments.pop_front() {
+            Some(Value::Integer(index)) => registry::operation(self.extension, index as usize),
+            _ => None,
         };
-        let Some(operation) = registry::operation(self.extension, index) else {
+        let Some(operation) = operation else {
             return Err(mlua::Error::runtime("no such operation"));
         };
+        let arguments = arguments.make_contiguous();
+
         // If the trace is full, do not spend time on further steps.
         self.trace = self.trace.filter(|trace| !trace.is_full());
         let began = self.trace.map(|_| Instant::now());
-        let arguments = arguments.make_contiguous();
         let outcome = self.run(operation, lua, arguments);
         if let (Some(trace), Some(began)) = (self.trace, began) {
-            let (key, described) = self.described.take().unzip();
-            let text = match &outcome {
-                Ok(_) => described.unwrap_or_else(|| std::mem::take(&mut self.logged)),
-                Err(raised) => {
-                    let problem = raised.to_string();
-                    described.map_or_else(
-                        || problem.clone(),
-                        |described| format!("{problem}: {described}"),
-                    )
-                }
-            };
-            let key = key.unwrap_or_else(|| trace::key(lua, arguments));
-            trace.step(operation.full_name(), key, began, text);
+            let description = self.take_step_description(lua, arguments, &outcome);
+            trace.record(operation.full_name(), began, description);
         }
-        let text = match outcome {
-            Ok((first, second)) => return Ok((Value::Nil, first, second)),
-            Err(Raised::Lua(error)) => return Err(error),
-            Err(Raised::Misuse(problem)) => format!("{}: {problem}", operation.name),
-            Err(Raised::Status { text, failure }) => {
-                self.raised = Some((text.clone(), failure));
-                text
+
+        match outcome {
+            Ok((first, second)) => Ok((Value::Nil, first, second)),
+            Err(raised) => {
+                let text = self.note_error(operation, raised)?;
+                let error = Value::String(lua.create_string(text)?);
+                Ok((error, Value::Nil, Value::Nil))
             }
-            Err(Raised::Failure(failure)) => {
-                let text = failure.to_string();
+        }
+    }
+
+    /// Describes the operation that has just run, for the trace.
+    fn take_step_description(
+        &mut self,
+        lua: &Lua,
+        arguments: &[Value],
+        outcome: &Answer,
+    ) -> StepDescription {
+        // SQL operations describe themselves.
+        if let Some(mut description) = self.described.take() {
+            if let Err(raised) = outcome {
+                description.text = format!("{raised}: {}", description.text);
+            }
+            return description;
+        }
+
+        let text = match outcome {
+            Ok(_) => std::mem::take(&mut self.logged),
+            Err(raised) => raised.to_string(),
+        };
+        let key = trace::key(lua, arguments);
+        StepDescription { key, text }
+    }
+
+    /// Remembers an operation's failure for the end of the call, and returns the text to raise in
+    /// the script. Luau's own errors are passed on as they are.
+    fn note_error(&mut self, operation: &Operation, raised: Raised) -> mlua::Result<String> {
+        let (text, failure) = match raised {
+            Raised::Lua(error) => return Err(error),
+            Raised::Misuse(problem) => return Ok(format!("{}: {problem}", operation.name)),
+            Raised::Status { text, failure } => (text, failure),
+            Raised::Failure(failure) => {
                 // These are failures of the node, not errors in the statement or key, so no script
                 // should continue after them.
                 if failure.is_node_fault() {
                     self.fault = Some(failure.clone());
                 }
-                self.raised = Some((text.clone(), failure));
-                text
+                (failure.to_string(), failure)
             }
         };
-        Ok((
-            Value::String(lua.create_string(text)?),
-            Value::Nil,
-            Value::Nil,
-        ))
+
+        self.raised = Some(RaisedFailure {
+            text: text.clone(),
+            failure,
+        });
+        Ok(text)
     }
 
     fn run(&mut self, operation: &Operation, lua: &Lua, arguments: &[Value]) -> Answer {
@@ -406,13 +450,13 @@ pub fn expect_text(lua: &Lua, name: &str, value: &Value) -> Result<Bytes, Raised
 
 /// Creates a Lua string.
 pub fn string(lua: &Lua, bytes: &[u8]) -> Result<Value, Raised> {
-    Ok(Value::String(unprotected(lua, bytes.len(), || {
-        lua.create_string(bytes)
-    })?))
+    let string = unprotected(lua, bytes.len(), || lua.create_string(bytes))?;
+    Ok(Value::String(string))
 }
 
 /// Returns the first key after all keys that begin with `prefix`; `None` if there is none.
 pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    // Increment the last byte that can be incremented, and drop those after it.
     let last = prefix.iter().rposition(|&byte| byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();
     end[last] += 1;
@@ -449,6 +493,15 @@ pub fn in_pieces(
 /// Returns the value of a hexadecimal digit in upper or lower case.
 pub fn hex_value(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).map(|value| value as u8)
+}
+
+/// Returns a byte's two hexadecimal digits, in lower case.
+#[inline]
+fn hex_digits(byte: u8) -> [u8; 2] {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    let high = DIGITS[usize::from(byte >> 4)];
+    let low = DIGITS[usize::from(byte & 0x0f)];
+    [high, low]
 }
 
 /// Defines a function, globally or in a global table, which is created if necessary.

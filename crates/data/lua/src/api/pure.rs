@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use super::{Raised, check_argument_count, check_budget, define};
 use crate::errors::OUT_OF_MEMORY;
 use crate::platform::Platform;
+use crate::text::EXACT_INTEGER_MAX;
 use crate::vm::budget::CpuBudget;
 
 /// The name of [`Context::array`] in the virtual machine's registry.
@@ -74,6 +75,7 @@ impl Context {
     ) -> mlua::Result<()> {
         match value {
             Returned::Value(value) => table.raw_set(key, value),
+            // mlua would convert the integer to a double, so Lua code creates it from its digits.
             Returned::Integer(integer) => self.place.call((table, key, integer.to_string())),
         }
     }
@@ -86,27 +88,28 @@ impl Context {
         lua: &Lua,
         mut arguments: MultiValue,
     ) -> mlua::Result<(Value, Value, Value)> {
-        let answer = check_argument_count(&function.arguments, arguments.len())
-            .and_then(|()| (function.run)(self, lua, arguments.make_contiguous()));
-        let text = match answer {
-            Ok(Returned::Value(value)) => return Ok((Value::Nil, value, Value::Nil)),
+        match self.run(function, lua, arguments.make_contiguous()) {
+            Ok(Returned::Value(value)) => Ok((Value::Nil, value, Value::Nil)),
             Ok(Returned::Integer(integer)) => {
-                return Ok((
-                    Value::Nil,
-                    Value::Nil,
-                    Value::String(lua.create_string(integer.to_string())?),
-                ));
+                let digits = Value::String(lua.create_string(integer.to_string())?);
+                Ok((Value::Nil, Value::Nil, digits))
             }
-            Err(Raised::Lua(mlua::Error::MemoryError(_))) => OUT_OF_MEMORY.to_owned(),
-            Err(Raised::Lua(error)) => return Err(error),
-            Err(Raised::Misuse(problem)) => format!("{}: {problem}", function.name),
-            Err(Raised::Failure(failure) | Raised::Status { failure, .. }) => failure.to_string(),
-        };
-        Ok((
-            Value::String(lua.create_string(text)?),
-            Value::Nil,
-            Value::Nil,
-        ))
+            Err(raised) => {
+                let text = function.error_text(raised)?;
+                let error = Value::String(lua.create_string(text)?);
+                Ok((error, Value::Nil, Value::Nil))
+            }
+        }
+    }
+
+    fn run(
+        &self,
+        function: &PureFunction,
+        lua: &Lua,
+        arguments: &[Value],
+    ) -> Result<Returned, Raised> {
+        check_argument_count(&function.arguments, arguments.len())?;
+        (function.run)(self, lua, arguments)
     }
 }
 
@@ -117,6 +120,19 @@ pub(crate) struct PureFunction {
     pub(super) name: &'static str,
     pub(super) arguments: RangeInclusive<usize>,
     pub(super) run: fn(&Context, &Lua, &[Value]) -> Result<Returned, Raised>,
+}
+
+impl PureFunction {
+    /// Returns the text to raise in the script for an error of this function. Luau's own errors are
+    /// passed on as they are, except for a lack of memory.
+    fn error_text(&self, raised: Raised) -> mlua::Result<String> {
+        match raised {
+            Raised::Lua(mlua::Error::MemoryError(_)) => Ok(OUT_OF_MEMORY.to_owned()),
+            Raised::Lua(error) => Err(error),
+            Raised::Misuse(problem) => Ok(format!("{}: {problem}", self.name)),
+            Raised::Failure(failure) | Raised::Status { failure, .. } => Ok(failure.to_string()),
+        }
+    }
 }
 
 /// Creates a table that is marked as a JSON array, so that it remains a list if it is empty.
@@ -134,8 +150,20 @@ pub enum Returned {
     Integer(i64),
 }
 
-/// Defines these functions. [`Context::enter`] runs them, and returns errors as values. `wrap`
-/// creates the functions that scripts call, which raise these errors.
+impl Returned {
+    /// Converts an integer without losing digits: to an ordinary number if a double holds it.
+    pub(crate) fn from_integer(integer: i64) -> Self {
+        if (-EXACT_INTEGER_MAX..=EXACT_INTEGER_MAX).contains(&integer) {
+            Returned::Value(Value::Integer(integer))
+        } else {
+            Returned::Integer(integer)
+        }
+    }
+}
+
+/// Defines these functions and `json.null`, and returns the context that the functions share.
+/// [`Context::enter`] runs them, and returns errors as values. `wrap` creates the functions that
+/// scripts call, which raise these errors.
 pub(crate) fn install(
     lua: &Lua,
     globals: &Table,
@@ -152,6 +180,7 @@ pub(crate) fn install(
         array,
         place: place.clone(),
     });
+
     for function in functions {
         let context = Arc::clone(&context);
         let run = lua.create_function(move |lua, arguments: MultiValue| {
@@ -160,8 +189,8 @@ pub(crate) fn install(
         let wrapped: Function = wrap.call(run)?;
         define(lua, globals, function.table, function.name, wrapped)?;
     }
-    globals
-        .raw_get::<Table>("json")?
-        .raw_set("null", Value::NULL)?;
+
+    let json: Table = globals.raw_get("json")?;
+    json.raw_set("null", Value::NULL)?;
     Ok(context)
 }

@@ -23,29 +23,47 @@ pub(super) const OPERATIONS: &[Operation] = &[Operation {
     run: call,
 }];
 
+/// `redis.call(command, …)`: runs a command, and returns its reply as in RESP2.
 fn call(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     match run(access, arguments) {
-        Ok(reply) => one(redis_reply(lua, reply, false)?),
+        Ok(reply) => {
+            let resp3 = false;
+            one(redis_reply(lua, reply, resp3)?)
+        }
         Err(Error::Reply(text)) => Err(Raised::Misuse(text.into_owned())),
-        Err(Error::Failure(failure)) => Err(access.fault.insert(*failure).clone().into()),
+        Err(Error::Failure(failure)) => {
+            // A collection may be half changed, so the call must fail even if it catches this.
+            let failure = *failure;
+            access.fault = Some(failure.clone());
+            Err(failure.into())
+        }
     }
 }
 
+/// Runs the command in `arguments` in the call's transaction.
 fn run(access: &mut Access<'_, '_>, arguments: &[Value]) -> cirrus_redis_commands::Result<Reply> {
-    access.fault.clone().map_or(Ok(()), Err)?;
-    let mut cx = Context::new(access.transaction, access.scope, access.memory_bytes)
+    // An earlier command may have left a collection half changed.
+    if let Some(fault) = &access.fault {
+        return Err(fault.clone().into());
+    }
+
+    let mut context = Context::new(access.transaction, access.scope, access.memory_bytes)
         .with_time_limit(access.budget);
-    let words = redis_command(&cx, arguments)?;
+    let words = redis_command(&context, arguments)?;
     let spec = table::find(&words)?;
-    if spec.kind > Kind::Read {
-        spec.keys_of(&words)
-            .for_each(|key| access.state.note_write(key));
-        if let Some(own) = access.timers {
-            own.handlers.check_feature_level()?;
-            cx.home = key_of_user(routing_key(own.key)).into();
+
+    let writes = spec.kind > Kind::Read;
+    if writes {
+        for key in spec.keys_of(&words) {
+            access.state.note_write(key);
+        }
+        if let Some(caller) = access.timers {
+            // Nodes of an older version do not know collections.
+            caller.handlers.check_feature_level()?;
+            context.home = key_of_user(routing_key(caller.key)).into();
         }
     }
-    cx.call(spec, &words)
+    context.call(spec, &words)
 }
 
 impl TimeLimit for CpuBudget {
@@ -59,68 +77,52 @@ impl TimeLimit for CpuBudget {
 
 /// Converts the arguments of `redis.call`. Numbers keep all their digits.
 pub fn redis_command(
-    cx: &Context<'_, '_>,
+    context: &Context<'_, '_>,
     arguments: &[Value],
 ) -> cirrus_redis_commands::Result<Vec<Bytes>> {
     if arguments.is_empty() {
         return fail("Please specify at least one argument for this redis lib call");
     }
-    let word = |value: &Value| match value {
-        Value::String(text) => {
-            let bytes = text.as_bytes();
-            cx.spend(bytes.len())
-                .map(|()| Bytes::copy_from_slice(&bytes))
-        }
-        Value::Integer(number) => Ok(number.to_string().into()),
-        Value::Number(number) => Ok(format_double(*number).into()),
-        _ => fail("Lua redis lib command arguments must be strings or integers"),
-    };
-    arguments.iter().map(word).collect()
+
+    let mut words = Vec::with_capacity(arguments.len());
+    for argument in arguments {
+        let word: Bytes = match argument {
+            Value::String(text) => {
+                // Count the bytes before copying them, since one string may be passed many times.
+                let bytes = text.as_bytes();
+                context.spend(bytes.len())?;
+                Bytes::copy_from_slice(&bytes)
+            }
+            Value::Integer(number) => number.to_string().into(),
+            Value::Number(number) => format_double(*number).into(),
+            _ => return fail("Lua redis lib command arguments must be strings or integers"),
+        };
+        words.push(word);
+    }
+    Ok(words)
 }
 
-/// Converts a reply by the rules in "Redis Lua API reference".
+/// Converts a reply by the rules in "Redis Lua API reference": those for RESP3 if `resp3` is set,
+/// and otherwise those for RESP2.
 pub fn redis_reply(lua: &Lua, reply: Reply, resp3: bool) -> mlua::Result<Value> {
-    let string = |bytes: &[u8]| {
-        unprotected(lua, bytes.len(), || lua.create_string(bytes)).map(Value::String)
-    };
-    let tagged = |tag: &str, value: Value| lua.create_table_from([(tag, value)]).map(Value::Table);
     match reply {
-        Reply::Null | Reply::NullArray => Ok(if resp3 {
-            Value::Nil
-        } else {
-            Value::Boolean(false)
-        }),
-        Reply::Status(text) => tagged("ok", string(&text)?),
-        Reply::Error(text) => tagged("err", text.into_lua(lua)?),
+        Reply::Null | Reply::NullArray if resp3 => Ok(Value::Nil),
+        Reply::Double(digits) if resp3 => {
+            let number = String::from_utf8_lossy(&digits).parse::<f64>().ok();
+            tagged(lua, "double", number.into_lua(lua)?)
+        }
+        Reply::Set(members) if resp3 => tagged(lua, "set", resp3_set(lua, members)?),
+        Reply::Map(elements) if resp3 => tagged(lua, "map", resp3_map(lua, elements)?),
+
+        Reply::Null | Reply::NullArray => Ok(Value::Boolean(false)),
+        Reply::Status(text) => tagged(lua, "ok", lua_string(lua, &text)?),
+        Reply::Error(text) => tagged(lua, "err", text.into_lua(lua)?),
         Reply::Integer(number) => Ok(Value::Number(number as f64)),
         Reply::Boolean(is_true) => Ok(Value::Boolean(is_true)),
-        Reply::Double(digits) if resp3 => tagged(
-            "double",
-            String::from_utf8_lossy(&digits)
-                .parse::<f64>()
-                .ok()
-                .into_lua(lua)?,
-        ),
         Reply::Bulk(bytes)
         | Reply::Double(bytes)
         | Reply::BigNumber(bytes)
-        | Reply::Verbatim(bytes) => string(&bytes),
-        Reply::Set(ref elements) | Reply::Map(ref elements) if resp3 => {
-            let table = lua.create_table()?;
-            let (tag, width) = if matches!(reply, Reply::Set(_)) {
-                ("set", 1)
-            } else {
-                ("map", 2)
-            };
-            for entry in elements.chunks(width) {
-                let value = entry.get(1).cloned().unwrap_or(Reply::Boolean(true));
-                table.raw_set(
-                    redis_reply(lua, entry[0].clone(), true)?,
-                    redis_reply(lua, value, true)?,
-                )?;
-            }
-            tagged(tag, Value::Table(table))
-        }
+        | Reply::Verbatim(bytes) => lua_string(lua, &bytes),
         Reply::Array(elements)
         | Reply::Set(elements)
         | Reply::Map(elements)
@@ -132,4 +134,39 @@ pub fn redis_reply(lua: &Lua, reply: Reply, resp3: bool) -> mlua::Result<Value> 
             Ok(Value::Table(table))
         }
     }
+}
+
+/// Converts a set to a table that maps each member to true.
+fn resp3_set(lua: &Lua, members: Vec<Reply>) -> mlua::Result<Value> {
+    let resp3 = true;
+    let table = lua.create_table()?;
+    for member in members {
+        table.raw_set(redis_reply(lua, member, resp3)?, true)?;
+    }
+    Ok(Value::Table(table))
+}
+
+/// Converts alternating keys and values to a table. A last key without a value maps to true.
+fn resp3_map(lua: &Lua, elements: Vec<Reply>) -> mlua::Result<Value> {
+    let resp3 = true;
+    let table = lua.create_table()?;
+    let mut elements = elements.into_iter();
+    while let Some(key) = elements.next() {
+        let value = elements.next().unwrap_or(Reply::Boolean(true));
+        let lua_key = redis_reply(lua, key, resp3)?;
+        let lua_value = redis_reply(lua, value, resp3)?;
+        table.raw_set(lua_key, lua_value)?;
+    }
+    Ok(Value::Table(table))
+}
+
+/// Returns the table `{tag = value}`, in which Redis wraps replies that Lua has no type for.
+fn tagged(lua: &Lua, tag: &str, value: Value) -> mlua::Result<Value> {
+    let table = lua.create_table_from([(tag, value)])?;
+    Ok(Value::Table(table))
+}
+
+fn lua_string(lua: &Lua, bytes: &[u8]) -> mlua::Result<Value> {
+    let string = unprotected(lua, bytes.len(), || lua.create_string(bytes))?;
+    Ok(Value::String(string))
 }

@@ -6,6 +6,7 @@ use super::extension::Extension;
 use super::pure::PureFunction;
 use super::{INTERNAL, Operation, crypto, json, kv, log, sql, status, timers};
 
+/// Returns the lists of operations: this crate's, and then the extension's.
 fn groups(extension: &Extension) -> impl Iterator<Item = &'static [Operation]> {
     let modern = [
         kv::OPERATIONS,
@@ -30,18 +31,20 @@ pub(crate) fn operations(extension: &Extension) -> impl Iterator<Item = &'static
 pub fn signatures(
     extension: &Extension,
 ) -> impl Iterator<Item = (Option<&'static str>, &'static str, RangeInclusive<usize>)> {
-    let operations = operations(extension).filter(|operation| operation.table != Some(INTERNAL));
-    let operations =
-        operations.map(|operation| (operation.table, operation.name, operation.arguments.clone()));
+    let public = operations(extension)
+        .filter(|operation| operation.table != Some(INTERNAL))
+        .map(|operation| (operation.table, operation.name, operation.arguments.clone()));
     let pure = pure_functions()
         .map(|function| (function.table, function.name, function.arguments.clone()));
     let scripted = extension
         .scripted
         .iter()
         .map(|(name, arguments)| (None, *name, arguments.clone()));
-    operations.chain(pure).chain(scripted)
+
+    public.chain(pure).chain(scripted)
 }
 
+/// Returns the operation at this position in [`operations`].
 pub(super) fn operation(extension: &Extension, mut index: usize) -> Option<&'static Operation> {
     for group in groups(extension) {
         match group.get(index) {

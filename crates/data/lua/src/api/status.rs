@@ -22,23 +22,18 @@ const MESSAGE_BYTES: usize = 768;
 /// Maximum length of a reason, in bytes.
 const REASON_BYTES: usize = 64;
 
+/// An error quotes at most this many characters of an unknown code.
+const QUOTED_CODE_CHARS_MAX: usize = 64;
+
 pub(super) const OPERATIONS: &[Operation] = &[Operation::internal("error", 2..=3, 0, raise)];
 
+/// `error(code, message[, reason])`: always fails, with the status that the script has chosen.
 fn raise(_: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let code = expect_text(lua, "code", &arguments[0])?;
-    let Some(code) = PROCEDURE_CODES
-        .iter()
-        .map(|&code| code_name(code))
-        .find(|name| name.as_bytes() == &*code)
-    else {
-        let code: String = String::from_utf8_lossy(&code).chars().take(64).collect();
-        return Err(Raised::Misuse(format!(
-            "{code:?} is no status code that a procedure may use"
-        )));
-    };
-    let message = expect_text(lua, "message", &arguments[1])?;
-    let message = String::from_utf8_lossy(&message);
-    let message = &message[..message.floor_char_boundary(MESSAGE_BYTES)];
+    let code = parse_code(lua, &arguments[0])?;
+    let message_bytes = expect_text(lua, "message", &arguments[1])?;
+    let full_message = String::from_utf8_lossy(&message_bytes);
+    let message = &full_message[..full_message.floor_char_boundary(MESSAGE_BYTES)];
+
     let mut failure = Failure::new(Reason::ProcedureFailed, message).with("code", code);
     match arguments.get(2) {
         None | Some(Value::Nil) => {}
@@ -50,16 +45,36 @@ fn raise(_: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
             return Err(Raised::Misuse(problem));
         }
     }
+
     Err(Raised::Status {
         text: format!("{code}: {message}"),
         failure,
     })
 }
 
+/// Converts an argument that must name a status code which procedures may use.
+fn parse_code(lua: &Lua, argument: &Value) -> Result<&'static str, Raised> {
+    let text = expect_text(lua, "code", argument)?;
+    let mut allowed_names = PROCEDURE_CODES.iter().map(|&code| code_name(code));
+    if let Some(name) = allowed_names.find(|name| name.as_bytes() == &*text) {
+        return Ok(name);
+    }
+
+    let shown: String = String::from_utf8_lossy(&text)
+        .chars()
+        .take(QUOTED_CODE_CHARS_MAX)
+        .collect();
+    let problem = format!("{shown:?} is no status code that a procedure may use");
+    Err(Raised::Misuse(problem))
+}
+
+/// Whether a reason is in UPPER_SNAKE_CASE, and short enough.
 fn is_reason(reason: &[u8]) -> bool {
-    reason.len() <= REASON_BYTES
-        && reason.first().is_some_and(u8::is_ascii_uppercase)
-        && reason
-            .iter()
-            .all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit() || *byte == b'_')
+    if reason.len() > REASON_BYTES {
+        return false;
+    }
+
+    let begins_with_letter = reason.first().is_some_and(u8::is_ascii_uppercase);
+    let is_allowed = |byte: &u8| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'_');
+    begins_with_letter && reason.iter().all(is_allowed)
 }

@@ -15,7 +15,7 @@ use cirrus_proto::v1::Trigger;
 use cirrus_proto::{Failure, Reason};
 use mlua::{Lua, Value};
 
-use super::kv::whole;
+use super::kv::whole_number;
 use super::pure::Context;
 use super::{Access, Answer, Operation, Raised, expect_text, one};
 use crate::errors::ScriptError;
@@ -25,6 +25,9 @@ use crate::values::from_lua;
 
 /// The end of the year 9999, in Unix milliseconds.
 const AT_MS_MAX: i64 = 253_402_300_799_999;
+
+/// An error quotes at most this many characters of a procedure's name.
+const QUOTED_NAME_CHARS_MAX: usize = 160;
 
 pub(super) const OPERATIONS: &[Operation] = &[
     Operation {
@@ -53,74 +56,64 @@ pub(crate) struct Timers<'a> {
     pub(crate) key: &'a Bytes,
 }
 
+/// `timer.set(name, at_ms, procedure[, value])`: has the procedure called at that time, with this
+/// call's key.
 fn set(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let own = begin(access)?;
+    let caller = authorize(access)?;
     let name = expect_text(lua, "name", &arguments[0])?;
-    let at_ms = whole("at_ms", &arguments[1], 0..=AT_MS_MAX)? as u64;
-    let call = handler_call(own, Trigger::Timer, own.key.clone(), lua, &arguments[2..])?;
+    let at_ms = whole_number("at_ms", &arguments[1], 0..=AT_MS_MAX)? as u64;
+    let key = caller.key.clone();
+    let call = handler_call(caller, Trigger::Timer, key, lua, &arguments[2..])?;
+
     timers::set(access.transaction, name, at_ms, call)?;
     one(None)
 }
 
+/// `timer.cancel(name)`: returns whether the call's user had such a timer.
 fn cancel(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let own = begin(access)?;
+    let caller = authorize(access)?;
     let name = expect_text(lua, "name", &arguments[0])?;
-    one(Value::Boolean(timers::cancel(
-        access.transaction,
-        own.key,
-        name,
-    )?))
+
+    let existed = timers::cancel(access.transaction, caller.key, name)?;
+    one(Value::Boolean(existed))
 }
 
+/// `send(key, procedure[, value])`: has the procedure called soon, with that key.
 fn send(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let own = begin(access)?;
+    let caller = authorize(access)?;
     let key = expect_text(lua, "key", &arguments[0])?;
     check_key(&key, access.transaction.limits())?;
-    let call = handler_call(own, Trigger::Message, key, lua, &arguments[1..])?;
-    timers::send(access.transaction, own.key, call)?;
+    let call = handler_call(caller, Trigger::Message, key, lua, &arguments[1..])?;
+
+    timers::send(access.transaction, caller.key, call)?;
     one(None)
 }
 
-/// Checks that the call may change its user's data.
-fn begin<'a>(access: &Access<'a, '_>) -> Result<Timers<'a>, Raised> {
-    let outside = || {
-        Raised::Misuse(
-            "only a procedure can use this, since the call's key names the user".to_owned(),
-        )
+/// Checks that the call may change its user's data, which includes timers and messages. Returns
+/// what it needs for them.
+fn authorize<'a>(access: &Access<'a, '_>) -> Result<Timers<'a>, Raised> {
+    let Some(caller) = access.timers else {
+        let problem = "only a procedure can use this, since the call's key names the user";
+        return Err(Raised::Misuse(problem.to_owned()));
     };
-    let own = access.timers.ok_or_else(outside)?;
-    access.scope.check_write(own.key)?;
-    Ok(own)
+    access.scope.check_write(caller.key)?;
+    Ok(caller)
 }
 
-/// Reads the last arguments: a procedure, and perhaps a value.
+/// Parses the arguments `procedure[, value]`, and checks that `caller` may have that procedure
+/// called by `trigger`, with `key`.
 fn handler_call(
-    own: Timers<'_>,
+    caller: Timers<'_>,
     trigger: Trigger,
     key: Bytes,
     lua: &Lua,
     arguments: &[Value],
 ) -> Result<HandlerCall, Raised> {
-    let procedure =
-        String::from_utf8_lossy(&expect_text(lua, "procedure", &arguments[0])?).into_owned();
-    // A chosen version could bring back code that was replaced for a reason.
-    let is_plain = |name: ProcedureName<'_>| {
-        name.version.is_none() && is_name(name.library) && is_export_name(name.function)
-    };
-    if !ProcedureName::parse(&procedure).is_ok_and(is_plain) {
-        let problem = format!(
-            "must be \"library.function\", not {:?}",
-            format!("{procedure:.160}")
-        );
-        return Err(Failure::invalid_field("procedure", problem).into());
-    }
-    own.handlers.check(trigger, &procedure, &key)?;
-    let value = from_lua(
-        own.context,
-        arguments.get(1).unwrap_or(&Value::Nil),
-        VALUE_BYTES_MAX,
-    )
-    .map_err(refused_value)?;
+    let procedure = procedure_name(lua, &arguments[0])?;
+    caller.handlers.check(trigger, &procedure, &key)?;
+
+    let argument = arguments.get(1).unwrap_or(&Value::Nil);
+    let value = from_lua(caller.context, argument, VALUE_BYTES_MAX).map_err(refused_value)?;
     Ok(HandlerCall {
         procedure,
         key,
@@ -128,7 +121,26 @@ fn handler_call(
     })
 }
 
-/// Rewords an error of the conversion, which speaks of results.
+/// Converts an argument of the form "library.function".
+fn procedure_name(lua: &Lua, argument: &Value) -> Result<String, Raised> {
+    let bytes = expect_text(lua, "procedure", argument)?;
+    let procedure = String::from_utf8_lossy(&bytes).into_owned();
+
+    // A chosen version could bring back code that was replaced for a reason.
+    let is_allowed = |name: ProcedureName<'_>| {
+        let is_well_formed = is_name(name.library) && is_export_name(name.function);
+        is_well_formed && name.version.is_none()
+    };
+    if !ProcedureName::parse(&procedure).is_ok_and(is_allowed) {
+        let shown: String = procedure.chars().take(QUOTED_NAME_CHARS_MAX).collect();
+        let problem = format!("must be \"library.function\", not {shown:?}");
+        return Err(Failure::invalid_field("procedure", problem).into());
+    }
+    Ok(procedure)
+}
+
+/// Rewords an error of [`from_lua`], which speaks of a procedure's result, for the argument
+/// `value`.
 fn refused_value(error: ScriptError) -> Raised {
     match error {
         ScriptError::Lua(error) => Raised::Lua(error),
@@ -140,10 +152,8 @@ fn refused_value(error: ScriptError) -> Raised {
                 .unwrap_or_default();
             Failure::too_large(Reason::ValueTooLarge, "value", actual, VALUE_BYTES_MAX).into()
         }
-        ScriptError::Failure(failure) => Raised::Misuse(failure.message.replacen(
-            "the procedure's result",
-            "value",
-            1,
-        )),
+        ScriptError::Failure(Failure { message, .. }) => {
+            Raised::Misuse(message.replacen("the procedure's result", "value", 1))
+        }
     }
 }

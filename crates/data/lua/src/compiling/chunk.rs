@@ -14,6 +14,20 @@ const VERSIONS: std::ops::RangeInclusive<u8> = 6..=9;
 /// The supported versions of the bytecode's type information, which is skipped.
 const TYPE_VERSIONS: std::ops::RangeInclusive<u8> = 1..=3;
 
+/// The kinds of constants: `LuauBytecodeTag` in Luau's `Bytecode.h`.
+mod constant_kind {
+    pub(super) const NIL: u8 = 0;
+    pub(super) const BOOLEAN: u8 = 1;
+    pub(super) const NUMBER: u8 = 2;
+    pub(super) const STRING: u8 = 3;
+    pub(super) const IMPORT: u8 = 4;
+    pub(super) const TABLE: u8 = 5;
+    pub(super) const CLOSURE: u8 = 6;
+    pub(super) const VECTOR: u8 = 7;
+    pub(super) const TABLE_WITH_CONSTANTS: u8 = 8;
+    pub(super) const INTEGER: u8 = 9;
+}
+
 /// The error for bytes that are not bytecode of a known version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unreadable;
@@ -67,7 +81,7 @@ pub struct Local<'a> {
 }
 
 impl<'a> Function<'a> {
-    /// Returns the line of the word at `place`.
+    /// Returns the line of the word at `place`, or the function's first line if that is unknown.
     pub fn line(&self, place: usize) -> u32 {
         self.lines.get(place).copied().unwrap_or(self.first_line)
     }
@@ -93,100 +107,94 @@ impl<'a> Chunk<'a> {
     /// Reads bytecode.
     pub fn read(bytecode: &'a [u8]) -> Result<Self, Unreadable> {
         let mut reader = Reader {
-            rest: bytecode,
+            unread: bytecode,
             total_bytes: bytecode.len(),
         };
-        if !VERSIONS.contains(&reader.byte()?) || !TYPE_VERSIONS.contains(&reader.byte()?) {
+        let version = reader.byte()?;
+        let type_version = reader.byte()?;
+        if !VERSIONS.contains(&version) || !TYPE_VERSIONS.contains(&type_version) {
             return Err(Unreadable);
         }
-        let count = reader.count()?;
-        let mut strings = Vec::with_capacity(count);
-        for _ in 0..count {
-            let length = reader.count()?;
-            strings.push(reader.bytes(length)?);
-        }
+
+        let strings = read_strings(&mut reader)?;
         // Skip the list of userdata types, which ends with a 0.
         while reader.byte()? != 0 {
             reader.number()?;
         }
-        let count = reader.count()?;
-        let mut functions = Vec::with_capacity(count);
-        for _ in 0..count {
+
+        let function_count = reader.count()?;
+        let mut functions = Vec::with_capacity(function_count);
+        for _ in 0..function_count {
             functions.push(read_function(&mut reader, &strings)?);
         }
-        reader.number()?;
-        if functions.is_empty() || !reader.rest.is_empty() {
+        let _main_function = reader.number()?;
+
+        if functions.is_empty() || !reader.unread.is_empty() {
             return Err(Unreadable);
         }
         Ok(Chunk { functions })
     }
 }
 
+/// Reads the strings that all functions of a chunk share.
+fn read_strings<'a>(reader: &mut Reader<'a>) -> Result<Vec<&'a [u8]>, Unreadable> {
+    let count = reader.count()?;
+    let mut strings = Vec::with_capacity(count);
+    for _ in 0..count {
+        let length = reader.count()?;
+        strings.push(reader.bytes(length)?);
+    }
+    Ok(strings)
+}
+
+/// Reads the number of one of `strings`, counted from 1, and returns that string.
+fn read_string<'a>(reader: &mut Reader<'a>, strings: &[&'a [u8]]) -> Result<&'a [u8], Unreadable> {
+    let index = reader.number()?.checked_sub(1).ok_or(Unreadable)?;
+    strings.get(index).copied().ok_or(Unreadable)
+}
+
 fn read_function<'a>(
     reader: &mut Reader<'a>,
     strings: &[&'a [u8]],
 ) -> Result<Function<'a>, Unreadable> {
-    // Strings are numbered from 1.
-    let name = |number: usize| {
-        number
-            .checked_sub(1)
-            .and_then(|index| strings.get(index).copied())
-    };
     let _stack_size = reader.byte()?;
     let parameters = reader.byte()?;
     let _upvalues = reader.byte()?;
     let _is_vararg = reader.byte()?;
     let _flags = reader.byte()?;
-    let types = reader.count()?;
-    reader.bytes(types)?;
+    let types_length = reader.count()?;
+    let _types = reader.bytes(types_length)?;
 
     let code_start = reader.position();
-    let count = reader.count()?;
-    let code = reader
-        .bytes(count.checked_mul(4).ok_or(Unreadable)?)?
-        .chunks_exact(4);
-    let code: Vec<u32> = code
-        .map(|word| u32::from_le_bytes([word[0], word[1], word[2], word[3]]))
-        .collect();
+    let word_count = reader.count()?;
+    let code = reader.words(word_count)?;
     let code_bytes = code_start..reader.position();
 
-    let count = reader.count()?;
-    let mut constants = Vec::with_capacity(count);
-    for _ in 0..count {
-        constants.push(read_constant(reader, &name)?);
+    let constant_count = reader.count()?;
+    let mut constants = Vec::with_capacity(constant_count);
+    for _ in 0..constant_count {
+        constants.push(read_constant(reader, strings)?);
     }
-    let count = reader.count()?;
-    let mut children = Vec::with_capacity(count);
-    for _ in 0..count {
+
+    let child_count = reader.count()?;
+    let mut children = Vec::with_capacity(child_count);
+    for _ in 0..child_count {
         children.push(reader.number()?);
     }
+
     let first_line = reader.number()? as u32;
     let _name = reader.number()?;
+
     let lines_start = reader.position();
-    let lines = match reader.byte()? {
-        0 => Vec::new(),
-        _ => read_lines(reader, code.len())?,
+    let has_lines = reader.byte()? != 0;
+    let lines = if has_lines {
+        read_lines(reader, code.len())?
+    } else {
+        Vec::new()
     };
     let line_bytes = lines_start..reader.position();
-    let mut locals = Vec::new();
-    if reader.byte()? != 0 {
-        for _ in 0..reader.count()? {
-            let name = name(reader.number()?).ok_or(Unreadable)?;
-            let start = reader.number()?;
-            let end = reader.number()?;
-            let register = reader.byte()?;
-            locals.push(Local {
-                name,
-                register,
-                start,
-                end,
-            });
-        }
-        for _ in 0..reader.count()? {
-            let _upvalue_name = reader.number()?;
-        }
-    }
-    locals.sort_by_key(|local| local.start);
+
+    let locals = read_locals(reader, strings)?;
     Ok(Function {
         parameters,
         code,
@@ -200,40 +208,65 @@ fn read_function<'a>(
     })
 }
 
+/// Reads a function's debug information. Returns its local variables, sorted by where they begin.
+fn read_locals<'a>(
+    reader: &mut Reader<'a>,
+    strings: &[&'a [u8]],
+) -> Result<Vec<Local<'a>>, Unreadable> {
+    let has_debug_information = reader.byte()? != 0;
+    if !has_debug_information {
+        return Ok(Vec::new());
+    }
+
+    let mut locals = Vec::new();
+    for _ in 0..reader.count()? {
+        let name = read_string(reader, strings)?;
+        let start = reader.number()?;
+        let end = reader.number()?;
+        let register = reader.byte()?;
+        locals.push(Local {
+            name,
+            register,
+            start,
+            end,
+        });
+    }
+    locals.sort_by_key(|local| local.start);
+
+    for _ in 0..reader.count()? {
+        let _upvalue_name = reader.number()?;
+    }
+    Ok(locals)
+}
+
+/// Reads a constant. Only strings and functions are of interest; others are skipped.
 fn read_constant<'a>(
     reader: &mut Reader<'a>,
-    text: &impl Fn(usize) -> Option<&'a [u8]>,
+    strings: &[&'a [u8]],
 ) -> Result<Constant<'a>, Unreadable> {
     match reader.byte()? {
-        // nil
-        0 => {}
-        // A boolean.
-        1 => drop(reader.byte()?),
-        // A double.
-        2 => drop(reader.bytes(8)?),
-        3 => return text(reader.number()?).map(Constant::Text).ok_or(Unreadable),
-        // An import: three indices of ten bits.
-        4 => drop(reader.bytes(4)?),
-        // A table's keys.
-        5 => {
+        constant_kind::STRING => return Ok(Constant::Text(read_string(reader, strings)?)),
+        constant_kind::CLOSURE => return Ok(Constant::Function(reader.number()?)),
+        constant_kind::NIL => {}
+        constant_kind::BOOLEAN => reader.skip(1)?,
+        constant_kind::NUMBER => reader.skip(size_of::<f64>())?,
+        // Three indices of ten bits.
+        constant_kind::IMPORT => reader.skip(size_of::<u32>())?,
+        constant_kind::VECTOR => reader.skip(size_of::<[f32; 4]>())?,
+        constant_kind::TABLE => {
             for _ in 0..reader.count()? {
-                reader.number()?;
+                let _key = reader.number()?;
             }
         }
-        6 => return Ok(Constant::Function(reader.number()?)),
-        // A vector.
-        7 => drop(reader.bytes(16)?),
-        // A table's keys and constant values.
-        8 => {
+        constant_kind::TABLE_WITH_CONSTANTS => {
             for _ in 0..reader.count()? {
-                reader.number()?;
-                reader.bytes(4)?;
+                let _key = reader.number()?;
+                let _value = reader.bytes(size_of::<u32>())?;
             }
         }
-        // A 64-bit integer: its sign, and its absolute value.
-        9 => {
-            reader.byte()?;
-            reader.number()?;
+        constant_kind::INTEGER => {
+            let _sign = reader.byte()?;
+            let _absolute_value = reader.number()?;
         }
         _ => return Err(Unreadable),
     }
@@ -243,56 +276,69 @@ fn read_constant<'a>(
 /// Reads the line of each word of code. It is the sum of two numbers: one for the word itself, and
 /// one for the span of words to which it belongs. Both are stored as differences: from the previous
 /// word's number, and from the previous span's.
-fn read_lines(reader: &mut Reader<'_>, count: usize) -> Result<Vec<u32>, Unreadable> {
-    let span_bits = reader.byte()?;
-    let mut offset = 0_u8;
-    let mut offsets = Vec::with_capacity(count);
-    for &difference in reader.bytes(count)? {
-        offset = offset.wrapping_add(difference);
-        offsets.push(offset);
-    }
-    let spans = match count {
+fn read_lines(reader: &mut Reader<'_>, word_count: usize) -> Result<Vec<u32>, Unreadable> {
+    // Each span has 2^`span_bits` words.
+    let span_bits = u32::from(reader.byte()?);
+    let span_of = |word: usize| word.checked_shr(span_bits).unwrap_or(0);
+    let span_count = match word_count {
         0 => 0,
-        _ => (count - 1).checked_shr(span_bits.into()).unwrap_or(0) + 1,
+        _ => span_of(word_count - 1) + 1,
     };
-    let mut base = 0_u32;
-    let mut bases = Vec::with_capacity(spans);
-    for word in reader
-        .bytes(spans.checked_mul(4).ok_or(Unreadable)?)?
-        .chunks_exact(4)
-    {
-        base = base.wrapping_add(u32::from_le_bytes([word[0], word[1], word[2], word[3]]));
-        bases.push(base);
+    let word_differences = reader.bytes(word_count)?;
+    let span_differences = reader.words(span_count)?;
+
+    let mut span_line = 0_u32;
+    let mut span_lines = Vec::with_capacity(span_count);
+    for difference in span_differences {
+        span_line = span_line.wrapping_add(difference);
+        span_lines.push(span_line);
     }
-    let line = |(place, offset): (usize, u8)| {
-        bases[place.checked_shr(span_bits.into()).unwrap_or(0)].wrapping_add(u32::from(offset))
-    };
-    Ok(offsets.into_iter().enumerate().map(line).collect())
+
+    let mut offset = 0_u8;
+    let mut lines = Vec::with_capacity(word_count);
+    for (word, &difference) in word_differences.iter().enumerate() {
+        offset = offset.wrapping_add(difference);
+        lines.push(span_lines[span_of(word)].wrapping_add(u32::from(offset)));
+    }
+    Ok(lines)
 }
 
 struct Reader<'a> {
-    rest: &'a [u8],
+    unread: &'a [u8],
     total_bytes: usize,
 }
 
 impl<'a> Reader<'a> {
     fn position(&self) -> usize {
-        self.total_bytes - self.rest.len()
+        self.total_bytes - self.unread.len()
     }
 
     fn byte(&mut self) -> Result<u8, Unreadable> {
-        let (&first, rest) = self.rest.split_first().ok_or(Unreadable)?;
-        self.rest = rest;
+        let (&first, rest) = self.unread.split_first().ok_or(Unreadable)?;
+        self.unread = rest;
         Ok(first)
     }
 
     fn bytes(&mut self, count: usize) -> Result<&'a [u8], Unreadable> {
-        let (bytes, rest) = self.rest.split_at_checked(count).ok_or(Unreadable)?;
-        self.rest = rest;
+        let (bytes, rest) = self.unread.split_at_checked(count).ok_or(Unreadable)?;
+        self.unread = rest;
         Ok(bytes)
     }
 
-    /// Reads a number that is stored with seven bits in each byte, the lowest first.
+    fn skip(&mut self, count: usize) -> Result<(), Unreadable> {
+        self.bytes(count)?;
+        Ok(())
+    }
+
+    /// Reads little-endian words of 32 bits.
+    fn words(&mut self, count: usize) -> Result<Vec<u32>, Unreadable> {
+        let length = count.checked_mul(size_of::<u32>()).ok_or(Unreadable)?;
+        let (words, _) = self.bytes(length)?.as_chunks::<4>();
+        Ok(words.iter().copied().map(u32::from_le_bytes).collect())
+    }
+
+    /// Reads a number that is stored with seven bits in each byte, the lowest first. The top bit is
+    /// set in all bytes but the last.
     fn number(&mut self) -> Result<usize, Unreadable> {
         let mut number = 0_u64;
         for shift in (0..64).step_by(7) {
@@ -309,7 +355,7 @@ impl<'a> Reader<'a> {
     /// each item takes at least one byte.
     fn count(&mut self) -> Result<usize, Unreadable> {
         let count = self.number()?;
-        if count > self.rest.len() {
+        if count > self.unread.len() {
             Err(Unreadable)
         } else {
             Ok(count)

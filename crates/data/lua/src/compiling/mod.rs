@@ -27,7 +27,7 @@ use memchr::memmem;
 use mlua::chunk::Compiler;
 
 pub use self::safepoints::Safepoints;
-use self::shape::{DEPTH_MAX, TooDeep};
+use self::shape::{DEPTH_MAX, Shape, TooDeep};
 
 /// Maximum number of places in a source that may join strings during compilation. In total, they
 /// produce at most 4 MiB.
@@ -54,29 +54,39 @@ pub struct Levels {
 /// Compiles a source to Luau's bytecode. Fails with a syntax error if Luau or this module refuses
 /// the source.
 pub fn bytecode(source: &[u8], levels: Levels) -> mlua::Result<Vec<u8>> {
-    if let Some(place) = native_attribute(source) {
-        return Err(refusal(
-            source,
-            place,
-            "@native is not supported, nor are strings and comments that contain it",
-        ));
+    // With this attribute, the compiler would inline functions, which can fill the memory.
+    if let Some(position) = native_attribute(source) {
+        let problem = "@native is not supported, nor are strings and comments that contain it";
+        return Err(refusal(source, position, problem));
     }
     let shape = shape::measure(source).map_err(|TooDeep { position }| {
-        refusal(
-            source,
-            position,
-            &format!("the expression is more than {DEPTH_MAX} operations deep"),
-        )
+        let problem = format!("the expression is more than {DEPTH_MAX} operations deep");
+        refusal(source, position, &problem)
     })?;
 
-    let is_slow_to_optimize = joins(source) > JOINS_MAX
-        || embedded_bytes(source) > EMBEDDED_BYTES_MAX
-        || shape.longest_string_bytes * shape.words > HASHED_BYTES_MAX;
-    let optimization = if is_slow_to_optimize {
+    let optimization = if is_slow_to_optimize(source, &shape) {
         0
     } else {
         levels.optimization
     };
+    let compiled = run_compiler(source, optimization)?;
+    safepoints::insert(&compiled, levels.safepoints)
+}
+
+/// Whether joining and hashing the source's constants could take the compiler too much time or
+/// memory.
+fn is_slow_to_optimize(source: &[u8], shape: &Shape) -> bool {
+    if joins(source) > JOINS_MAX || embedded_bytes(source) > EMBEDDED_BYTES_MAX {
+        return true;
+    }
+
+    // Each word might name the longest string, which is hashed again at each use.
+    let hashed_bytes = shape.longest_string_bytes * shape.words;
+    hashed_bytes > HASHED_BYTES_MAX
+}
+
+/// Runs Luau's compiler at this level of optimisation, whatever the source's comments ask for.
+fn run_compiler(source: &[u8], optimization: u8) -> mlua::Result<Vec<u8>> {
     // Omit type information, since only native code would use it. Debug level 1 preserves the lines
     // and names that errors contain.
     let compiler = Compiler::new()
@@ -85,16 +95,24 @@ pub fn bytecode(source: &[u8], levels: Levels) -> mlua::Result<Vec<u8>> {
         .set_type_info_level(0);
     // A direct call of the built-in function would bypass its replacement in the prelude.
     let compiler = compiler.set_disabled_builtins(["tonumber"]);
-    let compiled = cirrus_guarded_stack::run(|| match has_directives(source) {
-        true => compiler.compile([NO_DIRECTIVES, source].concat()),
-        false => compiler.compile(source),
-    })?;
 
-    safepoints::insert(&compiled, levels.safepoints)
+    cirrus_guarded_stack::run(|| {
+        if has_directives(source) {
+            compiler.compile([NO_DIRECTIVES, source].concat())
+        } else {
+            compiler.compile(source)
+        }
+    })
 }
 
-fn refusal(source: &[u8], place: usize, problem: &str) -> mlua::Error {
-    let line = 1 + memchr::memchr_iter(b'\n', &source[..place]).count();
+/// Returns the number of the line that contains the byte at `position`, counted from 1.
+pub(crate) fn line_number(source: &[u8], position: usize) -> usize {
+    1 + memchr::memchr_iter(b'\n', &source[..position]).count()
+}
+
+/// Returns a syntax error in the form of Luau's own, for a problem at this position.
+fn refusal(source: &[u8], position: usize, problem: &str) -> mlua::Error {
+    let line = line_number(source, position);
     mlua::Error::SyntaxError {
         message: format!("{line}: {problem}"),
         incomplete_input: false,
@@ -110,29 +128,37 @@ fn has_directives(source: &[u8]) -> bool {
 /// Returns the position of the attribute `@native`, which can also be written as `@[native]`. Also
 /// finds it in strings and comments.
 fn native_attribute(source: &[u8]) -> Option<usize> {
-    memmem::find(source, b"@native").or_else(|| {
-        let list = memmem::find(source, b"@[")?;
-        memmem::find(&source[list..], b"native").map(|place| list + place)
-    })
+    if let Some(position) = memmem::find(source, b"@native") {
+        return Some(position);
+    }
+
+    // The list is not parsed, so any later "native" counts.
+    let list_start = memmem::find(source, b"@[")?;
+    let offset = memmem::find(&source[list_start..], b"native")?;
+    Some(list_start + offset)
 }
 
 /// Returns an upper bound on the number of `..` operators and strings with embedded expressions.
 fn joins(source: &[u8]) -> usize {
+    // Only a run of exactly two dots is the operator; three stand for further arguments.
     let operators = source
-        .chunk_by(|one, next| (*one == b'.') == (*next == b'.'))
-        .filter(|run| *run == b"..")
+        .split(|&byte| byte != b'.')
+        .filter(|dots| dots.len() == 2)
         .count();
-    operators + memchr::memchr_iter(b'`', source).count() / 2
+    let backticks = memchr::memchr_iter(b'`', source).count();
+    operators + backticks / 2
 }
 
 /// Returns an upper bound on what embedded expressions can add: each begins with a brace, and may
 /// name a constant as long as the source.
 fn embedded_bytes(source: &[u8]) -> usize {
-    let Some((first, last)) = memchr::memchr(b'`', source).zip(memchr::memrchr(b'`', source))
-    else {
+    let Some(first_backtick) = memchr::memchr(b'`', source) else {
         return 0;
     };
-    memchr::memchr_iter(b'{', &source[first..last]).count() * source.len()
+    let last_backtick = memchr::memrchr(b'`', source).unwrap_or(first_backtick);
+
+    let braces = memchr::memchr_iter(b'{', &source[first_backtick..last_backtick]).count();
+    braces * source.len()
 }
 
 #[cfg(test)]

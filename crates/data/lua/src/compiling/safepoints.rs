@@ -35,6 +35,7 @@ impl Safepoints {
     fn weight_on_entry(self) -> usize {
         match self {
             Safepoints::Sparse => 0,
+            // Just enough that the first slow instruction gets a safepoint.
             Safepoints::Dense => self.weight_max() - SLOW_WEIGHT + 1,
         }
     }
@@ -88,6 +89,7 @@ mod op {
     pub(super) const JUMPXEQKS: u8 = 80;
     pub(super) const IDIV: u8 = 81;
     pub(super) const IDIVK: u8 = 82;
+    pub(super) const LAST_KNOWN: u8 = IDIVK;
 }
 
 /// A word of code becomes at most four: a safepoint, a trampoline of two, and itself. Longer jumps
@@ -117,28 +119,35 @@ struct Instruction {
 }
 
 impl Instruction {
+    /// Decodes the instruction at `position`. Fails if it is unknown, or jumps out of the code.
     fn decode(code: &[u32], position: usize) -> Result<Instruction, Unreadable> {
+        // The lowest byte is the opcode. A jump's offset is in the highest 8, 16 or 24 bits.
         let word = code[position];
         let opcode = word as u8;
-        let target = |offset: i32| {
-            (position + 1)
-                .checked_add_signed(offset as isize)
-                .filter(|target| *target < code.len())
-                .ok_or(Unreadable)
+        let skip_offset = (word >> 24) as i32;
+        let short_offset = word as i32 >> 16;
+        let long_offset = word as i32 >> 8;
+
+        // Offsets count from the next word.
+        let target = |offset: i32| match (position + 1).checked_add_signed(offset as isize) {
+            Some(target) if target < code.len() => Ok(target),
+            _ => Err(Unreadable),
         };
         let jump = match opcode {
-            op::LOADB => Jump::Skip(target((word >> 24) as i32)?),
+            op::LOADB => Jump::Skip(target(skip_offset)?),
+            // The offset leads to the call that the built-in function replaces, which is skipped.
             op::FASTCALL | op::FASTCALL1..=op::FASTCALL2K | op::FASTCALL3 => {
-                Jump::Skip(target((word >> 24) as i32 + 1)?)
+                Jump::Skip(target(skip_offset + 1)?)
             }
             op::JUMP..=op::JUMPIFNOTLT
             | op::FORNPREP..=op::FORGPREP_INEXT
             | op::FORGPREP_NEXT
-            | op::FORGPREP..=op::JUMPXEQKS => Jump::Short(target(word as i32 >> 16)?),
-            op::JUMPX => Jump::Long(target(word as i32 >> 8)?),
-            _ if opcode > op::IDIVK => return Err(Unreadable),
+            | op::FORGPREP..=op::JUMPXEQKS => Jump::Short(target(short_offset)?),
+            op::JUMPX => Jump::Long(target(long_offset)?),
+            _ if opcode > op::LAST_KNOWN => return Err(Unreadable),
             _ => Jump::None,
         };
+
         Ok(Instruction {
             opcode,
             position,
@@ -147,7 +156,7 @@ impl Instruction {
         })
     }
 
-    /// Returns the position of the next instruction.
+    /// Returns the position of the next instruction. Some opcodes have an operand in a second word.
     fn end(&self) -> usize {
         let words = match self.opcode {
             op::GETGLOBAL
@@ -168,6 +177,7 @@ impl Instruction {
         self.position + words
     }
 
+    /// Returns [`SLOW_WEIGHT`] if the instruction's time grows with its operands, and otherwise 1.
     fn weight(&self) -> usize {
         match self.opcode {
             op::JUMPIFLE | op::JUMPIFLT | op::JUMPIFNOTLE | op::JUMPIFNOTLT | op::CONCAT => {
@@ -188,8 +198,20 @@ impl Instruction {
         }
     }
 
+    /// Whether this is a short jump whose target may be out of its reach once safepoints are
+    /// inserted. It then gets there by way of a long jump, its trampoline.
     fn needs_trampoline(&self) -> bool {
-        matches!(self.jump, Jump::Short(target) if target.abs_diff(self.position) > SHORT_JUMP_WORDS_MAX)
+        let Jump::Short(target) = self.jump else {
+            return false;
+        };
+        target.abs_diff(self.position) > SHORT_JUMP_WORDS_MAX
+    }
+
+    /// Returns the number of words that are inserted before the instruction.
+    fn inserted_words(&self) -> usize {
+        let safepoint_words = usize::from(self.needs_safepoint);
+        let trampoline_words = if self.needs_trampoline() { 2 } else { 0 };
+        safepoint_words + trampoline_words
     }
 }
 
@@ -198,15 +220,17 @@ impl Instruction {
 pub(super) fn insert(bytecode: &[u8], safepoints: Safepoints) -> mlua::Result<Vec<u8>> {
     let unknown =
         |Unreadable| mlua::Error::runtime("the bytecode of this version of Luau is not known");
+    let chunk = Chunk::read(bytecode).map_err(unknown)?;
+
     let mut output = Vec::with_capacity(bytecode.len());
-    let mut copied = 0;
-    for function in Chunk::read(bytecode).map_err(unknown)?.functions {
+    let mut copied_until = 0;
+    for function in chunk.functions {
         assert!(function.locals.is_empty(), "the debug level is at most 1");
         let instructions = plan(&function.code, safepoints).map_err(unknown)?;
-        if !instructions
+        let needs_safepoints = instructions
             .iter()
-            .any(|instruction| instruction.needs_safepoint)
-        {
+            .any(|instruction| instruction.needs_safepoint);
+        if !needs_safepoints {
             continue;
         }
 
@@ -218,13 +242,14 @@ pub(super) fn insert(bytecode: &[u8], safepoints: Safepoints) -> mlua::Result<Ve
             )));
         }
 
-        output.extend_from_slice(&bytecode[copied..function.code_bytes.start]);
+        // Replace the function's code and lines, and copy everything around them.
+        output.extend_from_slice(&bytecode[copied_until..function.code_bytes.start]);
         code.write_words(&mut output);
         output.extend_from_slice(&bytecode[function.code_bytes.end..function.line_bytes.start]);
         code.write_lines(&mut output);
-        copied = function.line_bytes.end;
+        copied_until = function.line_bytes.end;
     }
-    output.extend_from_slice(&bytecode[copied..]);
+    output.extend_from_slice(&bytecode[copied_until..]);
     Ok(output)
 }
 
@@ -234,19 +259,25 @@ fn plan(code: &[u32], safepoints: Safepoints) -> Result<Vec<Instruction>, Unread
     let mut instructions = Vec::new();
     // The weight of the heaviest path that jumps to each word.
     let mut jumped_weights = vec![0; code.len()];
+    // The weight of the heaviest path from a check of the time to here.
     let mut weight = safepoints.weight_on_entry();
+    // Nothing may be inserted before this position, since a `Jump::Skip` leads across it.
     let mut skipped_until = 0;
     let mut position = 0;
 
     while position < code.len() {
         let mut instruction = Instruction::decode(code, position)?;
         weight = weight.max(jumped_weights[position]) + instruction.weight();
+        let is_too_heavy = weight > safepoints.weight_max();
+        let can_insert = position >= skipped_until;
+
         match instruction.opcode {
+            // Luau checks the time at these by itself.
             op::CALL => weight = safepoints.weight_on_entry(),
             op::RETURN | op::JUMPBACK | op::JUMPX | op::FORNLOOP | op::FORGLOOP => weight = 0,
             // These belong to the instruction before them.
             op::CAPTURE | op::SETLIST => {}
-            _ if weight > safepoints.weight_max() && position >= skipped_until => {
+            _ if is_too_heavy && can_insert => {
                 instruction.needs_safepoint = true;
                 weight = instruction.weight();
             }
@@ -265,20 +296,21 @@ fn plan(code: &[u32], safepoints: Safepoints) -> Result<Vec<Instruction>, Unread
     Ok(instructions)
 }
 
+/// Returns a function's code with the planned safepoints, and with its jumps adjusted to them.
 fn rewrite(function: &Function<'_>, instructions: &[Instruction]) -> Code {
     // Where each instruction will begin, with what is inserted before it.
     let mut new_positions = vec![0; function.code.len()];
     let mut inserted = 0;
     for instruction in instructions {
         new_positions[instruction.position] = instruction.position + inserted;
-        inserted += usize::from(instruction.needs_safepoint)
-            + 2 * usize::from(instruction.needs_trampoline());
+        inserted += instruction.inserted_words();
     }
 
     let mut code = Code::default();
     for instruction in instructions {
         assert_eq!(code.words.len(), new_positions[instruction.position]);
         if instruction.needs_safepoint {
+            // Luau checks the time at a long jump, even at one to the next word.
             code.push_long_jump(code.words.len() + 1);
         }
 
@@ -297,17 +329,21 @@ fn rewrite(function: &Function<'_>, instructions: &[Instruction]) -> Code {
             // As in Luau's compiler, the instruction jumps back to a long jump, which the straight
             // line skips.
             Jump::Short(target) if instruction.needs_trampoline() => {
-                code.push_short_jump(op::JUMP.into(), here + 2);
+                let trampoline = here + 1;
+                code.push_short_jump(op::JUMP.into(), trampoline + 1);
                 code.push_long_jump(new_positions[target]);
-                code.push_short_jump(word, here + 1);
+                code.push_short_jump(word, trampoline);
             }
             Jump::Short(target) => code.push_short_jump(word, new_positions[target]),
             Jump::Long(target) => code.push_long_jump(new_positions[target]),
         }
-        code.words
-            .extend_from_slice(&function.code[instruction.position + 1..instruction.end()]);
-        code.lines
-            .resize(code.words.len(), function.line(instruction.position));
+
+        let operand_words = &function.code[instruction.position + 1..instruction.end()];
+        code.words.extend_from_slice(operand_words);
+
+        // The inserted words belong to the instruction's line, too.
+        let line = function.line(instruction.position);
+        code.lines.resize(code.words.len(), line);
     }
     code
 }
@@ -320,21 +356,25 @@ struct Code {
 }
 
 impl Code {
+    /// Returns the offset for a jump that is pushed next. Offsets count from the word after a jump.
     fn offset_to(&self, target: usize) -> i32 {
         target as i32 - self.words.len() as i32 - 1
     }
 
+    /// Pushes the instruction `word`, with its upper 16 bits replaced by the offset to `target`.
     fn push_short_jump(&mut self, word: u32, target: usize) {
         let offset = i16::try_from(self.offset_to(target)).expect("longer jumps have trampolines");
         self.words.push((word & 0xffff) | ((offset as u32) << 16));
     }
 
+    /// Pushes a `JUMPX`, whose upper 24 bits are the offset to `target`.
     fn push_long_jump(&mut self, target: usize) {
         let offset = self.offset_to(target);
         self.words
             .push(u32::from(op::JUMPX) | ((offset as u32) << 8));
     }
 
+    /// Writes the number of words, and then the words.
     fn write_words(&self, output: &mut Vec<u8>) {
         // The count has seven bits in each byte, the lowest first.
         let mut count = self.words.len();
@@ -343,10 +383,14 @@ impl Code {
             count >>= 7;
         }
         output.push(count as u8);
-        output.extend(self.words.iter().flat_map(|word| word.to_le_bytes()));
+
+        for word in &self.words {
+            output.extend(word.to_le_bytes());
+        }
     }
 
-    /// Gives each word a span of its own, so that all offsets within spans are 0; see `read_lines`.
+    /// Writes the lines in the format of `read_lines`. Each word gets a span of its own, so all
+    /// offsets within spans are 0, and each span holds the difference from the previous line.
     fn write_lines(&self, output: &mut Vec<u8>) {
         const HAS_LINES: u8 = 1;
         const SPAN_BITS: u8 = 0;

@@ -29,9 +29,10 @@ pub(super) struct TooDeep {
     pub(super) position: usize,
 }
 
+/// Measures a source. Fails at the first token that makes an expression too deep.
 pub(super) fn measure(source: &[u8]) -> Result<Shape, TooDeep> {
     let mut shape = Shape::default();
-    let mut outer: Vec<Group> = Vec::new();
+    let mut enclosing_groups: Vec<Group> = Vec::new();
     let mut group = Group::default();
     let mut position = 0;
 
@@ -39,7 +40,7 @@ pub(super) fn measure(source: &[u8]) -> Result<Shape, TooDeep> {
         let (token, length) = next_token(&source[position..], group.is_embedded);
         match token {
             Token::Open { is_embedded } => {
-                outer.push(group);
+                enclosing_groups.push(group);
                 group = Group {
                     is_embedded,
                     ..Group::default()
@@ -48,7 +49,7 @@ pub(super) fn measure(source: &[u8]) -> Result<Shape, TooDeep> {
             Token::Close => {
                 let inner_depth = group.depth();
                 // Luau refuses a bracket that closes nothing.
-                group = outer.pop().unwrap_or_default();
+                group = enclosing_groups.pop().unwrap_or_default();
                 group.expression.inner_depth = group.expression.inner_depth.max(inner_depth);
             }
             Token::Word => shape.words += 1,
@@ -57,7 +58,8 @@ pub(super) fn measure(source: &[u8]) -> Result<Shape, TooDeep> {
         }
         group.add(token);
 
-        if outer.len() + group.depth() > DEPTH_MAX {
+        // Each open bracket will add a link when it is closed.
+        if enclosing_groups.len() + group.depth() > DEPTH_MAX {
             return Err(TooDeep { position });
         }
         position += length;
@@ -87,14 +89,17 @@ struct Expression {
 }
 
 impl Group {
+    /// Returns the depth of the group's deepest expression so far.
     fn depth(&self) -> usize {
-        self.earlier_depth
-            .max(self.expression.inner_depth + self.expression.links)
+        let current_depth = self.expression.inner_depth + self.expression.links;
+        self.earlier_depth.max(current_depth)
     }
 
+    /// Adds a token to the current expression, or begins the next expression with it.
     fn add(&mut self, token: Token) {
         match token {
             Token::Blank | Token::Open { .. } => return,
+            // Two operands in a row belong to different expressions.
             Token::Word if self.expression.ends_with_operand => self.begin_expression(),
             Token::Comma if self.expression.open_angles == 0 => self.begin_expression(),
             Token::Word | Token::Comma => {}
@@ -110,17 +115,11 @@ impl Group {
             Token::Cast | Token::Operator | Token::String | Token::Close => {}
         }
 
-        if !matches!(
-            token,
-            Token::Word | Token::End | Token::Comma | Token::Separator
-        ) {
+        if token.is_link() {
             self.expression.links += 1;
         }
         self.expression.has_cast |= token == Token::Cast;
-        self.expression.ends_with_operand = matches!(
-            token,
-            Token::Word | Token::End | Token::String | Token::Close
-        );
+        self.expression.ends_with_operand = token.ends_operand();
     }
 
     fn begin_expression(&mut self) {
@@ -128,6 +127,7 @@ impl Group {
         self.expression = Expression::default();
     }
 
+    /// Begins an expression that may have any earlier expression of the group as an operand.
     fn begin_expression_around_earlier_ones(&mut self) {
         self.begin_expression();
         self.expression.inner_depth = self.earlier_depth;
@@ -155,13 +155,28 @@ enum Token {
     Operator,
 }
 
-/// Returns the text's first token, and its length.
+impl Token {
+    /// Whether it may lengthen a chain. Strings and brackets may, as in the calls `f"a"` and `f()`.
+    fn is_link(self) -> bool {
+        !matches!(
+            self,
+            Token::Word | Token::End | Token::Comma | Token::Separator
+        )
+    }
+
+    fn ends_operand(self) -> bool {
+        matches!(
+            self,
+            Token::Word | Token::End | Token::String | Token::Close
+        )
+    }
+}
+
+/// Returns the text's first token, and its length. `is_embedded` says whether the text is directly
+/// inside the braces of a string in backticks, where `}` continues that string.
 fn next_token(text: &[u8], is_embedded: bool) -> (Token, usize) {
     match text {
-        [b'-', b'-', rest @ ..] => {
-            let length = long_string_length(rest).or_else(|| memchr2(b'\n', b'\r', rest));
-            (Token::Blank, 2 + length.unwrap_or(rest.len()))
-        }
+        [b'-', b'-', comment @ ..] => (Token::Blank, 2 + comment_length(comment)),
         [b'[', ..] if let Some(length) = long_string_length(text) => (Token::String, length),
         [b'"' | b'\'', ..] => (Token::String, string_length(text, &text[..1])),
         [b'`', ..] => section(text, Token::Open { is_embedded: true }, Token::String),
@@ -182,6 +197,15 @@ fn next_token(text: &[u8], is_embedded: bool) -> (Token, usize) {
     }
 }
 
+/// Returns the length of the comment with which `text` begins, after its two dashes.
+fn comment_length(text: &[u8]) -> usize {
+    if let Some(length) = long_string_length(text) {
+        return length;
+    }
+    memchr2(b'\n', b'\r', text).unwrap_or(text.len())
+}
+
+/// Reads a name, a keyword or digits. Any other byte counts as an operator.
 fn word(text: &[u8]) -> (Token, usize) {
     let length = text
         .iter()
@@ -195,39 +219,46 @@ fn word(text: &[u8]) -> (Token, usize) {
     }
 }
 
-/// Reads a string in backticks up to its next embedded expression, or to its end.
+/// Reads a string in backticks up to its next embedded expression, or to its end. Returns the
+/// token given for that case, and the length.
 fn section(text: &[u8], before_expression: Token, at_end: Token) -> (Token, usize) {
     let length = string_length(text, b"`{");
-    (
-        if text[length - 1] == b'{' {
-            before_expression
-        } else {
-            at_end
-        },
-        length,
-    )
+    if text[length - 1] == b'{' {
+        (before_expression, length)
+    } else {
+        (at_end, length)
+    }
 }
 
-/// Returns the length of a string that one of `delimiters` ends.
+/// Returns the length of a string that one of `delimiters` ends, including its first byte, which
+/// opens it, and that delimiter.
 fn string_length(text: &[u8], delimiters: &[u8]) -> usize {
     let mut position = 1;
     loop {
-        position += match &text[position..] {
+        match &text[position..] {
             [] => return position,
-            [b'\\', b'u', b'{', ..] => 3,
-            [b'\\', _, ..] => 2,
+            // The brace in an escape such as `\u{e9}` begins no embedded expression.
+            [b'\\', b'u', b'{', ..] => position += 3,
+            [b'\\', _, ..] => position += 2,
             [byte, ..] if delimiters.contains(byte) => return position + 1,
-            _ => 1,
-        };
+            _ => position += 1,
+        }
     }
 }
 
 /// Returns the length of a string such as `[==[ … ]==]`, if the text begins with one.
 fn long_string_length(text: &[u8]) -> Option<usize> {
-    let rest = text.strip_prefix(b"[")?;
-    let level = rest.iter().take_while(|byte| **byte == b'=').count();
-    let contents = rest[level..].strip_prefix(b"[")?;
+    let after_bracket = text.strip_prefix(b"[")?;
+    let level = after_bracket
+        .iter()
+        .take_while(|&&byte| byte == b'=')
+        .count();
+    let contents = after_bracket[level..].strip_prefix(b"[")?;
 
-    let closing = [b"]", &rest[..level], b"]"].concat();
-    Some(memmem::find(contents, &closing).map_or(text.len(), |length| length + 2 * closing.len()))
+    let closing = [b"]", &after_bracket[..level], b"]"].concat();
+    match memmem::find(contents, &closing) {
+        // The opening is as long as the closing.
+        Some(contents_length) => Some(contents_length + 2 * closing.len()),
+        None => Some(text.len()),
+    }
 }

@@ -68,23 +68,27 @@ impl CpuBudget {
     /// Starts the budget of a new call, which must run on the calling thread. If `patience` is set,
     /// the budget also runs out after this much elapsed time.
     pub(crate) fn start(&self, limit: Duration, patience: Option<Duration>) {
+        // The watchdog aborts code that never reaches an interrupt. It must act sooner if other
+        // tasks are waiting for this thread, which is when `patience` is set.
         match patience {
             Some(_) => cirrus_guarded_stack::expect_brief_run(),
             None => cirrus_guarded_stack::start_time_limit(limit),
         }
 
-        let now = self.now_ns();
-        let wall = limit
-            .saturating_mul(WALL_FACTOR)
-            .max(WALL_MIN)
-            .min(patience.unwrap_or(Duration::MAX));
-        self.started_ns.store(now, Relaxed);
-        self.check_at_ns.store(
-            now.saturating_add(nanoseconds(wall.min(limit / FREE_SHARE))),
-            Relaxed,
-        );
-        self.wall_end_ns
-            .store(now.saturating_add(nanoseconds(wall)), Relaxed);
+        let mut wall_limit = limit.saturating_mul(WALL_FACTOR).max(WALL_MIN);
+        if let Some(patience) = patience {
+            wall_limit = wall_limit.min(patience);
+        }
+        // Reading the CPU clock is slow, so short calls end without ever reading it.
+        let until_first_check = wall_limit.min(limit / FREE_SHARE);
+
+        let now_ns = self.now_ns();
+        let check_at_ns = now_ns.saturating_add(nanoseconds(until_first_check));
+        let wall_end_ns = now_ns.saturating_add(nanoseconds(wall_limit));
+
+        self.started_ns.store(now_ns, Relaxed);
+        self.check_at_ns.store(check_at_ns, Relaxed);
+        self.wall_end_ns.store(wall_end_ns, Relaxed);
         self.limit_ns.store(nanoseconds(limit), Relaxed);
         self.cpu_started_ns.store(UNREAD, Relaxed);
         self.exhausted.store(false, Relaxed);
@@ -94,14 +98,21 @@ impl CpuBudget {
     /// that a script cannot escape by catching one interrupt's error with `pcall`.
     #[inline]
     pub fn is_exhausted(&self) -> bool {
-        self.exhausted.load(Relaxed)
-            || self.killed.load(Relaxed)
-            || (self.now_ns() >= self.check_at_ns.load(Relaxed) && self.check())
+        if self.exhausted.load(Relaxed) || self.killed.load(Relaxed) {
+            return true;
+        }
+
+        // The CPU clock is slow to read, so wait until the budget could be used up.
+        if self.now_ns() < self.check_at_ns.load(Relaxed) {
+            return false;
+        }
+        self.check_cpu_clock()
     }
 
     /// Returns the remaining CPU time.
     pub(crate) fn left(&self) -> Duration {
-        Duration::from_nanos(self.limit_ns.load(Relaxed)).saturating_sub(self.used())
+        let limit = Duration::from_nanos(self.limit_ns.load(Relaxed));
+        limit.saturating_sub(self.used())
     }
 
     /// Marks the budget as used up, so that the call ends at its next interrupt.
@@ -109,18 +120,22 @@ impl CpuBudget {
         self.exhausted.store(true, Relaxed);
     }
 
-    /// Adds back time that was not used for the call itself.
+    /// Adds back time that was not used for the call itself, by treating the call as if it had
+    /// started that much later.
     pub(crate) fn give_back(&self, time: Duration) {
-        let started = match self.cpu_started_ns.load(Relaxed) {
-            UNREAD => &self.started_ns,
-            _ => &self.cpu_started_ns,
+        let postpone = |instant_ns: &AtomicU64| {
+            let later_ns = instant_ns.load(Relaxed).saturating_add(nanoseconds(time));
+            instant_ns.store(later_ns, Relaxed);
         };
-        for instant in [started, &self.check_at_ns, &self.wall_end_ns] {
-            instant.store(
-                instant.load(Relaxed).saturating_add(nanoseconds(time)),
-                Relaxed,
-            );
+
+        // Move the start on the clock by which the call is being charged.
+        if self.cpu_started_ns.load(Relaxed) == UNREAD {
+            postpone(&self.started_ns);
+        } else {
+            postpone(&self.cpu_started_ns);
         }
+        postpone(&self.check_at_ns);
+        postpone(&self.wall_end_ns);
     }
 
     /// Returns the flag that ends the running call when it is set.
@@ -131,30 +146,45 @@ impl CpuBudget {
     /// Returns the CPU time that the call has used. Until the CPU clock is first read, this is the
     /// elapsed time.
     pub fn used(&self) -> Duration {
-        Duration::from_nanos(match self.cpu_started_ns.load(Relaxed) {
+        let used_ns = match self.cpu_started_ns.load(Relaxed) {
             UNREAD => self.now_ns().saturating_sub(self.started_ns.load(Relaxed)),
-            started => thread_cpu_ns().saturating_sub(started),
-        })
+            cpu_started_ns => thread_cpu_ns().saturating_sub(cpu_started_ns),
+        };
+        Duration::from_nanos(used_ns)
     }
 
+    /// Reads the CPU clock, records whether the budget is used up, and schedules the next check.
+    /// Returns whether it is used up.
     #[cold]
-    fn check(&self) -> bool {
-        let now = self.now_ns();
-        let cpu = thread_cpu_ns();
+    fn check_cpu_clock(&self) -> bool {
+        let now_ns = self.now_ns();
+        let cpu_ns = thread_cpu_ns();
         if self.cpu_started_ns.load(Relaxed) == UNREAD {
-            let elapsed = now.saturating_sub(self.started_ns.load(Relaxed));
-            let charged = elapsed.min(self.limit_ns.load(Relaxed) / u64::from(FREE_SHARE));
-            self.cpu_started_ns
-                .store(cpu.saturating_sub(charged), Relaxed);
+            self.switch_to_cpu_clock(now_ns, cpu_ns);
         }
-        let used = cpu.saturating_sub(self.cpu_started_ns.load(Relaxed));
-        let left = self.limit_ns.load(Relaxed).saturating_sub(used);
-        let wall_end = self.wall_end_ns.load(Relaxed);
-        let exhausted = left == 0 || now >= wall_end;
-        self.exhausted.store(exhausted, Relaxed);
-        self.check_at_ns
-            .store(now.saturating_add(left).min(wall_end), Relaxed);
-        exhausted
+
+        let used_ns = cpu_ns.saturating_sub(self.cpu_started_ns.load(Relaxed));
+        let left_ns = self.limit_ns.load(Relaxed).saturating_sub(used_ns);
+        let wall_end_ns = self.wall_end_ns.load(Relaxed);
+        let is_exhausted = left_ns == 0 || now_ns >= wall_end_ns;
+        self.exhausted.store(is_exhausted, Relaxed);
+
+        // A thread cannot use CPU time faster than time passes, so no earlier check is needed.
+        let check_at_ns = now_ns.saturating_add(left_ns).min(wall_end_ns);
+        self.check_at_ns.store(check_at_ns, Relaxed);
+        is_exhausted
+    }
+
+    /// Estimates what the CPU clock showed when the call started, from its first reading, `cpu_ns`.
+    fn switch_to_cpu_clock(&self, now_ns: u64, cpu_ns: u64) {
+        // The thread may have been waiting instead of running, so only a share of the limit is
+        // charged, however much time has elapsed.
+        let elapsed_ns = now_ns.saturating_sub(self.started_ns.load(Relaxed));
+        let charged_ns_max = self.limit_ns.load(Relaxed) / u64::from(FREE_SHARE);
+        let charged_ns = elapsed_ns.min(charged_ns_max);
+
+        let cpu_started_ns = cpu_ns.saturating_sub(charged_ns);
+        self.cpu_started_ns.store(cpu_started_ns, Relaxed);
     }
 
     fn now_ns(&self) -> u64 {

@@ -9,37 +9,42 @@ use mlua::{Lua, ffi};
 /// collection, since it scans every object on the heap.
 const GC_SLEEP_BYTES: usize = 1024 * 1024;
 
+/// A size that the heap never exceeds.
+const NEVER: usize = usize::MAX;
+
 /// Measurements of a virtual machine's heap during a call.
 pub(crate) struct Heap {
-    /// The heap's size at which the garbage collector starts, in bytes.
+    /// The heap's size at which the garbage collector starts, in bytes. [`NEVER`] if it need not be
+    /// started.
     collect_at: AtomicUsize,
     /// The heap's largest size since the call began, in bytes.
     peak: AtomicUsize,
     /// The heap's size when the call began, in bytes.
-    begun: AtomicUsize,
+    initial_bytes: AtomicUsize,
     /// The size of all objects when the call began, in bytes.
-    begun_objects: AtomicUsize,
+    initial_object_bytes: AtomicUsize,
 }
 
 impl Heap {
     pub(crate) fn new() -> Self {
         let zero = || AtomicUsize::new(0);
         Heap {
-            collect_at: AtomicUsize::new(usize::MAX),
+            collect_at: AtomicUsize::new(NEVER),
             peak: zero(),
-            begun: zero(),
-            begun_objects: zero(),
+            initial_bytes: zero(),
+            initial_object_bytes: zero(),
         }
     }
 
     /// Begins to measure a call. Returns the heap's size, in bytes.
     pub(crate) fn begin(&self, lua: &Lua, call_memory_bytes: usize) -> usize {
         let used = lua.used_memory();
-        self.collect_at
-            .store(used + GC_SLEEP_BYTES.min(call_memory_bytes / 4), Relaxed);
+        let uncollected_bytes_max = GC_SLEEP_BYTES.min(call_memory_bytes / 4);
+
+        self.collect_at.store(used + uncollected_bytes_max, Relaxed);
         self.peak.store(used, Relaxed);
-        self.begun.store(used, Relaxed);
-        self.begun_objects.store(object_bytes(lua), Relaxed);
+        self.initial_bytes.store(used, Relaxed);
+        self.initial_object_bytes.store(object_bytes(lua), Relaxed);
         used
     }
 
@@ -51,24 +56,24 @@ impl Heap {
             self.peak.store(used, Relaxed);
         }
         if used > self.collect_at.load(Relaxed) {
-            self.collect_at.store(usize::MAX, Relaxed);
+            self.collect_at.store(NEVER, Relaxed);
             lua.gc_restart();
         }
     }
 
     /// Returns how much the call has allocated so far, including garbage, in bytes.
     pub(crate) fn taken(&self, lua: &Lua) -> usize {
-        let objects = object_bytes(lua).saturating_sub(self.begun_objects.load(Relaxed));
-        match lua.gc_is_running() {
-            false => objects,
-            // The size of the objects no longer includes collected garbage, so use the heap's peak
-            // as well.
-            true => objects.max(
-                self.peak
-                    .load(Relaxed)
-                    .saturating_sub(self.begun.load(Relaxed)),
-            ),
+        let initial_object_bytes = self.initial_object_bytes.load(Relaxed);
+        let object_growth = object_bytes(lua).saturating_sub(initial_object_bytes);
+        if !lua.gc_is_running() {
+            return object_growth;
         }
+
+        // The size of the objects no longer includes collected garbage, so use the heap's peak as
+        // well.
+        let initial_bytes = self.initial_bytes.load(Relaxed);
+        let heap_growth = self.peak.load(Relaxed).saturating_sub(initial_bytes);
+        object_growth.max(heap_growth)
     }
 }
 

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::LuaValue;
 use cirrus_proto::{Failure, Reason};
 use mlua::chunk::{ChunkMode, Compiler};
 use mlua::state::{GcIncParams, GcMode};
@@ -29,7 +28,7 @@ use crate::api::pure::{Bounds, Context, Returned};
 use crate::api::registry::{operations, pure_functions};
 use crate::api::{Access, INTERNAL, define, pure};
 use crate::errors::{PRELUDE, ScriptError, library_invalid, returned_nothing};
-use crate::invocation::{Arguments, CallResult};
+use crate::invocation::Arguments;
 use crate::library::{LibrarySource, Requirement};
 use crate::platform::Platform;
 use crate::text::{text, type_name};
@@ -51,6 +50,9 @@ const RESULT_DEPTH_MAX: usize = 16;
 /// The names that are removed from the shared globals. Each environment gets its own `_G` and
 /// `require` instead, since Luau would resolve shared ones only once, when it loads a library.
 const REMOVED_GLOBALS: [&str; 5] = ["getfenv", "setfenv", "loadstring", "require", "_G"];
+
+/// The size to declare to [`unprotected`] for a few small objects, which its margin covers.
+const FEW_BYTES: usize = 0;
 
 /// The functions and variables of a library, created anew for one call.
 pub struct Defined {
@@ -112,12 +114,100 @@ impl Names {
     }
 }
 
+/// The functions that `prelude.luau` returns. That file explains each of them.
+struct Prelude {
+    bind: Function,
+    seed: Function,
+    unavailable: Function,
+    require_from: Function,
+    wrap: Function,
+    place: Function,
+    apply: Function,
+    finish: Function,
+}
+
+impl Prelude {
+    /// Runs `prelude.luau`. Its `math.randomseed` sets `seeded`.
+    fn run(
+        lua: &Lua,
+        globals: &Table,
+        gate: &Table,
+        seeded: Arc<AtomicBool>,
+    ) -> mlua::Result<Self> {
+        let mark_seeded = lua.create_function(move |_, ()| {
+            seeded.store(true, Relaxed);
+            Ok(())
+        })?;
+        let arguments = (gate, globals, lua.create_function(search)?, mark_seeded);
+        let functions: Table = run_prelude(lua, include_str!("prelude.luau"), arguments)?;
+
+        Ok(Prelude {
+            bind: functions.raw_get("bind")?,
+            seed: functions.raw_get("seed")?,
+            unavailable: functions.raw_get("unavailable")?,
+            require_from: functions.raw_get("require_from")?,
+            wrap: functions.raw_get("wrap")?,
+            place: functions.raw_get("place")?,
+            apply: functions.raw_get("apply")?,
+            finish: functions.raw_get("finish")?,
+        })
+    }
+
+    /// Creates a Lua function for each operation, and defines it in `globals`. The internal ones
+    /// are returned in a table instead, so that scripts cannot reach them.
+    fn bind_operations(
+        &self,
+        lua: &Lua,
+        globals: &Table,
+        extension: &Extension,
+    ) -> mlua::Result<Table> {
+        let internal = lua.create_table()?;
+        for (index, operation) in operations(extension).enumerate() {
+            let function: Function = self.bind.call((index, operation.returns))?;
+            match operation.table {
+                Some(INTERNAL) => internal.raw_set(operation.name, function)?,
+                table => define(lua, globals, table, operation.name, function)?,
+            }
+        }
+        Ok(internal)
+    }
+
+    /// Creates a `require` that finds no library.
+    fn require_nothing(&self, lua: &Lua) -> mlua::Result<Function> {
+        let pinned = lua.create_table()?;
+        // All calls share this function. Since `missing` is already set, none can leave a name
+        // there.
+        let note = lua.create_table_from([("missing", true)])?;
+        self.require_from.call((pinned, note))
+    }
+}
+
+/// A procedure's keys and arguments, converted to Lua.
+struct LuaArguments {
+    values: MultiValue,
+    /// Set if there is an integer that mlua would convert to a double. This table then has all
+    /// arguments exactly, while `values` has nil in place of such integers.
+    exact: Option<Table>,
+}
+
 /// The parameters with which a procedure is called.
 #[derive(Clone, Copy)]
 pub(crate) struct Parameters<'a> {
     pub(crate) key: &'a Bytes,
     pub(crate) more_keys: &'a [Bytes],
     pub(crate) arguments: Arguments<'a>,
+}
+
+impl<'a> Parameters<'a> {
+    /// Returns the parameters that are plain strings: the keys, and any arguments without types.
+    fn strings(self) -> impl Iterator<Item = &'a Bytes> {
+        let untyped: &[Bytes] = match self.arguments {
+            Arguments::Strings(strings) => strings,
+            Arguments::Values(_) => &[],
+        };
+        let keys = std::iter::once(self.key).chain(self.more_keys);
+        keys.chain(untyped)
+    }
 }
 
 impl VirtualMachine {
@@ -128,40 +218,19 @@ impl VirtualMachine {
         extension: &Extension,
     ) -> mlua::Result<Self> {
         let lua = Lua::new();
-        lua.gc_set_mode(GcMode::Incremental(
-            GcIncParams::default().goal(GC_GOAL_PERCENT),
-        ));
+        let gc_parameters = GcIncParams::default().goal(GC_GOAL_PERCENT);
+        lua.gc_set_mode(GcMode::Incremental(gc_parameters));
         let globals = lua.globals();
         for name in REMOVED_GLOBALS {
             globals.raw_set(name, Value::Nil)?;
         }
 
         let seeded = Arc::new(AtomicBool::new(false));
-        let mark_seeded = lua.create_function({
-            let seeded = Arc::clone(&seeded);
-            move |_, ()| {
-                seeded.store(true, Relaxed);
-                Ok(())
-            }
-        })?;
         let gate = lua.create_table()?;
-        let given = (&gate, &globals, lua.create_function(search)?, mark_seeded);
-        let prelude: Table = run_prelude(&lua, include_str!("prelude.luau"), given)?;
-        let function = |name: &str| prelude.raw_get::<Function>(name);
-        let bind = function("bind")?;
-        let require_from = function("require_from")?;
-        let internal = lua.create_table()?;
-        for (index, operation) in operations(extension).enumerate() {
-            let function: Function = bind.call((index, operation.returns))?;
-            match operation.table {
-                Some(INTERNAL) => internal.raw_set(operation.name, function)?,
-                table => define(&lua, &globals, table, operation.name, function)?,
-            }
-        }
-        let requires_nothing = require_from.call((
-            lua.create_table()?,
-            lua.create_table_from([("missing", true)])?,
-        ))?;
+        let prelude = Prelude::run(&lua, &globals, &gate, Arc::clone(&seeded))?;
+        let internal = prelude.bind_operations(&lua, &globals, extension)?;
+        let requires_nothing = prelude.require_nothing(&lua)?;
+
         let budget = Arc::new(CpuBudget::new(killed));
         let bounds = Arc::new(Bounds {
             budget: Arc::clone(&budget),
@@ -172,57 +241,46 @@ impl VirtualMachine {
         let context = pure::install(
             &lua,
             &globals,
-            &function("wrap")?,
-            &function("place")?,
+            &prelude.wrap,
+            &prelude.place,
             &bounds,
             pure_functions(),
         )?;
-        function("finish")?.call::<()>(&internal)?;
+
+        prelude.finish.call::<()>(&internal)?;
         (extension.install)(&lua, &globals, internal)?;
         if platform.is_simulated() {
-            let now = lua.create_function({
-                let platform = platform.clone();
-                move |_, ()| Ok(platform.now().as_secs())
-            })?;
-            run_prelude::<()>(&lua, include_str!("clock.luau"), (&globals, now))?;
+            install_simulated_clock(&lua, &globals, platform.clone())?;
         }
-        lua.sandbox(true)?;
 
-        let environment_metatable = lua.create_table_from([("__index", globals)])?;
-        environment_metatable.raw_set("__metatable", "locked")?;
-        environment_metatable.set_readonly(true);
+        // This makes the globals read-only, so all of them must be defined by now.
+        lua.sandbox(true)?;
+        let environment_metatable = forwarding_metatable(&lua, globals)?;
+
         let heap = Arc::new(Heap::new());
-        lua.set_interrupt({
-            let budget = Arc::clone(&budget);
-            let heap = Arc::clone(&heap);
-            move |lua| match budget.is_exhausted() {
-                false => {
-                    heap.watch(lua);
-                    Ok(VmState::Continue)
-                }
-                true => Err(mlua::Error::runtime("out of CPU time")),
-            }
-        });
-        let seed = function("seed")?;
+        install_interrupt(&lua, Arc::clone(&budget), Arc::clone(&heap));
         if platform.is_simulated() {
-            seed.call::<()>(platform.random() as i32)?;
+            prelude.seed.call::<()>(platform.random() as i32)?;
         }
+
+        // The collector stays off until a call has allocated enough for `Heap` to start it.
         lua.gc_collect()?;
         lua.gc_stop();
+
         Ok(VirtualMachine {
             names: Names::new(&lua)?,
             heap,
             gate,
-            unavailable: function("unavailable")?,
+            unavailable: prelude.unavailable,
             environment_metatable,
-            seed,
-            require_from,
+            seed: prelude.seed,
+            require_from: prelude.require_from,
             requires_nothing,
             seeded,
             budget,
             bounds,
             context,
-            apply: function("apply")?,
+            apply: prelude.apply,
             lua,
         })
     }
@@ -280,14 +338,18 @@ impl VirtualMachine {
     /// Applies the limits of a call to the code that runs from now on. If `patience` is set, the
     /// code is also stopped after this much elapsed time.
     pub fn begin(&self, limits: &Limits, patience: Option<Duration>) -> mlua::Result<()> {
-        self.budget
-            .start(Duration::from_millis(limits.call_cpu_ms), patience);
-        self.bounds
-            .memory_bytes
-            .store(limits.call_memory_bytes, Relaxed);
-        let used = self.heap.begin(&self.lua, limits.call_memory_bytes);
-        self.lua.set_memory_limit(used + limits.call_memory_bytes)?;
-        if self.seeded.swap(false, Relaxed) {
+        let cpu_limit = Duration::from_millis(limits.call_cpu_ms);
+        self.budget.start(cpu_limit, patience);
+
+        // What is already on the heap does not count towards the call's limit.
+        let call_bytes = limits.call_memory_bytes;
+        self.bounds.memory_bytes.store(call_bytes, Relaxed);
+        let used_bytes = self.heap.begin(&self.lua, call_bytes);
+        self.lua.set_memory_limit(used_bytes + call_bytes)?;
+
+        // A seed that an earlier call chose must not determine this call's random numbers.
+        let was_seeded = self.seeded.swap(false, Relaxed);
+        if was_seeded {
             *self.bounds.uuid_seed.lock() = None;
             self.seed.call::<()>(self.bounds.platform.random() as i32)?;
         }
@@ -298,8 +360,10 @@ impl VirtualMachine {
     pub(crate) fn seed_with(&self, seed: [u8; 32]) -> mlua::Result<()> {
         self.seeded.store(true, Relaxed);
         *self.bounds.uuid_seed.lock() = Some(seed);
-        self.seed
-            .call(i32::from_le_bytes([seed[0], seed[1], seed[2], seed[3]]))
+
+        // Luau's generator takes a seed of only 32 bits.
+        let short_seed = i32::from_le_bytes([seed[0], seed[1], seed[2], seed[3]]);
+        self.seed.call(short_seed)
     }
 
     /// Loads bytecode from [`compile`](crate::library::compile). The returned function belongs to
@@ -341,13 +405,12 @@ impl VirtualMachine {
         main: &Function,
         modules: &Modules,
     ) -> Result<Defined, ScriptError> {
-        match library.requires.is_empty() {
-            true => self.define(&library.name, main, None),
-            false => {
-                let require = self.require(&library.requires, modules)?;
-                self.define(&library.name, main, Some(&require))
-            }
+        if library.requires.is_empty() {
+            return self.define(&library.name, main, None);
         }
+
+        let require = self.require(&library.requires, modules)?;
+        self.define(&library.name, main, Some(&require))
     }
 
     /// Runs a library's main function in a new environment.
@@ -357,160 +420,173 @@ impl VirtualMachine {
         main: &Function,
         require: Option<&Require>,
     ) -> Result<Defined, ScriptError> {
-        let environment = unprotected(&self.lua, 0, || {
+        let require_function = match require {
+            Some(require) => &require.function,
+            None => &self.requires_nothing,
+        };
+        let environment = unprotected(&self.lua, FEW_BYTES, || {
             let environment = self.environment()?;
-            let require = require.map_or(&self.requires_nothing, |require| &require.function);
-            environment.raw_set(&self.names.require, require)?;
+            environment.raw_set(&self.names.require, require_function)?;
             main.set_environment(environment.clone())?;
             Ok(environment)
         })?;
-        match main.call::<Value>(())? {
-            Value::Nil => Ok(Defined {
-                exports: environment.clone(),
-                environment,
-            }),
-            Value::Table(exports) => Ok(Defined {
-                exports,
-                environment,
-            }),
+
+        let exports = match main.call::<Value>(())? {
+            Value::Table(exports) => exports,
+            // A library that returns nothing exports its global functions.
+            Value::Nil => environment.clone(),
             other => {
                 let message = format!(
                     "{library} returns a {}; a library returns a table of functions, or nothing",
                     type_name(&other)
                 );
-                Err(library_invalid(library, message, None).into())
+                return Err(library_invalid(library, message, None).into());
             }
-        }
+        };
+        Ok(Defined {
+            exports,
+            environment,
+        })
     }
 
-    /// Calls a function with the keys and the arguments. Returns its result, either as a value with
-    /// a type or as bytes. Also calls Tokyo Tyrant's hooks: `_begin` before the function and,
-    /// unless it fails, `_end` after it.
+    /// Calls a function with the keys and the arguments, and returns its result. Also calls Tokyo
+    /// Tyrant's hooks: `_begin` before the function and, unless it fails, `_end` after it.
     pub(crate) fn call(
         &self,
         function: &Function,
         environment: &Table,
         parameters: Parameters<'_>,
         access: &mut Access<'_, '_>,
-        typed_result: bool,
-        result_bytes_max: usize,
-    ) -> Result<CallResult, ScriptError> {
-        let (values, exact) = match parameters.arguments {
-            Arguments::Strings(strings) => {
-                let texts = std::iter::once(parameters.key)
-                    .chain(parameters.more_keys)
-                    .chain(strings);
-                unprotected(&self.lua, texts.map(Bytes::len).sum(), || {
-                    self.parameters(parameters)
-                })?
+    ) -> mlua::Result<Value> {
+        // The faster way needs the size in advance, which is only known for strings.
+        let arguments = match parameters.arguments {
+            Arguments::Strings(_) => {
+                let bytes = parameters.strings().map(Bytes::len).sum();
+                unprotected(&self.lua, bytes, || self.lua_arguments(parameters))?
             }
-            Arguments::Values(_) => self.parameters(parameters)?,
+            Arguments::Values(_) => self.lua_arguments(parameters)?,
         };
-        let hook = |name: &LuaString| match environment.raw_get::<Value>(name)? {
-            Value::Function(hook) => hook.call::<()>(()),
-            _ => Ok(()),
-        };
+
         access.environment = Some(environment.clone());
+        let enter = |lua: &Lua, arguments: MultiValue| access.enter(lua, arguments);
+        // Only a scoped function can borrow `access`.
         let result = self.lua.scope(|scope| {
-            unprotected(&self.lua, 0, || {
-                let enter = scope.create_function_mut(|lua, arguments: MultiValue| {
-                    access.enter(lua, arguments)
-                })?;
-                self.open_gate(enter)
+            unprotected(&self.lua, FEW_BYTES, || {
+                self.open_gate(scope.create_function_mut(enter)?)
             })?;
-            hook(&self.names.begin)?;
-            let result = match exact {
-                None => function.call::<Value>(values)?,
-                Some(table) => self.apply.call::<Value>((function, table, values.len()))?,
-            };
-            hook(&self.names.end)?;
-            Ok(result)
+            self.call_between_hooks(function, environment, arguments)
         });
+
+        // The gate must be closed even if the function has failed.
         self.close_gate()?;
-        match typed_result {
-            true => Ok(CallResult::Value(values::from_lua(
-                &self.context,
-                &result?,
-                result_bytes_max,
-            )?)),
-            false => Ok(CallResult::Bytes(
-                self.result_bytes(result?, result_bytes_max)?,
-            )),
-        }
+        result
     }
 
-    /// Returns the function's arguments. If they include an integer that mlua would convert to a
-    /// double, also returns all of them in a table.
-    fn parameters(&self, parameters: Parameters<'_>) -> mlua::Result<(MultiValue, Option<Table>)> {
-        let Parameters {
-            key,
-            more_keys,
-            arguments,
-        } = parameters;
-        let (strings, typed): (&[Bytes], &[LuaValue]) = match arguments {
-            Arguments::Strings(strings) => (strings, &[]),
-            Arguments::Values(values) => (&[], values),
+    fn call_between_hooks(
+        &self,
+        function: &Function,
+        environment: &Table,
+        arguments: LuaArguments,
+    ) -> mlua::Result<Value> {
+        let LuaArguments { values, exact } = arguments;
+
+        call_if_defined(environment, &self.names.begin)?;
+        let result = match exact {
+            None => function.call::<Value>(values)?,
+            Some(table) => self.apply.call::<Value>((function, table, values.len()))?,
         };
-        let mut values =
-            MultiValue::with_capacity(1 + more_keys.len() + strings.len() + typed.len());
-        for bytes in std::iter::once(key).chain(more_keys).chain(strings) {
+        call_if_defined(environment, &self.names.end)?;
+        Ok(result)
+    }
+
+    /// Converts a call's keys and arguments to Lua.
+    fn lua_arguments(&self, parameters: Parameters<'_>) -> mlua::Result<LuaArguments> {
+        let count = 1 + parameters.more_keys.len() + parameters.arguments.count();
+        let mut values = MultiValue::with_capacity(count);
+        for bytes in parameters.strings() {
             values.push_back(Value::String(self.lua.create_string(bytes)?));
         }
-        let mut integers = Vec::new();
-        for value in typed {
-            match values::to_lua(&self.context, &self.lua, value)? {
-                Returned::Value(value) => values.push_back(value),
-                Returned::Integer(integer) => {
-                    values.push_back(Value::Nil);
-                    integers.push((values.len(), integer));
+
+        // mlua cannot pass large integers exactly, so nil keeps their positions for now.
+        let mut large_integers = Vec::new();
+        if let Arguments::Values(typed) = parameters.arguments {
+            for value in typed {
+                match values::to_lua(&self.context, &self.lua, value)? {
+                    Returned::Value(value) => values.push_back(value),
+                    Returned::Integer(integer) => {
+                        values.push_back(Value::Nil);
+                        let position = values.len();
+                        large_integers.push((position, integer));
+                    }
                 }
             }
         }
-        if integers.is_empty() {
-            return Ok((values, None));
+        if large_integers.is_empty() {
+            return Ok(LuaArguments {
+                values,
+                exact: None,
+            });
         }
+
         let table = self.lua.create_table_with_capacity(values.len(), 0)?;
         for (index, value) in values.iter().enumerate() {
             table.raw_set(index + 1, value)?;
         }
-        for (place, integer) in integers {
+        for (position, integer) in large_integers {
             self.context
-                .set(&table, place, Returned::Integer(integer))?;
+                .set(&table, position, Returned::Integer(integer))?;
         }
-        Ok((values, Some(table)))
+        Ok(LuaArguments {
+            values,
+            exact: Some(table),
+        })
     }
 
     /// Converts a result to bytes as Tokyo Tyrant does: numbers and strings are unchanged, true
     /// becomes "true", and a table becomes its first element. Nil and false make the call fail.
-    fn result_bytes(&self, mut value: Value, bytes_max: usize) -> Result<Bytes, ScriptError> {
+    pub(crate) fn result_bytes(
+        &self,
+        mut value: Value,
+        bytes_max: usize,
+    ) -> Result<Bytes, ScriptError> {
         for depth in 0..RESULT_DEPTH_MAX {
-            value = match value {
-                Value::Table(table) => table.raw_get(1)?,
-                Value::Nil | Value::Boolean(false) => {
-                    return Err(returned_nothing(value.is_nil(), depth > 0).into());
-                }
-                Value::Boolean(true) => return Ok(Bytes::from_static(b"true")),
-                Value::String(string) if string.as_bytes().len() > bytes_max => {
-                    let actual = string.as_bytes().len();
-                    return Err(Failure::too_large(
-                        Reason::ResultTooLarge,
-                        "result",
-                        actual,
-                        bytes_max,
-                    )
-                    .into());
-                }
-                other => {
-                    return text(&self.lua, &other)?.ok_or_else(|| {
-                        let message = format!("the procedure returned a {}", type_name(&other));
-                        Failure::new(Reason::ProcedureFailed, message).into()
-                    });
-                }
+            let Value::Table(table) = &value else {
+                return self.scalar_bytes(&value, depth, bytes_max);
             };
+            value = table.raw_get(1)?;
         }
+
         let message =
             format!("the procedure returned tables nested deeper than {RESULT_DEPTH_MAX}");
         Err(Failure::new(Reason::ProcedureFailed, message).into())
+    }
+
+    /// Converts a result that is no table to bytes. It was found inside `depth` tables.
+    fn scalar_bytes(
+        &self,
+        value: &Value,
+        depth: usize,
+        bytes_max: usize,
+    ) -> Result<Bytes, ScriptError> {
+        let failure = match value {
+            Value::Nil if depth == 0 => returned_nothing("nil"),
+            Value::Nil => returned_nothing("a table without a first element"),
+            Value::Boolean(false) if depth == 0 => returned_nothing("false"),
+            Value::Boolean(false) => returned_nothing("a table that begins with false"),
+            Value::Boolean(true) => return Ok(Bytes::from_static(b"true")),
+            Value::String(string) if string.as_bytes().len() > bytes_max => {
+                let actual = string.as_bytes().len();
+                Failure::too_large(Reason::ResultTooLarge, "result", actual, bytes_max)
+            }
+            other => {
+                if let Some(bytes) = text(&self.lua, other)? {
+                    return Ok(bytes);
+                }
+                let message = format!("the procedure returned a {}", type_name(other));
+                Failure::new(Reason::ProcedureFailed, message)
+            }
+        };
+        Err(failure.into())
     }
 
     /// Returns the globals that all environments share.
@@ -526,6 +602,7 @@ impl VirtualMachine {
         Ok(environment)
     }
 
+    /// Like [`environment`](Self::environment), but without the variable `_G`.
     fn environment_without_itself(&self) -> mlua::Result<Table> {
         let environment = self.lua.create_table_with_capacity(0, 8)?;
         environment.set_metatable(Some(self.environment_metatable.clone()))?;
@@ -543,8 +620,42 @@ pub struct Require {
 }
 
 impl Require {
+    /// Returns the first library that the source has required in vain, as the source wrote it.
     pub(crate) fn missing(&self) -> mlua::Result<Option<String>> {
         self.note.raw_get("missing")
+    }
+}
+
+/// Makes Luau's own functions take the time from `platform`.
+fn install_simulated_clock(lua: &Lua, globals: &Table, platform: Platform) -> mlua::Result<()> {
+    let now = lua.create_function(move |_, ()| Ok(platform.now().as_secs()))?;
+    run_prelude(lua, include_str!("clock.luau"), (globals, now))
+}
+
+/// Creates a metatable that forwards reads to `globals`. Scripts can neither get nor change it.
+fn forwarding_metatable(lua: &Lua, globals: Table) -> mlua::Result<Table> {
+    let metatable = lua.create_table_from([("__index", globals)])?;
+    metatable.raw_set("__metatable", "locked")?;
+    metatable.set_readonly(true);
+    Ok(metatable)
+}
+
+/// Makes each of Luau's interrupts check the CPU time and measure the heap.
+fn install_interrupt(lua: &Lua, budget: Arc<CpuBudget>, heap: Arc<Heap>) {
+    lua.set_interrupt(move |lua| {
+        if budget.is_exhausted() {
+            return Err(mlua::Error::runtime("out of CPU time"));
+        }
+        heap.watch(lua);
+        Ok(VmState::Continue)
+    });
+}
+
+/// Calls the global function with this name, if the library has defined one.
+fn call_if_defined(environment: &Table, name: &LuaString) -> mlua::Result<()> {
+    match environment.raw_get::<Value>(name)? {
+        Value::Function(function) => function.call(()),
+        _ => Ok(()),
     }
 }
 
@@ -552,7 +663,7 @@ impl Require {
 pub fn run_prelude<R: FromLuaMulti>(
     lua: &Lua,
     source: &str,
-    given: impl IntoLuaMulti,
+    arguments: impl IntoLuaMulti,
 ) -> mlua::Result<R> {
     let bytecode = Compiler::new()
         .set_optimization_level(2)
@@ -561,7 +672,7 @@ pub fn run_prelude<R: FromLuaMulti>(
     lua.load(bytecode)
         .set_mode(ChunkMode::Binary)
         .set_name(format!("={PRELUDE}"))
-        .call(given)
+        .call(arguments)
 }
 
 /// `search(subject, needle, init)`: finds the first occurrence of `needle` in `subject` at or after
@@ -573,19 +684,23 @@ fn search(
 ) -> mlua::Result<(Option<usize>, Option<usize>)> {
     let subject: BorrowedBytes = subject.as_bytes();
     let needle: BorrowedBytes = needle.as_bytes();
-    let length = subject.len();
+
     // `init` counts from 1, or from the end if it is negative. The cast drops any fraction, and
     // turns a number that is too large into the largest integer.
     let from = match init.unwrap_or(1.0) as i64 {
         init if init > 0 => init as usize - 1,
         0 => 0,
-        init => length.saturating_sub(init.unsigned_abs() as usize),
+        init => subject.len().saturating_sub(init.unsigned_abs() as usize),
     };
-    let found = subject
-        .get(from..)
-        .and_then(|rest| memchr::memmem::find(rest, &needle));
-    Ok(match found {
-        Some(offset) => (Some(from + offset + 1), Some(from + offset + needle.len())),
-        None => (None, None),
-    })
+
+    let Some(haystack) = subject.get(from..) else {
+        return Ok((None, None));
+    };
+    let Some(offset) = memchr::memmem::find(haystack, &needle) else {
+        return Ok((None, None));
+    };
+
+    let first = from + offset + 1;
+    let last = from + offset + needle.len();
+    Ok((Some(first), Some(last)))
 }

@@ -6,6 +6,9 @@ use mlua::Lua;
 /// when it is full.
 const MARGIN_BYTES: usize = 4 * 1024 * 1024;
 
+/// The memory limit that mlua takes for none.
+const NO_LIMIT: usize = 0;
+
 /// Runs `build`, which creates objects with a total size of about `bytes`. Under a memory limit,
 /// mlua creates each object in a protected call, which takes longer than creating most objects.
 /// Therefore, if the objects are certain to fit, the limit is lifted while `build` runs.
@@ -14,11 +17,14 @@ pub fn unprotected<T>(
     bytes: usize,
     build: impl FnOnce() -> mlua::Result<T>,
 ) -> mlua::Result<T> {
-    let limit = lua.set_memory_limit(0)?;
-    if limit != 0 && lua.used_memory() + bytes + MARGIN_BYTES >= limit {
+    // mlua only reports the limit when it is replaced, so lift it before it is known to be safe.
+    let limit = lua.set_memory_limit(NO_LIMIT)?;
+    let may_not_fit = limit != NO_LIMIT && lua.used_memory() + bytes + MARGIN_BYTES >= limit;
+    if may_not_fit {
         lua.set_memory_limit(limit)?;
         return build();
     }
+
     let built = build();
     lua.set_memory_limit(limit)?;
     built

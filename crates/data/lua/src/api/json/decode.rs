@@ -8,13 +8,14 @@ use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use super::DEPTH_MAX;
 use crate::api::Raised;
 use crate::api::pure::{Context, Returned};
-use crate::text::{EXACT_INTEGER_MAX, type_name};
+use crate::text::type_name;
 use crate::walk::Ticks;
 
 /// Maximum length of the text, in bytes. The CPU time is not checked while a single string is read.
 /// For a string of this length, that takes a few hundredths of a second.
 const TEXT_BYTES_MAX: usize = 16 << 20;
 
+/// `json.decode(text)`: returns the value.
 pub(super) fn decode(
     context: &Context,
     lua: &Lua,
@@ -34,24 +35,29 @@ pub(super) fn decode(
         );
         return Err(Raised::Misuse(problem));
     }
+
     let mut builder = Builder {
         context,
         lua,
         ticks: Ticks::default(),
         stopped: None,
     };
-    let mut reader = serde_json::Deserializer::from_slice(&bytes);
-    let built = Node {
-        builder: &mut builder,
-        depth: 0,
+    let parsed = parse(&mut builder, &bytes);
+
+    // After an error from Luau, the parser's own error is only a placeholder.
+    if let Some(error) = builder.stopped {
+        return Err(Raised::Lua(error));
     }
-    .deserialize(&mut reader);
-    let read = built.and_then(|built| reader.end().map(|()| built));
-    match (builder.stopped, read) {
-        (Some(error), _) => Err(Raised::Lua(error)),
-        (None, Err(problem)) => Err(Raised::Misuse(problem.to_string())),
-        (None, Ok(built)) => Ok(built),
-    }
+    parsed.map_err(|problem| Raised::Misuse(problem.to_string()))
+}
+
+/// Parses a text that must consist of exactly one value.
+fn parse(builder: &mut Builder<'_>, text: &[u8]) -> serde_json::Result<Returned> {
+    let mut parser = serde_json::Deserializer::from_slice(text);
+    let root = Node { builder, depth: 0 };
+    let value = root.deserialize(&mut parser)?;
+    parser.end()?;
+    Ok(value)
 }
 
 struct Builder<'a> {
@@ -64,7 +70,7 @@ struct Builder<'a> {
 
 impl Builder<'_> {
     /// Stores an error from Luau, since the JSON parser can only pass on its own errors.
-    fn stop_at<T, E: serde::de::Error>(&mut self, result: mlua::Result<T>) -> Result<T, E> {
+    fn stop_on_error<T, E: serde::de::Error>(&mut self, result: mlua::Result<T>) -> Result<T, E> {
         result.map_err(|error| {
             self.stopped = Some(error);
             E::custom("stopped")
@@ -78,7 +84,15 @@ struct Node<'b, 'a> {
     depth: usize,
 }
 
-impl Node<'_, '_> {
+impl<'a> Node<'_, 'a> {
+    /// Returns the reader of the next value inside this array or object.
+    fn child(&mut self) -> Node<'_, 'a> {
+        Node {
+            builder: self.builder,
+            depth: self.depth + 1,
+        }
+    }
+
     fn check_depth<E: serde::de::Error>(&self) -> Result<(), E> {
         if self.depth == DEPTH_MAX {
             return Err(E::custom(format!("nested deeper than {DEPTH_MAX}")));
@@ -91,8 +105,8 @@ impl<'de> DeserializeSeed<'de> for Node<'_, '_> {
     type Value = Returned;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Returned, D::Error> {
-        let looked = self.builder.ticks.tick(self.builder.context);
-        self.builder.stop_at(looked)?;
+        let time_check = self.builder.ticks.tick(self.builder.context);
+        self.builder.stop_on_error(time_check)?;
         deserializer.deserialize_any(self)
     }
 }
@@ -113,12 +127,7 @@ impl<'de> Visitor<'de> for Node<'_, '_> {
     }
 
     fn visit_i64<E>(self, value: i64) -> Result<Returned, E> {
-        let exact = (-EXACT_INTEGER_MAX..=EXACT_INTEGER_MAX).contains(&value);
-        Ok(if exact {
-            Returned::Value(Value::Integer(value))
-        } else {
-            Returned::Integer(value)
-        })
+        Ok(Returned::from_integer(value))
     }
 
     fn visit_u64<E: serde::de::Error>(self, value: u64) -> Result<Returned, E> {
@@ -135,41 +144,38 @@ impl<'de> Visitor<'de> for Node<'_, '_> {
     }
 
     fn visit_str<E: serde::de::Error>(self, value: &str) -> Result<Returned, E> {
-        let string = self.builder.lua.create_string(value);
-        Ok(Returned::Value(Value::String(
-            self.builder.stop_at(string)?,
-        )))
+        let created = self.builder.lua.create_string(value);
+        let string = self.builder.stop_on_error(created)?;
+        Ok(Returned::Value(Value::String(string)))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Returned, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut elements: A) -> Result<Returned, A::Error> {
         self.check_depth()?;
-        let table = self.builder.lua.create_table();
-        let table = self.builder.stop_at(table)?;
+        let created = self.builder.lua.create_table();
+        let table = self.builder.stop_on_error(created)?;
+
         let mut length = 0;
-        while let Some(element) = elements.next_element_seed(Node {
-            builder: self.builder,
-            depth: self.depth + 1,
-        })? {
+        while let Some(element) = elements.next_element_seed(self.child())? {
             length += 1;
-            let set = self.builder.context.set(&table, length, element);
-            self.builder.stop_at(set)?;
+            let stored = self.builder.context.set(&table, length, element);
+            self.builder.stop_on_error(stored)?;
         }
+
+        // The mark keeps the table an array even if it is empty.
         let marked = table.set_metatable(Some(self.builder.context.array.clone()));
-        self.builder.stop_at(marked)?;
+        self.builder.stop_on_error(marked)?;
         Ok(Returned::Value(Value::Table(table)))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Returned, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(mut self, mut fields: A) -> Result<Returned, A::Error> {
         self.check_depth()?;
-        let table = self.builder.lua.create_table();
-        let table = self.builder.stop_at(table)?;
+        let created = self.builder.lua.create_table();
+        let table = self.builder.stop_on_error(created)?;
+
         while let Some(name) = fields.next_key_seed(Name(self.builder))? {
-            let value = fields.next_value_seed(Node {
-                builder: self.builder,
-                depth: self.depth + 1,
-            })?;
-            let set = self.builder.context.set(&table, name, value);
-            self.builder.stop_at(set)?;
+            let value = fields.next_value_seed(self.child())?;
+            let stored = self.builder.context.set(&table, name, value);
+            self.builder.stop_on_error(stored)?;
         }
         Ok(Returned::Value(Value::Table(table)))
     }
@@ -194,7 +200,8 @@ impl Visitor<'_> for Name<'_, '_> {
     }
 
     fn visit_str<E: serde::de::Error>(self, value: &str) -> Result<LuaString, E> {
-        let string = self.0.lua.create_string(value);
-        self.0.stop_at(string)
+        let Name(builder) = self;
+        let created = builder.lua.create_string(value);
+        builder.stop_on_error(created)
     }
 }

@@ -7,14 +7,15 @@ use mlua::{Lua, Table, Value};
 
 use super::DEPTH_MAX;
 use crate::api::pure::{Context, Returned};
-use crate::api::{Raised, string};
+use crate::api::{Raised, hex_digits, string};
 use crate::path::{Step, shortened};
 use crate::text::type_name;
-use crate::walk::{Shape, Walk};
+use crate::walk::{Shape, Walk, is_list_position};
 
 /// Strings are escaped in pieces of this size, with a check of time and memory between them.
 const PIECE_BYTES: usize = 64 * 1024;
 
+/// `json.encode(value)`: returns the text.
 pub(super) fn encode(
     context: &Context,
     lua: &Lua,
@@ -59,53 +60,61 @@ impl Encoder<'_> {
     }
 
     fn table(&mut self, table: &Table) -> Result<(), Raised> {
-        match self
-            .walk
-            .enter(table)
-            .map_err(|problem| self.refused(problem))?
-        {
-            Shape::Map => self.object(table)?,
-            Shape::List(length) => self.array(table, length)?,
+        match self.walk.enter(table) {
+            Ok(Shape::Map) => self.object(table)?,
+            Ok(Shape::List(length)) => self.array(table, length)?,
+            Err(problem) => return Err(self.refused(problem)),
         }
         self.walk.leave();
         Ok(())
     }
 
     fn array(&mut self, table: &Table, length: usize) -> Result<(), Raised> {
-        let mut count = 0;
-        for pair in table.pairs::<Value, Value>() {
-            self.walk.tick()?;
-            let (key, _) = pair?;
-            if !matches!(key, Value::Integer(key) if (1..=length as i64).contains(&key)) {
-                return Err(self.stray(&key, "an array"));
-            }
-            count += 1;
-        }
-        if count != length {
-            return Err(self.refused("the array has a hole: json.null can fill it"));
-        }
+        self.check_array_keys(table, length)?;
+
         self.output.push(b'[');
-        for place in 1..=length {
-            if place > 1 {
+        for position in 1..=length {
+            if position > 1 {
                 self.output.push(b',');
             }
-            self.walk.path.push(Step::Element(place));
-            self.value(&table.raw_get(place)?)?;
+            self.walk.path.push(Step::Element(position));
+            self.value(&table.raw_get(position)?)?;
             self.walk.path.pop();
         }
         self.output.push(b']');
         Ok(())
     }
 
+    /// Fails unless the table's keys are exactly the numbers from 1 to `length`.
+    fn check_array_keys(&mut self, table: &Table, length: usize) -> Result<(), Raised> {
+        let mut key_count = 0;
+        for pair in table.pairs::<Value, Value>() {
+            self.walk.tick()?;
+            let (key, _) = pair?;
+            if !is_list_position(&key, length) {
+                return Err(self.unexpected_key(&key, "an array"));
+            }
+            key_count += 1;
+        }
+
+        if key_count != length {
+            return Err(self.refused("the array has a hole: json.null can fill it"));
+        }
+        Ok(())
+    }
+
+    /// Writes a table whose keys must be strings, with its fields in byte order.
     fn object(&mut self, table: &Table) -> Result<(), Raised> {
         let mut names = BTreeSet::new();
         for pair in table.pairs::<Value, Value>() {
             self.walk.tick()?;
-            match pair?.0 {
-                Value::String(name) => names.insert(name.as_bytes().to_vec()),
-                key => return Err(self.stray(&key, "an object")),
+            let (key, _) = pair?;
+            let Value::String(name) = &key else {
+                return Err(self.unexpected_key(&key, "an object"));
             };
+            names.insert(name.as_bytes().to_vec());
         }
+
         self.output.push(b'{');
         for (index, name) in names.into_iter().enumerate() {
             if index > 0 {
@@ -124,11 +133,10 @@ impl Encoder<'_> {
 
     fn string(&mut self, bytes: &[u8]) -> Result<(), Raised> {
         if let Err(error) = std::str::from_utf8(bytes) {
-            return Err(self.refused(format!(
-                "the string is not UTF-8 at byte {}",
-                error.valid_up_to() + 1
-            )));
+            let position = error.valid_up_to() + 1;
+            return Err(self.refused(format!("the string is not UTF-8 at byte {position}")));
         }
+
         self.output.push(b'"');
         for piece in bytes.chunks(PIECE_BYTES) {
             self.walk.context.check_budget()?;
@@ -142,7 +150,7 @@ impl Encoder<'_> {
     }
 
     /// Returns the error for a key that is not allowed in this kind of table.
-    fn stray(&self, key: &Value, kind: &str) -> Raised {
+    fn unexpected_key(&self, key: &Value, kind: &str) -> Raised {
         let key = match key {
             Value::String(name) => format!("the key {:?}", shortened(&name.as_bytes())),
             Value::Integer(number) => format!("the key {number}"),
@@ -152,6 +160,7 @@ impl Encoder<'_> {
         self.refused(format!("the table would be {kind}, but has {key}"))
     }
 
+    /// Returns the error for a value that cannot be encoded, with the path to that value.
     fn refused(&self, problem: impl std::fmt::Display) -> Raised {
         Raised::Misuse(format!("{}: {problem}", self.walk.path))
     }
@@ -159,30 +168,38 @@ impl Encoder<'_> {
 
 /// Appends a piece of a string, with JSON's escapes. The piece may end inside a character.
 fn escape(piece: &[u8], output: &mut Vec<u8>) {
-    const HEX: &[u8; 16] = b"0123456789abcdef";
-    let mut plain_from = 0;
+    // Bytes that need no escape are copied in runs.
+    let mut run_start = 0;
     for (index, &byte) in piece.iter().enumerate() {
-        let letter = match byte {
-            b'"' | b'\\' => byte,
-            0x08 => b'b',
-            0x0c => b'f',
-            b'\n' => b'n',
-            b'\r' => b'r',
-            b'\t' => b't',
-            0..0x20 => b'u',
-            _ => continue,
+        let Some(letter) = escape_letter(byte) else {
+            continue;
         };
-        output.extend_from_slice(&piece[plain_from..index]);
-        plain_from = index + 1;
+        output.extend_from_slice(&piece[run_start..index]);
+        run_start = index + 1;
+
         output.extend([b'\\', letter]);
         if letter == b'u' {
-            output.extend([
-                b'0',
-                b'0',
-                HEX[usize::from(byte >> 4)],
-                HEX[usize::from(byte & 15)],
-            ]);
+            output.extend(b"00");
+            output.extend(hex_digits(byte));
         }
     }
-    output.extend_from_slice(&piece[plain_from..]);
+    output.extend_from_slice(&piece[run_start..]);
+}
+
+/// Returns what follows the backslash in a byte's escape; `None` if the byte needs none.
+#[inline]
+fn escape_letter(byte: u8) -> Option<u8> {
+    const BACKSPACE: u8 = 0x08;
+    const FORM_FEED: u8 = 0x0c;
+
+    match byte {
+        b'"' | b'\\' => Some(byte),
+        BACKSPACE => Some(b'b'),
+        FORM_FEED => Some(b'f'),
+        b'\n' => Some(b'n'),
+        b'\r' => Some(b'r'),
+        b'\t' => Some(b't'),
+        0..b' ' => Some(b'u'),
+        _ => None,
+    }
 }

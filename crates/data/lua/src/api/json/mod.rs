@@ -59,6 +59,7 @@ pub(super) const FUNCTIONS: &[PureFunction] = &[
     },
 ];
 
+/// `json.array(table)`: marks the table as an array, and returns it. The mark is a metatable.
 fn array(context: &Context, _lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
     let Value::Table(table) = &arguments[0] else {
         return Err(Raised::Misuse(format!(
@@ -66,17 +67,17 @@ fn array(context: &Context, _lua: &Lua, arguments: &[Value]) -> Result<Returned,
             type_name(&arguments[0])
         )));
     };
+
     match table.metatable() {
-        None if table.is_readonly() => Err(Raised::Misuse("the table is read-only".to_owned())),
-        None => {
-            table.set_metatable(Some(context.array.clone()))?;
-            Ok(Returned::Value(Value::Table(table.clone())))
+        Some(metatable) if metatable == context.array => {}
+        Some(_) => {
+            let problem = "the table has a metatable already";
+            return Err(Raised::Misuse(problem.to_owned()));
         }
-        Some(metatable) if metatable == context.array => {
-            Ok(Returned::Value(Value::Table(table.clone())))
+        None if table.is_readonly() => {
+            return Err(Raised::Misuse("the table is read-only".to_owned()));
         }
-        Some(_) => Err(Raised::Misuse(
-            "the table has a metatable already".to_owned(),
-        )),
+        None => table.set_metatable(Some(context.array.clone()))?,
     }
+    Ok(Returned::Value(Value::Table(table.clone())))
 }

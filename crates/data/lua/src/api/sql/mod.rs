@@ -19,6 +19,7 @@ mod request;
 mod rows;
 
 use bytes::Bytes;
+use cirrus_kv::Transaction;
 use cirrus_proto::v1::SqlResult;
 use cirrus_proto::{Failure, Reason};
 use mlua::{Lua, Value};
@@ -27,6 +28,7 @@ use self::request::ParsedRequest;
 use super::pure::{Context, PureFunction, Returned};
 use super::{Access, Answer, MANY, Operation, Raised, expect_text, one};
 use crate::databases::{SqlDatabases, SqlRequest};
+use crate::vm::budget::CpuBudget;
 
 pub(crate) const OPERATIONS: &[Operation] = &[
     Operation {
@@ -66,75 +68,104 @@ pub struct Sql<'a> {
     pub others_wait: bool,
 }
 
+/// The function with which a script has made a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    /// `sql.exec`: statements may write, and each result says what was changed.
+    Execute,
+    /// `sql.query`: statements only read, and each result is just the rows.
+    Query,
+}
+
 fn execute(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    run(access, lua, arguments, false)
+    run(access, lua, arguments, Mode::Execute)
 }
 
 fn query(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    run(access, lua, arguments, true)
+    run(access, lua, arguments, Mode::Query)
 }
 
-fn run(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], read_only: bool) -> Answer {
+/// Parses a script's request, checks that the call may make it, runs it, and converts its results.
+fn run(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], mode: Mode) -> Answer {
     let Some(sql) = &mut access.sql else {
         return Err(Raised::Misuse("there are no databases here".to_owned()));
     };
+    // SQL could keep this thread busy for too long. A call that runs out of time here is repeated
+    // on a thread of its own.
     if sql.others_wait {
         access.budget.exhaust();
         return Err(out_of_time());
     }
-    let ParsedRequest {
-        database,
-        statements,
-        is_list,
-    } = ParsedRequest::read(
-        lua,
-        sql.context,
-        access.transaction.limits(),
-        sql.key,
-        arguments,
-    )?;
+
+    let limits = access.transaction.limits();
+    let parsed = ParsedRequest::read(lua, sql.context, limits, sql.key, arguments)?;
     if access.trace.is_some() {
-        access.described = Some(request::description(&database, &statements));
+        access.described = Some(request::description(&parsed.database, &parsed.statements));
     }
-    access.scope.check_database(&database, !read_only)?;
-    if !read_only && access.transaction.is_read_only() {
+
+    let writes = mode == Mode::Execute;
+    access.scope.check_database(&parsed.database, writes)?;
+    if writes && access.transaction.is_read_only() {
         let problem = "a read-only procedure cannot change databases; sql.query reads them";
         return Err(Failure::new(Reason::ReadOnly, problem).into());
     }
-    let request = SqlRequest {
-        database: &database,
-        statements: &statements,
-        read_only,
-        cpu: access.budget.left(),
-        killed: access.budget.killed(),
-    };
-    // A script may pass an empty list, but a request needs at least one statement.
-    if statements.is_empty() {
-        return one(rows::Tables::new(lua, sql.context).answer(Vec::new(), is_list, read_only)?);
+
+    let results = run_statements(sql, access.transaction, access.budget, &parsed, mode)?;
+    let mut tables = rows::Tables::new(lua, sql.context, mode);
+    if parsed.is_list {
+        one(tables.all_results(results)?)
+    } else {
+        one(tables.single_result(results)?)
     }
-    let outcome = sql.databases.run(access.transaction, request);
-    access.budget.give_back(outcome.upgrade);
-    let results = match outcome.results {
-        Ok(results) => results,
+}
+
+/// Runs a request's statements within the call's remaining CPU time. Returns a result for each.
+fn run_statements(
+    sql: &mut Sql<'_>,
+    transaction: &mut Transaction<'_>,
+    budget: &CpuBudget,
+    parsed: &ParsedRequest,
+    mode: Mode,
+) -> Result<Vec<SqlResult>, Raised> {
+    // A script may pass an empty list, but a request needs at least one statement.
+    if parsed.statements.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let request = SqlRequest {
+        database: &parsed.database,
+        statements: &parsed.statements,
+        read_only: mode == Mode::Query,
+        cpu: budget.left(),
+        killed: budget.killed(),
+    };
+    let outcome = sql.databases.run(transaction, request);
+    // The call is not charged for upgrading the database's schema.
+    budget.give_back(outcome.upgrade);
+
+    match outcome.results {
+        Ok(results) => Ok(results),
         Err(failure) if failure.reason == Reason::CallTimeout => {
-            access.budget.exhaust();
-            return Err(out_of_time());
+            budget.exhaust();
+            Err(out_of_time())
         }
         // Catching this error does not keep the call alive, since every later interrupt raises it
         // again.
-        Err(failure) if failure.reason == Reason::SqlKilled => return Err(out_of_time()),
-        // The database may only seem to lack its tables. A run that goes on finds the other
-        // databases that it needs, too.
-        Err(_) if access.transaction.is_discarded() => vec![SqlResult::default(); statements.len()],
-        Err(failure) => return Err(failure.into()),
-    };
-    one(rows::Tables::new(lua, sql.context).answer(results, is_list, read_only)?)
+        Err(failure) if failure.reason == Reason::SqlKilled => Err(out_of_time()),
+        // This run will be repeated, and the database may only seem to lack its tables. Given empty
+        // results, the run goes on, and finds the other databases that it needs, too.
+        Err(_) if transaction.is_discarded() => {
+            Ok(vec![SqlResult::default(); parsed.statements.len()])
+        }
+        Err(failure) => Err(failure.into()),
+    }
 }
 
 fn out_of_time() -> Raised {
     Raised::Lua(mlua::Error::runtime("out of CPU time"))
 }
 
+/// `sql.blob(bytes)`: returns a buffer, which statements bind as a blob instead of as text.
 fn blob(_: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
     let bytes = expect_text(lua, "bytes", &arguments[0])?;
     Ok(Returned::Value(Value::Buffer(lua.create_buffer(bytes)?)))

@@ -18,11 +18,12 @@ use cirrus_proto::v1::{SqlCell, SqlDatabase, SqlNamedParameter, SqlNull, SqlStat
 use cirrus_proto::{Failure, counted};
 use mlua::{Lua, Table, Value};
 
-use super::super::kv::{options, unknown_option, whole};
+use super::super::kv::{options, unknown_option, whole_number};
 use super::super::pure::Context;
 use super::super::{Raised, expect_text};
 use crate::text::type_name;
-use crate::walk::Ticks;
+use crate::trace::StepDescription;
+use crate::walk::{Ticks, is_list_position};
 
 /// Number of bytes that each statement and each parameter adds to the size of a request, in
 /// addition to its own length.
@@ -31,8 +32,12 @@ const VALUE_BYTES: usize = 16;
 /// Maximum length of a statement's text in a description, in characters.
 const TEXT_CHARS: usize = 200;
 
+/// Maximum number of bytes of a statement that are read for a description. It leaves room for
+/// white space, which is collapsed, and for characters of several bytes.
+const TEXT_BYTES: usize = TEXT_CHARS * 8;
+
 /// Maximum number of parameters in a description.
-const PARAMETERS_TOLD: usize = 16;
+const DESCRIBED_PARAMETERS_MAX: usize = 16;
 
 pub(super) struct ParsedRequest {
     pub(super) database: SqlDatabase,
@@ -42,7 +47,8 @@ pub(super) struct ParsedRequest {
 }
 
 impl ParsedRequest {
-    /// Reads an operation's arguments. `key` is the call's key.
+    /// Reads the arguments `database, statement, parameter…` or `database, list`.
+    /// `key` is the call's key.
     pub(super) fn read(
         lua: &Lua,
         context: &Context,
@@ -57,14 +63,16 @@ impl ParsedRequest {
             bytes_max: limits.write_set_bytes,
             ticks: Ticks::default(),
         };
-        let (statements, is_list) = match &arguments[1] {
-            Value::Table(list) if arguments.len() == 2 => (reader.list(list)?, true),
+
+        let is_list = arguments[1].is_table();
+        let parameters = &arguments[2..];
+        let statements = match &arguments[1] {
+            Value::Table(list) if parameters.is_empty() => reader.list(list)?,
             Value::Table(_) => {
-                return Err(Raised::Misuse(
-                    "a list of statements has the parameters with each statement".to_owned(),
-                ));
+                let problem = "a list of statements has the parameters with each statement";
+                return Err(Raised::Misuse(problem.to_owned()));
             }
-            text => (vec![reader.statement(text, &arguments[2..])?], false),
+            text => vec![reader.statement(text, parameters)?],
         };
         Ok(ParsedRequest {
             database,
@@ -74,27 +82,35 @@ impl ParsedRequest {
     }
 }
 
-fn database(lua: &Lua, key: Option<&Bytes>, given: &Value) -> Result<SqlDatabase, Raised> {
+/// Reads the argument that names a database: its dbname, or `{dbname=, dbfile=, user=}`. The user
+/// defaults to that of the call's `key`.
+fn database(lua: &Lua, key: Option<&Bytes>, argument: &Value) -> Result<SqlDatabase, Raised> {
     let mut dbname = None;
     let mut dbfile = 0;
     let mut user = key.map(|key| key.slice_ref(routing_key(key)));
-    match given {
-        Value::Table(_) => {
-            for (name, value) in options(Some(given))? {
-                match &*name {
-                    "dbname" => dbname = Some(expect_text(lua, &name, &value)?),
-                    "dbfile" => dbfile = whole(&name, &value, 0..=i64::from(u32::MAX))? as u32,
-                    "user" => user = Some(expect_text(lua, &name, &value)?),
-                    _ => return Err(unknown_option(&name)),
-                }
+    if argument.is_table() {
+        for (name, value) in options(Some(argument))? {
+            match &*name {
+                "dbname" => dbname = Some(expect_text(lua, &name, &value)?),
+                "dbfile" => dbfile = whole_number(&name, &value, 0..=i64::from(u32::MAX))? as u32,
+                "user" => user = Some(expect_text(lua, &name, &value)?),
+                _ => return Err(unknown_option(&name)),
             }
         }
-        _ => dbname = Some(expect_text(lua, "dbname", given)?),
+    } else {
+        dbname = Some(expect_text(lua, "dbname", argument)?);
     }
-    let missing = |what: &str| Raised::Misuse(format!("a database needs a {what}"));
-    let user = user.ok_or_else(|| missing("user: there is no call whose key tells it"))?;
-    let dbname = String::from_utf8(dbname.ok_or_else(|| missing("dbname"))?.into());
-    let dbname = dbname.map_err(|_| Raised::Misuse("dbname must be UTF-8".to_owned()))?;
+
+    let Some(user) = user else {
+        let problem = "a database needs a user: there is no call whose key tells it";
+        return Err(Raised::Misuse(problem.to_owned()));
+    };
+    let Some(dbname) = dbname else {
+        return Err(Raised::Misuse("a database needs a dbname".to_owned()));
+    };
+    let Ok(dbname) = String::from_utf8(dbname.into()) else {
+        return Err(Raised::Misuse("dbname must be UTF-8".to_owned()));
+    };
     Ok(SqlDatabase {
         dbfile,
         user,
@@ -102,6 +118,7 @@ fn database(lua: &Lua, key: Option<&Bytes>, given: &Value) -> Result<SqlDatabase
     })
 }
 
+/// Copies statements out of Lua's memory, up to a limit on their total size.
 struct Reader<'a> {
     context: &'a Context,
     /// Total size of the data copied out of Lua's memory, in bytes.
@@ -115,95 +132,98 @@ impl Reader<'_> {
     fn list(&mut self, list: &Table) -> Result<Vec<SqlStatement>, Raised> {
         let mut statements = Vec::new();
         for element in self.elements(list, "the list of statements")? {
-            statements.push(match &element {
-                Value::Table(statement) => {
-                    let parts = self.elements(statement, "a statement with its parameters")?;
-                    let Some((text, parameters)) = parts.split_first() else {
-                        return Err(Raised::Misuse(
-                            "a statement with its parameters is empty".to_owned(),
-                        ));
-                    };
-                    self.statement(text, parameters)?
-                }
+            let statement = match &element {
+                Value::Table(table) => self.statement_in_table(table)?,
                 text => self.statement(text, &[])?,
-            });
+            };
+            statements.push(statement);
         }
         Ok(statements)
     }
 
-    /// Returns a table's elements. Fails if the table has other keys, or a nil between the
-    /// elements, since the elements after it would be lost.
-    fn elements(&mut self, table: &Table, what: &str) -> Result<Vec<Value>, Raised> {
-        let length = table.raw_len();
-        let mut count = 0;
-        for pair in table.pairs::<Value, Value>() {
-            self.count(0)?;
-            match pair?.0 {
-                Value::Integer(place) if (1..=length as i64).contains(&place) => count += 1,
-                _ => {
-                    return Err(Raised::Misuse(format!(
-                        "{what} is no list, or has a hole: json.null can fill it"
-                    )));
-                }
-            }
-        }
-        if count != length {
-            return Err(Raised::Misuse(format!(
-                "{what} has a hole: json.null can fill it"
-            )));
-        }
-        Ok((1..=length)
-            .map(|place| table.raw_get(place))
-            .collect::<mlua::Result<_>>()?)
+    /// Reads `{text, parameter, …}`.
+    fn statement_in_table(&mut self, table: &Table) -> Result<SqlStatement, Raised> {
+        let elements = self.elements(table, "a statement with its parameters")?;
+        let Some((text, parameters)) = elements.split_first() else {
+            let problem = "a statement with its parameters is empty";
+            return Err(Raised::Misuse(problem.to_owned()));
+        };
+        self.statement(text, parameters)
     }
 
-    fn statement(&mut self, text: &Value, given: &[Value]) -> Result<SqlStatement, Raised> {
+    /// Returns a table's elements. Fails if the table has other keys, or a nil between the
+    /// elements, since the elements after it would be lost. `label` names the table in errors.
+    fn elements(&mut self, table: &Table, label: &str) -> Result<Vec<Value>, Raised> {
+        let length = table.raw_len();
+        let mut key_count = 0;
+        for pair in table.pairs::<Value, Value>() {
+            self.count_empty_value()?;
+            let (key, _) = pair?;
+            if !is_list_position(&key, length) {
+                let problem = format!("{label} is no list, or has a hole: json.null can fill it");
+                return Err(Raised::Misuse(problem));
+            }
+            key_count += 1;
+        }
+        if key_count != length {
+            let problem = format!("{label} has a hole: json.null can fill it");
+            return Err(Raised::Misuse(problem));
+        }
+
+        let mut elements = Vec::with_capacity(length);
+        for position in 1..=length {
+            elements.push(table.raw_get::<Value>(position)?);
+        }
+        Ok(elements)
+    }
+
+    /// Reads a statement. Its parameters are given either in order, or by name in a single table.
+    fn statement(&mut self, text: &Value, parameters: &[Value]) -> Result<SqlStatement, Raised> {
         let Value::String(text) = text else {
-            return Err(Raised::Misuse(format!(
-                "a statement must be a string, got {}",
-                type_name(text)
-            )));
+            let problem = format!("a statement must be a string, got {}", type_name(text));
+            return Err(Raised::Misuse(problem));
         };
-        let sql = self.text(&text.as_bytes(), "a statement")?;
         let mut statement = SqlStatement {
-            sql,
+            sql: self.text(&text.as_bytes(), "a statement")?,
             ..SqlStatement::default()
         };
-        match given {
-            [Value::Table(named)] => {
-                for pair in named.pairs::<Value, Value>() {
-                    let (name, value) = pair?;
-                    let Value::String(name) = name else {
-                        return Err(Raised::Misuse(format!(
-                            "a parameter's name is a {}",
-                            type_name(&name)
-                        )));
-                    };
-                    let name = self.text(&name.as_bytes(), "a parameter's name")?;
-                    let cell = self.cell(&value, || format!("parameter {name}"))?;
-                    let name = if name.starts_with([':', '@', '$']) {
-                        name
-                    } else {
-                        format!(":{name}")
-                    };
-                    statement.named_parameters.push(SqlNamedParameter {
-                        name,
-                        value: Some(cell),
-                    });
-                }
+
+        if let [Value::Table(table)] = parameters {
+            for pair in table.pairs::<Value, Value>() {
+                let (key, value) = pair?;
+                let parameter = self.named_parameter(&key, &value)?;
+                statement.named_parameters.push(parameter);
             }
-            _ => {
-                for (number, value) in (1..).zip(given) {
-                    statement
-                        .parameters
-                        .push(self.cell(value, || format!("parameter {number}"))?);
-                }
+        } else {
+            for (number, value) in (1..).zip(parameters) {
+                let cell = self.cell(value, || format!("parameter {number}"))?;
+                statement.parameters.push(cell);
             }
         }
         Ok(statement)
     }
 
-    fn cell(&mut self, value: &Value, what: impl Fn() -> String) -> Result<SqlCell, Raised> {
+    /// Reads one field of a table of named parameters.
+    fn named_parameter(&mut self, key: &Value, value: &Value) -> Result<SqlNamedParameter, Raised> {
+        let Value::String(name) = key else {
+            let problem = format!("a parameter's name is a {}", type_name(key));
+            return Err(Raised::Misuse(problem));
+        };
+        let mut name = self.text(&name.as_bytes(), "a parameter's name")?;
+        let cell = self.cell(value, || format!("parameter {name}"))?;
+
+        // In SQLite, the prefix is part of the name. A script may leave the colon out.
+        if !name.starts_with([':', '@', '$']) {
+            name.insert(0, ':');
+        }
+        Ok(SqlNamedParameter {
+            name,
+            value: Some(cell),
+        })
+    }
+
+    /// Converts a parameter's value. `label` names the parameter in errors.
+    fn cell(&mut self, value: &Value, label: impl Fn() -> String) -> Result<SqlCell, Raised> {
         let kind = match value {
             Value::Nil => sql_cell::Kind::Null(SqlNull {}),
             value if value.is_null() => sql_cell::Kind::Null(SqlNull {}),
@@ -212,12 +232,10 @@ impl Reader<'_> {
             Value::Number(number) => sql_cell::Kind::Double(*number),
             Value::String(string) => {
                 let bytes = string.as_bytes();
-                let text = std::str::from_utf8(&bytes).map_err(|_| {
-                    Raised::Misuse(format!(
-                        "{} is no UTF-8: sql.blob makes bytes a blob",
-                        what()
-                    ))
-                })?;
+                let Ok(text) = std::str::from_utf8(&bytes) else {
+                    let problem = format!("{} is no UTF-8: sql.blob makes bytes a blob", label());
+                    return Err(Raised::Misuse(problem));
+                };
                 self.count(text.len())?;
                 sql_cell::Kind::Text(text.to_owned())
             }
@@ -226,22 +244,26 @@ impl Reader<'_> {
                 sql_cell::Kind::Blob(buffer.to_vec().into())
             }
             other => {
-                return Err(Raised::Misuse(format!(
-                    "{} is a {}",
-                    what(),
-                    type_name(other)
-                )));
+                let problem = format!("{} is a {}", label(), type_name(other));
+                return Err(Raised::Misuse(problem));
             }
         };
-        self.count(0)?;
+
+        self.count_empty_value()?;
         Ok(SqlCell { kind: Some(kind) })
     }
 
-    fn text(&mut self, bytes: &[u8], what: &str) -> Result<String, Raised> {
+    /// Copies bytes that must be UTF-8. `label` names them in errors.
+    fn text(&mut self, bytes: &[u8], label: &str) -> Result<String, Raised> {
         self.count(bytes.len())?;
         let text = std::str::from_utf8(bytes)
-            .map_err(|_| Raised::Misuse(format!("{what} must be UTF-8")))?;
+            .map_err(|_| Raised::Misuse(format!("{label} must be UTF-8")))?;
         Ok(text.to_owned())
+    }
+
+    /// Adds only the fixed size of a value to the total, which limits the number of values.
+    fn count_empty_value(&mut self) -> Result<(), Raised> {
+        self.count(0)
     }
 
     /// Adds a value to the total size, and fails if that is too large. This happens before the
@@ -264,52 +286,68 @@ impl Reader<'_> {
 
 /// Returns the database's name and a description of the statements, for traces. Shows only the
 /// sizes of parameters, not their values.
-pub(super) fn description(database: &SqlDatabase, statements: &[SqlStatement]) -> (Bytes, String) {
-    let mut named = [&database.user[..], b"/", database.dbname.as_bytes()].concat();
+pub(super) fn description(database: &SqlDatabase, statements: &[SqlStatement]) -> StepDescription {
+    let mut name = [&database.user[..], b"/", database.dbname.as_bytes()].concat();
+    // The default dbfile, 0, goes without saying.
     if database.dbfile != 0 {
-        named.extend(format!(" in dbfile {}", database.dbfile).bytes());
+        name.extend(format!(" in dbfile {}", database.dbfile).bytes());
     }
-    let mut text = statements.first().map(one_statement).unwrap_or_default();
-    if statements.len() > 1 {
-        text.push_str(&format!(" and {} more", statements.len() - 1));
+
+    let text = match statements {
+        [] => String::new(),
+        [only] => describe_statement(only),
+        [first, others @ ..] => format!("{} and {} more", describe_statement(first), others.len()),
+    };
+    StepDescription {
+        key: name.into(),
+        text,
     }
-    (named.into(), text)
 }
 
-fn one_statement(statement: &SqlStatement) -> String {
+/// Describes a statement, as in `SELECT * FROM t WHERE id = ? [integer]`.
+fn describe_statement(statement: &SqlStatement) -> String {
+    let text = abbreviated(&statement.sql);
+    let parameters = describe_parameters(statement);
+    if parameters.is_empty() {
+        return text;
+    }
+    format!("{text} [{}]", parameters.join(", "))
+}
+
+/// Returns the beginning of a statement on one line, with "…" if it is cut.
+fn abbreviated(sql: &str) -> String {
     // Process only as much of the text as can be shown.
-    let head = &statement.sql[..statement.sql.floor_char_boundary(TEXT_CHARS * 8)];
-    let words = head.split_whitespace().collect::<Vec<_>>().join(" ");
-    let mut text: String = words.chars().take(TEXT_CHARS).collect();
-    if text.len() < words.len() || head.len() < statement.sql.len() {
+    let head = &sql[..sql.floor_char_boundary(TEXT_BYTES)];
+    let one_line = head.split_whitespace().collect::<Vec<_>>().join(" ");
+    let mut text: String = one_line.chars().take(TEXT_CHARS).collect();
+
+    let is_cut = text.len() < one_line.len() || head.len() < sql.len();
+    if is_cut {
         text.push('…');
-    }
-    let named = statement
-        .named_parameters
-        .iter()
-        .filter_map(|parameter| parameter.value.as_ref());
-    let mut sizes: Vec<String> = statement
-        .parameters
-        .iter()
-        .chain(named)
-        .take(PARAMETERS_TOLD)
-        .map(size)
-        .collect();
-    if statement
-        .parameters
-        .len()
-        .max(statement.named_parameters.len())
-        > PARAMETERS_TOLD
-    {
-        sizes.push("…".to_owned());
-    }
-    if !sizes.is_empty() {
-        text.push_str(&format!(" [{}]", sizes.join(", ")));
     }
     text
 }
 
-fn size(cell: &SqlCell) -> String {
+/// Describes a statement's first parameters, followed by "…" if there are more.
+fn describe_parameters(statement: &SqlStatement) -> Vec<String> {
+    let positional = &statement.parameters;
+    let named = &statement.named_parameters;
+
+    let named_cells = named.iter().filter_map(|named| named.value.as_ref());
+    let cells = positional.iter().chain(named_cells);
+    let mut descriptions: Vec<String> = cells
+        .take(DESCRIBED_PARAMETERS_MAX)
+        .map(describe_cell)
+        .collect();
+
+    if positional.len().max(named.len()) > DESCRIBED_PARAMETERS_MAX {
+        descriptions.push("…".to_owned());
+    }
+    descriptions
+}
+
+/// Returns a cell's type and size, but not its value.
+fn describe_cell(cell: &SqlCell) -> String {
     match &cell.kind {
         None | Some(sql_cell::Kind::Null(_)) => "null".to_owned(),
         Some(sql_cell::Kind::Int64(_)) => "integer".to_owned(),
