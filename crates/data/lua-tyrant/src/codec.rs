@@ -18,13 +18,15 @@
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use bzip2::read::{BzDecoder, BzEncoder};
 use cirrus_lua::extension::{
-    Access, Answer, Operation, PIECE_BYTES, Raised, expect_text, hex_value, one, string,
+    Access, Answer, Operation, PIECE_BYTES, expect_text, hex_value, one, string,
 };
+use flate2::read::{GzDecoder, GzEncoder, ZlibDecoder, ZlibEncoder};
 use mlua::{Lua, Value};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
 
-use super::output::Output;
+use super::output::{CodecError, Output};
 use super::tcbs;
 
 pub(super) const OPERATIONS: &[Operation] = &[Operation::global("_codec", 2..=2, codec)];
@@ -67,83 +69,74 @@ const BZIP_LEVEL: u32 = 9;
 /// `_codec(mode, text)`: returns the encoded text or, if the mode begins with `~`, the decoded one.
 /// Returns nil if that is not possible.
 fn codec(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let mode = expect_text(lua, "mode", &arguments[0])?;
+    let mode = expect_text(lua, "mode", &arguments[0])?.to_ascii_lowercase();
     let data = expect_text(lua, "text", &arguments[1])?;
-    let mode = String::from_utf8_lossy(&mode).to_ascii_lowercase();
-    let mut out = Output::new(access);
-    let done = match &*mode {
-        "url" => encode_url(&data, &mut out)?,
-        "~url" => decode_url(&data, &mut out)?,
-        "base" => encode_base(&data, &mut out)?,
-        "~base" => decode_base(&data, &mut out)?,
-        "quote" => encode_quoted(&data, &mut out)?,
-        "~quote" => decode_quoted(&data, &mut out)?,
-        "hex" => encode_hex(&data, &mut out)?,
-        "~hex" => decode_hex(&data, &mut out)?,
-        "xml" => encode_xml(&data, &mut out)?,
-        "~xml" => decode_xml(&data, &mut out)?,
-        "pack" => encode_pack(&data, &mut out)?,
-        "~pack" => decode_pack(&data, &mut out)?,
-        "tcbs" => tcbs::encode(&data, access.budget, &mut out)?,
-        "~tcbs" => tcbs::decode(&data, access.budget, &mut out)?,
-        "deflate" => out.read_from(flate2::read::ZlibEncoder::new(
-            pieces(&data),
-            flate2::Compression::new(DEFLATE_LEVEL),
-        ))?,
-        "~deflate" => out.read_from(flate2::read::ZlibDecoder::new(&*data))?,
-        "gzip" => out.read_from(flate2::read::GzEncoder::new(
-            pieces(&data),
-            flate2::Compression::new(DEFLATE_LEVEL),
-        ))?,
-        "~gzip" => out.read_from(flate2::read::GzDecoder::new(&*data))?,
-        "bzip" => out.read_from(bzip2::read::BzEncoder::new(
-            pieces(&data),
-            bzip2::Compression::new(BZIP_LEVEL),
-        ))?,
-        "~bzip" => out.read_from(bzip2::read::BzDecoder::new(&*data))?,
-        _ => false,
+    let deflate_level = flate2::Compression::new(DEFLATE_LEVEL);
+    let bzip_level = bzip2::Compression::new(BZIP_LEVEL);
+
+    let mut output = Output::new(access);
+    let outcome = match &*mode {
+        b"url" => encode_url(&data, &mut output),
+        b"~url" => decode_url(&data, &mut output),
+        b"base" => encode_base(&data, &mut output),
+        b"~base" => decode_base(&data, &mut output),
+        b"quote" => encode_quoted(&data, &mut output),
+        b"~quote" => decode_quoted(&data, &mut output),
+        b"hex" => encode_hex(&data, &mut output),
+        b"~hex" => decode_hex(&data, &mut output),
+        b"xml" => encode_xml(&data, &mut output),
+        b"~xml" => decode_xml(&data, &mut output),
+        b"pack" => encode_pack(&data, &mut output),
+        b"~pack" => decode_pack(&data, &mut output),
+        b"tcbs" => tcbs::encode(&data, access.budget, &mut output),
+        b"~tcbs" => tcbs::decode(&data, access.budget, &mut output),
+        b"deflate" => output.read_from(ZlibEncoder::new(pieces(&data), deflate_level)),
+        b"~deflate" => output.read_from(ZlibDecoder::new(&*data)),
+        b"gzip" => output.read_from(GzEncoder::new(pieces(&data), deflate_level)),
+        b"~gzip" => output.read_from(GzDecoder::new(&*data)),
+        b"bzip" => output.read_from(BzEncoder::new(pieces(&data), bzip_level)),
+        b"~bzip" => output.read_from(BzDecoder::new(&*data)),
+        _ => return one(None),
     };
-    if done {
-        one(string(lua, out.bytes())?)
-    } else {
-        one(None)
+
+    match outcome {
+        Ok(()) => one(string(lua, output.bytes())?),
+        Err(CodecError::Damaged) => one(None),
+        Err(CodecError::Raised(raised)) => Err(raised),
     }
 }
 
-type Coded = Result<bool, Raised>;
-
-fn encode_url(data: &[u8], out: &mut Output<'_>) -> Coded {
+fn encode_url(data: &[u8], output: &mut Output<'_>) -> Result<(), CodecError> {
     for text in percent_encode(data, URL) {
-        out.extend(text.as_bytes())?;
+        output.extend(text.as_bytes())?;
     }
-    Ok(true)
+    Ok(())
 }
 
-fn decode_url(data: &[u8], out: &mut Output<'_>) -> Coded {
+/// Decodes percent encoding, in which `+` stands for a space.
+fn decode_url(data: &[u8], output: &mut Output<'_>) -> Result<(), CodecError> {
     for (index, part) in data.split(|&byte| byte == b'+').enumerate() {
         if index > 0 {
-            out.push(b' ')?;
+            output.push(b' ')?;
         }
         for byte in percent_decode(part) {
-            out.push(byte)?;
+            output.push(byte)?;
         }
     }
-    Ok(true)
+    Ok(())
 }
 
-fn encode_base(data: &[u8], out: &mut Output<'_>) -> Coded {
+fn encode_base(data: &[u8], output: &mut Output<'_>) -> Result<(), CodecError> {
     // Encode whole groups of three bytes, so that only the last piece is padded.
     for piece in data.chunks(PIECE_BYTES / 3 * 3) {
-        out.extend(
-            base64::engine::general_purpose::STANDARD
-                .encode(piece)
-                .as_bytes(),
-        )?;
+        let text = base64::engine::general_purpose::STANDARD.encode(piece);
+        output.extend(text.as_bytes())?;
     }
-    Ok(true)
+    Ok(())
 }
 
-fn decode_base(data: &[u8], out: &mut Output<'_>) -> Coded {
+/// Decodes Base64 up to the first `=`, and skips characters outside its alphabet.
+fn decode_base(data: &[u8], output: &mut Output<'_>) -> Result<(), CodecError> {
     let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
     let mut digits: Vec<u8> = data
         .iter()
@@ -151,143 +144,150 @@ fn decode_base(data: &[u8], out: &mut Output<'_>) -> Coded {
         .take_while(|&byte| byte != b'=')
         .filter(is_digit)
         .collect();
+
+    // A single digit after the last group of four has too few bits for a byte.
     if digits.len() % 4 == 1 {
         digits.pop();
     }
-    match BASE.decode(digits) {
-        Ok(decoded) => out.extend(&decoded).map(|()| true),
-        Err(_) => Ok(false),
-    }
+
+    let decoded = BASE.decode(digits).map_err(|_| CodecError::Damaged)?;
+    output.extend(&decoded)?;
+    Ok(())
 }
 
-fn encode_quoted(data: &[u8], out: &mut Output<'_>) -> Coded {
+/// Encodes as quoted-printable: `=`, control characters other than line breaks and tabs, and bytes
+/// outside ASCII become `=` and two hexadecimal digits.
+fn encode_quoted(data: &[u8], output: &mut Output<'_>) -> Result<(), CodecError> {
     for &byte in data {
         match byte {
-            b'\r' | b'\n' | b'\t' => out.push(byte)?,
-            b'=' | 0..0x20 | 0x7f.. => out.extend(format!("={byte:02X}").as_bytes())?,
-            _ => out.push(byte)?,
+            b'\r' | b'\n' | b'\t' => output.push(byte)?,
+            b'=' | 0..0x20 | 0x7f.. => output.extend(format!("={byte:02X}").as_bytes())?,
+            _ => output.push(byte)?,
         }
     }
-    Ok(true)
+    Ok(())
 }
 
-fn decode_quoted(mut data: &[u8], out: &mut Output<'_>) -> Coded {
-    while let Some((&byte, rest)) = data.split_first() {
-        data = match (byte, rest) {
-            (
-                b'=',
-                [b'\r', b'\n', rest @ ..] | [b'\n', rest @ ..] | [b'\r', rest @ ..] | rest @ [],
-            ) => rest,
-            (b'=', [high, low, rest @ ..]) => match (hex_value(*high), hex_value(*low)) {
-                (Some(high), Some(low)) => {
-                    out.push(high << 4 | low)?;
-                    rest
-                }
-                _ => return Ok(false),
-            },
-            (b'=', _) => return Ok(false),
-            (byte, rest) => {
-                out.push(byte)?;
-                rest
+/// Decodes quoted-printable.
+fn decode_quoted(mut data: &[u8], output: &mut Output<'_>) -> Result<(), CodecError> {
+    loop {
+        let consumed = match data {
+            [] | [b'='] => return Ok(()),
+            // An `=` at the end of a line joins it to the next one.
+            [b'=', b'\r', b'\n', ..] => 3,
+            [b'=', b'\r' | b'\n', ..] => 2,
+            [b'=', high, low, ..] => {
+                output.push(hex_byte(*high, *low)?)?;
+                3
+            }
+            [b'=', _] => return Err(CodecError::Damaged),
+            [byte, ..] => {
+                output.push(*byte)?;
+                1
             }
         };
+        data = &data[consumed..];
     }
-    Ok(true)
 }
 
-fn encode_hex(data: &[u8], out: &mut Output<'_>) -> Coded {
+/// Returns the byte that two hexadecimal digits stand for.
+fn hex_byte(high: u8, low: u8) -> Result<u8, CodecError> {
+    match (hex_value(high), hex_value(low)) {
+        (Some(high), Some(low)) => Ok(high << 4 | low),
+        _ => Err(CodecError::Damaged),
+    }
+}
+
+fn encode_hex(data: &[u8], output: &mut Output<'_>) -> Result<(), CodecError> {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     for &byte in data {
-        out.extend(&[
-            DIGITS[usize::from(byte >> 4)],
-            DIGITS[usize::from(byte & 15)],
-        ])?;
+        let high = DIGITS[usize::from(byte >> 4)];
+        let low = DIGITS[usize::from(byte & 0x0f)];
+        output.extend(&[high, low])?;
     }
-    Ok(true)
+    Ok(())
 }
 
-fn decode_hex(data: &[u8], out: &mut Output<'_>) -> Coded {
+/// Decodes pairs of hexadecimal digits, and skips spaces and control characters.
+fn decode_hex(data: &[u8], output: &mut Output<'_>) -> Result<(), CodecError> {
     let mut digits = data.iter().copied().filter(|&byte| byte > b' ');
     while let Some(high) = digits.next() {
-        match (hex_value(high), digits.next().and_then(hex_value)) {
-            (Some(high), Some(low)) => out.push(high << 4 | low)?,
-            _ => return Ok(false),
-        }
+        let low = digits.next().ok_or(CodecError::Damaged)?;
+        output.push(hex_byte(high, low)?)?;
     }
-    Ok(true)
+    Ok(())
 }
 
-fn encode_xml(data: &[u8], out: &mut Output<'_>) -> Coded {
+fn encode_xml(data: &[u8], output: &mut Output<'_>) -> Result<(), CodecError> {
     for &byte in data {
         match ENTITIES.iter().find(|(plain, _)| *plain == byte) {
-            Some((_, entity)) => out.extend(entity)?,
-            None => out.push(byte)?,
+            Some((_, entity)) => output.extend(entity)?,
+            None => output.push(byte)?,
         }
     }
-    Ok(true)
+    Ok(())
 }
 
-fn decode_xml(mut data: &[u8], out: &mut Output<'_>) -> Coded {
+fn decode_xml(mut data: &[u8], output: &mut Output<'_>) -> Result<(), CodecError> {
     while let Some(&byte) = data.first() {
         let (plain, length) = match ENTITIES.iter().find(|(_, entity)| data.starts_with(entity)) {
             Some((plain, entity)) => (*plain, entity.len()),
             None => (byte, 1),
         };
-        out.push(plain)?;
+        output.push(plain)?;
         data = &data[length..];
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Encodes a run of equal bytes as its length and the byte, and a sequence of different bytes as
 /// its negated length and the bytes.
-fn encode_pack(mut data: &[u8], out: &mut Output<'_>) -> Coded {
+fn encode_pack(mut data: &[u8], output: &mut Output<'_>) -> Result<(), CodecError> {
     while let Some(&first) = data.first() {
-        let limit = data.len().min(PACK_RUN_MAX);
-        let equal = data[..limit]
-            .iter()
-            .take_while(|&&byte| byte == first)
-            .count();
-        if equal > 1 || data.len() == 1 {
-            out.extend(&[equal as u8, first])?;
-            data = &data[equal..];
+        let length_max = data.len().min(PACK_RUN_MAX);
+        let window = &data[..length_max];
+
+        let run_length = window.iter().take_while(|&&byte| byte == first).count();
+        if run_length > 1 {
+            output.extend(&[run_length as u8, first])?;
+            data = &data[run_length..];
             continue;
         }
-        // Find where the next run begins.
-        let differing = (1..limit)
-            .find(|&at| data.get(at + 1) == Some(&data[at]))
-            .unwrap_or(limit);
-        match differing {
-            1 => out.extend(&[1, first])?,
-            _ => {
-                out.push((differing as u8).wrapping_neg())?;
-                out.extend(&data[..differing])?;
-            }
+
+        // The sequence ends where the next run begins.
+        let begins_run = |&index: &usize| data.get(index + 1) == Some(&data[index]);
+        let length = (1..length_max).find(begins_run).unwrap_or(length_max);
+        if length == 1 {
+            // A single byte is written as a run of one.
+            output.extend(&[1, first])?;
+        } else {
+            output.push((length as u8).wrapping_neg())?;
+            output.extend(&data[..length])?;
         }
-        data = &data[differing..];
+        data = &data[length..];
     }
-    Ok(true)
+    Ok(())
 }
 
-fn decode_pack(mut data: &[u8], out: &mut Output<'_>) -> Coded {
-    while let Some((&length, rest)) = data.split_first() {
-        let length = length as i8;
-        if length >= 0 {
-            let Some((&byte, rest)) = rest.split_first() else {
-                return Ok(false);
-            };
-            out.extend(&[byte; PACK_RUN_MAX][..usize::from(length.unsigned_abs())])?;
-            data = rest;
+/// Decodes items that begin with a signed length. If it is negative, that many plain bytes follow.
+/// Otherwise one byte follows, which is repeated that often.
+fn decode_pack(mut data: &[u8], output: &mut Output<'_>) -> Result<(), CodecError> {
+    while let Some((&header, body)) = data.split_first() {
+        let signed_length = header as i8;
+        let length = usize::from(signed_length.unsigned_abs());
+
+        if signed_length < 0 {
+            let plain = body.get(..length).ok_or(CodecError::Damaged)?;
+            output.extend(plain)?;
+            data = &body[length..];
         } else {
-            let Some((plain, rest)) = rest.split_at_checked(usize::from(length.unsigned_abs()))
-            else {
-                return Ok(false);
-            };
-            out.extend(plain)?;
-            data = rest;
+            let &byte = body.first().ok_or(CodecError::Damaged)?;
+            let longest_run = [byte; PACK_RUN_MAX];
+            output.extend(&longest_run[..length])?;
+            data = &body[1..];
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Reads the data in small pieces, so that a compressor returns after each one and the CPU time can

@@ -21,12 +21,14 @@ fn hash(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let data = expect_text(lua, "text", &arguments[1])?;
     match &*mode {
         b"md5" | b"md5raw" => {
-            let mut digest = Md5::new();
-            in_pieces(access.budget, &data, |piece| digest.update(piece))?;
-            let digest = digest.finalize();
-            match &*mode {
-                b"md5raw" => one(string(lua, &digest)?),
-                _ => one(string(lua, format!("{digest:x}").as_bytes())?),
+            let mut hasher = Md5::new();
+            in_pieces(access.budget, &data, |piece| hasher.update(piece))?;
+            let digest = hasher.finalize();
+
+            if mode == b"md5raw" {
+                one(string(lua, &digest)?)
+            } else {
+                one(string(lua, format!("{digest:x}").as_bytes())?)
             }
         }
         b"crc32" => {

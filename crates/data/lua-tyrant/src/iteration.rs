@@ -9,7 +9,7 @@ use bytes::Bytes;
 use cirrus_lua::extension::{Access, Answer, Operation, Raised, one, string, unprotected};
 use mlua::{Lua, Value};
 
-use super::pages::{PAGE_BYTES, PageRequest, Space};
+use super::pages::{PageRequest, Space};
 use crate::state::State;
 
 pub(super) const OPERATIONS: &[Operation] = &[
@@ -50,17 +50,20 @@ pub(super) fn jump(access: &mut Access<'_, '_>, key: Bytes) -> Result<(), Raised
     Ok(())
 }
 
-/// Returns the iteration's next pair.
+/// Returns the iteration's next key and value, and moves the cursor past them.
 pub(super) fn advance(access: &mut Access<'_, '_>) -> Result<Option<(Bytes, Bytes)>, Raised> {
     let Cursor::At(start) = &access.state::<State>()?.iterator else {
         return Ok(None);
     };
     let start = start.clone();
+
+    // Stop at the first pair.
     let mut found = None;
     access.scan(&start, None, |key, value| {
         found = Some((Bytes::copy_from_slice(key), value));
         Ok(false)
     })?;
+
     access.state::<State>()?.iterator = match &found {
         Some((key, _)) => Cursor::At(successor(key)),
         None => Cursor::Idle,
@@ -76,20 +79,25 @@ fn successor(key: &[u8]) -> Bytes {
     Bytes::from(next)
 }
 
-/// `page([after, pairs, before])`: returns up to `pairs` pairs, beginning with the first key after
-/// `after`, as an array of alternating keys and values. The array is empty if there are no more
-/// keys. The second result is the page's number, which the loop passes as `before` when it reads
-/// its next page.
+/// `page([after, pairs, previous])`: returns up to `pairs` pairs, beginning with the first key
+/// after `after`, as an array of alternating keys and values. The array is empty if there are no
+/// more keys. The second result is the page's number, which the loop passes as `previous` when it
+/// reads its next page.
 fn page(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let wanted = PageRequest::new(lua, arguments)?;
-    let start = wanted.after.as_deref().map_or_else(Bytes::new, successor);
-    let mut found: Vec<(Bytes, Bytes)> = Vec::with_capacity(wanted.pairs);
+    let request = PageRequest::new(lua, arguments)?;
+    let start = match &request.after {
+        Some(after) => successor(after),
+        None => Bytes::new(),
+    };
+
+    let mut found: Vec<(Bytes, Bytes)> = Vec::with_capacity(request.pairs);
     let mut bytes = 0;
     access.scan(&start, None, |key, value| {
         bytes += key.len() + value.len();
         found.push((Bytes::copy_from_slice(key), value));
-        Ok(found.len() != wanted.pairs && bytes < PAGE_BYTES)
+        Ok(request.has_room(found.len(), bytes))
     })?;
+
     let pairs = unprotected(lua, bytes, || {
         let pairs = lua.create_table_with_capacity(2 * found.len(), 0)?;
         for (key, value) in &found {
@@ -98,12 +106,10 @@ fn page(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         }
         Ok(pairs)
     })?;
-    let last = found.pop().map(|(key, _)| key).unwrap_or_default();
-    let number =
-        access
-            .state::<State>()?
-            .pages
-            .enter(wanted.before, Space::Keys, wanted.after, last);
+
+    let last_key = found.pop().map(|(key, _)| key).unwrap_or_default();
+    let pages = &mut access.state::<State>()?.pages;
+    let number = pages.enter(request.previous, Space::Keys, request.after, last_key);
     Ok((Value::Table(pairs), Value::Number(number as f64)))
 }
 

@@ -87,11 +87,11 @@ fn install(lua: &Lua, globals: &Table, internal: Table) -> mlua::Result<()> {
 fn number(value: &Value) -> Option<f64> {
     match value {
         Value::Number(number) => Some(*number),
-        Value::String(string) => std::str::from_utf8(&string.as_bytes())
-            .ok()?
-            .trim()
-            .parse()
-            .ok(),
+        Value::String(string) => {
+            let bytes = string.as_bytes();
+            let text = std::str::from_utf8(&bytes).ok()?;
+            text.trim().parse().ok()
+        }
         value => integer(value).map(|number| number as f64),
     }
 }

@@ -39,88 +39,112 @@ const CHECK_ARGUMENTS: usize = 1024;
 /// `_misc(name, …)`: returns an array or nil. A `$` before the name, which kept the call out of
 /// Tokyo Tyrant's update log, is ignored, since changes are always replicated.
 fn misc(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let name = expect_text(lua, "name", &arguments[0])?;
-    let given = flattened(access, lua, &arguments[1..])?;
-    let list = list(lua)?;
-    let first = given.first();
-    let done = match (name.strip_prefix(b"$").unwrap_or(&name), &*given) {
-        (b"put", [key, value, ..]) => {
-            is_true(records::put(access, lua, &[key.clone(), value.clone()])?)
-        }
-        (b"putkeep", [key, value, ..]) => is_true(records::put_keep(
-            access,
-            lua,
-            &[key.clone(), value.clone()],
-        )?),
-        (b"putcat", [key, value, ..]) => is_true(records::put_concatenated(
-            access,
-            lua,
-            &[key.clone(), value.clone()],
-        )?),
-        (b"out", [key, ..]) => is_true(records::out(access, lua, std::slice::from_ref(key))?),
-        (b"get", [key, ..]) => push_value(access, lua, &list, key)?,
-        (b"getpart", [key, ..]) => push_part(access, lua, &list, key, given.get(1), given.get(2))?,
-        (b"putlist", _) => {
-            for pair in given.chunks_exact(2) {
-                check_budget(access.budget)?;
-                records::put(access, lua, pair)?;
-            }
-            true
-        }
-        (b"outlist", _) => {
-            for key in &given {
-                check_budget(access.budget)?;
-                records::out(access, lua, std::slice::from_ref(key))?;
-            }
-            true
-        }
-        (b"getlist", _) => {
-            for key in &given {
-                check_budget(access.budget)?;
-                let length = list.raw_len();
-                list.raw_push(key)?;
-                if !push_value(access, lua, &list, key)? {
-                    list.raw_set(length + 1, Value::Nil)?;
-                }
-            }
-            true
-        }
-        (b"iterinit", _) => {
-            match first {
-                Some(key) => jump(access, expect_text(lua, "key", key)?)?,
-                None => jump(access, Bytes::new())?,
-            }
-            true
-        }
-        (b"iternext", _) => match advance(access)? {
-            Some((key, value)) => {
-                push(lua, &list, &key)?;
-                push(lua, &list, &value)?;
-                true
-            }
-            None => false,
-        },
-        (b"regex", [pattern, ..]) => {
-            push_matching(access, lua, &list, pattern, given.get(1))?;
-            true
-        }
-        (b"range", _) => {
-            push_range(access, lua, &list, &given)?;
-            true
-        }
-        (b"vanish", _) => is_true(records::vanish(access, lua, &[])?),
-        (b"sync" | b"optimize" | b"defrag" | b"cacheclear", _) => true,
-        (b"error", _) => {
-            push(lua, &list, b"0: success")?;
-            true
-        }
-        _ => false,
-    };
-    if done {
-        one(Value::Table(list))
+    let full_name = expect_text(lua, "name", &arguments[0])?;
+    let name = full_name.strip_prefix(b"$").unwrap_or(&full_name);
+    let strings = flattened(access, lua, &arguments[1..])?;
+
+    let results = list(lua)?;
+    let succeeded = dispatch(access, lua, &results, name, &strings)?;
+    if succeeded {
+        one(Value::Table(results))
     } else {
         one(None)
     }
+}
+
+/// Runs the function with this name, and appends its results to `list`. Returns whether it has
+/// succeeded, which it has not if it is unknown or lacks an argument.
+fn dispatch(
+    access: &mut Access<'_, '_>,
+    lua: &Lua,
+    list: &Table,
+    name: &[u8],
+    arguments: &[Value],
+) -> Result<bool, Raised> {
+    match (name, arguments) {
+        // These can fail.
+        (b"putkeep", [_key, _value, ..]) => {
+            return records::put_keep(access, lua, arguments).map(is_true);
+        }
+        (b"out", [_key, ..]) => return records::out(access, lua, arguments).map(is_true),
+        (b"get", [key, ..]) => return push_value(access, lua, list, key),
+        (b"getpart", [key, ..]) => {
+            return push_part(access, lua, list, key, arguments.get(1), arguments.get(2));
+        }
+        (b"iternext", _) => return push_next_pair(access, lua, list),
+
+        // These succeed unless they raise an error.
+        (b"put", [_key, _value, ..]) => {
+            records::put(access, lua, arguments)?;
+        }
+        (b"putcat", [_key, _value, ..]) => {
+            records::put_concatenated(access, lua, arguments)?;
+        }
+        (b"vanish", _) => {
+            records::vanish(access, lua, &[])?;
+        }
+        (b"putlist", _) => put_all(access, lua, arguments)?,
+        (b"outlist", _) => remove_all(access, lua, arguments)?,
+        (b"getlist", _) => push_existing(access, lua, list, arguments)?,
+        (b"iterinit", []) => jump(access, Bytes::new())?,
+        (b"iterinit", [key, ..]) => jump(access, expect_text(lua, "key", key)?)?,
+        (b"regex", [pattern, ..]) => push_matching(access, lua, list, pattern, arguments.get(1))?,
+        (b"range", _) => push_range(access, lua, list, arguments)?,
+        (b"sync" | b"optimize" | b"defrag" | b"cacheclear", _) => {}
+        (b"error", _) => push(lua, list, b"0: success")?,
+
+        _ => return Ok(false),
+    }
+    Ok(true)
+}
+
+/// `putlist`: stores alternating keys and values. A last key without a value is ignored.
+fn put_all(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Result<(), Raised> {
+    for pair in arguments.chunks_exact(2) {
+        check_budget(access.budget)?;
+        records::put(access, lua, pair)?;
+    }
+    Ok(())
+}
+
+/// `outlist`: removes those of the keys that exist.
+fn remove_all(access: &mut Access<'_, '_>, lua: &Lua, keys: &[Value]) -> Result<(), Raised> {
+    for key in keys {
+        check_budget(access.budget)?;
+        records::out(access, lua, std::slice::from_ref(key))?;
+    }
+    Ok(())
+}
+
+/// `getlist`: appends each of the keys that exists to the list, followed by its value.
+fn push_existing(
+    access: &Access<'_, '_>,
+    lua: &Lua,
+    list: &Table,
+    keys: &[Value],
+) -> Result<(), Raised> {
+    for key in keys {
+        check_budget(access.budget)?;
+
+        // The key comes before its value, so it is taken back if there is none.
+        let key_position = list.raw_len() + 1;
+        list.raw_push(key)?;
+        let has_value = push_value(access, lua, list, key)?;
+        if !has_value {
+            list.raw_set(key_position, Value::Nil)?;
+        }
+    }
+    Ok(())
+}
+
+/// `iternext`: appends the iteration's next key and value to the list. Returns false at the end.
+fn push_next_pair(access: &mut Access<'_, '_>, lua: &Lua, list: &Table) -> Result<bool, Raised> {
+    let Some((key, value)) = advance(access)? else {
+        return Ok(false);
+    };
+    push(lua, list, &key)?;
+    push(lua, list, &value)?;
+    Ok(true)
 }
 
 /// Returns the strings and numbers among the arguments, including those in arrays, as strings.
@@ -129,34 +153,35 @@ fn flattened(
     lua: &Lua,
     arguments: &[Value],
 ) -> Result<Vec<Value>, Raised> {
-    let mut given = Vec::new();
-    let mut take = |value: &Value| -> Result<(), Raised> {
-        match value {
-            Value::String(string) => given.push(Value::String(string.clone())),
-            other => {
-                if let Some(text) = text(lua, other)? {
-                    given.push(Value::String(lua.create_string(text)?));
-                }
-            }
-        }
-        Ok(())
-    };
+    let mut strings = Vec::new();
     for argument in arguments {
-        match argument {
-            Value::Table(array) => {
-                for index in 1..=array.raw_len() {
-                    if index % CHECK_ARGUMENTS == 0 {
-                        check_budget(access.budget)?;
-                    }
-                    take(&array.raw_get::<Value>(index)?)?;
-                }
+        let Value::Table(array) = argument else {
+            push_as_string(lua, &mut strings, argument)?;
+            continue;
+        };
+
+        for index in 1..=array.raw_len() {
+            if index % CHECK_ARGUMENTS == 0 {
+                check_budget(access.budget)?;
             }
-            other => take(other)?,
+            let element: Value = array.raw_get(index)?;
+            push_as_string(lua, &mut strings, &element)?;
         }
     }
-    Ok(given)
+    Ok(strings)
 }
 
+/// Appends a string, or a number as a string. Skips any other value.
+fn push_as_string(lua: &Lua, strings: &mut Vec<Value>, value: &Value) -> mlua::Result<()> {
+    if value.is_string() {
+        strings.push(value.clone());
+    } else if let Some(digits) = text(lua, value)? {
+        strings.push(Value::String(lua.create_string(digits)?));
+    }
+    Ok(())
+}
+
+/// Whether the first of an operation's two results is true.
 fn is_true((value, _): (Value, Value)) -> bool {
     matches!(value, Value::Boolean(true))
 }
@@ -181,7 +206,7 @@ fn push_value(
 }
 
 /// Appends a part of the key's value to the list, by default all of it. Returns false if there is
-/// no value, or if the part is empty.
+/// no value, or if it ends before the offset.
 fn push_part(
     access: &Access<'_, '_>,
     lua: &Lua,
@@ -194,19 +219,26 @@ fn push_part(
     let Some(found) = access.transaction.get(&key)? else {
         return Ok(false);
     };
-    let offset = offset.map_or(0, whole).max(0) as usize;
-    let length = usize::try_from(length.map_or(-1, whole)).unwrap_or(usize::MAX);
-    match found.value.get(offset..) {
-        None | Some([]) => Ok(false),
-        Some(part) => {
-            push(lua, list, &part[..length.min(part.len())])?;
-            Ok(true)
-        }
+
+    // A negative offset counts as 0.
+    let start = offset.map_or(0, integer_or_zero).max(0) as usize;
+    if start >= found.value.len() {
+        return Ok(false);
     }
+
+    // A negative length, like a missing one, takes all that follows.
+    let mut part = &found.value[start..];
+    if let Some(length) = length.map(integer_or_zero)
+        && length >= 0
+    {
+        part = &part[..part.len().min(length as usize)];
+    }
+    push(lua, list, part)?;
+    Ok(true)
 }
 
 /// Parses a whole number. Returns 0 for any other text.
-fn whole(value: &Value) -> i64 {
+fn integer_or_zero(value: &Value) -> i64 {
     match value {
         Value::String(text) => parse_integer(&text.as_bytes()).unwrap_or(0),
         _ => 0,
@@ -215,71 +247,85 @@ fn whole(value: &Value) -> i64 {
 
 /// Parses a maximum. If it is 0 or less, there is no limit.
 fn maximum(value: Option<&Value>) -> usize {
-    value
-        .map(whole)
-        .filter(|&most| most > 0)
-        .map_or(usize::MAX, |most| most as usize)
+    match value.map(integer_or_zero) {
+        Some(maximum) if maximum > 0 => maximum as usize,
+        _ => usize::MAX,
+    }
 }
 
+/// `regex`: appends the keys that match a pattern to the list, each followed by its value.
 fn push_matching(
     access: &mut Access<'_, '_>,
     lua: &Lua,
     list: &Table,
     pattern: &Value,
-    most: Option<&Value>,
+    max_argument: Option<&Value>,
 ) -> Result<(), Raised> {
     let pattern = expect_text(lua, "pattern", pattern)?;
     let longest_key = access.transaction.limits().key_bytes;
     let regex = regex::compiled(access, &pattern, longest_key)?;
-    push_pairs(access, lua, list, &[], None, maximum(most), &|key| {
-        regex.is_match(key)
-    })
+
+    let selection = Selection {
+        start: &[],
+        end: None,
+        count_max: maximum(max_argument),
+        is_wanted: &|key| regex.is_match(key),
+    };
+    push_pairs(access, lua, list, selection)
 }
 
+/// `range`: appends a range's keys to the list, each followed by its value. The optional arguments
+/// are the first key, a maximum number of pairs, and the key before which the range ends.
 fn push_range(
     access: &Access<'_, '_>,
     lua: &Lua,
     list: &Table,
-    given: &[Value],
+    arguments: &[Value],
 ) -> Result<(), Raised> {
-    let key = |index: usize| {
-        given
-            .get(index)
-            .map(|key| expect_text(lua, "key", key))
-            .transpose()
+    let start = match arguments.first() {
+        Some(key) => expect_text(lua, "key", key)?,
+        None => Bytes::new(),
     };
-    let start: Bytes = key(0)?.unwrap_or_default();
-    let end: Option<Bytes> = key(2)?;
-    if end.as_ref().is_some_and(|end| *end <= start) {
+    let end = match arguments.get(2) {
+        Some(key) => Some(expect_text(lua, "key", key)?),
+        None => None,
+    };
+    let is_empty_range = end.as_ref().is_some_and(|end| *end <= start);
+    if is_empty_range {
         return Ok(());
     }
-    push_pairs(
-        access,
-        lua,
-        list,
-        &start,
-        end.as_deref(),
-        maximum(given.get(1)),
-        &|_| true,
-    )
+
+    let selection = Selection {
+        start: &start,
+        end: end.as_deref(),
+        count_max: maximum(arguments.get(1)),
+        is_wanted: &|_| true,
+    };
+    push_pairs(access, lua, list, selection)
 }
 
+/// The first `count_max` wanted keys with `start <= key < end`.
+struct Selection<'a> {
+    start: &'a [u8],
+    end: Option<&'a [u8]>,
+    count_max: usize,
+    is_wanted: &'a dyn Fn(&[u8]) -> bool,
+}
+
+/// Appends the selected keys to the list, each followed by its value.
 fn push_pairs(
     access: &Access<'_, '_>,
     lua: &Lua,
     list: &Table,
-    start: &[u8],
-    end: Option<&[u8]>,
-    most: usize,
-    is_wanted: &dyn Fn(&[u8]) -> bool,
+    selection: Selection<'_>,
 ) -> Result<(), Raised> {
     let mut count = 0;
-    access.scan(start, end, |key, value| {
-        if is_wanted(key) {
+    access.scan(selection.start, selection.end, |key, value| {
+        if (selection.is_wanted)(key) {
             count += 1;
             push(lua, list, key)?;
             push(lua, list, &value)?;
         }
-        Ok(count != most)
+        Ok(count < selection.count_max)
     })
 }

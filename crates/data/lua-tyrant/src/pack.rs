@@ -13,6 +13,7 @@
 //! `_pack` skips a number, and `_unpack` returns no number. Numbers are doubles, so integers beyond
 //! 2^53 are rounded.
 
+use bytes::Bytes;
 use cirrus_lua::extension::{
     Access, Answer, MANY, Operation, Raised, check_budget, expect_text, list, one, string,
 };
@@ -29,62 +30,87 @@ pub(super) const OPERATIONS: &[Operation] = &[
 /// Number of values that are processed between two checks of the clock.
 const CHECK_VALUES: usize = 4096;
 
+/// The letters of all formats.
+const LETTERS: &[u8] = b"cCsSiIlLfFdDnNMwW";
+
+/// The bit that is set in all bytes of a BER number but the last. The other seven are its digits.
+const BER_CONTINUES: u8 = 0x80;
+
+/// A letter of a format, with the number of values that it applies to.
+struct Field {
+    letter: u8,
+    count: usize,
+}
+
 /// `_pack(format, …)`: returns a string made from the given numbers, including those in arrays.
 /// Anything else counts as 0.
 fn pack(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let format = expect_text(lua, "format", &arguments[0])?;
-    let mut numbers = Vec::new();
-    for argument in &arguments[1..] {
-        match argument {
-            Value::Table(array) => {
-                for index in 1..=array.raw_len() {
-                    if index % CHECK_VALUES == 0 {
-                        check_budget(access.budget)?;
-                    }
-                    numbers.push(number(&array.raw_get::<Value>(index)?).unwrap_or(0.0));
-                }
-            }
-            other => numbers.push(number(other).unwrap_or(0.0)),
-        }
-    }
-    let mut out = Output::new(access);
-    let mut left = &*numbers;
-    for (letter, count) in formats(&format) {
+    let numbers = collect_numbers(access, &arguments[1..])?;
+
+    let mut output = Output::new(access);
+    let mut remaining = numbers.into_iter();
+    for Field { letter, count } in fields(&format) {
         check_budget(access.budget)?;
-        let (now, later) = left.split_at(count.min(left.len()));
-        for &number in now {
-            put(&mut out, letter, number)?;
+        for number in remaining.by_ref().take(count) {
+            put_number(&mut output, letter, number)?;
         }
-        left = later;
-        if left.is_empty() {
+        if remaining.as_slice().is_empty() {
             break;
         }
     }
-    one(string(lua, out.bytes())?)
+    one(string(lua, output.bytes())?)
 }
 
-fn put(out: &mut Output<'_>, letter: u8, number: f64) -> Result<(), Raised> {
+/// Returns the arguments as numbers, with each array replaced by its elements. Anything that is no
+/// number counts as 0.
+fn collect_numbers(access: &Access<'_, '_>, arguments: &[Value]) -> Result<Vec<f64>, Raised> {
+    let mut numbers = Vec::new();
+    for argument in arguments {
+        let Value::Table(array) = argument else {
+            numbers.push(number(argument).unwrap_or(0.0));
+            continue;
+        };
+
+        for index in 1..=array.raw_len() {
+            if index % CHECK_VALUES == 0 {
+                check_budget(access.budget)?;
+            }
+            let element: Value = array.raw_get(index)?;
+            numbers.push(number(&element).unwrap_or(0.0));
+        }
+    }
+    Ok(numbers)
+}
+
+/// Appends a number in the format `letter`, or nothing if that format is unknown.
+fn put_number(output: &mut Output<'_>, letter: u8, number: f64) -> Result<(), Raised> {
     let bits = wrapped(number);
     match letter {
-        b'c' | b'C' => out.push(bits as u8),
-        b's' | b'S' => out.extend(&(bits as u16).to_le_bytes()),
-        b'i' | b'I' => out.extend(&(bits as u32).to_le_bytes()),
-        b'l' | b'L' => out.extend(&bits.to_le_bytes()),
-        b'f' | b'F' => out.extend(&(number as f32).to_le_bytes()),
-        b'd' | b'D' => out.extend(&number.to_le_bytes()),
-        b'n' => out.extend(&(bits as u16).to_be_bytes()),
-        b'N' => out.extend(&(bits as u32).to_be_bytes()),
-        b'M' => out.extend(&bits.to_be_bytes()),
-        b'w' | b'W' => {
-            let groups = bits.max(1).ilog2() / 7;
-            for group in (0..=groups).rev() {
-                let mark = if group > 0 { 0x80 } else { 0 };
-                out.push((bits >> (7 * group)) as u8 & 0x7f | mark)?;
-            }
-            Ok(())
-        }
+        b'c' | b'C' => output.push(bits as u8),
+        b's' | b'S' => output.extend(&(bits as u16).to_le_bytes()),
+        b'i' | b'I' => output.extend(&(bits as u32).to_le_bytes()),
+        b'l' | b'L' => output.extend(&bits.to_le_bytes()),
+        b'f' | b'F' => output.extend(&(number as f32).to_le_bytes()),
+        b'd' | b'D' => output.extend(&number.to_le_bytes()),
+        b'n' => output.extend(&(bits as u16).to_be_bytes()),
+        b'N' => output.extend(&(bits as u32).to_be_bytes()),
+        b'M' => output.extend(&bits.to_be_bytes()),
+        b'w' | b'W' => put_ber(output, bits),
         _ => Ok(()),
     }
+}
+
+/// Appends a number in BER: in groups of seven bits, the highest first.
+fn put_ber(output: &mut Output<'_>, number: u64) -> Result<(), Raised> {
+    // Even 0 takes one byte.
+    let highest_bit = number.checked_ilog2().unwrap_or(0);
+    for group in (0..=highest_bit / 7).rev() {
+        let digit = (number >> (7 * group)) as u8 & !BER_CONTINUES;
+        let mark = if group > 0 { BER_CONTINUES } else { 0 };
+        output.push(digit | mark)?;
+    }
+    Ok(())
 }
 
 /// Converts a number to 64 bits. Negative numbers are in two's complement; numbers that are too
@@ -102,93 +128,113 @@ fn wrapped(number: f64) -> u64 {
 fn unpack(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let format = expect_text(lua, "format", &arguments[0])?;
     let bytes = match &arguments[1] {
-        Value::Nil => Default::default(),
+        Value::Nil => Bytes::new(),
         bytes => expect_text(lua, "bytes", bytes)?,
     };
+
     let numbers = list(lua)?;
-    let mut left = &*bytes;
-    for (letter, count) in formats(&format) {
-        check_budget(access.budget)?;
-        if take_all(access, &numbers, letter, count, &mut left)?.is_none() {
-            break;
-        }
-    }
+    push_unpacked(access, &format, &bytes, &numbers)?;
     one(Value::Table(numbers))
 }
 
-/// Reads `count` numbers from `left`, and appends them to `numbers`. Returns `None` if there were
-/// not enough bytes.
-fn take_all(
+/// Appends the numbers in `unread` to `numbers`, until the format or the bytes run out. Unknown
+/// letters are skipped.
+fn push_unpacked(
     access: &Access<'_, '_>,
+    format: &[u8],
+    mut unread: &[u8],
     numbers: &Table,
-    letter: u8,
-    count: usize,
-    left: &mut &[u8],
-) -> Result<Option<()>, Raised> {
-    if !b"cCsSiIlLfFdDnNMwW".contains(&letter) {
-        return Ok(Some(()));
-    }
-    for index in 0..count {
-        if index % CHECK_VALUES == 0 {
-            check_budget(access.budget)?;
+) -> Result<(), Raised> {
+    for Field { letter, count } in fields(format) {
+        check_budget(access.budget)?;
+        if !LETTERS.contains(&letter) {
+            continue;
         }
-        match take(letter, left) {
-            Some(number) => numbers.raw_push(number)?,
-            None => return Ok(None),
+
+        for index in 0..count {
+            if index % CHECK_VALUES == 0 {
+                check_budget(access.budget)?;
+            }
+            let Some(number) = take_number(letter, &mut unread) else {
+                return Ok(());
+            };
+            numbers.raw_push(number)?;
         }
     }
-    Ok(Some(()))
+    Ok(())
 }
 
-fn take(letter: u8, left: &mut &[u8]) -> Option<f64> {
+/// Reads a number in the format `letter`. Returns `None` if there are too few bytes.
+fn take_number(letter: u8, unread: &mut &[u8]) -> Option<f64> {
     Some(match letter {
-        b'c' => f64::from(i8::from_le_bytes(bytes(left)?)),
-        b'C' => f64::from(u8::from_le_bytes(bytes(left)?)),
-        b's' => f64::from(i16::from_le_bytes(bytes(left)?)),
-        b'S' => f64::from(u16::from_le_bytes(bytes(left)?)),
-        b'i' => f64::from(i32::from_le_bytes(bytes(left)?)),
-        b'I' => f64::from(u32::from_le_bytes(bytes(left)?)),
-        b'l' => i64::from_le_bytes(bytes(left)?) as f64,
-        b'L' => u64::from_le_bytes(bytes(left)?) as f64,
-        b'f' | b'F' => f64::from(f32::from_le_bytes(bytes(left)?)),
-        b'd' | b'D' => f64::from_le_bytes(bytes(left)?),
-        b'n' => f64::from(u16::from_be_bytes(bytes(left)?)),
-        b'N' => f64::from(u32::from_be_bytes(bytes(left)?)),
-        b'M' => u64::from_be_bytes(bytes(left)?) as f64,
-        _ => {
-            let mut number: u64 = 0;
-            loop {
-                let [byte] = bytes(left)?;
-                number = number << 7 | u64::from(byte & 0x7f);
-                if byte < 0x80 || left.is_empty() {
-                    break number as f64;
-                }
-            }
-        }
+        b'c' => f64::from(i8::from_le_bytes(take_bytes(unread)?)),
+        b'C' => f64::from(u8::from_le_bytes(take_bytes(unread)?)),
+        b's' => f64::from(i16::from_le_bytes(take_bytes(unread)?)),
+        b'S' => f64::from(u16::from_le_bytes(take_bytes(unread)?)),
+        b'i' => f64::from(i32::from_le_bytes(take_bytes(unread)?)),
+        b'I' => f64::from(u32::from_le_bytes(take_bytes(unread)?)),
+        b'l' => i64::from_le_bytes(take_bytes(unread)?) as f64,
+        b'L' => u64::from_le_bytes(take_bytes(unread)?) as f64,
+        b'f' | b'F' => f64::from(f32::from_le_bytes(take_bytes(unread)?)),
+        b'd' | b'D' => f64::from_le_bytes(take_bytes(unread)?),
+        b'n' => f64::from(u16::from_be_bytes(take_bytes(unread)?)),
+        b'N' => f64::from(u32::from_be_bytes(take_bytes(unread)?)),
+        b'M' => u64::from_be_bytes(take_bytes(unread)?) as f64,
+        b'w' | b'W' => take_ber(unread)? as f64,
+        _ => return None,
     })
 }
 
-fn bytes<const N: usize>(left: &mut &[u8]) -> Option<[u8; N]> {
-    let (first, rest) = left.split_first_chunk()?;
-    *left = rest;
+/// Reads a number in BER. If the bytes end within the number, returns the part that is there.
+fn take_ber(unread: &mut &[u8]) -> Option<u64> {
+    let mut number: u64 = 0;
+    loop {
+        let [byte] = take_bytes(unread)?;
+        number = number << 7 | u64::from(byte & !BER_CONTINUES);
+
+        let is_last = byte & BER_CONTINUES == 0;
+        if is_last || unread.is_empty() {
+            return Some(number);
+        }
+    }
+}
+
+fn take_bytes<const N: usize>(unread: &mut &[u8]) -> Option<[u8; N]> {
+    let (first, rest) = unread.split_first_chunk()?;
+    *unread = rest;
     Some(*first)
 }
 
 /// Returns the letters of a format, each with its count.
-fn formats(mut format: &[u8]) -> impl Iterator<Item = (u8, usize)> {
+fn fields(mut format: &[u8]) -> impl Iterator<Item = Field> {
     std::iter::from_fn(move || {
-        let (&letter, rest) = format.split_first()?;
-        if let Some(rest) = rest.strip_prefix(b"*") {
-            format = rest;
-            return Some((letter, usize::MAX));
-        }
-        let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
-        let count = rest[..digits].iter().fold(0_usize, |count, digit| {
-            count
-                .saturating_mul(10)
-                .saturating_add(usize::from(digit - b'0'))
-        });
-        format = &rest[digits..];
-        Some((letter, if digits == 0 { 1 } else { count }))
+        let &letter = format.split_off_first()?;
+        let count = take_count(&mut format);
+        Some(Field { letter, count })
     })
+}
+
+/// Reads the count after a letter: digits, `*` for no limit, or nothing for 1.
+fn take_count(format: &mut &[u8]) -> usize {
+    if let Some(tail) = format.strip_prefix(b"*") {
+        *format = tail;
+        return usize::MAX;
+    }
+
+    let length = format
+        .iter()
+        .take_while(|byte| byte.is_ascii_digit())
+        .count();
+    if length == 0 {
+        return 1;
+    }
+    let (digits, tail) = format.split_at(length);
+    *format = tail;
+
+    let mut count: usize = 0;
+    for digit in digits {
+        let value = usize::from(digit - b'0');
+        count = count.saturating_mul(10).saturating_add(value);
+    }
+    count
 }

@@ -7,7 +7,7 @@
 //! that key yet.
 
 use bytes::Bytes;
-use cirrus_lua::extension::{Access, Answer, Operation, Raised, integer, one};
+use cirrus_lua::extension::{Access, Answer, Operation, Raised, integer, one, text};
 use mlua::{Lua, Value};
 
 use crate::state::State;
@@ -18,14 +18,17 @@ pub(super) const OPERATIONS: &[Operation] = &[
 ];
 
 /// Maximum number of pairs in a page.
-pub(super) const PAGE_PAIRS: usize = 128;
+const PAGE_PAIRS: usize = 128;
 
 /// A page ends with the pair that brings its size to this many bytes.
-pub(super) const PAGE_BYTES: usize = 128 * 1024;
+const PAGE_BYTES: usize = 128 * 1024;
 
 /// Maximum number of nested loops whose pages are tracked. If there are more, the oldest page
 /// always counts as stale.
 const WATCHED_MAX: usize = 8;
+
+/// A number that no page has, since pages are counted from 1.
+const NO_PAGE: i64 = 0;
 
 /// Where a page's pairs are stored: in the shard or in the stash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,102 +54,127 @@ struct Page {
     after: Option<Bytes>,
     last: Bytes,
     /// The greatest key in the page's range that was written since the page was read.
-    written: Option<Bytes>,
+    greatest_written: Option<Bytes>,
+}
+
+impl Page {
+    /// Whether the key is in the range that the page has read.
+    fn covers(&self, key: &[u8]) -> bool {
+        let is_after_start = self.after.as_ref().is_none_or(|after| key > after);
+        is_after_start && key <= &self.last[..]
+    }
 }
 
 impl Pages {
-    /// Starts to track a page that a loop has read, instead of the loop's previous page `before`.
+    /// Starts to track a page that a loop has read, instead of that loop's page `previous`.
     /// Returns the new page's number.
     pub(super) fn enter(
         &mut self,
-        before: i64,
+        previous: i64,
         space: Space,
         after: Option<Bytes>,
         last: Bytes,
     ) -> i64 {
-        self.leave(before);
+        self.leave(previous);
         if self.watched.len() == WATCHED_MAX {
+            // This is safe, since a page that is not tracked counts as stale.
             self.watched.remove(0);
         }
+
         self.number += 1;
         self.watched.push(Page {
             number: self.number,
             space,
             after,
             last,
-            written: None,
+            greatest_written: None,
         });
         self.number
     }
 
+    /// Stops tracking the page with this number.
     fn leave(&mut self, number: i64) {
         self.watched.retain(|page| page.number != number);
     }
 
     /// Records that a key was written or removed.
-    pub(crate) fn write(&mut self, space: Space, key: &[u8]) {
-        for page in self.watched.iter_mut().filter(|page| page.space == space) {
-            let is_in_page =
-                page.after.as_ref().is_none_or(|after| key > after) && key <= &page.last[..];
-            if is_in_page && page.written.as_ref().is_none_or(|written| key > written) {
-                page.written = Some(Bytes::copy_from_slice(key));
+    pub(crate) fn note_write(&mut self, space: Space, key: &[u8]) {
+        for page in &mut self.watched {
+            if page.space != space || !page.covers(key) {
+                continue;
+            }
+
+            // Loops move upwards, so only the greatest key decides whether a write is ahead of one.
+            let greatest = page.greatest_written.as_deref();
+            if greatest.is_none_or(|greatest| key > greatest) {
+                page.greatest_written = Some(Bytes::copy_from_slice(key));
             }
         }
     }
 
     /// Whether the page's pairs after `key` may have changed.
     fn is_stale(&self, number: i64, key: &[u8]) -> bool {
-        match self.watched.iter().rfind(|page| page.number == number) {
-            Some(page) => page.written.as_ref().is_some_and(|written| written > key),
-            None => true,
-        }
+        // Nothing is known about a page that is no longer tracked.
+        let Some(page) = self.watched.iter().rfind(|page| page.number == number) else {
+            return true;
+        };
+        let greatest = page.greatest_written.as_deref();
+        greatest.is_some_and(|greatest| greatest > key)
     }
 }
 
-/// The arguments of functions that read a page: `(after, pairs, before)`. All are optional.
+/// The arguments of functions that read a page: `(after, pairs, previous)`. All are optional.
 pub(super) struct PageRequest {
     /// The page begins with the first key after this one.
     pub(super) after: Option<Bytes>,
     /// Maximum number of pairs.
     pub(super) pairs: usize,
-    /// The number of the loop's previous page.
-    pub(super) before: i64,
+    /// The number of the loop's previous page, or [`NO_PAGE`].
+    pub(super) previous: i64,
 }
 
 impl PageRequest {
+    /// Parses the arguments `after, pairs, previous`.
     pub(super) fn new(lua: &Lua, arguments: &[Value]) -> Result<Self, Raised> {
-        let number = |place: usize| arguments.get(place).and_then(integer);
+        let after = match arguments.first() {
+            Some(argument) => text(lua, argument)?,
+            None => None,
+        };
+        let pairs = match arguments.get(1).and_then(integer) {
+            Some(pairs) => (pairs as usize).clamp(1, PAGE_PAIRS),
+            None => PAGE_PAIRS,
+        };
+        let previous = arguments.get(2).and_then(integer).unwrap_or(NO_PAGE);
+
         Ok(PageRequest {
-            after: arguments
-                .first()
-                .map(|after| cirrus_lua::extension::text(lua, after))
-                .transpose()?
-                .flatten(),
-            pairs: number(1).map_or(PAGE_PAIRS, |pairs| (pairs as usize).clamp(1, PAGE_PAIRS)),
-            before: number(2).unwrap_or(0),
+            after,
+            pairs,
+            previous,
         })
+    }
+
+    /// Whether a page with this many pairs and bytes may get another pair.
+    pub(super) fn has_room(&self, pairs: usize, bytes: usize) -> bool {
+        pairs < self.pairs && bytes < PAGE_BYTES
     }
 }
 
 /// `is_stale(number, key)`: returns whether the page with this number is stale for a loop that has
 /// reached `key`.
 fn is_stale(access: &mut Access<'_, '_>, _lua: &Lua, arguments: &[Value]) -> Answer {
-    let stale = match (integer(&arguments[0]), &arguments[1]) {
-        (Some(number), Value::String(key)) => access
-            .state::<State>()?
-            .pages
-            .is_stale(number, &key.as_bytes()),
-        _ => true,
+    // When in doubt, reading the page again is always correct.
+    let (Some(number), Value::String(key)) = (integer(&arguments[0]), &arguments[1]) else {
+        return one(Value::Boolean(true));
     };
-    one(Value::Boolean(stale))
+
+    let pages = &access.state::<State>()?.pages;
+    one(Value::Boolean(pages.is_stale(number, &key.as_bytes())))
 }
 
 /// `leave(number)`: stops tracking a page, because the loop ended before visiting all its pairs.
 fn leave(access: &mut Access<'_, '_>, _lua: &Lua, arguments: &[Value]) -> Answer {
-    access
-        .state::<State>()?
-        .pages
-        .leave(integer(&arguments[0]).unwrap_or(0));
+    let number = integer(&arguments[0]).unwrap_or(NO_PAGE);
+    access.state::<State>()?.pages.leave(number);
     one(None)
 }
 
@@ -170,8 +198,8 @@ mod tests {
             ("e", true),
             ("c", true),
         ] {
-            pages.write(Space::Stash, b"e");
-            pages.write(Space::Keys, written.as_bytes());
+            pages.note_write(Space::Stash, b"e");
+            pages.note_write(Space::Keys, written.as_bytes());
             assert_eq!(pages.is_stale(number, b"d"), stale_at_d, "{written}");
         }
         assert!(!pages.is_stale(number, b"e"));

@@ -1,6 +1,7 @@
 //! Reads and writes single keys, and counts or removes all keys.
 
 use bytes::Bytes;
+use cirrus_kv::Value as Stored;
 use cirrus_lua::extension::{
     Access, Answer, Operation, Raised, check_budget, expect_text, get, integer, list, one,
     prefix_end, type_name,
@@ -27,11 +28,16 @@ pub(super) const OPERATIONS: &[Operation] = &[
 /// Number of keys that `_vanish` removes between two scans.
 const VANISH_PAGE_KEYS: usize = 1024;
 
+/// The expiry time of a value that never expires.
+const NO_EXPIRY: u64 = 0;
+
+const NO_FLAGS: u32 = 0;
+
 /// `_put(k, v)`: stores a value, whether or not the key had one. Returns true.
 pub(super) fn put(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
     let value = expect_text(lua, "value", &arguments[1])?;
-    access.put(key, value, 0, 0)?;
+    access.put(key, value, NO_EXPIRY, NO_FLAGS)?;
     one(Value::Boolean(true))
 }
 
@@ -42,7 +48,7 @@ pub(super) fn put_keep(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Valu
     let value = expect_text(lua, "value", &arguments[1])?;
     let absent = access.transaction.get(&key)?.is_none();
     if absent {
-        access.put(key, value, 0, 0)?;
+        access.put(key, value, NO_EXPIRY, NO_FLAGS)?;
     }
     one(Value::Boolean(absent))
 }
@@ -62,7 +68,8 @@ pub(super) fn put_concatenated(
 /// `_out(k)`: removes a key. Returns false if it did not exist.
 pub(super) fn out(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
-    one(Value::Boolean(access.delete(&key)?.is_some()))
+    let deleted = access.delete(&key)?;
+    one(Value::Boolean(deleted.is_some()))
 }
 
 /// `_vsiz(k)`: returns the value's size in bytes, or -1 if there is no value.
@@ -81,22 +88,32 @@ fn value_size(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> An
 fn add_integer(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
     let addend = addend(&arguments[1])?;
+
     let found = access.transaction.get(&key)?;
-    let (old, expires_at_ms, flags) = match &found {
-        None => (0, 0, 0),
+    let old = match &found {
+        None => 0,
         Some(found) => match <[u8; 4]>::try_from(&*found.value) {
-            Ok(bytes) => (i32::from_le_bytes(bytes), found.expires_at_ms, found.flags),
+            Ok(bytes) => i32::from_le_bytes(bytes),
             Err(_) => return one(None),
         },
     };
+
     let sum = old.wrapping_add(addend);
-    access.put(
-        key,
-        Bytes::copy_from_slice(&sum.to_le_bytes()),
-        expires_at_ms,
-        flags,
-    )?;
+    replace_value(access, key, &sum.to_le_bytes(), found.as_ref())?;
     one(Value::Integer(i64::from(sum)))
+}
+
+/// Stores a value with the expiry and the flags of the key's old value, if there is one.
+fn replace_value(
+    access: &mut Access<'_, '_>,
+    key: Bytes,
+    value: &[u8],
+    old: Option<&Stored>,
+) -> Result<(), Raised> {
+    let expires_at_ms = old.map_or(NO_EXPIRY, |old| old.expires_at_ms);
+    let flags = old.map_or(NO_FLAGS, |old| old.flags);
+    access.put(key, Bytes::copy_from_slice(value), expires_at_ms, flags)?;
+    Ok(())
 }
 
 /// Converts the number to add. Like Tokyo Tyrant, drops any fraction. Refuses numbers that do not
@@ -117,24 +134,21 @@ fn addend(value: &Value) -> Result<i32, Raised> {
 fn add_double(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
     let addend = expect_number(&arguments[1])?;
+
     let found = access.transaction.get(&key)?;
-    let (old, expires_at_ms, flags) = match &found {
-        None => (0.0, 0, 0),
+    let old = match &found {
+        None => 0.0,
         Some(found) => match <[u8; 8]>::try_from(&*found.value) {
-            Ok(bytes) => (f64::from_le_bytes(bytes), found.expires_at_ms, found.flags),
+            Ok(bytes) => f64::from_le_bytes(bytes),
             Err(_) => return one(None),
         },
     };
+
     let sum = old + addend;
     if sum.is_nan() {
         return one(None);
     }
-    access.put(
-        key,
-        Bytes::copy_from_slice(&sum.to_le_bytes()),
-        expires_at_ms,
-        flags,
-    )?;
+    replace_value(access, key, &sum.to_le_bytes(), found.as_ref())?;
     one(Value::Number(sum))
 }
 
@@ -142,42 +156,48 @@ fn add_double(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> An
 /// `max`. If `max` is negative, which is the default, there is no limit.
 fn forward_matching_keys(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let prefix = expect_text(lua, "prefix", &arguments[0])?;
-    let most = match arguments.get(1) {
-        None | Some(Value::Nil) => None,
-        Some(value) => {
-            let most = integer(value).ok_or_else(|| {
-                Raised::Misuse(format!(
-                    "max must be a whole number, got {}",
-                    type_name(value)
-                ))
-            })?;
-            usize::try_from(most).ok()
-        }
-    };
+    let count_max = parse_max(arguments.get(1))?;
+
     let keys = list(lua)?;
-    let mut count = 0;
-    if most != Some(0) {
-        access.scan(&prefix, prefix_end(&prefix).as_deref(), |key, _value| {
-            keys.raw_push(lua.create_string(key)?)?;
-            count += 1;
-            Ok(most != Some(count))
-        })?;
+    if count_max == 0 {
+        return one(Value::Table(keys));
     }
+
+    let mut count = 0;
+    access.scan(&prefix, prefix_end(&prefix).as_deref(), |key, _value| {
+        keys.raw_push(lua.create_string(key)?)?;
+        count += 1;
+        Ok(count < count_max)
+    })?;
     one(Value::Table(keys))
+}
+
+/// Converts the argument `max` of `_fwmkeys`. If it is missing or negative, there is no limit.
+fn parse_max(argument: Option<&Value>) -> Result<usize, Raised> {
+    let value = match argument {
+        None | Some(Value::Nil) => return Ok(usize::MAX),
+        Some(value) => value,
+    };
+    let Some(max) = integer(value) else {
+        let problem = format!("max must be a whole number, got {}", type_name(value));
+        return Err(Raised::Misuse(problem));
+    };
+    Ok(usize::try_from(max).unwrap_or(usize::MAX))
 }
 
 /// `_vanish()`: removes all keys, and returns true. If there are more keys than one call may write,
 /// raises `WRITE_SET_TOO_LARGE` and removes none.
 pub(super) fn vanish(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
     let savepoint = access.transaction.savepoint();
-    let removed = remove_all(access);
-    if removed.is_err() {
+    if let Err(raised) = remove_all(access) {
+        // The script may catch the error and go on.
         access.transaction.rollback_to(savepoint);
+        return Err(raised);
     }
-    removed?;
     one(Value::Boolean(true))
 }
 
+/// Removes all keys, a page at a time, since nothing can be written during a scan.
 fn remove_all(access: &mut Access<'_, '_>) -> Result<(), Raised> {
     let mut start = Vec::new();
     loop {
@@ -189,6 +209,8 @@ fn remove_all(access: &mut Access<'_, '_>) -> Result<(), Raised> {
         let Some(last) = keys.last() else {
             return Ok(());
         };
+
+        // The next scan may start at this key, since it is deleted by then.
         start.clone_from(last);
         for key in &keys {
             check_budget(access.budget)?;
@@ -200,25 +222,31 @@ fn remove_all(access: &mut Access<'_, '_>) -> Result<(), Raised> {
 /// `_rnum()`: returns the number of keys in all shards. It counts them, which takes time if there
 /// are many.
 fn record_count(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
-    let (count, _) = measure(access)?;
-    one(Value::Number(count as f64))
+    let totals = measure(access)?;
+    one(Value::Number(totals.keys as f64))
 }
 
 /// `_size()`: returns the total size of the keys and values in bytes. Like `_rnum()`, it reads all
 /// of them.
 fn size(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
-    let (_, bytes) = measure(access)?;
-    one(Value::Number(bytes as f64))
+    let totals = measure(access)?;
+    one(Value::Number(totals.bytes as f64))
 }
 
-/// Returns the number of keys, and the total size of keys and values in bytes.
-fn measure(access: &Access<'_, '_>) -> Result<(usize, usize), Raised> {
-    let mut count = 0;
-    let mut bytes = 0;
+/// The number of keys, and the total size of keys and values.
+#[derive(Default)]
+struct Totals {
+    keys: usize,
+    bytes: usize,
+}
+
+/// Scans all pairs, and adds them up.
+fn measure(access: &Access<'_, '_>) -> Result<Totals, Raised> {
+    let mut totals = Totals::default();
     access.scan(&[], None, |key, value| {
-        count += 1;
-        bytes += key.len() + value.len();
+        totals.keys += 1;
+        totals.bytes += key.len() + value.len();
         Ok(true)
     })?;
-    Ok((count, bytes))
+    Ok(totals)
 }

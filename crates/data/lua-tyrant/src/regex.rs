@@ -20,14 +20,35 @@ pub(super) const OPERATIONS: &[Operation] = &[Operation::global("_regex", 2..=3,
 /// Maximum length of a pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 4096;
 
-/// Longer texts require smaller patterns. Each pair is a maximum length of the text, and the
-/// maximum size of the compiled pattern for texts up to this length, in bytes. Texts that exceed
-/// all of these lengths are refused.
-const SIZES: [(usize, usize); 3] = [
-    (4 * 1024, 256 * 1024),
-    (64 * 1024, 64 * 1024),
-    (1024 * 1024, 16 * 1024),
+/// The maximum size of a compiled pattern for texts up to some length.
+#[derive(Clone, Copy)]
+struct SizeClass {
+    text_bytes_max: usize,
+    compiled_bytes_max: usize,
+}
+
+/// Longer texts require smaller patterns. Texts that exceed all of these lengths are refused.
+const SIZE_CLASSES: [SizeClass; 3] = [
+    SizeClass {
+        text_bytes_max: 4 * 1024,
+        compiled_bytes_max: 256 * 1024,
+    },
+    SizeClass {
+        text_bytes_max: 64 * 1024,
+        compiled_bytes_max: 64 * 1024,
+    },
+    SizeClass {
+        text_bytes_max: 1024 * 1024,
+        compiled_bytes_max: 16 * 1024,
+    },
 ];
+
+/// The characters that have the same special meaning in POSIX and in the crate `regex`.
+const OPERATORS: &[u8] = br".*+?{}()|^$\,";
+
+/// After a backslash, these characters have the same meaning in GNU's library and in the crate
+/// `regex`.
+const ESCAPES: &[u8] = b"wWsSbB<>";
 
 /// A compiled pattern.
 pub(crate) struct Pattern {
@@ -50,58 +71,69 @@ fn regex(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer 
         return one(Value::Boolean(regex.is_match(&text)));
     };
     let replacement = expect_text(lua, "replacement", replacement)?;
-    let mut out = Output::new(access);
-    let mut from = 0;
-    let is_empty = source.strip_prefix(b"*").unwrap_or(&source).is_empty();
-    while from < text.len() && !is_empty {
-        check_budget(access.budget)?;
-        let Some(captures) = regex.captures_at(&text, from) else {
-            break;
-        };
-        let found = captures.get_match();
-        out.extend(&text[from..found.start()])?;
-        replace(&captures, &replacement, &mut out)?;
-        // As in Tokyo Cabinet, an empty match at this position ends the search.
-        let is_stuck = found.end() == from;
-        from = found.end();
-        if is_stuck {
-            break;
-        }
+
+    let mut output = Output::new(access);
+    let is_empty_pattern = matches!(&*source, b"" | b"*");
+    if is_empty_pattern {
+        output.extend(&text)?;
+    } else {
+        replace_all(access, &regex, &text, &replacement, &mut output)?;
     }
-    out.extend(&text[from..])?;
-    one(string(lua, out.bytes())?)
+    one(string(lua, output.bytes())?)
 }
 
-fn replace(
+/// Appends `text` to the output, with each match replaced.
+fn replace_all(
+    access: &Access<'_, '_>,
+    regex: &Regex,
+    text: &[u8],
+    replacement: &[u8],
+    output: &mut Output<'_>,
+) -> Result<(), Raised> {
+    let mut copied_until = 0;
+    while copied_until < text.len() {
+        check_budget(access.budget)?;
+        let Some(captures) = regex.captures_at(text, copied_until) else {
+            break;
+        };
+
+        let found = captures.get_match();
+        output.extend(&text[copied_until..found.start()])?;
+        expand(&captures, replacement, output)?;
+
+        // As in Tokyo Cabinet, an empty match at this position ends the search.
+        if found.end() == copied_until {
+            break;
+        }
+        copied_until = found.end();
+    }
+    output.extend(&text[copied_until..])
+}
+
+/// Appends the replacement for one match. `&` stands for the match, and a backslash with a digit
+/// for a group. Any other byte after a backslash stands for itself.
+fn expand(
     captures: &Captures<'_>,
     replacement: &[u8],
-    out: &mut Output<'_>,
+    output: &mut Output<'_>,
 ) -> Result<(), Raised> {
-    let mut rest = replacement;
-    loop {
-        rest = match rest {
-            [] => return Ok(()),
-            [b'\\', digit @ b'0'..=b'9', rest @ ..] => {
-                if let Some(group) = captures.get(usize::from(digit - b'0')) {
-                    out.extend(group.as_bytes())?;
+    let mut bytes = replacement.iter().copied();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'&' => output.extend(captures.get_match().as_bytes())?,
+            b'\\' => match bytes.next() {
+                Some(digit @ b'0'..=b'9') => {
+                    if let Some(group) = captures.get(usize::from(digit - b'0')) {
+                        output.extend(group.as_bytes())?;
+                    }
                 }
-                rest
-            }
-            [b'\\', byte, rest @ ..] => {
-                out.push(*byte)?;
-                rest
-            }
-            [b'\\'] => return Ok(()),
-            [b'&', rest @ ..] => {
-                out.extend(captures.get_match().as_bytes())?;
-                rest
-            }
-            [byte, rest @ ..] => {
-                out.push(*byte)?;
-                rest
-            }
-        };
+                Some(escaped) => output.push(escaped)?,
+                None => break,
+            },
+            _ => output.push(byte)?,
+        }
     }
+    Ok(())
 }
 
 /// Returns the pattern, compiled for a text of `text_bytes` bytes. The latest pattern is cached,
@@ -111,102 +143,100 @@ pub(super) fn compiled(
     source: &Bytes,
     text_bytes: usize,
 ) -> Result<Regex, Raised> {
-    if let Some(pattern) = &access.state::<State>()?.pattern
-        && pattern.source == source
-        && text_bytes <= pattern.text_bytes_max
+    let state = access.state::<State>()?;
+    if let Some(cached) = &state.pattern
+        && cached.source == source
+        && text_bytes <= cached.text_bytes_max
     {
-        return Ok(pattern.regex.clone());
+        return Ok(cached.regex.clone());
     }
-    let Some((text_bytes_max, size_max)) = SIZES.into_iter().find(|(most, _)| text_bytes <= *most)
-    else {
-        return Err(Raised::Misuse(format!(
-            "a text of {text_bytes} bytes is too long to be searched"
-        )));
+
+    let pattern = compile(source, text_bytes)?;
+    let regex = pattern.regex.clone();
+    state.pattern = Some(pattern);
+    Ok(regex)
+}
+
+/// Compiles a pattern. Fails if it is invalid, or too large to search `text_bytes` bytes quickly.
+fn compile(source: &Bytes, text_bytes: usize) -> Result<Pattern, Raised> {
+    let fits_text = |class: &SizeClass| text_bytes <= class.text_bytes_max;
+    let Some(class) = SIZE_CLASSES.into_iter().find(fits_text) else {
+        let problem = format!("a text of {text_bytes} bytes is too long to be searched");
+        return Err(Raised::Misuse(problem));
     };
     if source.len() > PATTERN_BYTES_MAX {
-        let problem = format!(
-            "a pattern of {} bytes is longer than {PATTERN_BYTES_MAX}",
-            source.len()
-        );
+        let length = source.len();
+        let problem = format!("a pattern of {length} bytes is longer than {PATTERN_BYTES_MAX}");
         return Err(Raised::Misuse(problem));
     }
-    let (posix, ignores_case) = match source.strip_prefix(b"*") {
-        Some(rest) => (rest, true),
-        None => (&**source, false),
-    };
-    let compiled = RegexBuilder::new(&translated(posix)?)
+
+    let ignores_case = source.starts_with(b"*");
+    let posix = source.strip_prefix(b"*").unwrap_or(source);
+    let regex = RegexBuilder::new(&translated(posix)?)
         .unicode(false)
         .dot_matches_new_line(true)
         .case_insensitive(ignores_case)
-        .size_limit(size_max)
-        .dfa_size_limit(size_max)
-        .build();
-    let regex = match compiled {
-        Ok(regex) => regex,
-        Err(regex::Error::CompiledTooBig(_)) => {
-            return Err(Raised::Misuse(format!(
-                "the pattern is too large for a text of {text_bytes} bytes"
-            )));
-        }
-        Err(error) => {
-            // The last line of the message describes the problem. The lines above it only show the
-            // translated pattern.
-            let text = error.to_string();
-            let problem = text
-                .lines()
-                .last()
-                .unwrap_or_default()
-                .trim_start_matches("error: ");
-            return Err(Raised::Misuse(format!("the pattern is invalid: {problem}")));
-        }
-    };
-    access.state::<State>()?.pattern = Some(Pattern {
+        .size_limit(class.compiled_bytes_max)
+        .dfa_size_limit(class.compiled_bytes_max)
+        .build()
+        .map_err(|error| compile_error(&error, text_bytes))?;
+
+    Ok(Pattern {
         source: source.clone(),
-        text_bytes_max,
-        regex: regex.clone(),
-    });
-    Ok(regex)
+        text_bytes_max: class.text_bytes_max,
+        regex,
+    })
+}
+
+/// Rewords an error of the crate `regex` for the script.
+fn compile_error(error: &regex::Error, text_bytes: usize) -> Raised {
+    if let regex::Error::CompiledTooBig(_) = error {
+        let problem = format!("the pattern is too large for a text of {text_bytes} bytes");
+        return Raised::Misuse(problem);
+    }
+
+    // The last line of the message describes the problem. The lines above it only show the
+    // translated pattern.
+    let message = error.to_string();
+    let last_line = message.lines().last().unwrap_or_default();
+    invalid_pattern(last_line.trim_start_matches("error: "))
+}
+
+fn invalid_pattern(problem: &str) -> Raised {
+    Raised::Misuse(format!("the pattern is invalid: {problem}"))
 }
 
 /// Translates a POSIX extended expression into the syntax of the crate `regex`.
 fn translated(mut posix: &[u8]) -> Result<String, Raised> {
-    let mut out = String::new();
+    let mut output = String::new();
     loop {
+        // Each arm translates one token, and returns what follows it.
         posix = match posix {
-            [] => return Ok(out),
+            [] => return Ok(output),
             [b'\\', b'1'..=b'9', ..] => {
-                return Err(Raised::Misuse(
-                    "a pattern cannot refer back to a group".to_owned(),
-                ));
+                let problem = "a pattern cannot refer back to a group";
+                return Err(Raised::Misuse(problem.to_owned()));
             }
-            [b'\\', byte, rest @ ..] => {
-                // After a backslash, these characters have the same meaning in GNU's library and in
-                // the crate `regex`. A backslash before any other character is ignored.
-                if b"wWsSbB<>".contains(byte) {
-                    out.push('\\');
-                    out.push(char::from(*byte));
-                } else {
-                    literal(&mut out, *byte);
-                }
-                rest
+            [b'\\', byte, tail @ ..] if ESCAPES.contains(byte) => {
+                output.push('\\');
+                output.push(char::from(*byte));
+                tail
             }
-            [b'(', b'?', ..] => {
-                return Err(Raised::Misuse(
-                    "the pattern is invalid: ( is followed by ?".to_owned(),
-                ));
+            // A backslash before any other character makes it an ordinary one.
+            [b'\\', byte, tail @ ..] => {
+                push_literal(&mut output, *byte);
+                tail
             }
-            [b'[', rest @ ..] => set(&mut out, rest)?,
-            [
-                byte @ (b'.' | b'*' | b'+' | b'?' | b'{' | b'}' | b'(' | b')' | b'|' | b'^' | b'$'
-                | b'\\' | b','),
-                rest @ ..,
-            ] => {
-                out.push(char::from(*byte));
-                rest
+            // The crate `regex` would take this for flags, which POSIX does not have.
+            [b'(', b'?', ..] => return Err(invalid_pattern("( is followed by ?")),
+            [b'[', tail @ ..] => translate_set(&mut output, tail)?,
+            [byte, tail @ ..] if OPERATORS.contains(byte) => {
+                output.push(char::from(*byte));
+                tail
             }
-            [byte, rest @ ..] => {
-                literal(&mut out, *byte);
-                rest
+            [byte, tail @ ..] => {
+                push_literal(&mut output, *byte);
+                tail
             }
         };
     }
@@ -214,59 +244,62 @@ fn translated(mut posix: &[u8]) -> Result<String, Raised> {
 
 /// Translates a set whose `[` was already read. Returns the rest of the pattern. Inside a set, a
 /// backslash is an ordinary character.
-fn set<'a>(out: &mut String, mut posix: &'a [u8]) -> Result<&'a [u8], Raised> {
-    out.push('[');
-    if let Some(rest) = posix.strip_prefix(b"^") {
-        out.push('^');
-        posix = rest;
+fn translate_set<'a>(output: &mut String, mut posix: &'a [u8]) -> Result<&'a [u8], Raised> {
+    output.push('[');
+    if let Some(tail) = posix.strip_prefix(b"^") {
+        output.push('^');
+        posix = tail;
     }
+
+    // As the first member, `]` and `-` are ordinary characters. So is `-` as the last.
     let mut is_first = true;
     loop {
         posix = match posix {
-            [] => {
-                return Err(Raised::Misuse(
-                    "the pattern is invalid: a set is not closed".to_owned(),
-                ));
+            [] => return Err(invalid_pattern("a set is not closed")),
+            [b']', tail @ ..] if !is_first => {
+                output.push(']');
+                return Ok(tail);
             }
-            [b']', rest @ ..] if !is_first => {
-                out.push(']');
-                return Ok(rest);
+            [b'-', tail @ ..] if !is_first && !tail.starts_with(b"]") => {
+                output.push('-');
+                tail
             }
-            [b'[', b':', rest @ ..] => {
-                let length = rest
-                    .iter()
-                    .take_while(|byte| byte.is_ascii_lowercase())
-                    .count();
-                let (name, rest) = rest.split_at(length);
-                let Some(rest) = rest.strip_prefix(b":]") else {
-                    return Err(Raised::Misuse(
-                        "the pattern is invalid: a class has no end".to_owned(),
-                    ));
-                };
-                out.push_str(&format!("[:{}:]", String::from_utf8_lossy(name)));
-                rest
+            [b'[', b':', tail @ ..] => translate_class(output, tail)?,
+            // `[.x.]` and `[=x=]` stand for the byte `x`.
+            [b'[', open @ (b'.' | b'='), byte, close, b']', tail @ ..] if open == close => {
+                push_literal(output, *byte);
+                tail
             }
-            [b'[', kind @ (b'.' | b'='), byte, end, b']', rest @ ..] if kind == end => {
-                literal(out, *byte);
-                rest
-            }
-            [b'-', rest @ ..] if !is_first && rest.first() != Some(&b']') => {
-                out.push('-');
-                rest
-            }
-            [byte, rest @ ..] => {
-                literal(out, *byte);
-                rest
+            [byte, tail @ ..] => {
+                push_literal(output, *byte);
+                tail
             }
         };
         is_first = false;
     }
 }
 
-fn literal(out: &mut String, byte: u8) {
+/// Translates a class such as `[:alpha:]` whose `[:` was already read. Returns the rest of the
+/// pattern.
+fn translate_class<'a>(output: &mut String, posix: &'a [u8]) -> Result<&'a [u8], Raised> {
+    let name_length = posix
+        .iter()
+        .take_while(|byte| byte.is_ascii_lowercase())
+        .count();
+    let (name, after_name) = posix.split_at(name_length);
+    let Some(tail) = after_name.strip_prefix(b":]") else {
+        return Err(invalid_pattern("a class has no end"));
+    };
+
+    output.push_str(&format!("[:{}:]", String::from_utf8_lossy(name)));
+    Ok(tail)
+}
+
+/// Appends a byte in a form that has no special meaning.
+fn push_literal(output: &mut String, byte: u8) {
     if byte.is_ascii_alphanumeric() {
-        out.push(char::from(byte));
+        output.push(char::from(byte));
     } else {
-        out.push_str(&format!("\\x{byte:02x}"));
+        output.push_str(&format!("\\x{byte:02x}"));
     }
 }

@@ -34,16 +34,12 @@ const SLEEP_SLICE: Duration = Duration::from_millis(5);
 fn time(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
     // Keys that are made from the time must be the same in the next run of a transaction across
     // shards.
-    let replayed = access
-        .transaction
-        .replay()
-        .and_then(|replay| replay.now_ms)
-        .map(Duration::from_millis);
-    one(Value::Number(
-        replayed
-            .unwrap_or_else(|| access.platform.now())
-            .as_secs_f64(),
-    ))
+    let replayed_ms = access.transaction.replay().and_then(|replay| replay.now_ms);
+    let now = match replayed_ms {
+        Some(now_ms) => Duration::from_millis(now_ms),
+        None => access.platform.now(),
+    };
+    one(Value::Number(now.as_secs_f64()))
 }
 
 /// `_sleep(seconds)`: sleeps, then returns true. Returns false immediately if the number is
@@ -54,6 +50,8 @@ fn sleep(access: &mut Access<'_, '_>, _lua: &Lua, arguments: &[Value]) -> Answer
     if seconds.is_nan() || seconds < 0.0 {
         return one(Value::Boolean(false));
     }
+
+    // Sleep in slices, so that the call can be killed in between.
     let length = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX);
     let start = Instant::now();
     loop {
@@ -69,16 +67,18 @@ fn sleep(access: &mut Access<'_, '_>, _lua: &Lua, arguments: &[Value]) -> Answer
 /// `_log(message[, level])`: writes a line to the node's log. Returns nothing. Levels: 0 debug, 1
 /// information (the default), 2 error, 3 system, which is written as information.
 fn write_log(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
+    // `write_line` would accept a message of any type.
     expect_text(lua, "message", &arguments[0])?;
+
     let level = match arguments.get(1) {
-        None | Some(Value::Nil) => 1,
-        Some(level) => expect_number(level)? as i64,
+        None | Some(Value::Nil) => LogLevel::Info,
+        Some(level) => match expect_number(level)? as i64 {
+            0 => LogLevel::Debug,
+            2 => LogLevel::Error,
+            _ => LogLevel::Info,
+        },
     };
-    match level {
-        0 => write_line(access, lua, LogLevel::Debug, &arguments[..1]),
-        2 => write_line(access, lua, LogLevel::Error, &arguments[..1]),
-        _ => write_line(access, lua, LogLevel::Info, &arguments[..1]),
-    }
+    write_line(access, lua, level, &arguments[..1])
 }
 
 /// `_lock(k)`, `_unlock(k)`: do nothing and return true. Since calls on a shard run one at a time,
@@ -88,6 +88,7 @@ fn lock(_access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer 
     one(Value::Boolean(true))
 }
 
+/// Stands in for Tokyo Tyrant's functions on files, which always fail.
 fn refuse(_access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
     Err(Raised::Misuse(
         "refused: a procedure cannot touch the server's files".to_owned(),
@@ -97,49 +98,44 @@ fn refuse(_access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Ans
 /// The first step of `_eval`: returns the source as a function in the call's environment, or nil
 /// and the error. The source may be as long as a library.
 fn load(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
+    // The compiler cannot be interrupted, so check the time before it starts.
     check_budget(access.budget)?;
-    let source = match &arguments[0] {
-        Value::String(source) => source.as_bytes(),
-        other => {
-            return Err(Raised::Misuse(format!(
-                "the chunk must be a string, got {}",
-                type_name(other)
-            )));
-        }
+
+    let Value::String(source) = &arguments[0] else {
+        let actual = type_name(&arguments[0]);
+        let problem = format!("the chunk must be a string, got {actual}");
+        return Err(Raised::Misuse(problem));
     };
+    let source = source.as_bytes();
     let limit = access.transaction.limits().library_bytes;
     if source.len() > limit {
-        return Err(Raised::Misuse(format!(
-            "the chunk has {} bytes, more than {limit}",
-            source.len()
-        )));
+        let problem = format!("the chunk has {} bytes, more than {limit}", source.len());
+        return Err(Raised::Misuse(problem));
     }
     let Some(environment) = access.environment.clone() else {
         return Err(Raised::Misuse("there is no environment yet".to_owned()));
     };
+
     // Do not optimise. Otherwise, Luau would look up some global variables when it loads the chunk,
     // and the chunk's functions would not see later assignments to them.
-    let compiled = bytecode(
-        &source,
-        Levels {
-            optimization: 0,
-            safepoints: Safepoints::Dense,
-        },
-    );
-    let bytecode = match compiled {
-        Ok(bytecode) => bytecode,
+    let levels = Levels {
+        optimization: 0,
+        safepoints: Safepoints::Dense,
+    };
+    let compiled = match bytecode(&source, levels) {
+        Ok(compiled) => compiled,
         Err(mlua::Error::SyntaxError { message, .. }) => {
-            return Ok((
-                Value::Nil,
-                string(lua, format!("eval:{message}").as_bytes())?,
-            ));
+            let error = string(lua, format!("eval:{message}").as_bytes())?;
+            return Ok((Value::Nil, error));
         }
         Err(other) => return Err(other.into()),
     };
-    let chunk = lua
-        .load(bytecode)
+
+    let function = lua
+        .load(compiled)
         .set_mode(ChunkMode::Binary)
         .set_name("=eval")
-        .set_environment(environment);
-    Ok((Value::Function(chunk.into_function()?), Value::Nil))
+        .set_environment(environment)
+        .into_function()?;
+    one(Value::Function(function))
 }

@@ -15,7 +15,7 @@ use cirrus_lua::extension::{Access, Answer, Operation, expect_text, one, string}
 use cirrus_proto::{Failure, Reason};
 use mlua::{Lua, Value};
 
-use super::pages::{PAGE_BYTES, PageRequest, Space};
+use super::pages::{PageRequest, Space};
 use crate::state::State;
 
 pub(super) const OPERATIONS: &[Operation] = &[
@@ -40,74 +40,95 @@ const BYTES_MAX: usize = 16 * 1024 * 1024;
 pub(crate) struct Stash {
     entries: BTreeMap<Bytes, Vec<u8>>,
     bytes: usize,
-    before: BTreeMap<Bytes, Option<Vec<u8>>>,
-    before_bytes: usize,
+    /// What each changed key held before the call; `None` if it did not exist.
+    originals: BTreeMap<Bytes, Option<Vec<u8>>>,
+    original_bytes: usize,
+}
+
+/// What a write does with a key's old value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PutMode {
+    Replace,
+    Append,
 }
 
 impl Stash {
     /// Makes the changes permanent, because the call succeeded.
     pub(crate) fn keep(&mut self) {
-        self.before.clear();
-        self.before_bytes = 0;
+        self.originals.clear();
+        self.original_bytes = 0;
     }
 
     /// Undoes the changes, because the call failed or was a dry run.
     pub(crate) fn undo(&mut self) {
-        for (key, value) in std::mem::take(&mut self.before) {
-            self.bytes -= self.entries.remove(&key).map_or(0, |old| cost(&key, &old));
-            if let Some(value) = value {
+        for (key, original) in std::mem::take(&mut self.originals) {
+            self.remove_entry(&key);
+            if let Some(value) = original {
                 self.bytes += cost(&key, &value);
                 self.entries.insert(key, value);
             }
         }
-        self.before_bytes = 0;
+        self.original_bytes = 0;
     }
 
-    /// Stores a value, or appends it to the old one if `append` is set. A failure changes nothing.
-    fn put(&mut self, key: Bytes, value: &[u8], append: bool) -> Result<(), Failure> {
+    /// Stores a value, or appends it to the old one. A failure changes nothing.
+    fn put(&mut self, key: Bytes, value: &[u8], mode: PutMode) -> Result<(), Failure> {
         let old = self.entries.get(&key);
-        let (entries, bytes) = match old {
-            None => (self.entries.len() + 1, self.bytes + cost(&key, value)),
-            Some(_) if append => (self.entries.len(), self.bytes + value.len()),
-            Some(old) => (self.entries.len(), self.bytes - old.len() + value.len()),
+        let new_count = self.entries.len() + usize::from(old.is_none());
+        let new_bytes = match (old, mode) {
+            (None, _) => self.bytes + cost(&key, value),
+            (Some(_), PutMode::Append) => self.bytes + value.len(),
+            (Some(old), PutMode::Replace) => self.bytes - old.len() + value.len(),
         };
-        if entries > ENTRIES_MAX {
-            return Err(too_large("entries", entries, ENTRIES_MAX));
+        if new_count > ENTRIES_MAX {
+            return Err(too_large("entries", new_count, ENTRIES_MAX));
         }
-        if bytes > BYTES_MAX {
-            return Err(too_large("bytes", bytes, BYTES_MAX));
+        if new_bytes > BYTES_MAX {
+            return Err(too_large("bytes", new_bytes, BYTES_MAX));
         }
-        self.remember(&key)?;
-        self.bytes = bytes;
+        self.save_original(&key)?;
+
+        self.bytes = new_bytes;
         let entry = self.entries.entry(key).or_default();
-        if !append {
+        if mode == PutMode::Replace {
             entry.clear();
         }
         entry.extend_from_slice(value);
         Ok(())
     }
 
+    /// Removes a key. Returns whether it existed.
     fn remove(&mut self, key: &Bytes) -> Result<bool, Failure> {
         if !self.entries.contains_key(key) {
             return Ok(false);
         }
-        self.remember(key)?;
-        self.bytes -= self.entries.remove(key).map_or(0, |old| cost(key, &old));
+        self.save_original(key)?;
+        self.remove_entry(key);
         Ok(true)
     }
 
+    /// Removes a key, if it exists, without saving its value for an undo.
+    fn remove_entry(&mut self, key: &[u8]) {
+        if let Some(value) = self.entries.remove(key) {
+            self.bytes -= cost(key, &value);
+        }
+    }
+
     /// Stores the value that the key had before the call, unless that is already stored.
-    fn remember(&mut self, key: &Bytes) -> Result<(), Failure> {
-        if self.before.contains_key(key) {
+    fn save_original(&mut self, key: &Bytes) -> Result<(), Failure> {
+        if self.originals.contains_key(key) {
             return Ok(());
         }
+
         let old = self.entries.get(key);
-        let bytes = self.before_bytes + cost(key, old.map_or(&[], Vec::as_slice));
+        let old_value = old.map(Vec::as_slice).unwrap_or_default();
+        let bytes = self.original_bytes + cost(key, old_value);
         if bytes > BYTES_MAX {
             return Err(too_large("bytes changed by one call", bytes, BYTES_MAX));
         }
-        self.before_bytes = bytes;
-        self.before.insert(key.clone(), old.cloned());
+
+        self.original_bytes = bytes;
+        self.originals.insert(key.clone(), old.cloned());
         Ok(())
     }
 }
@@ -129,25 +150,22 @@ impl Backend<'_, '_> {
         }
     }
 
-    fn put(&mut self, key: Bytes, value: Bytes, append: bool) -> Result<(), Failure> {
+    fn put(&mut self, key: Bytes, value: Bytes, mode: PutMode) -> Result<(), Failure> {
         match self {
-            Backend::Memory(stash) => stash.put(key, &value, append),
+            Backend::Memory(stash) => stash.put(key, &value, mode),
             Backend::Stored(transaction) => {
-                let old = if append {
-                    stored::get(transaction, &key)?
-                } else {
-                    None
+                let head = match mode {
+                    PutMode::Append => stored::get(transaction, &key)?.unwrap_or_default(),
+                    PutMode::Replace => Bytes::new(),
                 };
-                stored::set(
-                    transaction,
-                    &key,
-                    Some([old.unwrap_or_default(), value].concat().into()),
-                )
-                .map(drop)
+                let new_value = Bytes::from([head, value].concat());
+                stored::set(transaction, &key, Some(new_value))?;
+                Ok(())
             }
         }
     }
 
+    /// Removes a key. Returns whether it existed.
     fn remove(&mut self, key: &Bytes) -> Result<bool, Failure> {
         match self {
             Backend::Memory(stash) => stash.remove(key),
@@ -155,14 +173,16 @@ impl Backend<'_, '_> {
         }
     }
 
+    /// Visits the pairs after a key, or all of them, in byte order, until `visit` breaks.
     fn scan(&self, after: Option<&[u8]>, visit: Visit<'_>) -> Result<(), Failure> {
         match self {
             Backend::Memory(stash) => {
-                let mut later = stash.entries.range::<[u8], _>((
-                    after.map_or(Bound::Unbounded, Bound::Excluded),
-                    Bound::Unbounded,
-                ));
-                let _stopped = later.try_for_each(|(key, value)| visit(key, value));
+                let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+                for (key, value) in stash.entries.range::<[u8], _>((start, Bound::Unbounded)) {
+                    if visit(key, value).is_break() {
+                        break;
+                    }
+                }
                 Ok(())
             }
             Backend::Stored(transaction) => stored::scan(transaction, after, visit),
@@ -180,14 +200,16 @@ fn stash<'a, 'v>(access: &'a mut Access<'_, 'v>) -> Result<Backend<'a, 'v>, Fail
         ));
     }
     access.scope.check_stash()?;
+
+    // The leaders of different shards share no memory.
     if access.transaction.has_other_shards() {
         return Ok(Backend::Stored(access.transaction));
     }
     Ok(Backend::Memory(&mut access.state::<State>()?.stash))
 }
 
-fn too_large(what: &str, actual: usize, limit: usize) -> Failure {
-    let message = format!("the stash would hold {actual} {what}, more than {limit}");
+fn too_large(unit: &str, actual: usize, limit: usize) -> Failure {
+    let message = format!("the stash would hold {actual} {unit}, more than {limit}");
     Failure::new(Reason::WriteSetTooLarge, message)
         .with("field", "stash")
         .with("actual", actual)
@@ -196,20 +218,28 @@ fn too_large(what: &str, actual: usize, limit: usize) -> Failure {
 
 /// `_stashput(k, v)`: stores a value. Returns true.
 fn put(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    store(access, lua, arguments, false)
+    store(access, lua, arguments, PutMode::Replace)
 }
 
 /// `_stashputcat(k, v)`: appends to a value. Returns true.
 fn put_concatenated(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    store(access, lua, arguments, true)
+    store(access, lua, arguments, PutMode::Append)
 }
 
-fn store(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], append: bool) -> Answer {
+/// Stores the key and the value in `arguments`. Returns true.
+fn store(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], mode: PutMode) -> Answer {
     let key = expect_text(lua, "key", &arguments[0])?;
     let value = expect_text(lua, "value", &arguments[1])?;
-    access.state::<State>()?.pages.write(Space::Stash, &key);
-    stash(access)?.put(key, value, append)?;
+
+    note_write(access, &key)?;
+    stash(access)?.put(key, value, mode)?;
     one(Value::Boolean(true))
+}
+
+/// Tells the loops over the stash that a key changes, since they may have read it in advance.
+fn note_write(access: &mut Access<'_, '_>, key: &[u8]) -> Result<(), Failure> {
+    access.state::<State>()?.pages.note_write(Space::Stash, key);
+    Ok(())
 }
 
 /// `_stashputkeep(k, v)`: stores a value if the key has none. Otherwise keeps the old value and
@@ -217,17 +247,19 @@ fn store(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], append: bo
 fn put_keep(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = expect_text(lua, "key", &arguments[0])?;
     if stash(access)?.get(&key)?.is_some() {
+        // A value of the wrong type is an error even if it would not be stored.
         expect_text(lua, "value", &arguments[1])?;
         return one(Value::Boolean(false));
     }
-    store(access, lua, arguments, false)
+    store(access, lua, arguments, PutMode::Replace)
 }
 
 /// `_stashout(k)`: removes a key. Returns false if it did not exist.
 fn out(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = expect_text(lua, "key", &arguments[0])?;
-    access.state::<State>()?.pages.write(Space::Stash, &key);
-    one(Value::Boolean(stash(access)?.remove(&key)?))
+    note_write(access, &key)?;
+    let existed = stash(access)?.remove(&key)?;
+    one(Value::Boolean(existed))
 }
 
 /// `_stashget(k)`: returns the value, or nil.
@@ -246,36 +278,39 @@ fn vanish(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answ
         keys.push(Bytes::copy_from_slice(key));
         ControlFlow::Continue(())
     })?;
+
     for key in keys {
-        access.state::<State>()?.pages.write(Space::Stash, &key);
+        note_write(access, &key)?;
         stash(access)?.remove(&key)?;
     }
     one(Value::Boolean(true))
 }
 
-/// `stash_page([after, pairs, before])`: like `page`, but for the stash.
+/// `stash_page([after, pairs, previous])`: returns the stash's next page, as an array of
+/// alternating keys and values, and the page's number. See [`PageRequest`] for the arguments.
 fn page(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let wanted = PageRequest::new(lua, arguments)?;
+    let request = PageRequest::new(lua, arguments)?;
+
     let mut found = Vec::new();
     let mut bytes = 0;
-    stash(access)?.scan(wanted.after.as_deref(), &mut |key, value| {
-        found.push([key, value].map(Bytes::copy_from_slice));
+    stash(access)?.scan(request.after.as_deref(), &mut |key, value| {
+        found.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
         bytes += key.len() + value.len();
-        if found.len() < wanted.pairs && bytes < PAGE_BYTES {
+        if request.has_room(found.len(), bytes) {
             ControlFlow::Continue(())
         } else {
             ControlFlow::Break(())
         }
     })?;
+
     let pairs = lua.create_table()?;
-    for text in found.iter().flatten() {
-        pairs.raw_push(lua.create_string(text)?)?;
+    for (key, value) in &found {
+        pairs.raw_push(lua.create_string(key)?)?;
+        pairs.raw_push(lua.create_string(value)?)?;
     }
-    let last = found.pop().map(|[key, _]| key).unwrap_or_default();
-    let number =
-        access
-            .state::<State>()?
-            .pages
-            .enter(wanted.before, Space::Stash, wanted.after, last);
+
+    let last_key = found.pop().map(|(key, _)| key).unwrap_or_default();
+    let pages = &mut access.state::<State>()?.pages;
+    let number = pages.enter(request.previous, Space::Stash, request.after, last_key);
     Ok((Value::Table(pairs), Value::Number(number as f64)))
 }

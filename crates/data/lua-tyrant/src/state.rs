@@ -22,7 +22,7 @@ pub(crate) struct State {
 
 impl ExtensionState for State {
     fn note_write(&mut self, key: &[u8]) {
-        self.pages.write(Space::Keys, key);
+        self.pages.note_write(Space::Keys, key);
     }
 
     fn settle(&mut self, keeps: bool) {
@@ -34,6 +34,9 @@ impl ExtensionState for State {
     }
 
     fn end_call(&mut self) {
-        (self.iterator, self.pattern, self.pages) = Default::default();
+        // Only the stash outlives a call.
+        self.iterator = Cursor::Idle;
+        self.pattern = None;
+        self.pages = Pages::default();
     }
 }

@@ -9,64 +9,84 @@
 
 use cirrus_lua::extension::{CpuBudget, Raised, check_budget};
 
-use super::output::Output;
+use super::output::{CodecError, Output};
 
 /// Size of a unit, in bytes.
-const UNIT: usize = 8192;
+const UNIT_BYTES: usize = 8192;
 
 /// Size in bits of the header, which holds the number of used bits in the last byte.
 const HEAD_BITS: u32 = 3;
 
+/// Selects the header in the first byte.
+const HEAD_MASK: u8 = (1 << HEAD_BITS) - 1;
+
+/// Size of a transformed unit with the number of its plain row, in bytes.
+const BLOCK_BYTES: usize = size_of::<u16>() + UNIT_BYTES;
+
+/// Compresses data.
 pub(super) fn encode(
     data: &[u8],
     budget: &CpuBudget,
-    out: &mut Output<'_>,
-) -> Result<bool, Raised> {
+    output: &mut Output<'_>,
+) -> Result<(), CodecError> {
     let mut list = MoveToFront::new();
     let mut bits = BitWriter {
-        out,
+        output,
         last: 0,
         used: HEAD_BITS,
         head: None,
     };
-    for unit in data.chunks(UNIT) {
-        let rows = sorted_rotations(unit, budget)?;
-        let plain = rows.iter().position(|&start| start == 0).unwrap_or(0) as u16;
-        let column = rows
-            .iter()
-            .map(|&start| unit[(usize::from(start) + unit.len() - 1) % unit.len()]);
-        for byte in plain.to_le_bytes().into_iter().chain(column) {
-            bits.gamma(u32::from(list.place_of(byte)) + 1)?;
+
+    for unit in data.chunks(UNIT_BYTES) {
+        for byte in transform(unit, budget)? {
+            // The gamma code has no 0, so positions are written counted from 1.
+            let position = list.promote_byte(byte);
+            bits.gamma(u32::from(position) + 1)?;
         }
     }
     bits.finish()?;
-    Ok(true)
+    Ok(())
 }
 
-/// Decodes data. Returns false if it is damaged.
+/// Applies the Burrows-Wheeler transform. Returns the number of the row that contains the plain
+/// text, in two bytes, followed by the last column of the sorted rotations.
+fn transform(unit: &[u8], budget: &CpuBudget) -> Result<Vec<u8>, Raised> {
+    let rotation_starts = sorted_rotations(unit, budget)?;
+    let plain_row = rotation_starts.iter().position(|&start| start == 0);
+    let plain_row = plain_row.unwrap_or(0) as u16;
+
+    let mut block = Vec::with_capacity(size_of::<u16>() + unit.len());
+    block.extend(plain_row.to_le_bytes());
+    for start in rotation_starts {
+        // A rotation ends with the byte before its start.
+        let last = (usize::from(start) + unit.len() - 1) % unit.len();
+        block.push(unit[last]);
+    }
+    Ok(block)
+}
+
+/// Decompresses data.
 pub(super) fn decode(
     data: &[u8],
     budget: &CpuBudget,
-    out: &mut Output<'_>,
-) -> Result<bool, Raised> {
-    let Some(mut bits) = BitReader::new(data) else {
-        return Ok(false);
-    };
+    output: &mut Output<'_>,
+) -> Result<(), CodecError> {
+    let mut bits = BitReader::new(data).ok_or(CodecError::Damaged)?;
     let mut list = MoveToFront::new();
+
     loop {
         check_budget(budget)?;
-        let mut unit = Vec::with_capacity(2 + UNIT);
-        while unit.len() < 2 + UNIT && !bits.is_at_end() {
-            let Some(place) = bits.gamma() else {
-                return Ok(false);
-            };
-            unit.push(list.byte_at(place));
+        let mut block = Vec::with_capacity(BLOCK_BYTES);
+        while block.len() < BLOCK_BYTES && !bits.is_at_end() {
+            let position = bits.list_position().ok_or(CodecError::Damaged)?;
+            block.push(list.promote_position(position));
         }
-        match &*unit {
-            [] => return Ok(true),
-            [low, high, column @ ..] => plain_text(column, u16::from_le_bytes([*low, *high]), out)?,
-            _ => return Ok(false),
+        if block.is_empty() {
+            return Ok(());
         }
+
+        let (plain_row, column) = block.split_first_chunk().ok_or(CodecError::Damaged)?;
+        restore(column, u16::from_le_bytes(*plain_row), output)?;
     }
 }
 
@@ -74,72 +94,92 @@ pub(super) fn decode(
 /// by twice as many bytes in each round, so that a unit of equal bytes takes no longer than others.
 fn sorted_rotations(unit: &[u8], budget: &CpuBudget) -> Result<Vec<u16>, Raised> {
     let length = unit.len();
-    let mut rows: Vec<u16> = (0..length as u16).collect();
+    let mut starts: Vec<u16> = (0..length as u16).collect();
+    // For each start, a number that orders its rotation by the bytes compared so far.
     let mut ranks: Vec<u16> = unit.iter().map(|&byte| u16::from(byte)).collect();
+    // How many bytes that is. The first round has 0 here, and so compares only the first byte.
     let mut width = 0;
+
     loop {
         check_budget(budget)?;
-        let rank = |start: u16| {
+
+        // The next `width` bytes of a rotation are the first ones of another, which has a rank.
+        let sort_key = |start: u16| {
             let start = usize::from(start);
             (ranks[start], ranks[(start + width) % length])
         };
-        rows.sort_unstable_by_key(|&start| rank(start));
-        let mut next = vec![0; length];
-        let mut distinct = 0;
-        for pair in rows.windows(2) {
-            distinct += u16::from(rank(pair[0]) != rank(pair[1]));
-            next[usize::from(pair[1])] = distinct;
+        starts.sort_unstable_by_key(|&start| sort_key(start));
+
+        let mut new_ranks = vec![0; length];
+        let mut highest_rank: u16 = 0;
+        for neighbours in starts.windows(2) {
+            if sort_key(neighbours[0]) != sort_key(neighbours[1]) {
+                highest_rank += 1;
+            }
+            new_ranks[usize::from(neighbours[1])] = highest_rank;
         }
-        ranks = next;
+        ranks = new_ranks;
         width = (width * 2).max(1);
-        if usize::from(distinct) + 1 == length || width >= length {
-            return Ok(rows);
+
+        let are_all_distinct = usize::from(highest_rank) + 1 == length;
+        if are_all_distinct || width >= length {
+            return Ok(starts);
         }
     }
 }
 
 /// Restores a unit from the last column of its sorted rotations. Begins at the row of the plain
 /// text, and follows the links from row to row, each of which leads to the next byte.
-fn plain_text(column: &[u8], plain: u16, out: &mut Output<'_>) -> Result<(), Raised> {
-    let mut rows: Vec<u16> = (0..column.len() as u16).collect();
-    rows.sort_by_key(|&row| column[usize::from(row)]);
-    let mut row = usize::from(plain);
+fn restore(column: &[u8], plain_row: u16, output: &mut Output<'_>) -> Result<(), Raised> {
+    // Sorting the last column gives the first. The sort is stable, so it links each row to the one
+    // whose rotation starts a byte later.
+    let mut next_rows: Vec<u16> = (0..column.len() as u16).collect();
+    next_rows.sort_by_key(|&row| column[usize::from(row)]);
+
+    // Damaged data may name a row that does not exist.
+    let mut row = usize::from(plain_row);
     if row >= column.len() {
         row = 0;
     }
+
     for _ in 0..column.len() {
-        row = usize::from(rows[row]);
-        out.push(column[row])?;
+        row = usize::from(next_rows[row]);
+        output.push(column[row])?;
     }
     Ok(())
 }
 
 /// A list of all bytes, the most recently used first.
-struct MoveToFront([u8; 256]);
+struct MoveToFront {
+    bytes: [u8; 256],
+}
 
 impl MoveToFront {
     fn new() -> Self {
-        MoveToFront(std::array::from_fn(|byte| byte as u8))
+        MoveToFront {
+            bytes: std::array::from_fn(|byte| byte as u8),
+        }
     }
 
-    fn place_of(&mut self, byte: u8) -> u8 {
-        let place = self
-            .0
-            .iter()
-            .position(|&listed| listed == byte)
-            .unwrap_or(0);
-        self.0[..=place].rotate_right(1);
-        place as u8
+    /// Moves a byte to the front, and returns the position that it had.
+    fn promote_byte(&mut self, byte: u8) -> u8 {
+        // The list has every byte, so the search cannot fail.
+        let found = self.bytes.iter().position(|&listed| listed == byte);
+        let position = found.unwrap_or(0);
+        self.bytes[..=position].rotate_right(1);
+        position as u8
     }
 
-    fn byte_at(&mut self, place: u8) -> u8 {
-        self.0[..=usize::from(place)].rotate_right(1);
-        self.0[0]
+    /// Moves the byte at this position to the front, and returns it.
+    fn promote_position(&mut self, position: u8) -> u8 {
+        self.bytes[..=usize::from(position)].rotate_right(1);
+        self.bytes[0]
     }
 }
 
 struct BitWriter<'a, 'b> {
-    out: &'a mut Output<'b>,
+    output: &'a mut Output<'b>,
+    /// The byte that is being filled.
     last: u8,
     /// Number of used bits in `last`.
     used: u32,
@@ -149,44 +189,53 @@ struct BitWriter<'a, 'b> {
 
 impl BitWriter<'_, '_> {
     fn bit(&mut self, is_set: bool) -> Result<(), Raised> {
-        self.make_room()?;
+        self.flush_full_byte()?;
         self.last |= u8::from(is_set) << self.used;
         self.used += 1;
         Ok(())
     }
 
-    fn make_room(&mut self) -> Result<(), Raised> {
-        if self.used == u8::BITS {
-            self.head.get_or_insert(self.last);
-            self.out.push(self.last)?;
-            self.last = 0;
-            self.used = 0;
+    /// If the current byte is full, writes it and begins the next one.
+    fn flush_full_byte(&mut self) -> Result<(), Raised> {
+        if self.used < u8::BITS {
+            return Ok(());
         }
+
+        if self.head.is_none() {
+            self.head = Some(self.last);
+        }
+        self.output.push(self.last)?;
+        self.last = 0;
+        self.used = 0;
         Ok(())
     }
 
     /// Writes a number in the Elias gamma code: first a zero for each bit after its highest one,
     /// then all its bits, the highest first.
     fn gamma(&mut self, number: u32) -> Result<(), Raised> {
-        let tail = number.ilog2();
-        for _ in 0..tail {
+        let lower_bits = number.ilog2();
+        for _ in 0..lower_bits {
             self.bit(false)?;
         }
-        for place in (0..=tail).rev() {
+        for place in (0..=lower_bits).rev() {
             self.bit(number & (1 << place) != 0)?;
         }
         Ok(())
     }
 
+    /// Writes the last byte, and puts the number of its used bits into the header.
     fn finish(mut self) -> Result<(), Raised> {
-        self.make_room()?;
-        let count = self.used as u8;
+        // The header cannot hold an 8, so a full byte is followed by an empty one.
+        self.flush_full_byte()?;
+
+        let header = self.used as u8;
         match self.head {
-            Some(head) => {
-                self.out.push(self.last)?;
-                self.out.set_first(head | count);
+            Some(first_byte) => {
+                self.output.push(self.last)?;
+                self.output.set_first(first_byte | header);
             }
-            None => self.out.push(self.last | count)?,
+            // The last byte is also the first.
+            None => self.output.push(self.last | header)?,
         }
         Ok(())
     }
@@ -194,40 +243,51 @@ impl BitWriter<'_, '_> {
 
 struct BitReader<'a> {
     data: &'a [u8],
-    at: usize,
+    /// The position of the next bit.
+    position: usize,
+    /// The position after the last used bit.
     end: usize,
 }
 
 impl<'a> BitReader<'a> {
+    /// Begins to read after the header. Returns `None` if there is none.
     fn new(data: &'a [u8]) -> Option<Self> {
-        let end = (data.len().checked_sub(1)? * 8).checked_add(usize::from(data[0] & 7))?;
+        let bits_in_last_byte = usize::from(data.first()? & HEAD_MASK);
+        let full_bytes = data.len() - 1;
         Some(BitReader {
             data,
-            at: HEAD_BITS as usize,
-            end,
+            position: HEAD_BITS as usize,
+            end: full_bytes * 8 + bits_in_last_byte,
         })
     }
 
     fn is_at_end(&self) -> bool {
-        self.at >= self.end
+        self.position >= self.end
     }
 
+    /// Reads the next bit. Returns `None` at the end.
     fn bit(&mut self) -> Option<bool> {
-        let byte = self.data.get(self.at / 8).filter(|_| !self.is_at_end())?;
-        let is_set = byte & (1 << (self.at % 8)) != 0;
-        self.at += 1;
+        if self.is_at_end() {
+            return None;
+        }
+
+        let byte = self.data.get(self.position / 8)?;
+        let is_set = byte & (1 << (self.position % 8)) != 0;
+        self.position += 1;
         Some(is_set)
     }
 
-    /// Reads a number in the Elias gamma code. Returns the number minus one, which is a position in
-    /// the list.
-    fn gamma(&mut self) -> Option<u8> {
-        let mut tail = 0;
+    /// Reads a position in the move-to-front list, which is stored plus one, in the Elias gamma
+    /// code. Returns `None` if the data ends early, or the position is beyond the list.
+    fn list_position(&mut self) -> Option<u8> {
+        // There is a zero for each bit that follows the number's highest one.
+        let mut lower_bits = 0;
         while !self.bit()? {
-            tail += 1;
+            lower_bits += 1;
         }
+
         let mut number: u32 = 1;
-        for _ in 0..tail {
+        for _ in 0..lower_bits {
             number = number << 1 | u32::from(self.bit()?);
             if number > 256 {
                 return None;

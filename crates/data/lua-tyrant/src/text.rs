@@ -5,7 +5,7 @@ use cirrus_lua::extension::{
     Access, Answer, Operation, Raised, check_budget, expect_text, list, one, string,
 };
 use memchr::memmem;
-use mlua::{Lua, Value};
+use mlua::{Lua, Table, Value};
 
 use super::number;
 use super::output::Output;
@@ -38,11 +38,10 @@ fn split(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer 
             }
         }
     }
+
     let parts = list(lua)?;
-    for (index, part) in text
-        .split(|&byte| is_delimiter[usize::from(byte)])
-        .enumerate()
-    {
+    let slices = text.split(|&byte| is_delimiter[usize::from(byte)]);
+    for (index, part) in slices.enumerate() {
         if index % CHECK_ELEMENTS == 0 {
             check_budget(access.budget)?;
         }
@@ -58,24 +57,26 @@ fn find(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let text = expect_text(lua, "text", &arguments[0])?;
     let pattern = expect_text(lua, "pattern", &arguments[1])?;
     let Some(replacement) = arguments.get(2).filter(|value| !value.is_nil()) else {
-        let place = memmem::find(&text, &pattern).map_or(0, |offset| offset + 1);
-        return one(Value::Number(place as f64));
+        let position = memmem::find(&text, &pattern).map_or(0, |offset| offset + 1);
+        return one(Value::Number(position as f64));
     };
     let replacement = expect_text(lua, "replacement", replacement)?;
-    let mut out = Output::new(access);
-    let mut from = 0;
+
+    let mut output = Output::new(access);
+    let mut copied_until = 0;
+    // An empty pattern would match at every position, but replaces nothing.
     if !pattern.is_empty() {
         for (index, offset) in memmem::find_iter(&text, &*pattern).enumerate() {
             if index % CHECK_ELEMENTS == 0 {
                 check_budget(access.budget)?;
             }
-            out.extend(&text[from..offset])?;
-            out.extend(&replacement)?;
-            from = offset + pattern.len();
+            output.extend(&text[copied_until..offset])?;
+            output.extend(&replacement)?;
+            copied_until = offset + pattern.len();
         }
     }
-    out.extend(&text[from..])?;
-    one(string(lua, out.bytes())?)
+    output.extend(&text[copied_until..])?;
+    one(string(lua, output.bytes())?)
 }
 
 /// `_ucs(text)`: converts UTF-8 text to an array of UTF-16 code units. `_ucs(array)`: converts it
@@ -83,15 +84,10 @@ fn find(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
 /// which supports no further characters.
 fn code_units(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     if let Value::Table(array) = &arguments[0] {
-        let mut units = Vec::new();
-        for index in 1..=array.raw_len() {
-            if index % CHECK_ELEMENTS == 0 {
-                check_budget(access.budget)?;
-            }
-            units.push(number(&array.raw_get::<Value>(index)?).unwrap_or(0.0) as i64 as u16);
-        }
-        return one(string(lua, String::from_utf16_lossy(&units).as_bytes())?);
+        let text = decode_code_units(access, array)?;
+        return one(string(lua, text.as_bytes())?);
     }
+
     let text = expect_text(lua, "text", &arguments[0])?;
     let units = list(lua)?;
     for (index, unit) in String::from_utf8_lossy(&text).encode_utf16().enumerate() {
@@ -103,41 +99,69 @@ fn code_units(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> An
     one(Value::Table(units))
 }
 
+/// Converts an array of UTF-16 code units to text. An element that is no number counts as 0.
+fn decode_code_units(access: &Access<'_, '_>, array: &Table) -> Result<String, Raised> {
+    let mut units = Vec::new();
+    for index in 1..=array.raw_len() {
+        if index % CHECK_ELEMENTS == 0 {
+            check_budget(access.budget)?;
+        }
+        let element: Value = array.raw_get(index)?;
+        // Keep the lowest 16 bits. A direct cast from the double would saturate instead.
+        let whole = number(&element).unwrap_or(0.0) as i64;
+        units.push(whole as u16);
+    }
+    Ok(String::from_utf16_lossy(&units))
+}
+
 /// `_dist(a, b[, utf])`: returns the edit distance: how many bytes (with `utf`, how many
 /// characters) must be inserted, removed or replaced to turn one text into the other. (Tokyo
 /// Cabinet compares only the first 4,096.)
 fn distance(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let texts = [
-        text_to_compare(lua, "a", &arguments[0])?,
-        text_to_compare(lua, "b", &arguments[1])?,
-    ];
-    let is_utf = !matches!(
-        arguments.get(2),
-        None | Some(Value::Nil | Value::Boolean(false))
-    );
-    let [a, b] = texts.map(|text| match is_utf {
-        true => String::from_utf8_lossy(&text)
-            .chars()
-            .map(u32::from)
-            .collect::<Vec<_>>(),
-        false => text.iter().map(|&byte| u32::from(byte)).collect(),
-    });
-    // `row` contains the distances between the part of `a` that was processed so far and each
-    // prefix of `b`. Each round processes one more element of `a`.
-    let mut row: Vec<u32> = (0..=b.len() as u32).collect();
-    for (index, first) in a.iter().enumerate() {
-        check_budget(access.budget)?;
-        let mut diagonal = row[0];
-        row[0] = index as u32 + 1;
-        for (place, second) in b.iter().enumerate() {
-            let replaced = diagonal + u32::from(first != second);
-            diagonal = row[place + 1];
-            row[place + 1] = replaced.min(diagonal + 1).min(row[place] + 1);
-        }
-    }
-    one(Value::Number(f64::from(row[b.len()])))
+    let source = text_to_compare(lua, "a", &arguments[0])?;
+    let target = text_to_compare(lua, "b", &arguments[1])?;
+
+    let symbols_of: fn(&[u8]) -> Vec<u32> = match arguments.get(2) {
+        None | Some(Value::Nil | Value::Boolean(false)) => byte_symbols,
+        Some(_) => character_symbols,
+    };
+    let distance = edit_distance(access, &symbols_of(&source), &symbols_of(&target))?;
+    one(Value::Number(f64::from(distance)))
 }
 
+fn byte_symbols(text: &[u8]) -> Vec<u32> {
+    text.iter().copied().map(u32::from).collect()
+}
+
+fn character_symbols(text: &[u8]) -> Vec<u32> {
+    let text = String::from_utf8_lossy(text);
+    text.chars().map(u32::from).collect()
+}
+
+/// Returns the Levenshtein distance between two sequences.
+fn edit_distance(access: &Access<'_, '_>, source: &[u32], target: &[u32]) -> Result<u32, Raised> {
+    // `row` contains the distances between the part of `source` that was processed so far and each
+    // prefix of `target`. Each round processes one more symbol of `source`.
+    let mut row: Vec<u32> = (0..=target.len() as u32).collect();
+    for (index, source_symbol) in source.iter().enumerate() {
+        check_budget(access.budget)?;
+
+        // The previous round's distance in the column to the left.
+        let mut diagonal = row[0];
+        row[0] = index as u32 + 1;
+        for (column, target_symbol) in target.iter().enumerate() {
+            let by_replacing = diagonal + u32::from(source_symbol != target_symbol);
+            let by_removing = row[column + 1] + 1;
+            let by_inserting = row[column] + 1;
+
+            diagonal = row[column + 1];
+            row[column + 1] = by_replacing.min(by_removing).min(by_inserting);
+        }
+    }
+    Ok(row[target.len()])
+}
+
+/// Converts an argument of `_dist`. Fails if comparing it could take too long.
 fn text_to_compare(lua: &Lua, name: &str, value: &Value) -> Result<Bytes, Raised> {
     let text = expect_text(lua, name, value)?;
     if text.len() > DISTANCE_BYTES_MAX {
