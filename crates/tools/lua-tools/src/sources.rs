@@ -9,6 +9,7 @@ use cirrus_lua::sandbox::library_invalid;
 use cirrus_lua::{Inspected, LibrarySource, inspect};
 use cirrus_lua_tyrant::EXTENSION;
 use cirrus_proto::limits::Limits;
+use cirrus_proto::v1::ProcedureDeclaration;
 use cirrus_proto::{Failure, Reason};
 
 /// A place where libraries can be found, for example a directory.
@@ -25,7 +26,7 @@ pub struct Linker<'a> {
     limits: Limits,
     known: RefCell<BTreeMap<Name, Result<Rc<Linked>, Failure>>>,
     /// The libraries that are currently being resolved. Each is required by the one before it.
-    wanted: RefCell<Vec<Name>>,
+    resolving: RefCell<Vec<Name>>,
 }
 
 /// A library as an upload would store it, with everything that it requires.
@@ -41,6 +42,21 @@ pub struct Linked {
     pub inspected: Inspected,
 }
 
+impl Linked {
+    /// Returns the libraries that this one requires, and then this one.
+    pub(crate) fn in_load_order(&self) -> impl Iterator<Item = &LibrarySource> {
+        self.required.iter().chain([&self.source])
+    }
+
+    /// Returns the declaration of one of the library's functions, if it has one.
+    pub(crate) fn declaration(&self, function: &str) -> Option<&ProcedureDeclaration> {
+        let declarations = &self.inspected.declarations;
+        declarations
+            .iter()
+            .find(|declaration| declaration.name == function)
+    }
+}
+
 /// A library's name, and its version if one was requested.
 type Name = (String, Option<u64>);
 
@@ -51,7 +67,7 @@ impl<'a> Linker<'a> {
             sources,
             limits: *limits,
             known: RefCell::default(),
-            wanted: RefCell::default(),
+            resolving: RefCell::default(),
         }
     }
 
@@ -64,55 +80,47 @@ impl<'a> Linker<'a> {
         if let Some(known) = self.known.borrow().get(&wanted) {
             return known.clone();
         }
-        if self.wanted.borrow().contains(&wanted) {
-            let circle: Vec<String> = self
-                .wanted
-                .borrow()
-                .iter()
-                .chain([&wanted])
-                .map(written)
-                .collect();
-            return Err(library_invalid(
-                name,
-                format!("{name} requires itself: {}", circle.join(" → ")),
-                None,
-            ));
-        }
-        self.wanted.borrow_mut().push(wanted.clone());
-        let found = self.link(name, version);
-        self.wanted.borrow_mut().pop();
-        self.known.borrow_mut().insert(wanted, found.clone());
-        found
+        self.check_no_cycle(&wanted)?;
+
+        self.resolving.borrow_mut().push(wanted.clone());
+        let linked = self.link(name, version);
+        self.resolving.borrow_mut().pop();
+
+        self.known.borrow_mut().insert(wanted, linked.clone());
+        linked
     }
 
+    /// Fails if the library is being resolved already, which means that it requires itself.
+    fn check_no_cycle(&self, wanted: &Name) -> Result<(), Failure> {
+        let resolving = self.resolving.borrow();
+        if !resolving.contains(wanted) {
+            return Ok(());
+        }
+
+        let (name, _) = wanted;
+        let chain: Vec<String> = resolving.iter().chain([wanted]).map(as_written).collect();
+        let problem = format!("{name} requires itself: {}", chain.join(" → "));
+        Err(library_invalid(name, problem, None))
+    }
+
+    /// Inspects a library, and collects everything that it requires meanwhile.
     fn link(&self, name: &str, version: Option<u64>) -> Result<Rc<Linked>, Failure> {
-        let source = self.sources.source(name, version)?;
-        let required = RefCell::new(Vec::<LibrarySource>::new());
-        let inspected = inspect(name, &source, &self.limits, &EXTENSION, &|name, version| {
-            let found = self.find(name, version)?;
-            let found: Vec<_> = found
-                .required
-                .iter()
-                .chain([&found.source])
-                .cloned()
-                .collect();
-            let mut required = required.borrow_mut();
-            for library in &found {
-                if !required
-                    .iter()
-                    .any(|known| known.name == library.name && known.version == library.version)
-                {
-                    required.push(library.clone());
-                }
-            }
-            Ok(found)
-        })?;
-        let requires = inspected.requires.clone();
+        let text = self.sources.source(name, version)?;
+
+        let required = RefCell::new(Vec::new());
+        let resolve = |name: &str, version: Option<u64>| -> Result<Vec<LibrarySource>, Failure> {
+            let dependency = self.find(name, version)?;
+            let libraries: Vec<LibrarySource> = dependency.in_load_order().cloned().collect();
+            add_missing(&mut required.borrow_mut(), &libraries);
+            Ok(libraries)
+        };
+        let inspected = inspect(name, &text, &self.limits, &EXTENSION, &resolve)?;
+
         let source = LibrarySource {
             name: name.to_owned(),
             version: version.unwrap_or(0),
-            source,
-            requires,
+            source: text,
+            requires: inspected.requires.clone(),
         };
         Ok(Rc::new(Linked {
             source,
@@ -122,7 +130,20 @@ impl<'a> Linker<'a> {
     }
 }
 
-fn written((name, version): &Name) -> String {
+/// Appends the libraries that the list does not have yet.
+fn add_missing(list: &mut Vec<LibrarySource>, libraries: &[LibrarySource]) {
+    for library in libraries {
+        let is_listed = list
+            .iter()
+            .any(|listed| listed.name == library.name && listed.version == library.version);
+        if !is_listed {
+            list.push(library.clone());
+        }
+    }
+}
+
+/// Returns a name as `require` takes it: `name` or `name@version`.
+fn as_written((name, version): &Name) -> String {
     match version {
         None => name.clone(),
         Some(version) => format!("{name}@{version}"),
@@ -132,7 +153,7 @@ fn written((name, version): &Name) -> String {
 /// Sources in memory. Their keys are `name` or `name@version`.
 impl LibrarySources for BTreeMap<String, Bytes> {
     fn source(&self, name: &str, version: Option<u64>) -> Result<Bytes, Failure> {
-        let wanted = written(&(name.to_owned(), version));
+        let wanted = as_written(&(name.to_owned(), version));
         let missing = || {
             Failure::new(
                 Reason::LibraryNotFound,

@@ -1,7 +1,5 @@
 //! Writes the types with which the TypeScript client checks calls of a library's procedures.
 
-use std::fmt::Write as _;
-
 use cirrus_proto::v1::{ParameterType, ProcedureDeclaration, ProcedureParameter, Trigger};
 
 const HEAD: &str =
@@ -27,88 +25,106 @@ pub struct TypedLibrary<'l> {
 pub fn typescript_types<'l>(libraries: impl IntoIterator<Item = TypedLibrary<'l>>) -> String {
     let mut module = HEAD.to_owned();
     let undeclared = ProcedureDeclaration::default();
-    for TypedLibrary {
-        name,
-        functions,
-        declarations,
-    } in libraries
-    {
-        for function in functions {
-            let declared = declarations
+    for library in libraries {
+        for function in library.functions {
+            let declaration = library
+                .declarations
                 .iter()
-                .find(|declared| declared.name == *function)
+                .find(|declaration| declaration.name == *function)
                 .unwrap_or(&undeclared);
-            if declared.trigger() == Trigger::Unspecified {
-                module += &entry(&format!("{name}.{function}"), declared);
+            let is_handler = declaration.trigger() != Trigger::Unspecified;
+            if !is_handler {
+                module += &doc_comment(declaration);
+                module += &member(&format!("{}.{function}", library.name), declaration);
             }
         }
     }
     module + "}\n"
 }
 
-fn entry(procedure: &str, declared: &ProcedureDeclaration) -> String {
-    let mut text = String::new();
-    let returns = (!declared.returns.is_empty()).then(|| format!("Returns {}", declared.returns));
-    let comment = [declared.description.clone(), returns.unwrap_or_default()].join(" ");
-    if !comment.trim().is_empty() {
-        let words: Vec<&str> = comment.split_whitespace().collect();
-        let _ = writeln!(text, "  /** {} */", words.join(" ").replace("*/", "* /"));
+/// Returns the line with a procedure's comment; nothing if its declaration describes nothing.
+fn doc_comment(declaration: &ProcedureDeclaration) -> String {
+    let mut words: Vec<&str> = declaration.description.split_whitespace().collect();
+    if !declaration.returns.is_empty() {
+        words.push("Returns");
+        words.extend(declaration.returns.split_whitespace());
     }
-    let keys = match &declared.keys[..] {
-        [] => "[key: Key, ...moreKeys: Key[]]".to_owned(),
-        keys => format!(
-            "[{}]",
-            keys.iter()
-                .map(|key| format!("{}: Key", label(key)))
-                .collect::<Vec<_>>()
-                .join(", ")
-        ),
-    };
-    let procedure = format!("{procedure:?}");
-    let args = arguments(&declared.parameters);
-    let read_only = declared.read_only;
-    text + &format!(
-        "  {procedure}: {{ keys: {keys}; args: {args}; result: Value; readOnly: {read_only} }};\n"
+    if words.is_empty() {
+        return String::new();
+    }
+
+    // The text must not end the comment.
+    let text = words.join(" ").replace("*/", "* /");
+    format!("  /** {text} */\n")
+}
+
+/// Returns the line that declares a procedure in the interface.
+fn member(procedure: &str, declaration: &ProcedureDeclaration) -> String {
+    let keys = keys_type(&declaration.keys);
+    let arguments = arguments_type(&declaration.parameters);
+    let read_only = declaration.read_only;
+    format!(
+        "  {procedure:?}: {{ keys: {keys}; args: {arguments}; result: Value; readOnly: \
+         {read_only} }};\n"
     )
 }
 
-fn arguments(parameters: &[ProcedureParameter]) -> String {
-    let is_rest = |parameter: &ProcedureParameter| parameter.name == "...";
-    // TypeScript allows no required element after an optional one.
-    let required = parameters
+/// Returns the tuple type of the declared keys. Without any, a call takes one key or more.
+fn keys_type(names: &[String]) -> String {
+    if names.is_empty() {
+        return "[key: Key, ...moreKeys: Key[]]".to_owned();
+    }
+    let elements: Vec<String> = names
         .iter()
-        .rposition(|parameter| !parameter.optional && !is_rest(parameter));
-    let element = |(place, parameter): (usize, &ProcedureParameter)| {
-        let kind = match parameter.r#type() {
-            ParameterType::Unspecified | ParameterType::Any => "Value",
-            ParameterType::Boolean => "boolean",
-            ParameterType::Integer | ParameterType::Number => "number | bigint",
-            ParameterType::String => "string | Uint8Array",
-            ParameterType::List => "Value[]",
-            ParameterType::Map => "{ [name: string]: Value }",
+        .map(|name| format!("{}: Key", label(name)))
+        .collect();
+    format!("[{}]", elements.join(", "))
+}
+
+/// Returns the tuple type of the declared parameters. Without any, a call takes any arguments.
+fn arguments_type(parameters: &[ProcedureParameter]) -> String {
+    if parameters.is_empty() {
+        return "Value[]".to_owned();
+    }
+
+    // TypeScript allows no required element after an optional one. So an optional parameter before
+    // a required one must be given, if only as null.
+    let is_variadic = |parameter: &ProcedureParameter| parameter.name == "...";
+    let last_required = parameters
+        .iter()
+        .rposition(|parameter| !parameter.optional && !is_variadic(parameter));
+    let first_omissible = last_required.map_or(0, |index| index + 1);
+
+    let mut elements = Vec::new();
+    for (index, parameter) in parameters.iter().enumerate() {
+        let name = label(&parameter.name);
+        let kind = value_type(parameter.r#type());
+        let element = if is_variadic(parameter) {
+            format!("...rest: ({kind})[]")
+        } else if !parameter.optional {
+            format!("{name}: {kind}")
+        } else if index >= first_omissible {
+            format!("{name}?: {kind} | null")
+        } else {
+            format!("{name}: {kind} | null")
         };
-        match (label(&parameter.name), parameter.optional) {
-            _ if is_rest(parameter) => format!("...rest: ({kind})[]"),
-            (name, true) if Some(place) > required => format!("{name}?: {kind} | null"),
-            (name, true) => format!("{name}: {kind} | null"),
-            (name, false) => format!("{name}: {kind}"),
-        }
-    };
-    match parameters {
-        [] => "Value[]".to_owned(),
-        _ => format!(
-            "[{}]",
-            parameters
-                .iter()
-                .enumerate()
-                .map(element)
-                .collect::<Vec<_>>()
-                .join(", ")
-        ),
+        elements.push(element);
+    }
+    format!("[{}]", elements.join(", "))
+}
+
+fn value_type(declared: ParameterType) -> &'static str {
+    match declared {
+        ParameterType::Unspecified | ParameterType::Any => "Value",
+        ParameterType::Boolean => "boolean",
+        ParameterType::Integer | ParameterType::Number => "number | bigint",
+        ParameterType::String => "string | Uint8Array",
+        ParameterType::List => "Value[]",
+        ParameterType::Map => "{ [name: string]: Value }",
     }
 }
 
-/// A tuple's labels may be any names, even reserved words.
+/// Turns a name into the label of a tuple's element. Reserved words are allowed there.
 fn label(name: &str) -> String {
     name.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_")
 }

@@ -70,19 +70,12 @@ impl Instruction {
     pub(super) fn read(code: &[u32], place: usize) -> Result<Self, Unreadable> {
         let word = *code.get(place).ok_or(Unreadable)?;
         let [operation, a, b, c] = word.to_le_bytes();
+        // Some instructions have one 16-bit operand in place of `b` and `c`.
         let distance = i32::from((word >> 16) as u16 as i16);
-        let second = code.get(place + 1).copied().unwrap_or(0);
-        let one = |register: u8| u16::from(register)..u16::from(register) + 1;
-        // `count` is the number of values plus one, or 0 if their number is only known at run time.
-        let several = |first: u8, count: u8| {
-            let first = u16::from(first);
-            first..if count == 0 {
-                ALL
-            } else {
-                first + u16::from(count) - 1
-            }
-        };
-        let three = |first: u8| u16::from(first)..u16::from(first) + 3;
+        // Only instructions with a length of 2 use the next word.
+        let next_word = code.get(place + 1).copied().unwrap_or(0);
+
+        // Each case below states only how it differs from this.
         let other = Instruction {
             kind: Kind::Other,
             a,
@@ -116,7 +109,7 @@ impl Instruction {
             // GETGLOBAL
             7 => Instruction {
                 kind: Kind::GetGlobal,
-                index: second,
+                index: next_word,
                 length: 2,
                 writes: one(a),
                 ..other
@@ -124,7 +117,7 @@ impl Instruction {
             // SETGLOBAL
             8 => Instruction {
                 kind: Kind::SetGlobal,
-                index: second,
+                index: next_word,
                 length: 2,
                 reads: [one(a), NONE, NONE],
                 ..other
@@ -145,7 +138,7 @@ impl Instruction {
             // GETIMPORT
             12 => Instruction {
                 kind: Kind::GetImport,
-                index: second,
+                index: next_word,
                 length: 2,
                 writes: one(a),
                 ..other
@@ -165,7 +158,7 @@ impl Instruction {
             // GETTABLEKS
             15 => Instruction {
                 kind: Kind::GetField,
-                index: second,
+                index: next_word,
                 length: 2,
                 reads: [one(b), NONE, NONE],
                 writes: one(a),
@@ -174,7 +167,7 @@ impl Instruction {
             // SETTABLEKS
             16 => Instruction {
                 kind: Kind::SetField,
-                index: second,
+                index: next_word,
                 length: 2,
                 reads: [one(a), one(b), NONE],
                 ..other
@@ -200,7 +193,7 @@ impl Instruction {
             // NAMECALL
             20 => Instruction {
                 kind: Kind::Method,
-                index: second,
+                index: next_word,
                 length: 2,
                 reads: [one(b), NONE, NONE],
                 writes: u16::from(a)..u16::from(a) + 2,
@@ -209,15 +202,7 @@ impl Instruction {
             // CALL. It may overwrite the function's register and all above it.
             21 => Instruction {
                 kind: Kind::Call,
-                reads: [
-                    u16::from(a)..if b == 0 {
-                        ALL
-                    } else {
-                        u16::from(a) + u16::from(b)
-                    },
-                    NONE,
-                    NONE,
-                ],
+                reads: [function_and_arguments(a, b), NONE, NONE],
                 writes: u16::from(a)..ALL,
                 ..other
             },
@@ -241,7 +226,7 @@ impl Instruction {
             27..=32 => Instruction {
                 jump: Some(distance),
                 length: 2,
-                reads: [one(a), one(second as u8), NONE],
+                reads: [one(a), one(next_word as u8), NONE],
                 ..other
             },
             // ADD, SUB, MUL, DIV, MOD, POW, AND, OR, IDIV
@@ -300,12 +285,12 @@ impl Instruction {
                 writes: three(a),
                 ..other
             },
-            // FORGLOOP
+            // FORGLOOP. The lowest byte of the next word is the number of the loop's variables.
             58 => Instruction {
                 jump: Some(distance),
                 length: 2,
                 reads: [three(a), NONE, NONE],
-                writes: u16::from(a)..u16::from(a) + 3 + (second & 0xff) as u16,
+                writes: u16::from(a)..u16::from(a) + 3 + (next_word & 0xff) as u16,
                 ..other
             },
             // FASTCALL, FASTCALL1: the ordinary call follows, and has the same effect.
@@ -361,9 +346,38 @@ impl Instruction {
 
     /// Returns the target if the instruction may jump forwards.
     pub(super) fn forward_target(&self, place: usize) -> Option<usize> {
-        let distance = usize::try_from(self.jump?)
-            .ok()
-            .filter(|&distance| distance > 0)?;
-        Some(place + 1 + distance)
+        let distance = self.jump?;
+        if distance <= 0 {
+            return None;
+        }
+        Some(place + 1 + distance as usize)
+    }
+}
+
+fn one(register: u8) -> Registers {
+    u16::from(register)..u16::from(register) + 1
+}
+
+fn three(first: u8) -> Registers {
+    u16::from(first)..u16::from(first) + 3
+}
+
+/// Returns the registers of a list of values. `count` is their number plus one, or 0 if that is
+/// only known at run time.
+fn several(first: u8, count: u8) -> Registers {
+    let first = u16::from(first);
+    match count {
+        0 => first..ALL,
+        _ => first..first + u16::from(count) - 1,
+    }
+}
+
+/// Returns the registers that a call reads. `count` is the number of its arguments plus one, or 0
+/// if that is only known at run time.
+fn function_and_arguments(function: u8, count: u8) -> Registers {
+    let first = u16::from(function);
+    match count {
+        0 => first..ALL,
+        _ => first..first + u16::from(count),
     }
 }

@@ -29,6 +29,7 @@ use mlua::chunk::Compiler;
 
 use cirrus_lua::bytecode::{Chunk, Unreadable};
 use cirrus_lua::sandbox::compile;
+use cirrus_proto::Failure;
 use sandbox::Sandbox;
 
 /// Maximum number of warnings about one source.
@@ -67,33 +68,10 @@ fn lint_in(source: &[u8], sandbox: fn() -> mlua::Result<&'static Sandbox>) -> Ve
 }
 
 fn warnings(source: &[u8], sandbox: fn() -> mlua::Result<&'static Sandbox>) -> Vec<Warning> {
-    // The message begins with the library's name, which is empty here, and the line.
     if let Err(failure) = compile("", source) {
-        let line = failure
-            .metadata
-            .get("line")
-            .and_then(|line| line.parse().ok())
-            .unwrap_or(1);
-        let message = failure
-            .message
-            .trim_start_matches(|char: char| char == ':' || char.is_ascii_digit())
-            .trim_start();
-        return vec![Warning {
-            line,
-            column: None,
-            code: "syntax-error",
-            message: message.to_owned(),
-        }];
+        return vec![syntax_error(&failure)];
     }
-    // Without optimisation, the code keeps the source's order and all local variables. Comments
-    // such as `--!optimize 2` could change that, but Luau obeys them only before the first
-    // statement, which is now this empty block.
-    let compiler = Compiler::new()
-        .set_optimization_level(0)
-        .set_debug_level(2)
-        .set_type_info_level(0);
-    let compiled = compiler.compile([b"do end ", source].concat());
-    let Ok(bytecode) = compiled else {
+    let Ok(bytecode) = compile_unoptimized(source) else {
         return vec![not_linted(
             "it uses up Luau's registers without optimisation",
         )];
@@ -102,16 +80,42 @@ fn warnings(source: &[u8], sandbox: fn() -> mlua::Result<&'static Sandbox>) -> V
         Ok(sandbox) => sandbox,
         Err(error) => return vec![not_linted(&error.to_string())],
     };
-    match Chunk::read(&bytecode).and_then(|chunk| {
-        Ok(wording::words(
-            scan::scan(&chunk, sandbox)?,
-            source,
-            sandbox,
-        ))
-    }) {
-        Ok(warnings) => warnings,
+
+    let findings = Chunk::read(&bytecode).and_then(|chunk| scan::scan(&chunk, sandbox));
+    match findings {
+        Ok(findings) => wording::warnings(findings, source, sandbox),
         Err(Unreadable) => vec![not_linted("this version of Luau is not known to lint")],
     }
+}
+
+/// Returns the warning for a source that does not compile.
+fn syntax_error(failure: &Failure) -> Warning {
+    let line = failure.metadata.get("line");
+    let line = line.and_then(|line| line.parse().ok()).unwrap_or(1);
+
+    // The message begins with the library's name, which is empty here, and the line.
+    let message = failure
+        .message
+        .trim_start_matches(|character: char| character == ':' || character.is_ascii_digit())
+        .trim_start();
+    Warning {
+        line,
+        column: None,
+        code: "syntax-error",
+        message: message.to_owned(),
+    }
+}
+
+/// Compiles without optimisation, so that the code keeps the source's order and all local
+/// variables.
+fn compile_unoptimized(source: &[u8]) -> mlua::Result<Vec<u8>> {
+    let compiler = Compiler::new()
+        .set_optimization_level(0)
+        .set_debug_level(2)
+        .set_type_info_level(0);
+    // Comments such as `--!optimize 2` could change the level, but Luau obeys them only before the
+    // first statement, which is now this empty block.
+    compiler.compile([b"do end ", source].concat())
 }
 
 fn not_linted(why: &str) -> Warning {

@@ -4,6 +4,8 @@ use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 
+use cirrus_lua::sandbox::{Platform, VirtualMachine, signatures};
+use cirrus_lua_tyrant::EXTENSION;
 use mlua::{Table, Value};
 
 use super::scan::Path;
@@ -29,13 +31,13 @@ impl Sandbox {
     /// Fails if there is not enough memory for the virtual machine.
     pub(super) fn get() -> mlua::Result<&'static Sandbox> {
         static SANDBOX: OnceLock<Sandbox> = OnceLock::new();
-        Sandbox::once(&SANDBOX, Sandbox::new)
+        Sandbox::get_or_create(&SANDBOX, Sandbox::new)
     }
 
     /// Returns the sandbox for test files.
     pub(super) fn of_tests() -> mlua::Result<&'static Sandbox> {
         static SANDBOX: OnceLock<Sandbox> = OnceLock::new();
-        Sandbox::once(&SANDBOX, || {
+        Sandbox::get_or_create(&SANDBOX, || {
             let mut sandbox = Sandbox::new()?;
             for name in testing::FUNCTIONS {
                 sandbox.globals.insert(name.into(), Global::Other);
@@ -48,17 +50,17 @@ impl Sandbox {
         })
     }
 
-    fn once(
-        place: &'static OnceLock<Sandbox>,
-        make: impl FnOnce() -> mlua::Result<Sandbox>,
+    /// Returns the sandbox in `cell`, which `create` makes on first use. A failure is not kept, so
+    /// the next use tries again.
+    fn get_or_create(
+        cell: &'static OnceLock<Sandbox>,
+        create: impl FnOnce() -> mlua::Result<Sandbox>,
     ) -> mlua::Result<&'static Sandbox> {
-        match place.get() {
-            Some(sandbox) => Ok(sandbox),
-            None => {
-                let sandbox = make()?;
-                Ok(place.get_or_init(|| sandbox))
-            }
+        if let Some(sandbox) = cell.get() {
+            return Ok(sandbox);
         }
+        let sandbox = create()?;
+        Ok(cell.get_or_init(|| sandbox))
     }
 
     fn new() -> mlua::Result<Self> {
@@ -67,22 +69,23 @@ impl Sandbox {
         for pair in machine.shared_globals()?.pairs::<mlua::LuaString, Value>() {
             let (name, value) = pair?;
             let global = match value {
-                Value::Table(table) => Global::Table(fields(&table)?),
+                Value::Table(table) => Global::Table(field_names(&table)?),
                 _ => Global::Other,
             };
             globals.insert(name.as_bytes().to_vec(), global);
         }
+
         // The shared globals do not contain these two names, since each environment has its own
         // values for them.
         for name in ["_G", "require"] {
             globals.insert(name.into(), Global::Other);
         }
-        let arguments = signatures(&EXTENSION)
-            .map(|(table, name, arguments)| (joined(table.unwrap_or(""), name), arguments));
-        Ok(Sandbox {
-            globals,
-            arguments: arguments.collect(),
-        })
+
+        let mut arguments = HashMap::new();
+        for (table, name, counts) in signatures(&EXTENSION) {
+            arguments.insert(joined(table.unwrap_or(""), name), counts);
+        }
+        Ok(Sandbox { globals, arguments })
     }
 
     pub(super) fn global(&self, name: &[u8]) -> Option<&Global> {
@@ -125,6 +128,7 @@ pub(super) fn full_name(path: Path<'_>) -> String {
     }
 }
 
+/// Returns `table.name`, or only the name if `table` is empty, as it is for a global function.
 fn joined(table: &str, name: &str) -> String {
     if table.is_empty() {
         name.to_owned()
@@ -133,11 +137,13 @@ fn joined(table: &str, name: &str) -> String {
     }
 }
 
-fn fields(table: &Table) -> mlua::Result<HashSet<Vec<u8>>> {
-    table
-        .pairs::<mlua::LuaString, Value>()
-        .map(|pair| Ok(pair?.0.as_bytes().to_vec()))
-        .collect()
+fn field_names(table: &Table) -> mlua::Result<HashSet<Vec<u8>>> {
+    let mut names = HashSet::new();
+    for pair in table.pairs::<mlua::LuaString, Value>() {
+        let (name, _) = pair?;
+        names.insert(name.as_bytes().to_vec());
+    }
+    Ok(names)
 }
 
 /// Selects names in a table.
@@ -148,8 +154,16 @@ enum Names {
 }
 
 use Names::{All, AllBut, These};
-use cirrus_lua::sandbox::{Platform, VirtualMachine, signatures};
-use cirrus_lua_tyrant::EXTENSION;
+
+impl Names {
+    fn includes(&self, name: &str) -> bool {
+        match self {
+            All => true,
+            AllBut(excluded) => !excluded.contains(&name),
+            These(included) => included.contains(&name),
+        }
+    }
+}
 
 /// Functions that are only useful for their result, and `kv.cas`, whose result shows whether it
 /// stored the value. They are listed by table, and "" means the global functions. A test lists all
@@ -161,15 +175,15 @@ const FOR_THEIR_RESULT: &[(&str, Names)] = &[
     ("json", AllBut(&["array"])),
     ("crypto", All),
     ("", These(&[
-        "_bit", "_codec", "_dist", "_fwmkeys", "_get", "_hash", "_isect", "_pack", "_regex", "_rnum", "_size", "_split",
-        "_stashget", "_strstr", "_time", "_ucs", "_union", "_unpack", "_vsiz", "gcinfo", "getmetatable", "ipairs",
-        "newproxy", "next", "now", "pairs", "rawequal", "rawget", "rawlen", "select", "tonumber", "tostring", "type",
-        "typeof", "unpack", "uuid",
+        "_bit", "_codec", "_dist", "_fwmkeys", "_get", "_hash", "_isect", "_pack", "_regex",
+        "_rnum", "_size", "_split", "_stashget", "_strstr", "_time", "_ucs", "_union", "_unpack",
+        "_vsiz", "gcinfo", "getmetatable", "ipairs", "newproxy", "next", "now", "pairs", "rawequal",
+        "rawget", "rawlen", "select", "tonumber", "tostring", "type", "typeof", "unpack", "uuid",
     ])),
     ("bit32", All),
     ("buffer", AllBut(&[
-        "copy", "fill", "writebits", "writef32", "writef64", "writei16", "writei32", "writei8", "writestring", "writeu16",
-        "writeu32", "writeu8",
+        "copy", "fill", "writebits", "writef32", "writef64", "writei16", "writei32", "writei8",
+        "writestring", "writeu16", "writeu32", "writeu8",
     ])),
     ("coroutine", These(&["create", "isyieldable", "running", "status", "wrap"])),
     ("debug", All),
@@ -177,18 +191,16 @@ const FOR_THEIR_RESULT: &[(&str, Names)] = &[
     ("math", AllBut(&["random", "randomseed"])),
     ("os", All),
     ("string", AllBut(&["gsub"])),
-    ("table", These(&["clone", "concat", "create", "find", "getn", "isfrozen", "maxn", "pack", "unpack"])),
+    ("table", These(&[
+        "clone", "concat", "create", "find", "getn", "isfrozen", "maxn", "pack", "unpack",
+    ])),
     ("utf8", All),
     ("vector", All),
 ];
 
+/// Whether [`FOR_THEIR_RESULT`] has the function. `table` is empty for a global one.
 fn is_for_its_result(table: &str, name: &str) -> bool {
-    FOR_THEIR_RESULT.iter().any(|(of, names)| {
-        *of == table
-            && match names {
-                All => true,
-                AllBut(others) => !others.contains(&name),
-                These(names) => names.contains(&name),
-            }
-    })
+    FOR_THEIR_RESULT
+        .iter()
+        .any(|(listed_table, names)| *listed_table == table && names.includes(name))
 }

@@ -15,7 +15,7 @@ use super::instruction::{
 };
 use super::locals::{self, LocalUse};
 use super::sandbox::{Global, Sandbox};
-use cirrus_lua::bytecode::{Chunk, Function, Local, Unreadable};
+use cirrus_lua::bytecode::{Chunk, Function, Unreadable};
 
 /// A probable mistake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -50,7 +50,19 @@ pub(super) struct Path<'a> {
     pub(super) field: Option<&'a [u8]>,
 }
 
-impl Path<'_> {
+impl<'a> Path<'a> {
+    fn of_global(global: &'a [u8]) -> Self {
+        Path {
+            global,
+            field: None,
+        }
+    }
+
+    /// Returns the name of the global variable, unless the path goes on to one of its fields.
+    fn as_global(self) -> Option<&'a [u8]> {
+        self.field.is_none().then_some(self.global)
+    }
+
     fn is_environment(self) -> bool {
         self.field.is_none() && self.global == ENVIRONMENT
     }
@@ -70,8 +82,11 @@ pub(super) fn scan<'a>(
         environment_escapes: false,
         found: Vec::new(),
     };
+
+    // For each function, the names of the values that it captures, as far as they are known.
     let mut captured: Vec<Vec<Option<Path<'a>>>> = Vec::new();
     captured.resize_with(chunk.functions.len(), Vec::new);
+
     // A function comes after those that it contains. Scan in reverse order, so that a function's
     // captured names are known before its scan.
     for number in (0..chunk.functions.len()).rev() {
@@ -92,6 +107,8 @@ struct Scan<'a, 's> {
 }
 
 impl<'a> Scan<'a, '_> {
+    /// Scans the chunk's function with this number. `upvalues` names the values that it has
+    /// captured. What the functions inside it capture is added to `captured`, under their numbers.
     fn function(
         &mut self,
         function: &Function<'a>,
@@ -100,17 +117,7 @@ impl<'a> Scan<'a, '_> {
         captured: &mut [Vec<Option<Path<'a>>>],
     ) -> Result<(), Unreadable> {
         let (uses, joins) = locals::uses(function)?;
-        let is_unused = |(local, local_use): &(&Local<'_>, &LocalUse)| {
-            !local_use.read && !local_use.implicit && !local.name.starts_with(b"_")
-        };
-        let unused = function.locals.iter().zip(&uses).filter(is_unused);
-        for (local, _) in unused {
-            let line = function.line(local.start.saturating_sub(1));
-            self.found.push(Finding {
-                line,
-                kind: FindingKind::UnusedLocal { name: local.name },
-            });
-        }
+        self.report_unused_locals(function, &uses);
 
         let mut registers = Registers::new(function, &uses);
         let mut joins = joins.into_iter().peekable();
@@ -123,101 +130,122 @@ impl<'a> Scan<'a, '_> {
             }
             registers.enter(place);
             let instruction = Instruction::read(&function.code, place)?;
-            let Instruction {
-                kind,
-                a,
-                b,
-                c,
-                index,
-                ..
-            } = instruction;
-            let line = function.line(place);
-            let name = || function.text(index);
-            let mut value = None;
-            match kind {
-                Kind::Move => value = registers.get(b),
-                Kind::GetGlobal => value = Some(self.global(name()?, line)),
-                Kind::GetImport => {
-                    // The two highest bits contain the number of names, followed by ten bits for
-                    // each name.
-                    let name = |place: u32| function.text((index >> (20 - 10 * place)) & 1023);
-                    value = Some(self.global(name(0)?, line));
-                    for place in 1..index >> 30 {
-                        value = self.field(value, name(place)?, line);
-                    }
-                }
-                Kind::SetGlobal => drop(self.assigned.insert(name()?)),
-                Kind::GetUpvalue => value = upvalues.get(usize::from(b)).copied().flatten(),
-                Kind::GetField => value = self.field(registers.get(b), name()?, line),
-                Kind::SetField if registers.is_environment(b) => {
-                    self.assigned.insert(name()?);
-                }
-                Kind::Method => self.method(registers.get(b), name()?, line),
-                Kind::Call => self.call(registers.get(a), b, c, line),
-                Kind::NewClosure | Kind::SharedClosure => {
-                    let made = match kind {
-                        Kind::NewClosure => function.children.get(index as usize).copied(),
-                        _ => function.shared_function(index),
-                    };
-                    // Functions with higher numbers were scanned already, so what they capture no
-                    // longer matters.
-                    child = made.filter(|&made| made < number);
-                }
-                Kind::Capture => {
-                    let path = match a {
-                        CAPTURE_VALUE => registers.get(b),
-                        CAPTURE_UPVALUE => upvalues.get(usize::from(b)).copied().flatten(),
-                        _ => None,
-                    };
-                    if let Some(captured) = child.and_then(|child| captured.get_mut(child)) {
-                        captured.push(path);
-                    }
-                }
-                Kind::SetField | Kind::Index | Kind::ForPrepare | Kind::Other => {}
+
+            if matches!(instruction.kind, Kind::NewClosure | Kind::SharedClosure) {
+                // Functions with higher numbers were scanned already, so what they capture no
+                // longer matters.
+                child =
+                    created_function(function, &instruction).filter(|&created| created < number);
             }
+            if instruction.kind == Kind::Capture
+                && let Some(child) = child
+                && let Some(child_upvalues) = captured.get_mut(child)
+            {
+                child_upvalues.push(captured_path(&instruction, &registers, upvalues));
+            }
+
+            let result = self.instruction(&instruction, &registers, upvalues)?;
             self.environment_escapes |= registers.environment_escapes(&instruction);
-            registers.write(&instruction, value, place);
+            registers.write(&instruction, result, place);
             place += instruction.length;
         }
         Ok(())
     }
 
-    fn global(&mut self, name: &'a [u8], line: u32) -> Path<'a> {
-        if self.sandbox.global(name).is_none() {
-            self.found.push(Finding {
-                line,
-                kind: FindingKind::UnknownGlobal { name },
-            });
-        }
-        Path {
-            global: name,
-            field: None,
+    fn report(&mut self, line: u32, kind: FindingKind<'a>) {
+        self.found.push(Finding { line, kind });
+    }
+
+    fn report_unused_locals(&mut self, function: &Function<'a>, uses: &[LocalUse]) {
+        for (local, local_use) in function.locals.iter().zip(uses) {
+            let is_meant_unused = local.name.starts_with(b"_");
+            if local_use.read || local_use.implicit || is_meant_unused {
+                continue;
+            }
+            // A variable's scope begins after the instruction that gives it its value.
+            let line = function.line(local.start.saturating_sub(1));
+            self.report(line, FindingKind::UnusedLocal { name: local.name });
         }
     }
 
-    /// Reads a field of the value that `base` names. Returns the name of the result.
-    fn field(&mut self, base: Option<Path<'a>>, name: &'a [u8], line: u32) -> Option<Path<'a>> {
-        let Path {
-            global: table,
-            field: None,
-        } = base?
-        else {
-            return None;
-        };
-        if table == ENVIRONMENT {
-            return Some(Path {
-                global: name,
-                field: None,
-            });
+    /// Checks the instruction that `registers` has entered. Returns the name of the value that it
+    /// writes, if that is known.
+    fn instruction(
+        &mut self,
+        instruction: &Instruction,
+        registers: &Registers<'_, 'a>,
+        upvalues: &[Option<Path<'a>>],
+    ) -> Result<Option<Path<'a>>, Unreadable> {
+        let Instruction { a, b, c, index, .. } = *instruction;
+        let function = registers.function;
+        let line = function.line(registers.place);
+        let name = || function.text(index);
+
+        match instruction.kind {
+            Kind::Move => return Ok(registers.get(b)),
+            Kind::GetGlobal => return Ok(Some(self.global(name()?, line))),
+            Kind::GetImport => return self.import(function, index, line),
+            Kind::GetUpvalue => return Ok(upvalue(upvalues, b)),
+            Kind::GetField => return Ok(self.field(registers.get(b), name()?, line)),
+            Kind::SetGlobal => {
+                self.assigned.insert(name()?);
+            }
+            Kind::SetField if registers.is_environment(b) => {
+                self.assigned.insert(name()?);
+            }
+            Kind::Method => self.method(registers.get(b), name()?, line),
+            Kind::Call => self.call(registers.get(a), b, c, line),
+            Kind::NewClosure
+            | Kind::SharedClosure
+            | Kind::Capture
+            | Kind::SetField
+            | Kind::Index
+            | Kind::ForPrepare
+            | Kind::Other => {}
         }
+        Ok(None)
+    }
+
+    /// Checks the reading of joined names, such as `kv.get`. Returns the name of the result.
+    fn import(
+        &mut self,
+        function: &Function<'a>,
+        operand: u32,
+        line: u32,
+    ) -> Result<Option<Path<'a>>, Unreadable> {
+        // The two highest bits contain the number of names, followed by ten bits for each name.
+        let name_count = operand >> 30;
+        let name_at = |position: u32| function.text((operand >> (20 - 10 * position)) & 1023);
+
+        let mut path = Some(self.global(name_at(0)?, line));
+        for position in 1..name_count {
+            path = self.field(path, name_at(position)?, line);
+        }
+        Ok(path)
+    }
+
+    /// Checks the reading of a global variable. Returns the name of the result.
+    fn global(&mut self, name: &'a [u8], line: u32) -> Path<'a> {
+        if self.sandbox.global(name).is_none() {
+            self.report(line, FindingKind::UnknownGlobal { name });
+        }
+        Path::of_global(name)
+    }
+
+    /// Checks the reading of a field of the value that `base` names. Returns the name of the
+    /// result.
+    fn field(&mut self, base: Option<Path<'a>>, name: &'a [u8], line: u32) -> Option<Path<'a>> {
+        let table = base?.as_global()?;
+        // `_G.kv` is the same as `kv`.
+        if table == ENVIRONMENT {
+            return Some(Path::of_global(name));
+        }
+
         let Some(Global::Table(fields)) = self.sandbox.global(table) else {
             return None;
         };
         if !fields.contains(name) {
-            self.found.push(Finding {
-                line,
-                kind: FindingKind::UnknownField { table, name },
-            });
+            self.report(line, FindingKind::UnknownField { table, name });
             return None;
         }
         Some(Path {
@@ -226,20 +254,19 @@ impl<'a> Scan<'a, '_> {
         })
     }
 
+    /// Checks `base:name(…)`, which is always a mistake if `base` is a table of the sandbox.
     fn method(&mut self, base: Option<Path<'a>>, name: &'a [u8], line: u32) {
-        let Some(Path {
-            global: table,
-            field: None,
-        }) = base
-        else {
+        let Some(table) = base.and_then(Path::as_global) else {
             return;
         };
-        if let Some(Global::Table(fields)) = self.sandbox.global(table) {
-            let kind = match fields.contains(name) {
-                true => FindingKind::MethodCall { table, name },
-                false => FindingKind::UnknownField { table, name },
-            };
-            self.found.push(Finding { line, kind });
+        let Some(Global::Table(fields)) = self.sandbox.global(table) else {
+            return;
+        };
+
+        if fields.contains(name) {
+            self.report(line, FindingKind::MethodCall { table, name });
+        } else {
+            self.report(line, FindingKind::UnknownField { table, name });
         }
     }
 
@@ -247,22 +274,17 @@ impl<'a> Scan<'a, '_> {
     /// code does not determine them.
     fn call(&mut self, function: Option<Path<'a>>, arguments: u8, results: u8, line: u32) {
         let Some(path) = function else { return };
-        if let Some(count) = usize::from(arguments).checked_sub(1)
-            && self
-                .sandbox
-                .arguments(path)
-                .is_some_and(|expected| !expected.contains(&count))
+        let argument_count = usize::from(arguments).checked_sub(1);
+        let result_count = results.checked_sub(1);
+
+        if let Some(count) = argument_count
+            && let Some(expected) = self.sandbox.arguments(path)
+            && !expected.contains(&count)
         {
-            self.found.push(Finding {
-                line,
-                kind: FindingKind::ArgumentCount { path, count },
-            });
+            self.report(line, FindingKind::ArgumentCount { path, count });
         }
-        if results == 1 && self.sandbox.is_for_its_result(path) {
-            self.found.push(Finding {
-                line,
-                kind: FindingKind::UnusedResult { path },
-            });
+        if result_count == Some(0) && self.sandbox.is_for_its_result(path) {
+            self.report(line, FindingKind::UnusedResult { path });
         }
     }
 
@@ -276,27 +298,58 @@ impl<'a> Scan<'a, '_> {
         } = self;
         found.retain(|finding| match finding.kind {
             FindingKind::UnknownGlobal { name } => !environment_escapes && !assigned.contains(name),
-            FindingKind::UnknownField { table: global, .. }
-            | FindingKind::MethodCall { table: global, .. }
-            | FindingKind::UnusedResult {
-                path: Path { global, .. },
+            FindingKind::UnknownField { table, .. } | FindingKind::MethodCall { table, .. } => {
+                !assigned.contains(table)
             }
-            | FindingKind::ArgumentCount {
-                path: Path { global, .. },
-                ..
-            } => !assigned.contains(global),
+            FindingKind::UnusedResult { path } | FindingKind::ArgumentCount { path, .. } => {
+                !assigned.contains(path.global)
+            }
             FindingKind::UnusedLocal { .. } => true,
         });
         found
     }
 }
 
+/// Returns the number of the function of which an instruction makes a closure.
+fn created_function(parent: &Function<'_>, instruction: &Instruction) -> Option<usize> {
+    match instruction.kind {
+        Kind::NewClosure => parent.children.get(instruction.index as usize).copied(),
+        _ => parent.shared_function(instruction.index),
+    }
+}
+
+/// Returns the name of the value that a capture passes to a closure, if that is known.
+fn captured_path<'a>(
+    capture: &Instruction,
+    registers: &Registers<'_, 'a>,
+    upvalues: &[Option<Path<'a>>],
+) -> Option<Path<'a>> {
+    match capture.a {
+        CAPTURE_VALUE => registers.get(capture.b),
+        CAPTURE_UPVALUE => upvalue(upvalues, capture.b),
+        // A variable that is captured by reference may change at any time.
+        _ => None,
+    }
+}
+
+fn upvalue<'a>(upvalues: &[Option<Path<'a>>], index: u8) -> Option<Path<'a>> {
+    upvalues.get(usize::from(index)).copied().flatten()
+}
+
+/// What is known about the value in a register.
+#[derive(Clone, Copy)]
+struct KnownValue<'a> {
+    path: Path<'a>,
+    /// The position of the instruction that wrote it.
+    written_at: usize,
+}
+
 /// What a function's registers contain at one place in its code.
 struct Registers<'f, 'a> {
     function: &'f Function<'a>,
     uses: &'f [LocalUse],
-    /// For each register, the name of its value, and the position at which the value was written.
-    known: [Option<(Path<'a>, usize)>; ALL as usize],
+    /// The value in each register.
+    known: [Option<KnownValue<'a>>; ALL as usize],
     /// All registers from this one on are unknown.
     unknown_from: usize,
     /// The local variable in each register, as an index into the function's `locals`.
@@ -321,26 +374,29 @@ impl<'f, 'a> Registers<'f, 'a> {
         }
     }
 
-    /// Moves to the instruction at `place`.
+    /// Moves to the instruction at `place`, and declares the variables whose scope has begun.
     fn enter(&mut self, place: usize) {
         self.place = place;
-        while let Some(local) = self
-            .function
-            .locals
-            .get(self.next_local)
-            .filter(|local| local.start <= place)
+        while let Some(local) = self.function.locals.get(self.next_local)
+            && local.start <= place
         {
             self.locals[usize::from(local.register)] = Some(self.next_local);
             self.next_local += 1;
         }
     }
 
+    /// Returns the name of a register's value, if it is the same on every path.
     fn get(&self, register: u8) -> Option<Path<'a>> {
-        let (path, _) = self.known[usize::from(register)]?;
-        let changes = self.locals[usize::from(register)].is_some_and(|local| {
-            self.uses[local].written && self.place < self.function.locals[local].end
-        });
-        if changes { None } else { Some(path) }
+        let value = self.known[usize::from(register)]?;
+
+        // A variable that is assigned again may have changed in a loop, or in a closure.
+        if let Some(local) = self.locals[usize::from(register)] {
+            let is_in_scope = self.place < self.function.locals[local].end;
+            if is_in_scope && self.uses[local].written {
+                return None;
+            }
+        }
+        Some(value.path)
     }
 
     fn is_environment(&self, register: u8) -> bool {
@@ -352,34 +408,35 @@ impl<'f, 'a> Registers<'f, 'a> {
         if !self.has_environment {
             return false;
         }
-        let is_read = |register: u16| match instruction.kind {
-            Kind::Move | Kind::GetField | Kind::Index => false,
-            Kind::Capture => {
-                instruction.a == CAPTURE_REFERENCE && register == u16::from(instruction.b)
+        for (register, value) in (0..).zip(&self.known[..self.unknown_from]) {
+            let is_environment = value.is_some_and(|value| value.path.is_environment());
+            if is_environment && lets_escape(instruction, register) {
+                return true;
             }
-            Kind::SetField => register == u16::from(instruction.a),
-            _ => instruction
-                .reads
-                .iter()
-                .any(|read| read.contains(&register)),
-        };
-        let known = (0..).zip(&self.known[..self.unknown_from]);
-        known
-            .filter_map(|(register, known)| known.map(|(path, _)| (register, path)))
-            .any(|(register, path)| path.is_environment() && is_read(register))
+        }
+        false
     }
 
+    /// Forgets the registers that the instruction at `place` overwrites. `value` names what it
+    /// writes to the first of them.
     fn write(&mut self, instruction: &Instruction, value: Option<Path<'a>>, place: usize) {
         let start = usize::from(instruction.writes.start);
         let end = usize::from(instruction.writes.end);
-        if start < self.unknown_from {
-            self.known[start..end.min(self.unknown_from).max(start)].fill(None);
+
+        // A call overwrites all higher registers, of which only the known ones need clearing.
+        let known_end = end.min(self.unknown_from);
+        if start < known_end {
+            self.known[start..known_end].fill(None);
         }
         if end >= self.unknown_from {
             self.unknown_from = self.unknown_from.min(start);
         }
+
         if let Some(path) = value {
-            self.known[start] = Some((path, place));
+            self.known[start] = Some(KnownValue {
+                path,
+                written_at: place,
+            });
             self.unknown_from = self.unknown_from.max(start + 1);
             self.has_environment |= path.is_environment();
         }
@@ -388,9 +445,24 @@ impl<'f, 'a> Registers<'f, 'a> {
     /// Forgets everything learned since `source`, because a jump from there ends here.
     fn forget_since(&mut self, source: usize) {
         for known in &mut self.known[..self.unknown_from] {
-            if known.is_some_and(|(_, written)| written > source) {
+            if known.is_some_and(|value| value.written_at > source) {
                 *known = None;
             }
         }
+    }
+}
+
+/// Whether an instruction uses the table in a register in a way that the scan cannot follow.
+fn lets_escape(instruction: &Instruction, register: u16) -> bool {
+    match instruction.kind {
+        // The scan follows a copy, and reading a field changes nothing.
+        Kind::Move | Kind::GetField | Kind::Index => false,
+        Kind::Capture => instruction.a == CAPTURE_REFERENCE && register == u16::from(instruction.b),
+        // `a` is the value that is stored. The table in `b` only gets a field whose name is known.
+        Kind::SetField => register == u16::from(instruction.a),
+        _ => instruction
+            .reads
+            .iter()
+            .any(|read| read.contains(&register)),
     }
 }

@@ -14,18 +14,26 @@ const NAME_CHARACTERS: usize = 64;
 
 /// Returns warnings for the first [`WARNINGS_MAX`] findings, sorted by line. If there are more, the
 /// last warning states how many.
-pub(super) fn words(mut found: Vec<Finding<'_>>, source: &[u8], sandbox: &Sandbox) -> Vec<Warning> {
-    let mut known = HashSet::new();
-    found.retain(|finding| known.insert(*finding));
-    found.sort_by_key(|finding| finding.line);
-    let omitted = found.split_off(found.len().min(WARNINGS_MAX));
+pub(super) fn warnings(
+    mut findings: Vec<Finding<'_>>,
+    source: &[u8],
+    sandbox: &Sandbox,
+) -> Vec<Warning> {
+    // The same mistake may occur several times in one line.
+    let mut seen = HashSet::new();
+    findings.retain(|finding| seen.insert(*finding));
+    findings.sort_by_key(|finding| finding.line);
+    let (shown, omitted) = findings.split_at(findings.len().min(WARNINGS_MAX));
+
     let source = String::from_utf8_lossy(source);
     let lines: Vec<&str> = source.split('\n').collect();
-    let mut warnings: Vec<Warning> = found
+    let mut warnings: Vec<Warning> = shown
         .iter()
         .map(|finding| warning(finding, &lines, sandbox))
         .collect();
+    // Only now are the columns known, and the lines in which unused variables are declared.
     warnings.sort_by_key(|warning| (warning.line, warning.column));
+
     if let Some(first) = omitted.first() {
         let message = format!("{} not shown", counted(omitted.len(), "further warning"));
         warnings.push(Warning {
@@ -38,139 +46,147 @@ pub(super) fn words(mut found: Vec<Finding<'_>>, source: &[u8], sandbox: &Sandbo
     warnings
 }
 
+/// Returns the warning for a finding, with its position in the source's `lines`.
 fn warning(finding: &Finding<'_>, lines: &[&str], sandbox: &Sandbox) -> Warning {
-    let mut line = finding.line;
-    let (code, place, message) = match finding.kind {
+    let name = subject(finding.kind);
+    let line = match finding.kind {
+        FindingKind::UnusedLocal { .. } => declaration_line(&name, finding.line, lines),
+        _ => finding.line,
+    };
+    let line_text = lines.get(line.saturating_sub(1) as usize);
+
+    Warning {
+        line,
+        column: line_text.and_then(|line_text| only_column(line_text, &name)),
+        code: code(finding.kind),
+        message: message(finding.kind, sandbox),
+    }
+}
+
+/// Returns the name at which the warning's column points.
+fn subject(kind: FindingKind<'_>) -> String {
+    match kind {
+        FindingKind::UnknownGlobal { name }
+        | FindingKind::UnknownField { name, .. }
+        | FindingKind::MethodCall { name, .. }
+        | FindingKind::UnusedLocal { name } => text(name),
+        FindingKind::UnusedResult { path } | FindingKind::ArgumentCount { path, .. } => {
+            full_name(path)
+        }
+    }
+}
+
+fn code(kind: FindingKind<'_>) -> &'static str {
+    match kind {
+        FindingKind::UnknownGlobal { .. } => "unknown-global",
+        FindingKind::UnknownField { .. } => "unknown-field",
+        FindingKind::MethodCall { .. } => "method-call",
+        FindingKind::UnusedResult { .. } => "unused-result",
+        FindingKind::ArgumentCount { .. } => "argument-count",
+        FindingKind::UnusedLocal { .. } => "unused-local",
+    }
+}
+
+fn message(kind: FindingKind<'_>, sandbox: &Sandbox) -> String {
+    match kind {
         FindingKind::UnknownGlobal { name } => {
-            let place = text(name);
-            let guess = guess(name, &sandbox.names(None));
-            (
-                "unknown-global",
-                place.clone(),
-                format!("there is no global variable {}{guess}", short(&place)),
-            )
+            let hint = spelling_hint(name, &sandbox.names(None));
+            format!("there is no global variable {}{hint}", shortened(name))
         }
         FindingKind::UnknownField { table, name } => {
-            let guess = guess(name, &sandbox.names(Some(table)));
-            let table = text(table);
-            let name = text(name);
-            (
-                "unknown-field",
-                name.clone(),
-                format!("{} has no {}{guess}", short(&table), short(&name)),
-            )
+            let hint = spelling_hint(name, &sandbox.names(Some(table)));
+            format!("{} has no {}{hint}", shortened(table), shortened(name))
         }
         FindingKind::MethodCall { table, name } => {
             let table = text(table);
             let name = text(name);
-            let message = format!(
+            format!(
                 "{table}:{name}(…) passes {table} as the first argument; write {table}.{name}(…)"
-            );
-            ("method-call", name, message)
-        }
-        FindingKind::UnusedResult { path } => {
-            let name = full_name(path);
-            (
-                "unused-result",
-                name.clone(),
-                format!("the result of {name} is not used"),
             )
         }
+        FindingKind::UnusedResult { path } => {
+            format!("the result of {} is not used", full_name(path))
+        }
         FindingKind::ArgumentCount { path, count } => {
-            let name = full_name(path);
             let expected = sandbox
                 .arguments(path)
                 .map(argument_count)
                 .unwrap_or_default();
-            (
-                "argument-count",
-                name.clone(),
-                format!("{name} takes {expected}, not {count}"),
-            )
+            format!("{} takes {expected}, not {count}", full_name(path))
         }
-        FindingKind::UnusedLocal { name } => {
-            let name = text(name);
-            line = declared(&name, line, lines);
-            let message = format!(
-                "local {} is never read; where that is meant, let its name begin with _",
-                short(&name)
-            );
-            ("unused-local", name, message)
-        }
-    };
-    let column = lines
-        .get(line.saturating_sub(1) as usize)
-        .and_then(|line| only_column(line, &place));
-    Warning {
-        line,
-        column,
-        code,
-        message,
+        FindingKind::UnusedLocal { name } => format!(
+            "local {} is never read; where that is meant, let its name begin with _",
+            shortened(name)
+        ),
     }
 }
 
 /// Returns the line of a local variable's declaration. `line` may be later, since it is where the
 /// initial value ends.
-fn declared(name: &str, line: u32, lines: &[&str]) -> u32 {
-    let above = &lines[..lines.len().min(line as usize)];
-    let declares = |text: &&str| text.contains("local") && places(text, name).next().is_some();
-    above
-        .iter()
-        .rposition(declares)
-        .map_or(line, |index| index as u32 + 1)
+fn declaration_line(name: &str, line: u32, lines: &[&str]) -> u32 {
+    let up_to_line = &lines[..lines.len().min(line as usize)];
+    let declares_name =
+        |text: &&str| text.contains("local") && word_offsets(text, name).next().is_some();
+    match up_to_line.iter().rposition(declares_name) {
+        Some(index) => index as u32 + 1,
+        None => line,
+    }
 }
 
 /// Returns the column of a name, if the line contains it exactly once.
 fn only_column(line: &str, name: &str) -> Option<u32> {
-    let mut places = places(line, name);
-    let place = places.next()?;
-    match places.next() {
-        None => Some(line[..place].chars().count() as u32 + 1),
-        Some(_) => None,
+    let mut offsets = word_offsets(line, name);
+    let offset = offsets.next()?;
+    if offsets.next().is_some() {
+        return None;
     }
+    Some(line[..offset].chars().count() as u32 + 1)
 }
 
-/// Returns the positions in a line at which the name is a whole word.
-fn places<'t>(line: &'t str, name: &'t str) -> impl Iterator<Item = usize> + 't {
-    let is_word =
-        |byte: Option<&u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_');
-    line.match_indices(name)
-        .map(|(place, _)| place)
-        .filter(move |&place| {
-            let before = &line.as_bytes()[..place];
-            let behind = &line.as_bytes()[place + name.len()..];
-            !is_word(before.last()) && !is_word(behind.first())
-        })
+/// Returns the byte offsets in a line at which the name is a whole word.
+fn word_offsets<'t>(line: &'t str, name: &'t str) -> impl Iterator<Item = usize> + 't {
+    let offsets = line.match_indices(name).map(|(offset, _)| offset);
+    offsets.filter(move |&offset| {
+        let before = &line[..offset];
+        let after = &line[offset + name.len()..];
+        !before.ends_with(is_word_character) && !after.starts_with(is_word_character)
+    })
+}
+
+fn is_word_character(character: char) -> bool {
+    character.is_ascii_alphanumeric() || character == '_'
 }
 
 fn text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
-fn short(name: &str) -> &str {
-    name.char_indices()
-        .nth(NAME_CHARACTERS)
-        .map_or(name, |(end, _)| &name[..end])
+/// Returns a name as text, cut to [`NAME_CHARACTERS`].
+fn shortened(name: &[u8]) -> String {
+    text(name).chars().take(NAME_CHARACTERS).collect()
 }
 
-/// Suggests the name that was probably meant.
-fn guess(name: &[u8], names: &[&[u8]]) -> String {
+/// Returns the end of a message that suggests the most similar known name. Empty if none is
+/// similar.
+fn spelling_hint(name: &[u8], known_names: &[&[u8]]) -> String {
     let Ok(name) = std::str::from_utf8(name) else {
         return String::new();
     };
-    // Allow one wrong letter, or two in a longer name.
-    let most = if name.len() < 6 { 1 } else { 2 };
     if name.len() > NAME_CHARACTERS {
         return String::new();
     }
-    let known = names
+
+    // Of equally near names, the first in the alphabet wins.
+    let nearest = known_names
         .iter()
-        .filter_map(|known| std::str::from_utf8(known).ok());
-    let nearest = known
+        .filter_map(|known| std::str::from_utf8(known).ok())
         .map(|known| (strsim::osa_distance(name, known), known))
-        .filter(|(distance, _)| *distance <= most);
-    nearest
-        .min()
-        .map(|(_, known)| format!("; did you mean {known}?"))
-        .unwrap_or_default()
+        .min();
+
+    // Allow one wrong letter, or two in a longer name.
+    let distance_max = if name.len() < 6 { 1 } else { 2 };
+    match nearest {
+        Some((distance, known)) if distance <= distance_max => format!("; did you mean {known}?"),
+        _ => String::new(),
+    }
 }

@@ -22,186 +22,275 @@ const COMPARED_DEPTH_MAX: usize = 64;
 
 /// Formats a value as Lua source. Long values are shortened.
 pub(super) fn describe(value: &Value) -> mlua::Result<String> {
-    described(value, 0)
+    describe_at_depth(value, 0)
 }
 
-fn described(value: &Value, depth: usize) -> mlua::Result<String> {
+/// Formats a value that lies inside `depth` tables.
+fn describe_at_depth(value: &Value, depth: usize) -> mlua::Result<String> {
     Ok(match value {
         Value::Nil => "nil".to_owned(),
-        Value::Boolean(value) => value.to_string(),
-        Value::Integer(value) => value.to_string(),
-        Value::Number(value) if value.is_nan() => "nan".to_owned(),
-        Value::Number(value) => value.to_string(),
-        Value::String(value) => quoted(&value.as_bytes()),
-        Value::Table(table) => described_table(table, depth)?,
+        Value::Boolean(boolean) => boolean.to_string(),
+        Value::Integer(integer) => integer.to_string(),
+        Value::Number(number) if number.is_nan() => "nan".to_owned(),
+        Value::Number(number) => number.to_string(),
+        Value::String(text) => quoted(&text.as_bytes()),
+        Value::Table(table) => describe_table(table, depth)?,
         value if *value == Value::NULL => "json.null".to_owned(),
         Value::Error(error) => error.to_string(),
         other => format!("a {}", other.type_name()),
     })
 }
 
-/// Quotes a string. Bytes that are not text become decimal escapes.
+/// Quotes a string. Bytes that are not text become decimal escapes. A long string is cut, and
+/// followed by its full length.
 pub(super) fn quoted(bytes: &[u8]) -> String {
     let shown = &bytes[..bytes.len().min(STRING_BYTES_MAX)];
+
     let mut text = String::with_capacity(shown.len() + 2);
     text.push('"');
     for chunk in shown.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            match letter {
-                '\n' => text.push_str("\\n"),
-                '\r' => text.push_str("\\r"),
-                '\t' => text.push_str("\\t"),
-                '"' | '\\' => text.extend(['\\', letter]),
-                control if control.is_ascii_control() => escape(&mut text, control as u8),
-                letter => text.push(letter),
-            }
+        for character in chunk.valid().chars() {
+            push_character(&mut text, character);
         }
-        chunk
-            .invalid()
-            .iter()
-            .for_each(|&byte| escape(&mut text, byte));
+        for &byte in chunk.invalid() {
+            push_decimal_escape(&mut text, byte);
+        }
     }
     text.push('"');
+
     if shown.len() < bytes.len() {
-        let _ = write!(text, "… ({} bytes)", bytes.len());
+        text += &format!("… ({} bytes)", bytes.len());
     }
     text
 }
 
+/// Appends a character as it is written between double quotes.
+fn push_character(text: &mut String, character: char) {
+    match character {
+        '\n' => text.push_str("\\n"),
+        '\r' => text.push_str("\\r"),
+        '\t' => text.push_str("\\t"),
+        '"' | '\\' => text.extend(['\\', character]),
+        _ if character.is_ascii_control() => push_decimal_escape(text, character as u8),
+        _ => text.push(character),
+    }
+}
+
 /// Appends a byte as three digits, so that a digit after it cannot be misread.
-fn escape(text: &mut String, byte: u8) {
+fn push_decimal_escape(text: &mut String, byte: u8) {
     // Writing to a string cannot fail.
     let _ = write!(text, "\\{byte:03}");
 }
 
-fn described_table(table: &Table, depth: usize) -> mlua::Result<String> {
+/// Formats a table: first its sequence, then its other fields. Of each, it shows at most
+/// [`ELEMENTS_MAX`].
+fn describe_table(table: &Table, depth: usize) -> mlua::Result<String> {
     if depth == DEPTH_MAX {
         return Ok("{…}".to_owned());
     }
-    let length = table.raw_len();
+
     let mut parts = Vec::new();
-    for index in 1..=length.min(ELEMENTS_MAX) {
-        parts.push(described(&table.raw_get(index)?, depth + 1)?);
+    let sequence_length = table.raw_len();
+    for index in 1..=sequence_length.min(ELEMENTS_MAX) {
+        let element: Value = table.raw_get(index)?;
+        parts.push(describe_at_depth(&element, depth + 1)?);
     }
+
+    let fields = sorted_fields(table, sequence_length)?;
+    for field in fields.iter().take(ELEMENTS_MAX) {
+        parts.push(describe_field(field, depth + 1)?);
+    }
+
+    let omitted_elements = sequence_length.saturating_sub(ELEMENTS_MAX);
+    let omitted_fields = fields.len().saturating_sub(ELEMENTS_MAX);
+    let omitted = omitted_elements + omitted_fields;
+    if omitted > 0 {
+        parts.push(format!("… ({omitted} more)"));
+    }
+    Ok(join_in_braces(&parts))
+}
+
+/// An entry of a table that is not part of its sequence.
+struct Field {
+    key: Value,
+    value: Value,
+}
+
+/// Returns the entries whose keys are not in `1..=sequence_length`, sorted by their keys.
+fn sorted_fields(table: &Table, sequence_length: usize) -> mlua::Result<Vec<Field>> {
+    let sequence = 1..=sequence_length as i64;
     let mut fields = Vec::new();
-    let mut left_out = length.saturating_sub(ELEMENTS_MAX);
     for pair in table.pairs::<Value, Value>() {
         let (key, value) = pair?;
-        if matches!(&key, Value::Integer(index) if (1..=length as i64).contains(index)) {
-            continue;
+        let is_in_sequence = matches!(&key, Value::Integer(index) if sequence.contains(index));
+        if !is_in_sequence {
+            fields.push(Field { key, value });
         }
-        fields.push((key, value));
     }
-    fields.sort_by(|(a, _), (b, _)| by_kind_and_value(a, b));
-    left_out += fields.len().saturating_sub(ELEMENTS_MAX);
-    for (key, value) in fields.iter().take(ELEMENTS_MAX) {
-        let value = described(value, depth + 1)?;
-        parts.push(match name(key) {
-            Some(name) => format!("{name} = {value}"),
-            None => format!("[{}] = {value}", described(key, depth + 1)?),
-        });
+
+    fields.sort_by(|left, right| compare_keys(&left.key, &right.key));
+    Ok(fields)
+}
+
+/// Formats a field as `name = value` or `[key] = value`.
+fn describe_field(field: &Field, depth: usize) -> mlua::Result<String> {
+    let value = describe_at_depth(&field.value, depth)?;
+    if let Some(name) = as_identifier(&field.key) {
+        return Ok(format!("{name} = {value}"));
     }
-    if left_out > 0 {
-        parts.push(format!("… ({left_out} more)"));
+    let key = describe_at_depth(&field.key, depth)?;
+    Ok(format!("[{key}] = {value}"))
+}
+
+/// Joins the parts of a table on one line if they fit, and otherwise on indented lines.
+fn join_in_braces(parts: &[String]) -> String {
+    let one_line = parts.join(", ");
+    if one_line.chars().count() <= LINE_CHARACTERS && !one_line.contains('\n') {
+        return format!("{{{one_line}}}");
     }
-    let inline = parts.join(", ");
-    if inline.chars().count() <= LINE_CHARACTERS && !inline.contains('\n') {
-        return Ok(format!("{{{inline}}}"));
-    }
-    let lines = parts.join(",\n").replace('\n', "\n  ");
-    Ok(format!("{{\n  {lines}\n}}"))
+
+    // This also indents the lines of nested tables.
+    let indented = parts.join(",\n").replace('\n', "\n  ");
+    format!("{{\n  {indented}\n}}")
 }
 
 /// Returns the key as text, if it can be written without brackets.
-fn name(key: &Value) -> Option<String> {
-    let Value::String(name) = key else {
+fn as_identifier(key: &Value) -> Option<String> {
+    let Value::String(key) = key else {
         return None;
     };
-    let name = name.to_str().ok()?;
-    let starts = name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_');
-    let goes_on = name
+    let name = key.to_str().ok()?;
+
+    let begins_well = name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_');
+    let is_one_word = name
         .chars()
-        .all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
-    (starts && goes_on).then(|| name.to_owned())
+        .all(|character| character.is_ascii_alphanumeric() || character == '_');
+    (begins_well && is_one_word).then(|| name.to_owned())
 }
 
 /// Compares a table's keys: numbers come first, then strings, then all others.
-fn by_kind_and_value(a: &Value, b: &Value) -> Ordering {
-    let number = |value: &Value| match value {
-        Value::Integer(value) => Some(*value as f64),
-        Value::Number(value) => Some(*value),
-        _ => None,
-    };
-    match (number(a), number(b)) {
-        (Some(a), Some(b)) => return a.total_cmp(&b),
+fn compare_keys(left: &Value, right: &Value) -> Ordering {
+    match (as_number(left), as_number(right)) {
+        (Some(left), Some(right)) => return left.total_cmp(&right),
         (Some(_), None) => return Ordering::Less,
         (None, Some(_)) => return Ordering::Greater,
         (None, None) => {}
     }
-    match (a, b) {
-        (Value::String(a), Value::String(b)) => a.as_bytes().cmp(&b.as_bytes()),
+
+    match (left, right) {
+        (Value::String(left), Value::String(right)) => left.as_bytes().cmp(&right.as_bytes()),
         (Value::String(_), _) => Ordering::Less,
         (_, Value::String(_)) => Ordering::Greater,
-        _ => a.type_name().cmp(b.type_name()),
+        _ => left.type_name().cmp(right.type_name()),
+    }
+}
+
+fn as_number(value: &Value) -> Option<f64> {
+    match value {
+        Value::Integer(integer) => Some(*integer as f64),
+        Value::Number(number) => Some(*number),
+        _ => None,
     }
 }
 
 /// Returns the first difference between two values as a path like `.items[2].price`, which is empty
 /// if the values themselves differ. Returns `None` if they are equal. Numbers are compared by
 /// value, and NaN equals itself. Tables are compared by their contents, without metatables.
-pub(super) fn difference(a: &Value, b: &Value) -> mlua::Result<Option<String>> {
-    differ(a, b, 0)
+pub(super) fn difference(left: &Value, right: &Value) -> mlua::Result<Option<String>> {
+    difference_at_depth(left, right, 0)
 }
 
-fn differ(a: &Value, b: &Value, depth: usize) -> mlua::Result<Option<String>> {
-    let equal = match (a, b) {
-        (Value::Table(a), Value::Table(b)) if a.to_pointer() != b.to_pointer() => {
-            return tables_differ(a, b, depth);
-        }
-        (Value::Integer(a), Value::Number(b)) | (Value::Number(b), Value::Integer(a)) => {
-            *a as f64 == *b
-        }
-        (Value::Number(a), Value::Number(b)) => a == b || (a.is_nan() && b.is_nan()),
-        _ => a == b,
-    };
-    Ok(if equal { None } else { Some(String::new()) })
+/// Like [`difference`], for values that lie inside `depth` tables.
+fn difference_at_depth(left: &Value, right: &Value, depth: usize) -> mlua::Result<Option<String>> {
+    // A table equals itself without a look at its contents, which may be endless.
+    if let (Value::Table(left), Value::Table(right)) = (left, right)
+        && left.to_pointer() != right.to_pointer()
+    {
+        return table_difference(left, right, depth);
+    }
+
+    if are_equal(left, right) {
+        return Ok(None);
+    }
+    let empty_path = String::new();
+    Ok(Some(empty_path))
 }
 
-fn tables_differ(a: &Table, b: &Table, depth: usize) -> mlua::Result<Option<String>> {
+/// Compares two values without looking into tables. NaN equals itself.
+fn are_equal(left: &Value, right: &Value) -> bool {
+    match (left, right) {
+        (Value::Integer(integer), Value::Number(number))
+        | (Value::Number(number), Value::Integer(integer)) => *integer as f64 == *number,
+        (Value::Number(left), Value::Number(right)) => {
+            left == right || (left.is_nan() && right.is_nan())
+        }
+        _ => left == right,
+    }
+}
+
+/// A key under which two tables have different values.
+struct DifferingKey {
+    key: Value,
+    /// The path to the difference within these values. Empty if they differ as a whole.
+    inner_path: String,
+}
+
+/// Returns the path to the first difference between two tables, in the order of their keys.
+fn table_difference(left: &Table, right: &Table, depth: usize) -> mlua::Result<Option<String>> {
     if depth == COMPARED_DEPTH_MAX {
         let problem =
             format!("tables nested deeper than {COMPARED_DEPTH_MAX} levels are not compared");
         return Err(mlua::Error::runtime(problem));
     }
-    let mut differing: Option<(Value, String)> = None;
-    let mut note = |key: Value, path: String| {
-        if differing
-            .as_ref()
-            .is_none_or(|(first, _)| by_kind_and_value(&key, first) == Ordering::Less)
-        {
-            differing = Some((key, path));
-        }
+
+    let Some(DifferingKey { key, inner_path }) = least_differing_key(left, right, depth)? else {
+        return Ok(None);
     };
-    for pair in a.pairs::<Value, Value>() {
-        let (key, value) = pair?;
-        if let Some(path) = differ(&value, &b.raw_get(key.clone())?, depth + 1)? {
-            note(key, path);
+
+    let path = match as_identifier(&key) {
+        Some(name) => format!(".{name}{inner_path}"),
+        None => format!("[{}]{inner_path}", describe(&key)?),
+    };
+    Ok(Some(path))
+}
+
+/// Returns the least key under which two tables have different values, or only one has a value.
+/// Lua visits keys in no particular order, so all of them are compared.
+fn least_differing_key(
+    left: &Table,
+    right: &Table,
+    depth: usize,
+) -> mlua::Result<Option<DifferingKey>> {
+    let mut least = None;
+    for pair in left.pairs::<Value, Value>() {
+        let (key, left_value) = pair?;
+        let right_value: Value = right.raw_get(key.clone())?;
+        if let Some(inner_path) = difference_at_depth(&left_value, &right_value, depth + 1)? {
+            keep_least(&mut least, DifferingKey { key, inner_path });
         }
     }
-    for pair in b.pairs::<Value, Value>() {
+
+    // What remains are the keys that only the right table has.
+    for pair in right.pairs::<Value, Value>() {
         let (key, _) = pair?;
-        if a.raw_get::<Value>(key.clone())?.is_nil() {
-            note(key, String::new());
+        let left_value: Value = left.raw_get(key.clone())?;
+        if left_value.is_nil() {
+            let inner_path = String::new();
+            keep_least(&mut least, DifferingKey { key, inner_path });
         }
     }
-    differing
-        .map(|(key, path)| {
-            Ok(match name(&key) {
-                Some(name) => format!(".{name}{path}"),
-                None => format!("[{}]{path}", describe(&key)?),
-            })
-        })
-        .transpose()
+    Ok(least)
+}
+
+/// Replaces `least` with the candidate, if the candidate's key comes earlier.
+fn keep_least(least: &mut Option<DifferingKey>, candidate: DifferingKey) {
+    let comes_earlier = match least {
+        Some(least) => compare_keys(&candidate.key, &least.key).is_lt(),
+        None => true,
+    };
+    if comes_earlier {
+        *least = Some(candidate);
+    }
 }
 
 #[cfg(test)]

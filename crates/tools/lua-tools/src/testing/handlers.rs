@@ -19,27 +19,19 @@ impl fmt::Debug for LinkedHandlers<'_> {
 
 impl Handlers for LinkedHandlers<'_> {
     fn check(&self, trigger: Trigger, procedure: &str, _key: &[u8]) -> Result<(), Failure> {
+        let LinkedHandlers(linker) = self;
         let ProcedureName {
             library, function, ..
         } = ProcedureName::parse(procedure)?;
-        let inspected = &self.0.find(library, None)?.inspected;
-        if !inspected
-            .functions
-            .iter()
-            .any(|exported| exported == function)
-        {
+        let linked = linker.find(library, None)?;
+
+        let exported = &linked.inspected.functions;
+        if !exported.iter().any(|name| name == function) {
             return Err(Failure::new(
                 Reason::FunctionNotFound,
                 format!("library {library} exports no function {function:?}"),
             ));
         }
-        check_trigger(
-            procedure,
-            inspected
-                .declarations
-                .iter()
-                .find(|declaration| declaration.name == function),
-            trigger,
-        )
+        check_trigger(procedure, linked.declaration(function), trigger)
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_proto::limits::Limits;
-use mlua::{Function, Lua, LuaString, MultiValue, Table, Value};
+use mlua::{Function, Lua, LuaString, MultiValue, Scope, Table, Value};
 
 use super::describe::describe;
 use super::report::{Frame, TestCall, TestFailure, TestReport};
@@ -19,7 +19,7 @@ use crate::sources::Linker;
 use cirrus_lua::extension::{run_prelude, type_name};
 use cirrus_lua::sandbox::{LuaErrorKind, Modules, PRELUDE, Platform, VirtualMachine, classify};
 use cirrus_lua_tyrant::EXTENSION;
-use natives::difference_for_lua;
+use natives::{Typing, difference_for_lua};
 
 /// Maximum number of stack frames to keep for each failure.
 const FRAMES_MAX: usize = 20;
@@ -43,10 +43,11 @@ pub(super) struct Harness<'a> {
     last_call: RefCell<Option<TestCall>>,
     modules: RefCell<Modules>,
     /// The last error that ended a function, recorded before its stack unwound.
-    noted: RefCell<Option<Noted>>,
+    last_error: RefCell<Option<RecordedError>>,
 }
 
-struct Noted {
+/// A value that was raised as an error, and where that happened.
+struct RecordedError {
     problem: Value,
     stack: Vec<Frame>,
 }
@@ -59,7 +60,7 @@ impl<'a> Harness<'a> {
         settings: &'a TestSettings,
     ) -> Result<Self, Box<TestFailure>> {
         let platform = Platform::simulated(CLOCK_BEGINS_MS, settings.seed);
-        let made = || {
+        let create = || {
             let machine = VirtualMachine::new(Arc::default(), platform.clone(), &EXTENSION)?;
             let environment = machine.environment()?;
             let lua = machine.lua();
@@ -76,32 +77,31 @@ impl<'a> Harness<'a> {
                 shards: RefCell::new(Shards::new(linker, settings, platform.clone())),
                 last_call: RefCell::default(),
                 modules: RefCell::default(),
-                noted: RefCell::default(),
+                last_error: RefCell::default(),
                 machine,
             })
         };
-        made().map_err(|error| TestFailure::internal(&error))
+        create().map_err(|error| TestFailure::internal(&error))
     }
 
     /// Returns the names of the file's tests, in the order of the source.
     pub(super) fn list(&self) -> Result<Vec<String>, Box<TestFailure>> {
-        self.in_file(|tests, _| Ok(tests.iter().map(|test| test.name.clone()).collect()))
+        self.with_tests(|tests, _| {
+            let names = tests.iter().map(|test| test.name.clone());
+            Ok(names.collect())
+        })
     }
 
     /// Runs the test with this name.
     pub(super) fn run(&self, name: &str) -> Result<(), Box<TestFailure>> {
-        self.in_file(
-            |tests, note| match tests.iter().find(|test| test.name == name) {
-                Some(test) => self.attempt(&test.function, note).map(drop),
-                None => {
-                    let message = format!("{name} is not there when the file runs again");
-                    Err(Box::new(TestFailure {
-                        message,
-                        ..TestFailure::default()
-                    }))
-                }
-            },
-        )
+        self.with_tests(|tests, record_error| {
+            let Some(test) = tests.iter().find(|test| test.name == name) else {
+                let message = format!("{name} is not there when the file runs again");
+                return Err(Box::new(TestFailure::with_message(message)));
+            };
+            self.call_protected(&test.function, record_error)?;
+            Ok(())
+        })
     }
 
     pub(super) fn report(
@@ -121,185 +121,156 @@ impl<'a> Harness<'a> {
         }
     }
 
-    /// Runs the file, and passes its tests to `work`, together with the function that records
-    /// errors.
-    fn in_file<R>(
+    /// Runs the file, and passes its tests to `work`, together with the error handler that
+    /// [`Harness::call_protected`] needs.
+    fn with_tests<R>(
         &self,
         work: impl FnOnce(&[Test], &Function) -> Result<R, Box<TestFailure>>,
     ) -> Result<R, Box<TestFailure>> {
-        let lua = self.machine.lua();
+        let internal = |error: mlua::Error| TestFailure::internal(&error);
         let limits = Limits {
             call_cpu_ms: self.settings.test_cpu_ms,
             call_memory_bytes: self.settings.test_memory_bytes,
             ..self.settings.limits
         };
-        let mut outcome = None;
-        let ran = self.machine.begin(&limits, None).and_then(|()| {
-            lua.scope(|scope| {
-                let native = lua.create_table()?;
-                native.raw_set(
-                    "call",
-                    scope.create_function(|lua, given| self.call(lua, given, true))?,
-                )?;
-                native.raw_set(
-                    "call_text",
-                    scope.create_function(|lua, given| self.call(lua, given, false))?,
-                )?;
-                native.raw_set(
-                    "require",
-                    scope.create_function(|lua, given| self.require(lua, given))?,
-                )?;
-                native.raw_set(
-                    "advance",
-                    scope.create_function(|lua, given| self.advance(lua, given))?,
-                )?;
-                native.raw_set(
-                    "line",
-                    scope.create_function(|lua, ()| Ok(self.line(&stack(lua))))?,
-                )?;
-                native.raw_set(
-                    "describe",
-                    lua.create_function(|_, value: Value| describe(&value))?,
-                )?;
-                native.raw_set("difference", lua.create_function(difference_for_lua)?)?;
-                let given = (&self.environment, &self.failure, &self.expectation, native);
-                run_prelude::<()>(lua, include_str!("expect.luau"), given)?;
-                let enter = scope.create_function(|lua, arguments: MultiValue| {
-                    let whose = (self.file.name, &self.environment);
-                    self.shards()?.operate(lua, arguments, &self.machine, whose)
-                })?;
-                self.machine.open_gate(enter)?;
-                let note = scope.create_function(|lua, problem: Value| {
-                    *self.noted.borrow_mut() = Some(Noted {
-                        problem,
-                        stack: stack(lua),
-                    });
-                    Ok(())
-                })?;
-                let main = self.machine.load(self.file.name, self.bytecode)?;
-                main.set_environment(self.environment.clone())?;
-                outcome = Some(
-                    self.attempt(&main, &note)
-                        .and_then(|returned| work(&self.tests(&returned)?, &note)),
-                );
-                self.machine.close_gate()
-            })
+        self.machine.begin(&limits, None).map_err(internal)?;
+
+        // The Lua functions that borrow the harness only exist within this scope.
+        let scoped = self.machine.lua().scope(|scope| {
+            self.define_test_functions(scope)?;
+            self.open_api(scope)?;
+            let record_error = self.error_recorder(scope)?;
+            let main = self.machine.load(self.file.name, self.bytecode)?;
+            main.set_environment(self.environment.clone())?;
+
+            let outcome = self
+                .call_protected(&main, &record_error)
+                .and_then(|returned| work(&self.tests(&returned)?, &record_error));
+            self.machine.close_gate()?;
+            Ok(outcome)
         });
-        match (ran, outcome) {
-            (Ok(()), Some(outcome)) => outcome,
-            (Err(error), _) => Err(TestFailure::internal(&error)),
-            (Ok(()), None) => Err(TestFailure::internal(&mlua::Error::runtime(
-                "the file was not run",
-            ))),
-        }
+        scoped.map_err(internal)?
     }
 
-    /// Calls a function without arguments. If it fails, returns the reason.
-    fn attempt(&self, function: &Function, note: &Function) -> Result<Value, Box<TestFailure>> {
-        self.noted.take();
+    /// Runs expect.luau, which adds the functions for tests to the file's environment.
+    fn define_test_functions<'scope>(
+        &'scope self,
+        scope: &'scope Scope<'scope, '_>,
+    ) -> mlua::Result<()> {
+        let lua = self.machine.lua();
+        let native = lua.create_table()?;
+        for (name, typing) in [("call", Typing::Typed), ("call_text", Typing::Text)] {
+            let call = scope.create_function(move |lua, given| self.call(lua, given, typing))?;
+            native.raw_set(name, call)?;
+        }
+        native.raw_set(
+            "require",
+            scope.create_function(move |lua, name| self.require(lua, name))?,
+        )?;
+        native.raw_set(
+            "advance",
+            scope.create_function(move |lua, by| self.advance(lua, by))?,
+        )?;
+        native.raw_set(
+            "line",
+            scope.create_function(move |lua, ()| Ok(self.line(&stack(lua))))?,
+        )?;
+        native.raw_set(
+            "describe",
+            lua.create_function(|_, value: Value| describe(&value))?,
+        )?;
+        native.raw_set("difference", lua.create_function(difference_for_lua)?)?;
+
+        let arguments = (&self.environment, &self.failure, &self.expectation, native);
+        run_prelude::<()>(lua, include_str!("expect.luau"), arguments)
+    }
+
+    /// Lets the file use the procedures' API, such as `kv.get`, outside calls.
+    fn open_api<'scope>(&'scope self, scope: &'scope Scope<'scope, '_>) -> mlua::Result<()> {
+        let enter = scope.create_function(move |lua, arguments: MultiValue| {
+            let file = self.file.name;
+            self.shards()?
+                .operate(lua, arguments, &self.machine, file, &self.environment)
+        })?;
+        self.machine.open_gate(enter)
+    }
+
+    /// Returns an error handler for `xpcall`, which records the error before its stack unwinds.
+    fn error_recorder<'scope>(
+        &'scope self,
+        scope: &'scope Scope<'scope, '_>,
+    ) -> mlua::Result<Function> {
+        scope.create_function(move |lua, problem: Value| {
+            let stack = stack(lua);
+            *self.last_error.borrow_mut() = Some(RecordedError { problem, stack });
+            Ok(())
+        })
+    }
+
+    /// Calls a function without arguments under `xpcall`, with `record_error` as the handler.
+    fn call_protected(
+        &self,
+        function: &Function,
+        record_error: &Function,
+    ) -> Result<Value, Box<TestFailure>> {
+        self.last_error.replace(None);
         let xpcall = self.machine.lua().globals().get::<Function>("xpcall");
-        let ended = xpcall.and_then(|xpcall| xpcall.call::<(bool, Value)>((function, note)));
-        let noted = self.noted.take();
-        if self.machine.budget().is_exhausted() {
-            let message = format!(
-                "it used more than {} ms of CPU time and was killed",
-                self.settings.test_cpu_ms
-            );
-            let stack = noted.map(|noted| noted.stack).unwrap_or_default();
-            return Err(Box::new(self.placed(
-                TestFailure {
-                    message,
-                    ..TestFailure::default()
-                },
-                stack,
-            )));
-        }
-        match (ended, noted) {
-            (Ok((true, returned)), _) => Ok(returned),
-            (Ok((false, _)), Some(noted)) => Err(Box::new(
-                self.placed(self.meaning_of(noted.problem), noted.stack),
-            )),
-            (Ok((false, problem)), None) => Err(Box::new(self.meaning_of(problem))),
-            (Err(error), noted) => {
-                let stack = noted.map(|noted| noted.stack).unwrap_or_default();
-                Err(Box::new(self.placed(self.raised(&error), stack)))
+        let outcome =
+            xpcall.and_then(|xpcall| xpcall.call::<(bool, Value)>((function, record_error)));
+        let (recorded_problem, stack) = match self.last_error.take() {
+            Some(RecordedError { problem, stack }) => (Some(problem), stack),
+            None => (None, Vec::new()),
+        };
+
+        let failure = if self.machine.budget().is_exhausted() {
+            let limit_ms = self.settings.test_cpu_ms;
+            let message = format!("it used more than {limit_ms} ms of CPU time and was killed");
+            TestFailure::with_message(message)
+        } else {
+            match outcome {
+                Ok((true, returned)) => return Ok(returned),
+                // `xpcall` only returns the error itself if the handler has not run.
+                Ok((false, problem)) => self.failure_of_value(recorded_problem.unwrap_or(problem)),
+                Err(error) => self.failure_of_error(&error),
             }
-        }
+        };
+        Err(Box::new(self.with_position(failure, stack)))
     }
 
-    /// Converts an error to a failure, whose message does not include the position in the file.
-    fn meaning_of(&self, problem: Value) -> TestFailure {
-        let field = |table: &Table, name: &str| {
-            table
-                .raw_get::<Option<LuaString>>(name)
-                .ok()
-                .flatten()
-                .map(|text| text.to_string_lossy())
-        };
+    /// Converts a raised value to a failure, whose message does not include the position in the
+    /// file.
+    fn failure_of_value(&self, problem: Value) -> TestFailure {
         match &problem {
-            Value::Table(table) if table.metatable().as_ref() == Some(&self.expectation) => {
-                TestFailure {
-                    message: field(table, "message").unwrap_or_default(),
-                    expected: field(table, "expected"),
-                    actual: field(table, "actual"),
-                    // Use the line at which the expectation failed, since the error may have been
-                    // raised again elsewhere.
-                    line: table.raw_get("line").ok(),
-                    ..TestFailure::default()
-                }
+            Value::Table(table) if has_metatable(table, &self.expectation) => {
+                unmet_expectation(table)
             }
-            Value::Table(table) if table.metatable().as_ref() == Some(&self.failure) => {
-                let parts = ["reason", "procedure_reason", "message"]
-                    .into_iter()
-                    .filter_map(|name| field(table, name));
-                let message = parts.collect::<Vec<_>>().join(": ");
-                TestFailure {
-                    message,
-                    reason: field(table, "reason"),
-                    ..TestFailure::default()
-                }
+            Value::Table(table) if has_metatable(table, &self.failure) => failed_call(table),
+            Value::String(text) => {
+                self.failure_of_error(&mlua::Error::RuntimeError(text.to_string_lossy()))
             }
-            Value::String(text) => self.raised(&mlua::Error::RuntimeError(text.to_string_lossy())),
-            Value::Error(error) => self.raised(error),
+            Value::Error(error) => self.failure_of_error(error),
             other => {
                 let described = describe(other).unwrap_or_else(|error| error.to_string());
-                let message = format!("the error {described} was raised");
-                TestFailure {
-                    message,
-                    ..TestFailure::default()
-                }
+                TestFailure::with_message(format!("the error {described} was raised"))
             }
         }
     }
 
-    fn raised(&self, error: &mlua::Error) -> TestFailure {
+    /// Like [`Harness::failure_of_value`], for an error that mlua reports.
+    fn failure_of_error(&self, error: &mlua::Error) -> TestFailure {
         match classify(error, self.file.name) {
             LuaErrorKind::OutOfMemory => {
-                let message = format!(
-                    "it used more than {} bytes of memory",
-                    self.settings.test_memory_bytes
-                );
-                TestFailure {
-                    message,
-                    ..TestFailure::default()
-                }
+                let limit = self.settings.test_memory_bytes;
+                TestFailure::with_message(format!("it used more than {limit} bytes of memory"))
             }
             LuaErrorKind::Raised { message, line } => {
-                let place = line
-                    .map(|line| format!("{}:{line}: ", self.file.name))
-                    .unwrap_or_default();
-                let message = message.strip_prefix(&place).unwrap_or(&message).to_owned();
-                TestFailure {
-                    message,
-                    line,
-                    ..TestFailure::default()
-                }
+                TestFailure::at_line(self.file.name, line, &message)
             }
         }
     }
 
-    /// Adds the position to a failure.
-    fn placed(&self, failure: TestFailure, stack: Vec<Frame>) -> TestFailure {
+    /// Adds the stack to a failure, and the line in the test file unless it has one.
+    fn with_position(&self, failure: TestFailure, stack: Vec<Frame>) -> TestFailure {
         TestFailure {
             line: failure.line.or_else(|| self.line(&stack)),
             stack,
@@ -321,7 +292,8 @@ impl<'a> Harness<'a> {
             .map_err(|_| mlua::Error::runtime("an operation ran within another"))
     }
 
-    /// Returns the file's tests: those in the table that it returned, and the global ones.
+    /// Returns the file's tests in the order of the source: the global ones, and those in the table
+    /// that it returned. Of two tests with the same name, the one in that table counts.
     fn tests(&self, returned: &Value) -> Result<Vec<Test>, Box<TestFailure>> {
         let exported = match returned {
             Value::Nil => None,
@@ -331,35 +303,17 @@ impl<'a> Harness<'a> {
                 let message = format!(
                     "it returns a {kind}; a test file returns a table of functions, or nothing"
                 );
-                return Err(Box::new(TestFailure {
-                    message,
-                    ..TestFailure::default()
-                }));
+                return Err(Box::new(TestFailure::with_message(message)));
             }
         };
-        let mut tests = BTreeMap::new();
-        for table in [Some(&self.environment), exported].into_iter().flatten() {
-            for pair in table.pairs::<Value, Value>() {
-                let (Value::String(name), Value::Function(function)) =
-                    pair.map_err(|error| TestFailure::internal(&error))?
-                else {
-                    continue;
-                };
-                let name = name.to_string_lossy();
-                if name.starts_with("test") {
-                    let line = function.info().line_defined.unwrap_or(usize::MAX);
-                    tests.insert(
-                        name.clone(),
-                        Test {
-                            name,
-                            line,
-                            function,
-                        },
-                    );
-                }
-            }
+
+        let mut by_name = BTreeMap::new();
+        collect_tests(&self.environment, &mut by_name)?;
+        if let Some(exported) = exported {
+            collect_tests(exported, &mut by_name)?;
         }
-        let mut tests: Vec<Test> = tests.into_values().collect();
+
+        let mut tests: Vec<Test> = by_name.into_values().collect();
         tests.sort_by_key(|test| test.line);
         Ok(tests)
     }
@@ -372,32 +326,98 @@ struct Test {
     function: Function,
 }
 
-/// Returns the callers of the running function, the innermost first.
+/// Adds the table's functions whose names begin with `test`.
+fn collect_tests(
+    table: &Table,
+    by_name: &mut BTreeMap<String, Test>,
+) -> Result<(), Box<TestFailure>> {
+    for pair in table.pairs::<Value, Value>() {
+        let pair = pair.map_err(|error| TestFailure::internal(&error))?;
+        let (Value::String(name), Value::Function(function)) = pair else {
+            continue;
+        };
+        let name = name.to_string_lossy();
+        if !name.starts_with("test") {
+            continue;
+        }
+
+        // A function without a line runs last.
+        let line = function.info().line_defined.unwrap_or(usize::MAX);
+        let test = Test {
+            name,
+            line,
+            function,
+        };
+        by_name.insert(test.name.clone(), test);
+    }
+    Ok(())
+}
+
+fn has_metatable(table: &Table, metatable: &Table) -> bool {
+    table.metatable().as_ref() == Some(metatable)
+}
+
+/// Converts the error that a function of `expect` has raised.
+fn unmet_expectation(error: &Table) -> TestFailure {
+    TestFailure {
+        message: text_field(error, "message").unwrap_or_default(),
+        expected: text_field(error, "expected"),
+        actual: text_field(error, "actual"),
+        // Use the line at which the expectation failed, since the error may have been raised again
+        // elsewhere.
+        line: error.raw_get("line").ok(),
+        ..TestFailure::default()
+    }
+}
+
+/// Converts the error that a failed call has raised.
+fn failed_call(error: &Table) -> TestFailure {
+    let parts: Vec<String> = ["reason", "procedure_reason", "message"]
+        .into_iter()
+        .filter_map(|name| text_field(error, name))
+        .collect();
+    TestFailure {
+        message: parts.join(": "),
+        reason: text_field(error, "reason"),
+        ..TestFailure::default()
+    }
+}
+
+/// Returns a table's field; `None` if it is missing, or is no text.
+fn text_field(table: &Table, name: &str) -> Option<String> {
+    match table.raw_get::<Option<LuaString>>(name) {
+        Ok(Some(text)) => Some(text.to_string_lossy()),
+        Ok(None) | Err(_) => None,
+    }
+}
+
+/// Returns the callers of the running function, the innermost first. Leaves out those that the
+/// test's author has not written.
 fn stack(lua: &Lua) -> Vec<Frame> {
     let mut frames = Vec::new();
     for level in 0..LEVELS_MAX {
-        let frame = lua.inspect_stack(level, |debug| {
-            let source = debug.source().short_src.map(|source| source.into_owned());
-            let line = debug.current_line();
-            let function = debug.names().name.map(|name| name.into_owned());
-            (source, line, function)
+        let inspected = lua.inspect_stack(level, |debug| {
+            if let Some(frame) = authors_frame(debug) {
+                frames.push(frame);
+            }
         });
-        let Some((source, line, function)) = frame else {
-            break;
-        };
-        if let (Some(source), Some(line)) = (source, line)
-            && source != PRELUDE
-            && source != "[C]"
-        {
-            frames.push(Frame {
-                source,
-                line: line as u32,
-                function,
-            });
-        }
-        if frames.len() == FRAMES_MAX {
+        let is_past_end = inspected.is_none();
+        if is_past_end || frames.len() == FRAMES_MAX {
             break;
         }
     }
     frames
+}
+
+/// Returns the position at one level of the stack; `None` in a prelude or a native function.
+fn authors_frame(debug: &mlua::debug::Debug<'_>) -> Option<Frame> {
+    let source = debug.source().short_src?.into_owned();
+    if source == PRELUDE || source == "[C]" {
+        return None;
+    }
+    Some(Frame {
+        source,
+        line: debug.current_line()? as u32,
+        function: debug.names().name.map(|name| name.into_owned()),
+    })
 }

@@ -110,11 +110,14 @@ pub fn run_tests(
 ) -> Result<usize, Box<TestFailure>> {
     let compiled = cirrus_lua::sandbox::compile(file.name, file.source);
     let bytecode = compiled.map_err(|failure| TestFailure::of_file(file.name, &failure))?;
-    let harness = || Harness::new(file, &bytecode, linker, settings);
-    let listed = cirrus_guarded_stack::run(|| harness()?.list())?;
-    let tests: Vec<String> = listed.into_iter().filter(|name| wanted(name)).collect();
+    let new_harness = || Harness::new(file, &bytecode, linker, settings);
+
+    let mut tests = cirrus_guarded_stack::run(|| new_harness()?.list())?;
+    tests.retain(|name| wanted(name));
+
     for name in &tests {
-        let harness = harness()?;
+        // Each test starts afresh, so that it does not depend on the others.
+        let harness = new_harness()?;
         let began = Instant::now();
         let failure = cirrus_guarded_stack::run(|| harness.run(name)).err();
         finished(harness.report(name, began.elapsed(), failure));

@@ -56,24 +56,35 @@ impl<'v> RemoteReads<'v> {
         Err(failure.with("actual", actual).with("limit", limit))
     }
 
-    fn note(&self, table: Table, key: &[u8], value: &[u8]) {
-        let is_remote = match table {
-            Table::Data => !self.home.has_key(key),
-            _ => tables::owner_of(table, key, true)
-                .is_some_and(|user| !self.home.covers(SlotRange::of_user(&user))),
-        };
-        if is_remote && self.seen.borrow_mut().insert((table, key.to_vec())) {
+    /// Counts an entry that was read, if another shard has it and it was not counted before.
+    fn count_read(&self, table: Table, key: &[u8], value: &[u8]) {
+        if !self.is_remote(table, key) {
+            return;
+        }
+        let is_first_read = self.seen.borrow_mut().insert((table, key.to_vec()));
+        if is_first_read {
             self.bytes.set(self.bytes.get() + key.len() + value.len());
         }
+    }
+
+    /// Whether an entry belongs to another shard than the call's.
+    fn is_remote(&self, table: Table, key: &[u8]) -> bool {
+        if table == Table::Data {
+            return !self.home.has_key(key);
+        }
+        let with_pages = true;
+        let owner = tables::owner_of(table, key, with_pages);
+        owner.is_some_and(|user| !self.home.covers(SlotRange::of_user(&user)))
     }
 }
 
 impl View for RemoteReads<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        Ok(self
-            .state
-            .get(table, key)?
-            .inspect(|value| self.note(table, key, value)))
+        let value = self.state.get(table, key)?;
+        if let Some(value) = &value {
+            self.count_read(table, key, value);
+        }
+        Ok(value)
     }
 
     fn scan(
@@ -84,7 +95,7 @@ impl View for RemoteReads<'_> {
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
         self.state.scan(table, start, end, &mut |key, value| {
-            self.note(table, key, value);
+            self.count_read(table, key, value);
             visit(key, value)
         })
     }

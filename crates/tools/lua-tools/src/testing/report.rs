@@ -79,30 +79,35 @@ pub struct TestWrite {
 impl TestFailure {
     /// Creates the failure of a file that cannot be compiled.
     pub(super) fn of_file(file: &str, failure: &Failure) -> Box<Self> {
-        let line: Option<u32> = failure
-            .metadata
-            .get("line")
-            .and_then(|line| line.parse().ok());
-        let place = line
-            .map(|line| format!("{file}:{line}: "))
-            .unwrap_or_default();
-        let message = failure
-            .message
-            .strip_prefix(&place)
-            .unwrap_or(&failure.message)
-            .to_owned();
-        Box::new(TestFailure {
+        let line = failure.metadata.get("line");
+        let line = line.and_then(|line| line.parse().ok());
+        Box::new(TestFailure::at_line(file, line, &failure.message))
+    }
+
+    /// Creates a failure that has only a message.
+    pub(super) fn with_message(message: String) -> Self {
+        TestFailure {
             message,
+            ..TestFailure::default()
+        }
+    }
+
+    /// Creates a failure from one of Lua's messages, without the `file:line: ` at its beginning.
+    pub(super) fn at_line(file: &str, line: Option<u32>, message: &str) -> Self {
+        let position = match line {
+            Some(line) => format!("{file}:{line}: "),
+            None => String::new(),
+        };
+        let message = message.strip_prefix(&position).unwrap_or(message);
+        TestFailure {
+            message: message.to_owned(),
             line,
             ..TestFailure::default()
-        })
+        }
     }
 
     /// Creates the failure for an internal error, which is not the test's fault.
     pub(super) fn internal(error: &mlua::Error) -> Box<Self> {
-        Box::new(TestFailure {
-            message: error.to_string(),
-            ..TestFailure::default()
-        })
+        Box::new(TestFailure::with_message(error.to_string()))
     }
 }

@@ -1,11 +1,11 @@
 //! The shards of a test, in memory. All their keys are in one store, since a call may use those of
 //! any shard.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use cirrus_kv::timers::{self, DueScan, Timer};
-use cirrus_kv::MemoryShard;
+use cirrus_kv::{MemoryShard, Savepoint, Transaction};
 use cirrus_lua::extension::{Access, CpuBudget, ExtensionState, check_budget};
 use cirrus_lua::sandbox::{CallLog, Platform, Sql, VirtualMachine};
 use cirrus_lua::{
@@ -45,7 +45,7 @@ pub(super) struct Shards<'a> {
     /// The databases of all shards.
     databases: Option<Box<dyn SqlDatabases>>,
     /// The state of Tokyo Tyrant's functions when a test uses them directly, instead of in a call.
-    own: Box<dyn ExtensionState>,
+    extension_state: Box<dyn ExtensionState>,
     /// Lines that the test and its calls have logged or printed.
     pub(super) output: Vec<String>,
 }
@@ -70,7 +70,7 @@ impl<'a> Shards<'a> {
             memory: MemoryShard::starting_at(CLOCK_BEGINS_MS, settings.limits),
             runtimes: BTreeMap::new(),
             databases: settings.databases.as_ref().map(|make| make()),
-            own: (EXTENSION.new_state)(),
+            extension_state: (EXTENSION.new_state)(),
             output: Vec::new(),
         }
     }
@@ -79,26 +79,41 @@ impl<'a> Shards<'a> {
     /// time, while the test has CPU time.
     pub(super) fn advance(&mut self, by_ms: u64, budget: &CpuBudget) -> Result<u64, Failure> {
         let until_ms = self.memory.head.clock_ms.saturating_add(by_ms);
-        while (1..=until_ms).contains(&self.memory.head.next_timer_ms) {
-            self.set_clock(self.memory.head.next_timer_ms);
-            let due = self.memory.try_run(|transaction| {
-                DueScan::begin(transaction.head()).map_or(Ok(Vec::new()), |mut scan| {
-                    scan.next(transaction, usize::MAX, &Default::default())
-                })
-            })?;
-            for (id, _) in due {
-                if check_budget(budget).is_err() {
-                    return Err(Failure::new(
-                        Reason::CallTimeout,
-                        "timers and messages keep falling due",
-                    ));
-                }
-                self.run_timer(&id)?;
+        loop {
+            // 0 means that there is no timer or message.
+            let next_timer_ms = self.memory.head.next_timer_ms;
+            if next_timer_ms == 0 || next_timer_ms > until_ms {
+                break;
             }
-            self.memory.try_run(timers::advance)?;
+            self.set_clock(next_timer_ms);
+            self.run_due_timers(budget)?;
         }
+
         self.set_clock(until_ms);
         Ok(until_ms)
+    }
+
+    /// Runs the timers and messages that are due now, and finds out when the next one is.
+    fn run_due_timers(&mut self, budget: &CpuBudget) -> Result<(), Failure> {
+        let due_timers = self.memory.try_run(|transaction| {
+            let Some(mut scan) = DueScan::begin(transaction.head()) else {
+                return Ok(Vec::new());
+            };
+            let skipped_users = BTreeSet::new();
+            scan.next(transaction, usize::MAX, &skipped_users)
+        })?;
+
+        for (id, _) in due_timers {
+            if check_budget(budget).is_err() {
+                return Err(Failure::new(
+                    Reason::CallTimeout,
+                    "timers and messages keep falling due",
+                ));
+            }
+            self.run_timer(&id)?;
+        }
+        self.memory.try_run(timers::advance)?;
+        Ok(())
     }
 
     fn set_clock(&mut self, now_ms: u64) {
@@ -106,14 +121,19 @@ impl<'a> Shards<'a> {
         self.platform.set_now_ms(self.memory.head.clock_ms);
     }
 
-    /// Makes one attempt. As in a cluster, a handler that fails is tried again later.
+    /// Calls a timer's handler once, if the timer is still due. As in a cluster, a handler that
+    /// fails is tried again later.
     fn run_timer(&mut self, id: &TimerId) -> Result<(), Failure> {
-        let Some(timer) = self.memory.try_run(|transaction| Timer::due(transaction, id))? else {
+        let Some(timer) = self
+            .memory
+            .try_run(|transaction| Timer::due(transaction, id))?
+        else {
             return Ok(());
         };
         let Err(failure) = self.call_for(&timer.call()?, Some(&timer)).outcome else {
             return Ok(());
         };
+
         if self.output.len() < OUTPUT_LINES_MAX {
             self.output.push(format!(
                 "{}: attempt {} failed: {failure}",
@@ -133,21 +153,22 @@ impl<'a> Shards<'a> {
         lua: &Lua,
         arguments: MultiValue,
         machine: &VirtualMachine,
-        (file, environment): (&str, &LuaTable),
+        file: &str,
+        environment: &LuaTable,
     ) -> mlua::Result<(Value, Value, Value)> {
         let trace = Trace::begin();
         let mut transaction = self.memory.begin();
-        let everywhere = |_: &[u8]| Ok(());
-        let state = &mut *self.own;
+        let allow_any_key = |_: &[u8]| Ok(());
+        // A test file has no version, and its lines reach the report through the trace.
         let log = CallLog::new((file, 0), "test", None, false);
         let mut access = Access::new(
             &mut transaction,
-            &everywhere,
+            &allow_any_key,
             machine.budget(),
             log,
             Some(&trace),
             &EXTENSION,
-            state,
+            &mut *self.extension_state,
         );
         access.platform = self.platform.clone();
         access.environment = Some(environment.clone());
@@ -159,15 +180,19 @@ impl<'a> Shards<'a> {
                 others_wait: false,
             });
         }
+
+        // The first value of an answer is the error to raise.
         let answer = access.enter(lua, arguments);
-        if matches!(&answer, Ok((Value::Nil, ..))) {
-            let (effects, head) = transaction.finish();
-            self.memory.apply(effects, head);
-            self.own.settle(true);
-            self.keep_lines("", &trace.into_steps());
-        } else {
-            self.own.settle(false);
+        let has_succeeded = matches!(&answer, Ok((Value::Nil, ..)));
+        if !has_succeeded {
+            self.extension_state.settle(false);
+            return answer;
         }
+
+        let (effects, head) = transaction.finish();
+        self.memory.apply(effects, head);
+        self.extension_state.settle(true);
+        self.keep_lines("", &trace.into_steps());
         answer
     }
 
@@ -178,25 +203,27 @@ impl<'a> Shards<'a> {
 
     /// Runs a client's call, or that of a timer or a message.
     fn call_for(&mut self, request: &CallRequest, timer: Option<&Timer>) -> CallReport {
-        let shard_id = shard_of_key(
-            timer.map_or(&request.key, |timer| &timer.id.user),
-            self.settings.shard_count,
-        );
+        let home_key = timer.map_or(&request.key, |timer| &timer.id.user);
+        let shard_id = shard_of_key(home_key, self.settings.shard_count);
         let platform = &self.platform;
         let limits = self.settings.limits;
         let runtime = self
             .runtimes
             .entry(shard_id)
             .or_insert_with(|| Runtime::on_platform(platform.clone(), limits, &EXTENSION, 0));
-        let ready = runtime.warm_up().and_then(|()| self.chosen(request));
+        let procedure = runtime
+            .warm_up()
+            .and_then(|()| self.find_procedure(request));
+
         // Begin the trace only now: a server also creates the virtual machine before a call
         // arrives, so this does not count towards the call's time.
         let trace = Trace::begin();
-        let outcome = ready.and_then(|(linked, function)| {
-            self.run((request, timer), &linked, function, shard_id, &trace)
+        let outcome = procedure.and_then(|(linked, function)| {
+            self.run(request, timer, &linked, function, shard_id, &trace)
         });
         let steps = trace.into_steps();
         self.keep_lines(&format!("{}: ", request.procedure), &steps);
+
         match outcome {
             Ok((result, writes)) => CallReport {
                 outcome: Ok(result),
@@ -211,8 +238,11 @@ impl<'a> Shards<'a> {
         }
     }
 
-    /// Returns the library and the function that the call runs.
-    fn chosen<'r>(&self, request: &'r CallRequest) -> Result<(Rc<Linked>, &'r str), Failure> {
+    /// Validates a call, and returns the library and the name of the function that it runs.
+    fn find_procedure<'r>(
+        &self,
+        request: &'r CallRequest,
+    ) -> Result<(Rc<Linked>, &'r str), Failure> {
         cirrus_kv::validate(
             &Command::own(Kind::Call(request.clone())),
             &self.settings.limits,
@@ -229,9 +259,11 @@ impl<'a> Shards<'a> {
         Ok((self.linker.find(library, version)?, function))
     }
 
+    /// Runs a function of a library in a transaction, which is committed if the function succeeds.
     fn run(
         &mut self,
-        (request, timer): (&CallRequest, Option<&Timer>),
+        request: &CallRequest,
+        timer: Option<&Timer>,
         linked: &Linked,
         function: &str,
         shard_id: u32,
@@ -245,22 +277,23 @@ impl<'a> Shards<'a> {
                 "shard {shard_id} has no runtime"
             )));
         };
-        let declaration = linked
-            .inspected
-            .declarations
-            .iter()
-            .find(|declaration| declaration.name == function);
-        check_trigger(
-            &request.procedure,
-            declaration,
-            timer.map_or(Trigger::Unspecified, Timer::trigger),
-        )?;
+
+        let declaration = linked.declaration(function);
+        let trigger = timer.map_or(Trigger::Unspecified, Timer::trigger);
+        check_trigger(&request.procedure, declaration, trigger)?;
+
         let mut request = request.clone();
-        let handlers = LinkedHandlers(self.linker);
         if let Some(timer) = timer {
             fit_arguments(&mut request, declaration);
             timer.remove(&mut transaction)?;
         }
+
+        let handlers = LinkedHandlers(self.linker);
+        let arguments = if request.typed_result {
+            Arguments::Values(&request.values)
+        } else {
+            Arguments::Strings(&request.args)
+        };
         let invocation = Invocation {
             handlers: Some(&handlers),
             library: &linked.source,
@@ -269,10 +302,7 @@ impl<'a> Shards<'a> {
             declaration,
             key: &request.key,
             more_keys: &request.more_keys,
-            arguments: match request.typed_result {
-                true => Arguments::Values(&request.values),
-                false => Arguments::Strings(&request.args),
-            },
+            arguments,
             typed_result: request.typed_result,
             trace: Some(trace),
             dry_run: false,
@@ -283,33 +313,47 @@ impl<'a> Shards<'a> {
             .as_mut()
             .map(|databases| &mut **databases as &mut dyn SqlDatabases);
         let outcome = runtime.call(invocation, &mut transaction, &AnyKey, databases);
-        let outcome = view.check().and(outcome)?;
-        let writes = transaction
-            .values_written_after(before)?
-            .into_iter()
-            .map(|(key, value)| TestWrite {
-                key,
-                expires_at_ms: value.as_ref().map_or(0, |value| value.expires_at_ms),
-                value: value.map(|value| value.value),
-            });
-        let writes = writes.collect();
+
+        // Too many reads from other shards take precedence over the call's own failure.
+        view.check()?;
+        let result = outcome?.result;
+
+        let writes = writes_after(&transaction, before)?;
         let (effects, head) = transaction.finish();
         self.memory.apply(effects, head);
-        Ok((outcome.result, writes))
+        Ok((result, writes))
     }
 
-    /// Adds to `output` the lines that were logged in these steps.
-    fn keep_lines(&mut self, who: &str, steps: &[Step]) {
-        let is_log = |step: &&Step| {
-            matches!(&*step.operation, "print" | "log" | "_log")
-                || step.operation.starts_with("log.")
-        };
-        for step in steps.iter().filter(is_log) {
+    /// Adds to `output` the lines that were logged in these steps, each after `prefix`.
+    fn keep_lines(&mut self, prefix: &str, steps: &[Step]) {
+        for step in steps.iter().filter(|step| writes_line(step)) {
             match self.output.len() {
-                ..OUTPUT_LINES_MAX => self.output.push(format!("{who}{}", step.text)),
+                ..OUTPUT_LINES_MAX => self.output.push(format!("{prefix}{}", step.text)),
                 OUTPUT_LINES_MAX => self.output.push("further lines dropped".to_owned()),
                 _ => return,
             }
         }
     }
+}
+
+/// Whether a step has logged or printed a line.
+fn writes_line(step: &Step) -> bool {
+    let operation = step.operation.as_str();
+    matches!(operation, "print" | "log" | "_log") || operation.starts_with("log.")
+}
+
+/// Returns the keys that were written or removed after the savepoint, with their new values.
+fn writes_after(
+    transaction: &Transaction<'_>,
+    savepoint: Savepoint,
+) -> Result<Vec<TestWrite>, Failure> {
+    let mut writes = Vec::new();
+    for (key, stored) in transaction.values_written_after(savepoint)? {
+        writes.push(TestWrite {
+            key,
+            expires_at_ms: stored.as_ref().map_or(0, |stored| stored.expires_at_ms),
+            value: stored.map(|stored| stored.value),
+        });
+    }
+    Ok(writes)
 }

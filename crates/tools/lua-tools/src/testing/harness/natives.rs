@@ -1,12 +1,13 @@
 //! The Rust functions with which expect.luau implements the functions for tests: calls, libraries,
 //! the clock.
 
+use bytes::Bytes;
 use cirrus_lua::CallResult;
 use cirrus_lua::extension::{integer, text, type_name};
 use cirrus_lua::sandbox::{Returned, ScriptError, compile, from_lua, parse_requirement, to_lua};
-use cirrus_proto::v1::CallRequest;
+use cirrus_proto::v1::{CallRequest, LuaValue};
 use cirrus_proto::{Failure, code_name};
-use mlua::{Lua, MultiValue, Table, Value};
+use mlua::{Lua, MultiValue, Value};
 
 use super::Harness;
 use crate::testing::describe::{describe, difference};
@@ -17,245 +18,267 @@ use crate::testing::shards::CallReport;
 /// a 64-bit integer, its digits instead.
 type Answer = mlua::Result<(Value, Value, Value)>;
 
+/// How a call passes its arguments and its result.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Typing {
+    /// With their types, as `call` does.
+    Typed,
+    /// As strings, as `call_text` does.
+    Text,
+}
+
+/// Why the arguments of `call` or `call_text` make no request.
+enum RequestError {
+    /// The test has passed wrong arguments, as this message explains.
+    Misuse(String),
+    Lua(mlua::Error),
+}
+
+impl From<mlua::Error> for RequestError {
+    fn from(error: mlua::Error) -> Self {
+        RequestError::Lua(error)
+    }
+}
+
 impl Harness<'_> {
-    /// Runs a call. If `typed` is set, its arguments and result have types; otherwise they are
-    /// strings.
-    pub(super) fn call(&self, lua: &Lua, given: MultiValue, typed: bool) -> Answer {
-        let described = given
-            .iter()
-            .skip(1)
-            .map(describe)
-            .collect::<mlua::Result<_>>()?;
-        let request = match self.request(lua, given, typed)? {
+    /// Runs a call, and records it as the test's last one. `given` has the procedure's name, its
+    /// key or keys, and its arguments.
+    pub(super) fn call(&self, lua: &Lua, given: MultiValue, typing: Typing) -> Answer {
+        let after_procedure = given.iter().skip(1);
+        let arguments = after_procedure.map(describe).collect::<mlua::Result<_>>()?;
+        let request = match self.request(lua, given, typing) {
             Ok(request) => request,
-            Err(misuse) => {
-                return Ok((
-                    Value::String(lua.create_string(misuse)?),
-                    Value::Nil,
-                    Value::Nil,
-                ));
-            }
+            Err(RequestError::Misuse(message)) => return raise_message(lua, message),
+            Err(RequestError::Lua(error)) => return Err(error),
         };
+
         let CallReport {
             outcome,
             steps,
             writes,
         } = self.shards()?.call(&request);
-        let keep = |outcome| {
-            let procedure = request.procedure.clone();
+        let record_call = |outcome| {
             *self.last_call.borrow_mut() = Some(TestCall {
-                procedure,
-                arguments: described,
+                procedure: request.procedure.clone(),
+                arguments,
                 outcome,
                 steps,
                 writes,
             });
         };
+
         let result = match outcome {
             Ok(CallResult::Value(value)) => to_lua(self.machine.context(), lua, &value)?,
             Ok(CallResult::Bytes(bytes)) => {
                 Returned::Value(Value::String(lua.create_string(bytes)?))
             }
             Err(failure) => {
-                let raised = Value::Table(self.failure(lua, &failure)?);
-                keep(Err(failure));
-                return Ok((raised, Value::Nil, Value::Nil));
+                let answer = self.raise_failure(lua, &failure)?;
+                record_call(Err(failure));
+                return Ok(answer);
             }
         };
         match result {
             Returned::Value(value) => {
-                keep(Ok(describe(&value)?));
-                Ok((Value::Nil, value, Value::Nil))
+                record_call(Ok(describe(&value)?));
+                return_value(value)
             }
             Returned::Integer(integer) => {
-                let digits = integer.to_string();
-                keep(Ok(digits.clone()));
-                Ok((
-                    Value::Nil,
-                    Value::Nil,
-                    Value::String(lua.create_string(digits)?),
-                ))
+                record_call(Ok(integer.to_string()));
+                return_integer(lua, integer)
             }
         }
     }
 
-    /// Returns the request for a call, or a message if the arguments are wrong.
+    /// Parses what a test has passed to `call` or `call_text`.
     fn request(
         &self,
         lua: &Lua,
         given: MultiValue,
-        typed: bool,
-    ) -> mlua::Result<Result<CallRequest, String>> {
-        let got = |value: Option<&Value>| value.map_or("nothing", type_name);
+        typing: Typing,
+    ) -> Result<CallRequest, RequestError> {
         let mut given = given.into_iter();
-        let procedure = match given.next() {
-            Some(Value::String(procedure)) => procedure.to_string_lossy(),
-            other => {
-                return Ok(Err(format!(
-                    "call: the procedure must be a string, got {}",
-                    got(other.as_ref())
-                )));
-            }
-        };
-        let named = match given.next() {
-            Some(Value::Table(keys)) => keys
-                .sequence_values::<Value>()
-                .collect::<mlua::Result<Vec<_>>>()?,
-            other => other.into_iter().collect(),
-        };
-        let mut keys = Vec::with_capacity(named.len());
-        for key in &named {
-            match text(lua, key)? {
-                Some(key) => keys.push(key),
-                None => {
-                    return Ok(Err(format!(
-                        "call: a key must be a string or a number, got {}",
-                        type_name(key)
-                    )));
-                }
-            }
-        }
-        let mut keys = keys.into_iter();
+        let procedure = parse_procedure(given.next())?;
+        let mut keys = parse_keys(lua, given.next())?.into_iter();
         let Some(key) = keys.next() else {
-            return Ok(Err("call: the key must be a string, a number or a table \
-                           of them, got nothing"
-                .to_owned()));
+            let message =
+                "call: the key must be a string, a number or a table of them, got nothing";
+            return Err(RequestError::Misuse(message.to_owned()));
         };
-        let more_keys = keys.collect();
+
         let mut request = CallRequest {
             procedure,
             key,
-            more_keys,
-            typed_result: typed,
+            more_keys: keys.collect(),
+            typed_result: typing == Typing::Typed,
             ..CallRequest::default()
         };
         for (number, argument) in (1..).zip(given) {
-            if !typed {
-                match text(lua, &argument)? {
-                    Some(argument) => request.args.push(argument),
-                    None => {
-                        let got = type_name(&argument);
-                        let problem = format!(
-                            "call_text: argument {number} must be a string or a number, got {got}"
-                        );
-                        return Ok(Err(problem));
-                    }
-                }
-                continue;
-            }
-            match from_lua(
-                self.machine.context(),
-                &argument,
-                self.settings.limits.write_set_bytes,
-            ) {
-                Ok(value) => request.values.push(value),
-                Err(ScriptError::Failure(failure)) => {
-                    let problem = failure
-                        .message
-                        .strip_prefix("the procedure's result ")
-                        .unwrap_or(&failure.message);
-                    return Ok(Err(format!("call: argument {number} {problem}")));
-                }
-                Err(ScriptError::Lua(error)) => return Err(error),
+            match typing {
+                Typing::Typed => request.values.push(self.typed_argument(number, &argument)?),
+                Typing::Text => request.args.push(text_argument(lua, number, &argument)?),
             }
         }
-        Ok(Ok(request))
+        Ok(request)
     }
 
+    /// Converts an argument of `call`. `number` is its position for messages.
+    fn typed_argument(&self, number: usize, argument: &Value) -> Result<LuaValue, RequestError> {
+        let bytes_max = self.settings.limits.write_set_bytes;
+        let failure = match from_lua(self.machine.context(), argument, bytes_max) {
+            Ok(value) => return Ok(value),
+            Err(ScriptError::Lua(error)) => return Err(error.into()),
+            Err(ScriptError::Failure(failure)) => failure,
+        };
+
+        // The conversion is made for results, and its messages say so.
+        let problem = failure
+            .message
+            .strip_prefix("the procedure's result ")
+            .unwrap_or(&failure.message);
+        let message = format!("call: argument {number} {problem}");
+        Err(RequestError::Misuse(message))
+    }
+
+    /// Implements `require` for the test file.
     pub(super) fn require(&self, lua: &Lua, name: Value) -> Answer {
         let Value::String(name) = name else {
             return misuse(lua, "require takes the name of a library, got", &name);
         };
-        let required = parse_requirement(&name.to_string_lossy())
-            .and_then(|(name, version)| self.linker.find(name, version))
-            .map_err(ScriptError::Failure)
-            .and_then(|found| {
-                let mut modules = self.modules.borrow_mut();
-                for library in found.required.iter().chain([&found.source]) {
-                    if modules.get(&library.name, library.version).is_none() {
-                        let bytecode = compile(&library.name, &library.source)?;
-                        let main = self.machine.load(&library.name, &bytecode)?;
-                        let exports = self
-                            .machine
-                            .define_pinned(library, &main, &modules)?
-                            .exports;
-                        modules.insert(library, exports);
-                    }
-                }
-                let found = modules.get(&found.source.name, found.source.version);
-                Ok(found.map_or(Value::Nil, |exports| Value::Table(exports.clone())))
-            });
-        match required {
-            Ok(exports) => Ok((Value::Nil, exports, Value::Nil)),
-            Err(ScriptError::Failure(failure)) => Ok((
-                Value::Table(self.failure(lua, &failure)?),
-                Value::Nil,
-                Value::Nil,
-            )),
+        match self.load_library(&name.to_string_lossy()) {
+            Ok(exports) => return_value(exports),
+            Err(ScriptError::Failure(failure)) => self.raise_failure(lua, &failure),
             Err(ScriptError::Lua(error)) => Err(error),
         }
     }
 
+    /// Returns the exports of the library `name` or `name@version`. Runs it, after those that it
+    /// requires, unless they have run before.
+    fn load_library(&self, requirement: &str) -> Result<Value, ScriptError> {
+        let (name, version) = parse_requirement(requirement)?;
+        let linked = self.linker.find(name, version)?;
+
+        let mut modules = self.modules.borrow_mut();
+        for library in linked.in_load_order() {
+            if modules.get(&library.name, library.version).is_some() {
+                continue;
+            }
+            let bytecode = compile(&library.name, &library.source)?;
+            let main = self.machine.load(&library.name, &bytecode)?;
+            let defined = self.machine.define_pinned(library, &main, &modules)?;
+            modules.insert(library, defined.exports);
+        }
+
+        let exports = modules.get(&linked.source.name, linked.source.version);
+        Ok(exports.cloned().map_or(Value::Nil, Value::Table))
+    }
+
+    /// Implements `advance`, which moves the clock by some milliseconds and returns the new time.
     pub(super) fn advance(&self, lua: &Lua, by: Value) -> Answer {
-        match integer(&by).and_then(|by_ms| u64::try_from(by_ms).ok()) {
-            Some(by_ms) => match self.shards()?.advance(by_ms, self.machine.budget()) {
-                Ok(now_ms) => Ok((Value::Nil, Value::Number(now_ms as f64), Value::Nil)),
-                Err(failure) => Ok((
-                    Value::Table(self.failure(lua, &failure)?),
-                    Value::Nil,
-                    Value::Nil,
-                )),
-            },
-            None => misuse(
-                lua,
-                "advance takes milliseconds, a whole number from 0, got",
-                &by,
-            ),
+        let Some(by_ms) = integer(&by).and_then(|by_ms| u64::try_from(by_ms).ok()) else {
+            let problem = "advance takes milliseconds, a whole number from 0, got";
+            return misuse(lua, problem, &by);
+        };
+        match self.shards()?.advance(by_ms, self.machine.budget()) {
+            Ok(now_ms) => return_value(Value::Number(now_ms as f64)),
+            Err(failure) => self.raise_failure(lua, &failure),
         }
     }
 
-    /// Converts a failure to the table that tests receive as an error.
-    fn failure(&self, lua: &Lua, failure: &Failure) -> mlua::Result<Table> {
+    /// Returns the answer that raises a failure, as the table that tests receive as an error.
+    fn raise_failure(&self, lua: &Lua, failure: &Failure) -> Answer {
+        let metadata = &failure.metadata;
+        let line: Option<u32> = metadata.get("line").and_then(|line| line.parse().ok());
+
         let table = lua.create_table()?;
         table.raw_set("reason", failure.reason.as_str())?;
         table.raw_set("message", failure.message.as_str())?;
         table.raw_set("code", code_name(failure.code()))?;
-        table.raw_set(
-            "line",
-            failure
-                .metadata
-                .get("line")
-                .and_then(|line| line.parse::<u32>().ok()),
-        )?;
+        table.raw_set("line", line)?;
         for name in ["library", "function", "procedure_reason"] {
-            table.raw_set(name, failure.metadata.get(name).map(String::as_str))?;
+            table.raw_set(name, metadata.get(name).map(String::as_str))?;
         }
-        let metadata = failure
-            .metadata
+
+        let pairs = metadata
             .iter()
             .map(|(name, value)| (name.as_str(), value.as_str()));
-        table.raw_set("metadata", lua.create_table_from(metadata)?)?;
+        table.raw_set("metadata", lua.create_table_from(pairs)?)?;
         table.set_metatable(Some(self.failure.clone()))?;
-        Ok(table)
+        raise(Value::Table(table))
     }
 }
 
-fn misuse(lua: &Lua, problem: &str, got: &Value) -> Answer {
-    let got = type_name(got);
-    Ok((
-        Value::String(lua.create_string(format!("{problem} {got}"))?),
-        Value::Nil,
-        Value::Nil,
-    ))
+fn parse_procedure(given: Option<Value>) -> Result<String, RequestError> {
+    if let Some(Value::String(procedure)) = &given {
+        return Ok(procedure.to_string_lossy());
+    }
+    let got = given.as_ref().map_or("nothing", type_name);
+    let message = format!("call: the procedure must be a string, got {got}");
+    Err(RequestError::Misuse(message))
+}
+
+/// Parses one key, or a table of keys.
+fn parse_keys(lua: &Lua, given: Option<Value>) -> Result<Vec<Bytes>, RequestError> {
+    let values = match given {
+        Some(Value::Table(table)) => table
+            .sequence_values::<Value>()
+            .collect::<mlua::Result<Vec<_>>>()?,
+        Some(single) => vec![single],
+        None => Vec::new(),
+    };
+
+    let mut keys = Vec::with_capacity(values.len());
+    for value in &values {
+        let Some(key) = text(lua, value)? else {
+            let got = type_name(value);
+            let message = format!("call: a key must be a string or a number, got {got}");
+            return Err(RequestError::Misuse(message));
+        };
+        keys.push(key);
+    }
+    Ok(keys)
+}
+
+/// Converts an argument of `call_text`. `number` is its position for messages.
+fn text_argument(lua: &Lua, number: usize, argument: &Value) -> Result<Bytes, RequestError> {
+    text(lua, argument)?.ok_or_else(|| {
+        let got = type_name(argument);
+        RequestError::Misuse(format!(
+            "call_text: argument {number} must be a string or a number, got {got}"
+        ))
+    })
+}
+
+fn return_value(value: Value) -> Answer {
+    Ok((Value::Nil, value, Value::Nil))
+}
+
+/// Returns a 64-bit integer as its digits, from which expect.luau makes the value.
+fn return_integer(lua: &Lua, integer: i64) -> Answer {
+    let digits = lua.create_string(integer.to_string())?;
+    Ok((Value::Nil, Value::Nil, Value::String(digits)))
+}
+
+fn raise(error: Value) -> Answer {
+    Ok((error, Value::Nil, Value::Nil))
+}
+
+fn raise_message(lua: &Lua, message: String) -> Answer {
+    raise(Value::String(lua.create_string(message)?))
+}
+
+/// Raises `problem`, followed by the type of the wrong argument.
+fn misuse(lua: &Lua, problem: &str, argument: &Value) -> Answer {
+    raise_message(lua, format!("{problem} {}", type_name(argument)))
 }
 
 /// Compares two values. Returns an error message if that is not possible, and the path of the first
 /// difference if there is one.
 pub(super) fn difference_for_lua(
     _: &Lua,
-    (a, b): (Value, Value),
+    (left, right): (Value, Value),
 ) -> mlua::Result<(Option<String>, Option<String>)> {
-    Ok(match difference(&a, &b) {
+    Ok(match difference(&left, &right) {
         Ok(path) => (None, path),
         Err(mlua::Error::RuntimeError(problem)) => (Some(problem), None),
         Err(other) => return Err(other),
