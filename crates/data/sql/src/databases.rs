@@ -16,18 +16,19 @@ use crate::execution::{Access, run_statements};
 use crate::limits::budget::{Budget, Stop};
 use crate::limits::memory::Allowance;
 use crate::limits::spent::Spent;
-use crate::prepared::{Basis, Outcome, Preparation, Prepared};
+use crate::prepared::{Basis, Outcome, Output, Preparation, Prepared};
 use crate::request::{Request, Staging};
 use crate::schema::{Schema, failure};
 use crate::sqlite::authorizer::Authorizer;
+use crate::sqlite::connection::OwnedConnection;
 use crate::sqlite::errors;
 use crate::sqlite::file::{File, Written};
 use crate::sqlite::running::{Committed, Reads, Running, run};
 use crate::statement::{ResultSet, TakeParts};
 use crate::statistics::Statistics;
-use crate::storage::keys::{entry_key, page_prefix};
+use crate::storage::keys::entry_key;
 use crate::storage::stored::{
-    Stored, live_entry, new_entry, new_generation, not_found, size_bytes, store,
+    Stored, is_page_size, live_entry, new_entry, new_generation, not_found, size_bytes, store,
 };
 
 /// The outcome of [`Databases::execute`].
@@ -82,13 +83,14 @@ impl Databases {
     /// process used SQLite before [`crate::initialize`].
     pub fn new(limits: SqlLimits) -> Result<Databases, Failure> {
         crate::initialize()?;
-        if !limits.page_bytes.is_power_of_two() || !(512..=65_536).contains(&limits.page_bytes) {
+        if !is_page_size(limits.page_bytes) {
             let problem = format!(
                 "must be a power of two from 512 to 65536, not {}",
                 limits.page_bytes
             );
             return Err(Failure::invalid_field("page_bytes", problem));
         }
+
         let open = OpenDatabases::new(limits.open_databases, limits.open_bytes);
         Ok(Databases {
             limits,
@@ -130,6 +132,7 @@ impl Databases {
         std::mem::take(&mut self.needed_staging)
     }
 
+    /// Notes the work that the caller must stage, and returns the error that ends the request.
     fn defer(&mut self, needed: Staging) -> Failure {
         self.needed_staging = needed;
         cirrus_kv::deferred()
@@ -192,25 +195,34 @@ impl Databases {
     ) -> Result<Executed, Failure> {
         self.spent = Spent::default();
         request.check(&self.limits)?;
-        if request.staging == Staging::Request && request.is_vacuum() {
+
+        // VACUUM cannot run within a transaction, as a request's statements do here.
+        let may_stage = request.staging == Staging::Request;
+        if may_stage && request.is_vacuum() {
             return Err(self.defer(Staging::Request));
         }
+
         let before = live_entry(transaction, request.database)?;
-        self.write(transaction, before.as_ref(), request)
-            .map_err(|failure| {
-                let gets_more = before
-                    .is_some_and(|entry| self.limits.scaled_to(size_bytes(&entry)) != self.limits);
-                match failure.reason {
-                    Reason::SqlTimeout | Reason::SqlMemory
-                        if gets_more && request.staging == Staging::Request =>
-                    {
-                        self.defer(Staging::Request)
-                    }
-                    _ => failure,
-                }
-            })
+        match self.write(transaction, before.as_ref(), request) {
+            Err(failure) if may_stage && self.may_succeed_on_copy(&failure, before.as_ref()) => {
+                Err(self.defer(Staging::Request))
+            }
+            outcome => outcome,
+        }
     }
 
+    /// Whether a request has run out of time or memory, of which a private copy would have more.
+    /// A copy's limits grow with its database.
+    fn may_succeed_on_copy(&self, failure: &Failure, entry: Option<&StoredDatabase>) -> bool {
+        let Some(entry) = entry else {
+            return false;
+        };
+        let has_hit_limit = matches!(failure.reason, Reason::SqlTimeout | Reason::SqlMemory);
+        has_hit_limit && self.limits.scaled_to(size_bytes(entry)) != self.limits
+    }
+
+    /// Evaluates a request, and stores what it has changed. `before` is the database's entry, if it
+    /// exists.
     fn write(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -218,36 +230,35 @@ impl Databases {
         request: Request<'_>,
     ) -> Result<Executed, Failure> {
         let id = request.database;
-        let evaluated = self.evaluate(
-            transaction,
-            before,
-            request,
-            Access::Execute,
-            transaction.now_ms(),
-        )?;
-        let large = if evaluated.upgraded {
+        let now_ms = transaction.now_ms();
+        let evaluated = self.evaluate(transaction, before, request, Access::Execute, now_ms)?;
+
+        // Pages that may not fit into one write set are left to the caller, if it can stage them.
+        let staging = if evaluated.upgraded {
             Staging::Upgrade
         } else {
             Staging::Request
         };
-        if large <= request.staging
-            && !evaluated
-                .written
-                .fits(id, &evaluated.entry, transaction.limits().write_set_bytes)
-        {
-            return Err(self.defer(large));
+        let may_stage = staging <= request.staging;
+        let write_set_bytes = transaction.limits().write_set_bytes;
+        let written = &evaluated.written;
+        if may_stage && !written.fits(id, &evaluated.entry, write_set_bytes) {
+            return Err(self.defer(staging));
         }
+
         let (generation, stored) = store(
             transaction,
             id,
             before,
             evaluated.entry,
-            (&evaluated.written, evaluated.generation),
+            written,
+            evaluated.generation,
         )?;
         self.count(stored, evaluated.upgraded);
         if let Some(open) = evaluated.open {
             self.open.put(id, Open { generation, ..open });
         }
+
         Ok(Executed {
             results: evaluated.results,
             stored,
@@ -282,8 +293,8 @@ impl Databases {
         request: Request<'_>,
         parts: &mut TakeParts<'_>,
     ) -> Result<(), Failure> {
-        self.query_over(&Committed(view), now_ms, request, Some(parts))
-            .map(drop)
+        self.query_over(&Committed(view), now_ms, request, Some(parts))?;
+        Ok(())
     }
 
     /// Like [`Databases::query`], but reads a transaction's view, including its own writes. Like
@@ -307,6 +318,7 @@ impl Databases {
         )
     }
 
+    /// Runs a query on committed state. With `parts`, its results are streamed.
     fn query_over(
         &mut self,
         reads: &dyn Reads,
@@ -320,21 +332,21 @@ impl Databases {
         if before.is_none() && request.schema.is_none() {
             return Err(not_found(request.database));
         }
-        let stored = request
-            .schema
-            .zip(before.as_ref())
-            .filter(|_| request.staging >= Staging::Upgrade);
-        if stored.is_some_and(|(schema, entry)| schema.needs_stored_upgrade(entry, now_ms)) {
+
+        if request.staging >= Staging::Upgrade
+            && let (Some(schema), Some(entry)) = (request.schema, &before)
+            && schema.needs_stored_upgrade(entry, now_ms)
+        {
             return Err(self.defer(Staging::Upgrade));
         }
+
         // No shard waits for a query, so it gets time by the size of its database.
-        let cpu_ms = self
-            .limits
-            .scaled_to(before.as_ref().map_or(0, size_bytes))
-            .cpu_ms;
+        let database_bytes = before.as_ref().map_or(0, size_bytes);
+        let cpu_ms = self.limits.scaled_to(database_bytes).cpu_ms;
         self.read(reads, before.as_ref(), now_ms, request, parts, cpu_ms)
     }
 
+    /// Evaluates a query. If the upgrade before it fails, runs it on the old schema version.
     fn read(
         &mut self,
         reads: &dyn Reads,
@@ -349,21 +361,22 @@ impl Databases {
             cpu_ms,
         };
         let evaluated = match self.evaluate(reads, before, request, access, now_ms) {
-            Err(upgrade) if upgrade.reason == Reason::SchemaUpgradeFailed => self
-                .evaluate(
-                    reads,
-                    before,
-                    Request {
-                        schema: None,
-                        ..request
-                    },
-                    Access::Query { parts, cpu_ms },
-                    now_ms,
-                )
-                .map_err(|failure| failure::blame_upgrade(upgrade, failure)),
-            outcome => outcome,
-        }?;
-        if let Some(open) = evaluated.open.filter(|_| !evaluated.upgraded) {
+            Err(upgrade_failure) if upgrade_failure.reason == Reason::SchemaUpgradeFailed => {
+                let without_schema = Request {
+                    schema: None,
+                    ..request
+                };
+                let access = Access::Query { parts, cpu_ms };
+                self.evaluate(reads, before, without_schema, access, now_ms)
+                    .map_err(|failure| failure::blame_upgrade(upgrade_failure, failure))?
+            }
+            outcome => outcome?,
+        };
+
+        // A query's upgrade is not stored, so its connection has pages that the database lacks.
+        if let Some(open) = evaluated.open
+            && !evaluated.upgraded
+        {
             self.open.put(request.database, open);
         }
         Ok(evaluated.results)
@@ -386,15 +399,13 @@ impl Databases {
         if before.schema_version >= schema.version() {
             return Ok(false);
         }
-        self.write(
-            transaction,
-            Some(&before),
-            Request {
-                schema: Some(schema),
-                staging,
-                ..Request::new(id, &[])
-            },
-        )?;
+
+        let without_statements = Request {
+            schema: Some(schema),
+            staging,
+            ..Request::new(id, &[])
+        };
+        self.write(transaction, Some(&before), without_statements)?;
         Ok(true)
     }
 
@@ -413,10 +424,15 @@ impl Databases {
         let Some(mut entry) = live_entry(transaction, id)? else {
             return Ok(());
         };
-        let record = failure::record(failure, entry.generation, transaction.now_ms());
-        if failure::recent(&entry, record.schema_version, transaction.now_ms()).is_some() {
+
+        // Requests repeat a recent failure without another try. To record it again would put off
+        // the next try.
+        let now_ms = transaction.now_ms();
+        let record = failure::record(failure, entry.generation, now_ms);
+        if failure::recent(&entry, record.schema_version, now_ms).is_some() {
             return Ok(());
         }
+
         entry.schema_failure = Some(record);
         transaction.write(
             Table::Objects,
@@ -425,11 +441,14 @@ impl Databases {
         )
     }
 
+    /// Adds a stored request to the statistics.
     pub(crate) fn count(&mut self, stored: Stored, upgraded: bool) {
         self.counted.pages_written += stored.pages as u64;
         self.counted.upgrades += u64::from(upgraded);
     }
 
+    /// Returns what a request does, without storing it. Replays a prepared outcome if that still
+    /// holds, and otherwise runs the request.
     fn evaluate(
         &mut self,
         reads: &dyn Reads,
@@ -439,49 +458,44 @@ impl Databases {
         now_ms: u64,
     ) -> Result<Evaluated, Failure> {
         let mut entry = before.cloned().unwrap_or_else(|| new_entry(&self.limits));
-        let schema = request
-            .schema
-            .filter(|schema| schema.version() > entry.schema_version);
+        let schema = request.newer_schema(&entry);
         if let Some(schema) = schema {
-            failure::recent(&entry, schema.version(), now_ms).map_or(Ok(()), Err)?;
-            if request.staging >= Staging::Upgrade && schema.needs_large_upgrade(&entry, now_ms) {
-                return Err(self.defer(Staging::Upgrade));
-            }
+            self.check_upgrade(schema, &entry, request.staging, now_ms)?;
         }
+
         let basis = || Basis::new(request.database, before, schema.map(Schema::version));
-        let prepared = match &mut self.preparation {
-            Preparation::Replaying(prepared) => prepared
-                .0
-                .pop_front()
-                .filter(|outcome| outcome.basis == basis()),
-            Preparation::None | Preparation::Recording(_) => None,
-        };
         let mut generation = None;
         let mut open = None;
-        let result = if let Some(outcome) = prepared {
+        let result = if let Some(outcome) = self.preparation.replay_next(&basis) {
             self.spent = outcome.spent;
             generation = Some(outcome.generation);
             outcome.result
         } else {
-            self.run(reads, &entry, request, access, now_ms)
-                .map(|(results, written, kept)| {
-                    open = kept;
-                    (results, written)
-                })
+            match self.run(reads, &entry, request, access, now_ms) {
+                Ok((output, still_open)) => {
+                    open = still_open;
+                    Ok(output)
+                }
+                Err(failure) => Err(failure),
+            }
         };
+
         if let Preparation::Recording(prepared) = &mut self.preparation {
-            let generation = *generation.insert(new_generation());
-            prepared.0.push_back(Outcome {
+            // The replay must choose the same generation, which a later request's basis may have.
+            let next_generation = new_generation();
+            generation = Some(next_generation);
+            prepared.outcomes.push_back(Outcome {
                 basis: basis(),
                 result: result.clone(),
                 spent: self.spent,
-                generation,
+                generation: next_generation,
             });
         }
-        let (results, written) = result.inspect_err(|failure| {
-            self.counted.failed_upgrades +=
-                u64::from(failure.reason == Reason::SchemaUpgradeFailed);
-        })?;
+
+        if matches!(&result, Err(failure) if failure.reason == Reason::SchemaUpgradeFailed) {
+            self.counted.failed_upgrades += 1;
+        }
+        let Output { results, written } = result?;
         if let Some(schema) = schema {
             schema.stamp(&mut entry);
         }
@@ -495,7 +509,25 @@ impl Databases {
         })
     }
 
-    /// Runs a request in SQLite.
+    /// Fails if an upgrade must not run here: because it has failed recently, or because it is
+    /// large and the caller can stage it.
+    fn check_upgrade(
+        &mut self,
+        schema: &Schema,
+        entry: &StoredDatabase,
+        staging: Staging,
+        now_ms: u64,
+    ) -> Result<(), Failure> {
+        if let Some(recent_failure) = failure::recent(entry, schema.version(), now_ms) {
+            return Err(recent_failure);
+        }
+        if staging >= Staging::Upgrade && schema.needs_large_upgrade(entry, now_ms) {
+            return Err(self.defer(Staging::Upgrade));
+        }
+        Ok(())
+    }
+
+    /// Runs a request in SQLite. Also returns the open database, if the next request may use it.
     fn run(
         &mut self,
         reads: &dyn Reads,
@@ -503,82 +535,47 @@ impl Databases {
         request: Request<'_>,
         access: Access<'_, '_>,
         now_ms: u64,
-    ) -> Result<(Vec<ResultSet>, Written, Option<Open>), Failure> {
+    ) -> Result<(Output, Option<Open>), Failure> {
         let id = request.database;
-        let schema = request
-            .schema
-            .filter(|schema| schema.version() > entry.schema_version);
+        let schema = request.newer_schema(entry);
         let upgrades_for_query = schema.is_some() && matches!(access, Access::Query { .. });
         let limits = if upgrades_for_query {
-            &self.limits.scaled_to(size_bytes(entry))
+            self.limits.scaled_to(size_bytes(entry))
         } else {
-            &self.limits
+            self.limits
         };
-        let cpu_ms = if let Access::Query { cpu_ms, .. } = access {
-            cpu_ms
-        } else {
-            self.limits.cpu_ms
-        };
-        let limit = Duration::from_millis(cpu_ms).saturating_sub(request.spent.cpu);
-        let slice = self.slice.or(self
-            .upgrade_slice
-            .filter(|_| schema.is_some() && entry.page_count > 0));
+
         let running = Running {
             reads,
-            file: File::pages(
-                page_prefix(id, entry.page_set),
-                entry.page_bytes as usize,
-                entry.page_count,
-            )
-            .into(),
-            budget: Budget::new(
-                request.cpu.map_or(limit, |cpu| cpu.min(limit)),
-                request.killed,
-            )
-            .with_slice(slice),
+            file: File::of_database(id, entry).into(),
+            budget: self.start_budget(&request, &access, entry),
             authorizer: Authorizer::new(),
             now_ms,
             spent: Cell::default(),
         };
-        let (kept, held_before) = match self.open.take(id, entry.generation) {
-            Some(Open {
-                connection,
-                held_bytes,
-                ..
-            }) => (Some(connection), held_bytes),
-            None => (None, 0),
-        };
-        match &kept {
-            Some(_) => self.counted.found_open += 1,
-            None => self.counted.opened += 1,
-        }
+        let (cached, held_before) = self.take_connection(id, entry.generation);
         let allowance = Allowance::begin(limits.memory_bytes);
+
         // A lot of code processes input from clients and imported files, which may be hostile. A
         // panic there must only fail the request, not stop the shard.
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             run(&running, || {
-                run_statements(kept, &running, request, access, schema, entry, limits)
+                run_statements(cached, &running, request, access, schema, entry, &limits)
             })
         }));
         let (results, connection) = outcome.unwrap_or_else(|_| {
             tracing::error!(dbname = id.dbname, "a SQL request panicked");
-            (
-                Err(Failure::internal(
-                    "the request hit a fault in the SQL runtime",
-                )),
-                None,
-            )
+            (Err(errors::panicked()), None)
         });
-        self.spent = running.spent.get();
+
+        self.charge(running.spent.get());
         let held_bytes = held_before + allowance.held();
         let open = connection.map(|connection| Open {
             connection,
             generation: entry.generation,
             held_bytes,
         });
-        self.slice = self
-            .slice
-            .map(|slice| slice.saturating_sub(self.spent.cpu + self.spent.upgrade));
+
         if running.budget.stopped() == Some(Stop::Yielded) {
             self.has_yielded = true;
             return Err(errors::yielded());
@@ -594,9 +591,59 @@ impl Databases {
                 return Err(failure);
             }
         };
+
         let File::Pages(pages) = running.file.into_inner() else {
             return Err(Failure::internal("a request's file became an image"));
         };
-        Ok((results, pages.into_written(), open))
+        let written = pages.into_written();
+        Ok((Output { results, written }, open))
+    }
+
+    /// Starts a request's budget, with the CPU time and the slice that it has left.
+    fn start_budget<'a>(
+        &self,
+        request: &Request<'a>,
+        access: &Access<'_, '_>,
+        entry: &StoredDatabase,
+    ) -> Budget<'a> {
+        let cpu_ms = match access {
+            Access::Query { cpu_ms, .. } => *cpu_ms,
+            Access::Execute => self.limits.cpu_ms,
+        };
+        let mut limit = Duration::from_millis(cpu_ms).saturating_sub(request.spent.cpu);
+        if let Some(requested) = request.cpu {
+            limit = limit.min(requested);
+        }
+
+        let upgrades_existing = request.newer_schema(entry).is_some() && entry.page_count > 0;
+        let slice = if upgrades_existing {
+            self.slice.or(self.upgrade_slice)
+        } else {
+            self.slice
+        };
+        Budget::new(limit, request.killed).with_slice(slice)
+    }
+
+    /// Takes a database's connection out of the cache, if it has this generation. Also returns the
+    /// memory that it holds, in bytes.
+    fn take_connection(
+        &mut self,
+        id: &DatabaseId,
+        generation: u64,
+    ) -> (Option<OwnedConnection>, i64) {
+        let Some(open) = self.open.take(id, generation) else {
+            self.counted.opened += 1;
+            return (None, 0);
+        };
+        self.counted.found_open += 1;
+        (Some(open.connection), open.held_bytes)
+    }
+
+    /// Notes what a request has used, and takes its time from the command's slice.
+    fn charge(&mut self, spent: Spent) {
+        self.spent = spent;
+        if let Some(slice) = &mut self.slice {
+            *slice = slice.saturating_sub(spent.cpu + spent.upgrade);
+        }
     }
 }

@@ -26,10 +26,11 @@ pub(crate) enum Access<'a, 'p> {
     },
 }
 
-/// If `schema` is set, upgrades the database to it, and then runs the statements. Also returns the
-/// connection, if the next request may use it.
+/// If `schema` is set, upgrades the database to it, and then runs the statements. Opens a
+/// connection unless there is a `cached` one. Also returns the connection, if the next request may
+/// use it.
 pub(crate) fn run_statements(
-    kept: Option<OwnedConnection>,
+    cached: Option<OwnedConnection>,
     running: &Running<'_>,
     request: Request<'_>,
     access: Access<'_, '_>,
@@ -37,7 +38,7 @@ pub(crate) fn run_statements(
     entry: &StoredDatabase,
     limits: &SqlLimits,
 ) -> (Result<Vec<ResultSet>, Failure>, Option<OwnedConnection>) {
-    let opened = match kept {
+    let opened = match cached {
         Some(connection) => Ok(connection),
         None => connection::open(entry.page_bytes as usize, Purpose::Requests, limits),
     };
@@ -45,52 +46,69 @@ pub(crate) fn run_statements(
         Ok(connection) => connection,
         Err(error) => return (Err(errors::failure(&error, running, limits)), None),
     };
+
     let (read_only, parts) = match access {
         Access::Execute => (false, None),
         Access::Query { parts, .. } => (true, parts),
     };
-    let session = Session::new(&connection, running, limits).with_options(
-        request.types_as_written,
-        request.distinct_columns,
-        request.spent,
-    );
+    let session = Session::new(&connection, running, limits).with_options_of(&request);
+    // The cast shortens the callback's lifetime to that of the session.
     let session = session.with_parts(parts.map(|parts| parts as &mut TakeParts<'_>));
-    if let Err(failure) = session.enforce_foreign_keys(
-        request
-            .schema
-            .is_some_and(|schema| schema.has_foreign_keys(entry)),
-    ) {
+
+    let has_foreign_keys = request
+        .schema
+        .is_some_and(|schema| schema.has_foreign_keys(entry));
+    if let Err(failure) = session.enforce_foreign_keys(has_foreign_keys) {
         return (Err(failure), None);
     }
+
     let results = session.run(request.statements, read_only, |session| {
         let Some(schema) = schema else { return Ok(()) };
-        let statements_limit = running.budget.limit();
-        running.budget.restart(
-            Duration::from_millis(limits.upgrade_cpu_ms).saturating_sub(request.spent.upgrade),
-        );
-        let upgraded = schema.upgrade(session, entry);
-        running.spent.set(Spent {
-            upgrade: running.budget.used(),
-            ..running.spent.get()
-        });
-        running.budget.restart(statements_limit);
-        upgraded
+        let limit = Duration::from_millis(limits.upgrade_cpu_ms);
+        let time_left = limit.saturating_sub(request.spent.upgrade);
+        upgrade_within(time_left, schema, session, running, entry)
     });
-    let (rows, bytes) = session.reply();
+
+    let reply = session.reply();
     running.spent.set(Spent {
         cpu: running.budget.used(),
-        rows,
-        bytes,
+        rows: reply.rows,
+        bytes: reply.bytes,
         ..running.spent.get()
     });
+
+    // A request leaves nothing on its connection for the next one.
     running.authorizer.enter(Mode::Internal);
     connection::set_last_insert_rowid(&connection, 0);
+    let is_clean = connection.is_autocommit() && !running.authorizer.facts().temporary;
+
     // If a statement fails after SQLite has committed the upgrade, the connection contains pages
     // that were never stored.
-    let spoiled = match &results {
+    let is_spoiled = match &results {
         Ok(_) => false,
         Err(failure) => schema.is_some() || errors::spoils_connection(failure),
     };
-    let clean = connection.is_autocommit() && !running.authorizer.facts().temporary;
-    (results, (clean && !spoiled).then_some(connection))
+    let is_reusable = is_clean && !is_spoiled;
+    (results, is_reusable.then_some(connection))
+}
+
+/// Upgrades the database with a budget of its own. The statements' budget then starts afresh.
+fn upgrade_within(
+    time_left: Duration,
+    schema: &Schema,
+    session: &Session<'_>,
+    running: &Running<'_>,
+    entry: &StoredDatabase,
+) -> Result<(), Failure> {
+    let statements_limit = running.budget.limit();
+    running.budget.restart(time_left);
+
+    let outcome = schema.upgrade(session, entry);
+    running.spent.set(Spent {
+        upgrade: running.budget.used(),
+        ..running.spent.get()
+    });
+
+    running.budget.restart(statements_limit);
+    outcome
 }

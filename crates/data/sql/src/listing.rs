@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use cirrus_kv::View;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{DatabaseStage, StoredDatabase};
+use cirrus_proto::internal::v1::StoredDatabase;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::SlotRange;
 
@@ -13,7 +13,7 @@ use crate::sqlite::running::{Committed, Reads as _};
 use crate::statement::Cell;
 use crate::storage::keys::{database_of_entry, entries_prefix, entry_key, past};
 use crate::storage::stored::{decode_entry, live_entry, not_found};
-use crate::{DatabaseId, Databases, Request, Statement};
+use crate::{DatabaseId, Databases, Request, Statement, is_live};
 
 /// Maximum number of databases that are examined for one page of a list, whether or not they match
 /// the filter.
@@ -102,15 +102,14 @@ pub struct ListPage {
 
 impl ListFilter {
     fn matches(&self, id: &DatabaseId) -> bool {
-        self.dbfile.is_none_or(|dbfile| id.dbfile == dbfile)
-            && id.user.starts_with(&self.user_prefix)
-            && self
-                .dbname
-                .as_ref()
-                .is_none_or(|dbname| id.dbname == *dbname)
-            && self
-                .slots
-                .is_none_or(|slots| slots.covers(SlotRange::of_user(&id.user)))
+        let has_dbfile = self.dbfile.is_none_or(|dbfile| id.dbfile == dbfile);
+        let has_user = id.user.starts_with(&self.user_prefix);
+        let has_dbname = self.dbname.as_ref().is_none_or(|name| id.dbname == *name);
+        if !(has_dbfile && has_user && has_dbname) {
+            return false;
+        }
+        self.slots
+            .is_none_or(|slots| slots.covers(SlotRange::of_user(&id.user)))
     }
 }
 
@@ -124,42 +123,56 @@ pub fn list(
     limits: &SqlLimits,
 ) -> Result<ListPage, Failure> {
     let prefix = entries_prefix(filter.dbfile, &filter.user_prefix);
-    // Begin with the first key after the entry of `after`.
-    let start = after
-        .map(|id| [&entry_key(id)[..], &[0]].concat())
-        .filter(|start| *start > prefix);
+    let end = past(&prefix);
+    let start = match after {
+        // With a zero byte appended, a key becomes the first one after itself.
+        Some(id) => prefix.max([&entry_key(id)[..], &[0]].concat()),
+        None => prefix,
+    };
     let count_max = count_max.min(limits.list_databases).max(1);
+
     let mut page = ListPage::default();
     let mut examined = 0;
-    let mut failed = None;
-    Committed(view).scan(
-        start.as_ref().unwrap_or(&prefix),
-        &past(&prefix),
-        &mut |key, stored| {
-            let Some(id) = database_of_entry(key) else {
-                failed = Some(Failure::internal(
-                    "the key of a database's entry names no database",
-                ));
-                return ControlFlow::Break(());
-            };
-            if filter.matches(&id) {
-                match decode_entry(stored) {
-                    Ok(entry) => page.databases.push(info(id.clone(), &entry)),
-                    Err(failure) => {
-                        failed = Some(failure);
-                        return ControlFlow::Break(());
-                    }
-                }
-            }
-            examined += 1;
-            if page.databases.len() == count_max || examined == ENTRIES_EXAMINED_MAX {
-                page.next = Some(id);
+    let mut outcome = Ok(());
+    Committed(view).scan(&start, &end, &mut |key, stored| {
+        let id = match add_if_matching(&mut page, filter, key, stored) {
+            Ok(id) => id,
+            Err(failure) => {
+                outcome = Err(failure);
                 return ControlFlow::Break(());
             }
-            ControlFlow::Continue(())
-        },
-    )?;
-    failed.map_or(Ok(page), Err)
+        };
+
+        examined += 1;
+        if page.databases.len() == count_max || examined == ENTRIES_EXAMINED_MAX {
+            page.next = Some(id);
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    })?;
+
+    outcome?;
+    Ok(page)
+}
+
+/// Adds the database with this entry to the page, if it matches the filter. Returns its id in
+/// either case.
+fn add_if_matching(
+    page: &mut ListPage,
+    filter: &ListFilter,
+    key: &[u8],
+    stored: &[u8],
+) -> Result<DatabaseId, Failure> {
+    let Some(id) = database_of_entry(key) else {
+        return Err(Failure::internal(
+            "the key of a database's entry names no database",
+        ));
+    };
+    if filter.matches(&id) {
+        let entry = decode_entry(stored)?;
+        page.databases.push(info(id.clone(), &entry));
+    }
+    Ok(id)
 }
 
 fn info(id: DatabaseId, entry: &StoredDatabase) -> DatabaseInfo {
@@ -177,10 +190,7 @@ fn info(id: DatabaseId, entry: &StoredDatabase) -> DatabaseInfo {
             message: failure.message.clone(),
             failed_at_ms: failure.failed_at_ms,
         }),
-        busy: matches!(
-            entry.stage(),
-            DatabaseStage::Importing | DatabaseStage::Removing
-        ),
+        busy: !is_live(entry),
     }
 }
 
@@ -189,32 +199,32 @@ impl Databases {
     pub fn describe(&mut self, view: &dyn View, id: &DatabaseId) -> Result<Description, Failure> {
         id.check(self.limits())?;
         let entry = live_entry(&Committed(view), id)?.ok_or_else(|| not_found(id))?;
+
         let statements = [Statement::new(
             "SELECT type, name, tbl_name, coalesce(sql, '') FROM sqlite_schema ORDER BY rowid",
         )];
+        // The query does not use the current time, so any will do.
         let mut results = self.query(view, entry.changed_at_ms, Request::new(id, &statements))?;
-        let text = |cell: Cell| match cell {
-            Cell::Text(text) => text,
-            _ => String::new(),
-        };
-        let object = |row: Vec<Cell>| -> Option<SchemaObject> {
-            let [kind, name, table, sql] = row.try_into().ok()?;
-            Some(SchemaObject {
-                kind: text(kind),
-                name: text(name),
-                table: text(table),
-                sql: text(sql),
-            })
-        };
-        let objects = results
-            .swap_remove(0)
-            .rows
-            .into_iter()
-            .filter_map(object)
-            .collect();
+        let rows = results.swap_remove(0).rows;
+
         Ok(Description {
             info: info(id.clone(), &entry),
-            objects,
+            objects: rows.into_iter().filter_map(schema_object).collect(),
         })
     }
+}
+
+/// Converts a row of the query in [`Databases::describe`].
+fn schema_object(row: Vec<Cell>) -> Option<SchemaObject> {
+    let text = |cell: Cell| match cell {
+        Cell::Text(text) => text,
+        _ => String::new(),
+    };
+    let [kind, name, table, sql] = row.try_into().ok()?;
+    Some(SchemaObject {
+        kind: text(kind),
+        name: text(name),
+        table: text(table),
+        sql: text(sql),
+    })
 }

@@ -17,17 +17,27 @@ use crate::statement::ResultSet;
 
 /// The outcomes of one command's requests, in order. Only valid for that command.
 #[derive(Default)]
-pub struct Prepared(pub(crate) VecDeque<Outcome>);
+pub struct Prepared {
+    pub(crate) outcomes: VecDeque<Outcome>,
+}
 
 /// Everything that a request's outcome depends on, except for its statements.
 #[derive(PartialEq, Eq)]
 pub(crate) struct Basis {
     database: DatabaseId,
-    /// The generation, the set of pages, the schema version and the last migration; `None` if the
-    /// database does not exist.
-    stored: Option<(u64, u64, u64, u64)>,
+    /// `None` if the database does not exist.
+    stored: Option<StoredState>,
     /// The version to which the database is upgraded.
     schema_version: Option<u64>,
+}
+
+/// The fields of an entry that identify the database's contents.
+#[derive(PartialEq, Eq)]
+struct StoredState {
+    generation: u64,
+    page_set: u64,
+    schema_version: u64,
+    migration: u64,
 }
 
 impl Basis {
@@ -36,13 +46,11 @@ impl Basis {
         entry: Option<&StoredDatabase>,
         schema_version: Option<u64>,
     ) -> Basis {
-        let stored = entry.map(|entry| {
-            (
-                entry.generation,
-                entry.page_set,
-                entry.schema_version,
-                entry.migration,
-            )
+        let stored = entry.map(|entry| StoredState {
+            generation: entry.generation,
+            page_set: entry.page_set,
+            schema_version: entry.schema_version,
+            migration: entry.migration,
         });
         Basis {
             database: database.clone(),
@@ -52,9 +60,16 @@ impl Basis {
     }
 }
 
+/// What a successful request has produced.
+#[derive(Clone)]
+pub(crate) struct Output {
+    pub(crate) results: Vec<ResultSet>,
+    pub(crate) written: Written,
+}
+
 pub(crate) struct Outcome {
     pub(crate) basis: Basis,
-    pub(crate) result: Result<(Vec<ResultSet>, Written), Failure>,
+    pub(crate) result: Result<Output, Failure>,
     pub(crate) spent: Spent,
     /// The generation that the database gets if the request changes it. The basis of a later
     /// request may have it.
@@ -68,4 +83,16 @@ pub(crate) enum Preparation {
     None,
     Recording(Prepared),
     Replaying(Prepared),
+}
+
+impl Preparation {
+    /// Uses up the next outcome to replay, and returns it if it has the same basis as the request.
+    /// Otherwise the request must run.
+    pub(crate) fn replay_next(&mut self, basis: &dyn Fn() -> Basis) -> Option<Outcome> {
+        let Preparation::Replaying(prepared) = self else {
+            return None;
+        };
+        let outcome = prepared.outcomes.pop_front()?;
+        (outcome.basis == basis()).then_some(outcome)
+    }
 }

@@ -2,12 +2,11 @@
 
 use cirrus_kv::Transaction;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{DatabaseStage, Table};
-use prost::Message;
+use cirrus_proto::internal::v1::DatabaseStage;
 
 use crate::storage::keys::{entry_key, page_key, page_prefix};
 use crate::storage::stored::{Changes, entry, not_found};
-use crate::{DatabaseId, Databases};
+use crate::{DatabaseId, Databases, is_live};
 
 /// The progress of a removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,14 +29,15 @@ impl Databases {
         generation: u64,
     ) -> Result<Removal, Failure> {
         id.check(self.limits())?;
-        let entry = entry(transaction, id)?
-            .filter(|entry| generation == 0 || entry.generation == generation);
-        match entry.map(|entry| entry.stage()) {
-            Some(DatabaseStage::Importing | DatabaseStage::Removing) => {
-                self.remove(transaction, id)
-            }
-            _ => Ok(Removal::Done),
+        let Some(entry) = entry(transaction, id)? else {
+            return Ok(Removal::Done);
+        };
+
+        let is_other_generation = generation != 0 && entry.generation != generation;
+        if is_live(&entry) || is_other_generation {
+            return Ok(Removal::Done);
         }
+        self.remove(transaction, id)
     }
 
     /// Removes a database in any stage, even during an import.
@@ -53,41 +53,39 @@ impl Databases {
             return Err(not_found(id));
         };
         self.close(id);
+
+        // Pages are removed from the end, so that the entry's count describes those that remain.
         let prefix = page_prefix(id, entry.page_set);
-        let page_key_bytes = prefix.len() + size_of::<u32>();
-        // In the write set, the removal of a page takes as many bytes as the page's key. A tenth of
-        // the room is reserved for the entry, and for the command's other writes.
-        let room = transaction
-            .limits()
-            .write_set_bytes
-            .saturating_sub(transaction.write_set_bytes());
-        let pages_max = (room * 9 / 10 / page_key_bytes).max(1);
-        let first = entry
-            .page_count
-            .saturating_sub(u32::try_from(pages_max).unwrap_or(u32::MAX));
+        let pages_max = removable_pages(transaction, &prefix);
+        let remaining_pages = entry.page_count.saturating_sub(pages_max);
         let mut changes = Changes::default();
-        for number in first + 1..=entry.page_count {
-            let key = page_key(&prefix, number);
-            let old = transaction.read(Table::Objects, &key)?;
-            changes.add(key, old.as_ref(), None);
+        for number in remaining_pages + 1..=entry.page_count {
+            changes.add_removal(transaction, page_key(&prefix, number))?;
         }
-        if first == 0 {
+
+        if remaining_pages == 0 {
             changes.add(entry_key(id).into(), None, None);
             changes.write(transaction)?;
             return Ok(Removal::Done);
         }
+
         entry.set_stage(DatabaseStage::Removing);
-        entry.page_count = first;
-        entry.stored_bytes = entry
-            .stored_bytes
-            .saturating_add_signed(changes.stored_bytes());
-        entry.changed_at_ms = transaction.now_ms();
-        changes.add(
-            entry_key(id).into(),
-            None,
-            Some(entry.encode_to_vec().into()),
-        );
+        entry.page_count = remaining_pages;
+        changes.add_entry(id, &mut entry, transaction.now_ms());
         changes.write(transaction)?;
         Ok(Removal::More)
     }
+}
+
+/// Returns how many pages with this prefix the transaction has room to remove. It is at least one,
+/// so that a removal never stands still.
+fn removable_pages(transaction: &Transaction<'_>, prefix: &[u8]) -> u32 {
+    let limit = transaction.limits().write_set_bytes;
+    let room = limit.saturating_sub(transaction.write_set_bytes());
+
+    // In the write set, the removal of a page takes as many bytes as the page's key. A tenth of the
+    // room is reserved for the entry, and for the command's other writes.
+    let page_key_bytes = prefix.len() + size_of::<u32>();
+    let pages = (room * 9 / 10 / page_key_bytes).max(1);
+    u32::try_from(pages).unwrap_or(u32::MAX)
 }

@@ -3,6 +3,7 @@
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use cirrus_proto::internal::v1::StoredDatabase;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
 
@@ -73,6 +74,12 @@ impl<'a> Request<'a> {
         }
     }
 
+    /// Returns the schema to which the database must be upgraded; `None` if it is up to date.
+    pub(crate) fn newer_schema(&self, entry: &StoredDatabase) -> Option<&'a Schema> {
+        self.schema
+            .filter(|schema| schema.version() > entry.schema_version)
+    }
+
     pub(crate) fn is_vacuum(&self) -> bool {
         matches!(self.statements, [only] if StatementKind::of(&only.sql) == StatementKind::Vacuum)
     }
@@ -80,6 +87,7 @@ impl<'a> Request<'a> {
     /// Checks the request against the limits on its size.
     pub(crate) fn check(&self, limits: &SqlLimits) -> Result<(), Failure> {
         self.database.check(limits)?;
+
         let count = self.statements.len();
         let limit = limits.statements;
         if count == 0 {
@@ -98,6 +106,7 @@ impl<'a> Request<'a> {
                 .with("actual", count)
                 .with("limit", limit));
         }
+
         for (index, statement) in self.statements.iter().enumerate() {
             check_statement(index, statement, limits)?;
         }
@@ -116,11 +125,12 @@ fn check_statement(index: usize, statement: &Statement, limits: &SqlLimits) -> R
             limit,
         ));
     }
-    let given = match &statement.parameters {
+
+    let parameter_count = match &statement.parameters {
         Parameters::Positional(cells) => cells.len(),
         Parameters::Named(cells) => cells.len(),
     };
-    if statement.script && given > 0 {
+    if statement.script && parameter_count > 0 {
         let field = format!("statements[{index}].parameters");
         return Err(Failure::invalid_field(
             &field,

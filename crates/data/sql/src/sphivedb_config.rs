@@ -34,70 +34,100 @@ pub struct SphivedbConfig {
 impl SphivedbConfig {
     /// Reads a file. Fails with `INVALID_FIELD`; its `field` names the section or setting.
     pub fn parse(text: &str) -> Result<SphivedbConfig, Failure> {
-        let mut dbfiles = (None, None);
-        let mut ddl: BTreeMap<String, String> = BTreeMap::new();
-        let mut section = String::new();
+        let mut parser = Parser::default();
         for line in text.lines() {
             if let Some(name) = section_name(line) {
-                section = name.to_ascii_lowercase();
-                if let Some(dbname) = section
-                    .strip_prefix("ddl.")
-                    .filter(|dbname| !dbname.is_empty())
-                    && ddl.insert(dbname.to_owned(), String::new()).is_some()
-                {
-                    return Err(Failure::invalid_field(&section, "stands twice"));
-                }
-                continue;
-            }
-            if let Some(text) = section
-                .strip_prefix("ddl.")
-                .and_then(|dbname| ddl.get_mut(dbname))
-            {
-                if !is_comment(line) {
-                    text.push_str(line);
-                    text.push('\n');
-                }
-            } else if section == "database" && !is_comment(line) {
-                match setting(line) {
-                    Some(("dbfilebegin", value)) => {
-                        dbfiles.0 = Some(number("Database.DBFileBegin", &value)?)
-                    }
-                    Some(("dbfileend", value)) => {
-                        dbfiles.1 = Some(number("Database.DBFileEnd", &value)?)
-                    }
-                    _ => {}
-                }
+                parser.begin_section(name)?;
+            } else if !is_comment(line) {
+                parser.read_line(line)?;
             }
         }
-        let missing = |field| Failure::invalid_field(field, "is missing");
-        let begin = dbfiles.0.ok_or_else(|| missing("Database.DBFileBegin"))?;
-        let end = dbfiles.1.ok_or_else(|| missing("Database.DBFileEnd"))?;
-        if begin > end {
-            return Err(Failure::invalid_field(
-                "Database.DBFileEnd",
-                format!("{end} is below the first, {begin}"),
-            ));
-        }
-        if let Some((dbname, _)) = ddl.iter().find(|(_, text)| text.trim().is_empty()) {
-            return Err(Failure::invalid_field(&format!("ddl.{dbname}"), "is empty"));
-        }
-        Ok(SphivedbConfig {
-            dbfiles: begin..=end,
-            ddl,
-        })
+        parser.finish()
     }
 
     /// Returns the schemas of all dbnames, each in its first version. Fails like
     /// [`Schema::declare`], and names the section.
     pub fn schemas(&self, limits: &SqlLimits) -> Result<BTreeMap<String, Schema>, Failure> {
-        let declared = self.ddl.iter().map(|(dbname, ddl)| {
+        let mut schemas = BTreeMap::new();
+        for (dbname, ddl) in &self.ddl {
             let schema = Schema::declare(1, ddl, Vec::new(), limits).map_err(|failure| {
                 let message = format!("[ddl.{dbname}]: {}", failure.message);
                 Failure { message, ..failure }.with("dbname", dbname)
             })?;
-            Ok((dbname.clone(), schema))
-        });
-        declared.collect()
+            schemas.insert(dbname.clone(), schema);
+        }
+        Ok(schemas)
+    }
+}
+
+/// What the lines of a file have said so far.
+#[derive(Default)]
+struct Parser {
+    /// The name of the current section, in lower case.
+    section: String,
+    first_dbfile: Option<u32>,
+    last_dbfile: Option<u32>,
+    ddl: BTreeMap<String, String>,
+}
+
+impl Parser {
+    fn begin_section(&mut self, name: &str) -> Result<(), Failure> {
+        self.section = name.to_ascii_lowercase();
+        if let Some(dbname) = self.section.strip_prefix("ddl.")
+            && !dbname.is_empty()
+        {
+            if self.ddl.contains_key(dbname) {
+                return Err(Failure::invalid_field(&self.section, "stands twice"));
+            }
+            self.ddl.insert(dbname.to_owned(), String::new());
+        }
+        Ok(())
+    }
+
+    /// Reads a line that is neither a header nor a comment. Ignores unknown sections and settings.
+    fn read_line(&mut self, line: &str) -> Result<(), Failure> {
+        if let Some(dbname) = self.section.strip_prefix("ddl.")
+            && let Some(ddl) = self.ddl.get_mut(dbname)
+        {
+            ddl.push_str(line);
+            ddl.push('\n');
+            return Ok(());
+        }
+
+        if self.section == "database"
+            && let Some((name, value)) = setting(line)
+        {
+            if name.eq_ignore_ascii_case("DBFileBegin") {
+                self.first_dbfile = Some(number("Database.DBFileBegin", value)?);
+            } else if name.eq_ignore_ascii_case("DBFileEnd") {
+                self.last_dbfile = Some(number("Database.DBFileEnd", value)?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the file was complete.
+    fn finish(self) -> Result<SphivedbConfig, Failure> {
+        let Some(first) = self.first_dbfile else {
+            return Err(Failure::invalid_field("Database.DBFileBegin", "is missing"));
+        };
+        let Some(last) = self.last_dbfile else {
+            return Err(Failure::invalid_field("Database.DBFileEnd", "is missing"));
+        };
+        if first > last {
+            let problem = format!("{last} is below the first, {first}");
+            return Err(Failure::invalid_field("Database.DBFileEnd", problem));
+        }
+
+        for (dbname, ddl) in &self.ddl {
+            if ddl.trim().is_empty() {
+                return Err(Failure::invalid_field(&format!("ddl.{dbname}"), "is empty"));
+            }
+        }
+        Ok(SphivedbConfig {
+            dbfiles: first..=last,
+            ddl: self.ddl,
+        })
     }
 }
 
@@ -114,21 +144,11 @@ fn is_comment(line: &str) -> bool {
     line.starts_with('#') || (line.starts_with(';') && line.trim_end() != ";")
 }
 
-/// Returns the setting's name in lower case, and its value without a trailing comment.
-fn setting(line: &str) -> Option<(&'static str, String)> {
+/// Returns the setting's name, and its value without a trailing comment.
+fn setting(line: &str) -> Option<(&str, &str)> {
     let (name, value) = line.split_once('=')?;
-    let name = ["dbfilebegin", "dbfileend"]
-        .into_iter()
-        .find(|known| known.eq_ignore_ascii_case(name.trim()))?;
-    Some((
-        name,
-        value
-            .split([';', '#'])
-            .next()
-            .unwrap_or_default()
-            .trim()
-            .to_owned(),
-    ))
+    let comment_at = value.find([';', '#']).unwrap_or(value.len());
+    Some((name.trim(), value[..comment_at].trim()))
 }
 
 fn number(field: &str, value: &str) -> Result<u32, Failure> {

@@ -8,8 +8,12 @@ use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
 
 use crate::request::NEVER_KILLED;
+use crate::sqlite::errors;
 use crate::text::ddl::quoted;
 use crate::{Cell, DatabaseId, PrivateCopy, Request, ResultSet, Statement};
+
+/// Maximum number of rows that one request adds.
+const ROWS_PER_REQUEST: usize = 1000;
 
 /// A database in memory with the table `results`. It has the limits of any other database. Its
 /// methods block.
@@ -29,21 +33,20 @@ impl Summary {
         let columns: Vec<String> = columns
             .map(|name| format!("NULL AS {}", quoted(name)))
             .collect();
+
+        // The copy is of an empty shard, and is never stored, so any valid id will do.
         let id = DatabaseId::new(0, "-", "-");
         let mut copy = PrivateCopy::open(Arc::new(MemoryView::new()), id.clone(), limits, now_ms)?;
         let create = Statement::new(format!(
             "CREATE TABLE results AS SELECT {} WHERE false",
             columns.join(", ")
         ));
-        copy.run(&create, false, &NEVER_KILLED)?;
-        Ok(Summary {
-            id,
-            copy,
-            insert: format!(
-                "INSERT INTO results VALUES ({})",
-                vec!["?"; columns.len()].join(", ")
-            ),
-        })
+        let read_only = false;
+        copy.run(&create, read_only, &NEVER_KILLED)?;
+
+        let placeholders = vec!["?"; columns.len()].join(", ");
+        let insert = format!("INSERT INTO results VALUES ({placeholders})");
+        Ok(Summary { id, copy, insert })
     }
 
     /// Adds rows. Fails with `DATABASE_TOO_LARGE`.
@@ -52,24 +55,19 @@ impl Summary {
             .into_iter()
             .map(|row| Statement::with_parameters(&self.insert, row))
             .collect();
-        inserts
-            .chunks(1000)
-            .try_for_each(|some| self.copy.execute(Request::new(&self.id, some)).map(drop))
+        for batch in inserts.chunks(ROWS_PER_REQUEST) {
+            self.copy.execute(Request::new(&self.id, batch))?;
+        }
+        Ok(())
     }
 
     /// Fails if the statement does not compile, or writes.
     pub fn check(&mut self, statement: &Statement) -> Result<(), Failure> {
-        match self
-            .copy
-            .describe(&statement.sql, &NEVER_KILLED)?
-            .is_read_only
-        {
-            true => Ok(()),
-            false => Err(Failure::new(
-                cirrus_proto::Reason::SqlReadOnly,
-                "a query only reads, and the statement writes",
-            )),
+        let described = self.copy.describe(&statement.sql, &NEVER_KILLED)?;
+        if !described.is_read_only {
+            return Err(errors::query_writes());
         }
+        Ok(())
     }
 
     /// Runs the statement, unless another thread sets `killed`.
@@ -78,6 +76,7 @@ impl Summary {
         statement: &Statement,
         killed: &AtomicBool,
     ) -> Result<ResultSet, Failure> {
-        self.copy.run(statement, false, killed)
+        let read_only = false;
+        self.copy.run(statement, read_only, killed)
     }
 }

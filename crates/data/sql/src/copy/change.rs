@@ -68,6 +68,7 @@ impl PendingChange {
     pub fn staged_growth_bytes(&self) -> Result<i64, Failure> {
         assert_eq!(self.staged_pages, 0, "staging takes the written pages away");
         let prefix = page_prefix(&self.id, self.entry.page_set);
+        // This stands for the length of each page's key.
         let key_bytes = entry_key(&self.id).len() as i64;
 
         let mut bytes_after = 0;

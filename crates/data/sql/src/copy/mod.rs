@@ -39,7 +39,6 @@ use crate::sqlite::file::File;
 use crate::sqlite::running::{Committed, Running, run};
 use crate::sqlite::session::Session;
 use crate::statement::{Column, ResultSet, Statement};
-use crate::storage::keys::page_prefix;
 use crate::storage::stored::{live_entry, new_entry, size_bytes};
 use crate::text::StatementKind;
 
@@ -88,11 +87,7 @@ impl PrivateCopy {
 
         let stored_entry = live_entry(&Committed(&*snapshot), &id)?;
         let entry = stored_entry.clone().unwrap_or_else(|| new_entry(&limits));
-        let file = File::pages(
-            page_prefix(&id, entry.page_set),
-            entry.page_bytes as usize,
-            entry.page_count,
-        );
+        let file = File::of_database(&id, &entry);
 
         Ok(PrivateCopy {
             snapshot,
@@ -305,18 +300,15 @@ impl PrivateCopy {
         let limits = self.limits.scaled_to(self.size_bytes());
 
         self.with_connection(&limits, request.killed, |connection, running, _| {
-            let session = Session::new(connection, running, &limits).with_options(
-                request.types_as_written,
-                request.distinct_columns,
-                request.spent,
-            );
+            let session = Session::new(connection, running, &limits).with_options_of(&request);
             session.enforce_foreign_keys(foreign_keys)?;
 
             if request.is_vacuum() {
                 session.vacuum()?;
                 return Ok(vec![ResultSet::default()]);
             }
-            session.run(request.statements, false, |_| Ok(()))
+            let read_only = false;
+            session.run(request.statements, read_only, |_| Ok(()))
         })
     }
 
@@ -384,11 +376,7 @@ impl PrivateCopy {
             work(connection, &running, &mut self.state)
         };
         let caught = catch_unwind(AssertUnwindSafe(|| run(&running, connect_and_work)));
-        let outcome = caught.unwrap_or_else(|_| {
-            Err(Failure::internal(
-                "the request hit a fault in the SQL runtime",
-            ))
-        });
+        let outcome = caught.unwrap_or_else(|_| Err(errors::panicked()));
 
         self.held_bytes += allowance.held();
         self.file = running.file.into_inner();

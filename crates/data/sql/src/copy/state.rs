@@ -149,6 +149,8 @@ fn has_temporary_objects(session: &Session<'_>) -> Result<bool, Failure> {
     Ok(!rows.is_empty())
 }
 
+/// Implements `changes()`. Until SQLite has counted a change on this connection, the count of an
+/// earlier transaction still holds.
 fn changes(connection: &Connection, earlier: &AtomicI64) -> i64 {
     if connection.total_changes() == 0 {
         earlier.load(Relaxed)
@@ -161,7 +163,7 @@ fn total_changes(connection: &Connection, earlier: i64) -> i64 {
     earlier.saturating_add_unsigned(connection.total_changes())
 }
 
-/// SQLite has no way to set its counts of changes.
+/// Replaces one of SQLite's functions that count changes, since it has no way to set the counts.
 #[allow(unsafe_code)]
 fn redefine(
     session: &Session<'_>,

@@ -1,6 +1,9 @@
 //! Every function that statements can call, by the reason why one call cannot take long. A test
 //! fails if SQLite gains another one.
 
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
 /// What bounds the time of one call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Bound {
@@ -64,14 +67,16 @@ const FUNCTIONS: &[(Bound, &str)] = &[
 /// Returns what bounds a function. Functions that are not listed are SQLite's internal ones, which
 /// statements cannot name.
 pub(super) fn bound_of(name: &str) -> Option<Bound> {
-    static SORTED: std::sync::LazyLock<std::collections::BTreeMap<&str, Bound>> =
-        std::sync::LazyLock::new(|| {
-            FUNCTIONS
-                .iter()
-                .flat_map(|(bound, names)| names.split_whitespace().map(|name| (name, *bound)))
-                .collect()
-        });
-    SORTED.get(name).copied()
+    static BY_NAME: LazyLock<BTreeMap<&str, Bound>> = LazyLock::new(|| {
+        let mut by_name = BTreeMap::new();
+        for (bound, names) in FUNCTIONS {
+            for name in names.split_whitespace() {
+                by_name.insert(name, *bound);
+            }
+        }
+        by_name
+    });
+    BY_NAME.get(name).copied()
 }
 
 #[cfg(test)]

@@ -45,29 +45,36 @@ pub(crate) fn define(connection: &Connection, value_bytes: usize) -> Result<()> 
     connection.create_scalar_function(c"replace", 3, flags, move |context: &mut Context<'_>| {
         replace(context, value_bytes)
     })?;
-    for (name, start, end) in [
-        (c"trim", true, true),
-        (c"ltrim", true, false),
-        (c"rtrim", false, true),
+    for (name, sides) in [
+        (c"trim", &[Side::Start, Side::End][..]),
+        (c"ltrim", &[Side::Start][..]),
+        (c"rtrim", &[Side::End][..]),
     ] {
         for arguments in [1, 2] {
             connection.create_scalar_function(
                 name,
                 arguments,
                 flags,
-                move |context: &mut Context<'_>| trim(context, start, end),
+                move |context: &mut Context<'_>| trim(context, sides),
             )?;
         }
     }
     connection.create_scalar_function(c"unhex", 2, flags, unhex)?;
     guard::install(connection)?;
     percentile::define(connection, flags)?;
+    define_json_patch(connection, flags)
+}
+
+/// Replaces `json_patch` and `jsonb_patch`, which take quadratic time, with functions that refuse
+/// long arguments.
+fn define_json_patch(connection: &Connection, flags: FunctionFlags) -> Result<()> {
     let flags = flags | FunctionFlags::SQLITE_RESULT_SUBTYPE;
     connection.create_scalar_function(c"json_patch", 2, flags, |context: &mut Context<'_>| {
-        bounded(context, "SELECT json_patch(?1, ?2)").map(|patched| (patched, Some(JSON_SUBTYPE)))
+        let patched = patch_json(context, "SELECT json_patch(?1, ?2)")?;
+        Ok((patched, Some(JSON_SUBTYPE)))
     })?;
     connection.create_scalar_function(c"jsonb_patch", 2, flags, |context: &mut Context<'_>| {
-        bounded(context, "SELECT jsonb_patch(?1, ?2)")
+        patch_json(context, "SELECT jsonb_patch(?1, ?2)")
     })
 }
 
@@ -81,36 +88,43 @@ impl ToSql for Text {
 }
 
 /// Returns the position of `needle` in `haystack`, counted from 1: in bytes for blobs, and in
-/// characters for text.
+/// characters for text. Returns 0 if it is not found, and NULL if either is NULL.
 fn instr(context: &mut Context<'_>) -> Result<Option<i64>> {
     let haystack = context.get_raw(0);
     let needle = context.get_raw(1);
     if let (ValueRef::Blob(haystack), ValueRef::Blob(needle)) = (haystack, needle) {
-        return Ok(Some(
-            memmem::find(haystack, needle).map_or(0, |offset| offset as i64 + 1),
-        ));
+        let position = memmem::find(haystack, needle).map_or(0, |offset| offset + 1);
+        return Ok(Some(position as i64));
     }
+
     let (Some(haystack), Some(needle)) = (text(haystack)?, text(needle)?) else {
         return Ok(None);
     };
-    // SQLite only looks at the start of the text, and at positions where a character begins. A
-    // needle that begins within a character is therefore only found at the start.
-    let found = match needle.first() {
-        Some(first) if continues(*first) => haystack.starts_with(&needle).then_some(0),
-        _ => memmem::find(&haystack, &needle),
-    };
-    Ok(Some(match found {
-        None => 0,
-        Some(0) => 1,
-        Some(offset) => {
-            2 + haystack[1..offset]
-                .iter()
-                .filter(|byte| !continues(**byte))
-                .count() as i64
-        }
-    }))
+    Ok(Some(character_position(&haystack, &needle) as i64))
 }
 
+/// Implements [`instr`] for text.
+fn character_position(haystack: &[u8], needle: &[u8]) -> usize {
+    // SQLite only looks at the start of the text, and at positions where a character begins. A
+    // needle that begins within a character is therefore only found at the start.
+    if haystack.starts_with(needle) {
+        return 1;
+    }
+    if needle.first().is_some_and(|first| continues(*first)) {
+        return 0;
+    }
+    let Some(offset) = memmem::find(haystack, needle) else {
+        return 0;
+    };
+
+    // The first byte always counts as a character, even if it is no valid beginning of one.
+    let later_bytes = haystack[1..offset].iter();
+    let characters_before = 1 + later_bytes.filter(|byte| !continues(**byte)).count();
+    characters_before + 1
+}
+
+/// Implements `replace(subject, pattern, replacement)`. Fails if the text grows beyond
+/// `value_bytes`.
 fn replace(context: &mut Context<'_>, value_bytes: usize) -> Result<Option<Text>> {
     let Some(subject) = text(context.get_raw(0))? else {
         return Ok(None);
@@ -118,141 +132,160 @@ fn replace(context: &mut Context<'_>, value_bytes: usize) -> Result<Option<Text>
     let Some(pattern) = text(context.get_raw(1))? else {
         return Ok(None);
     };
+    // As in SQLite, a pattern that begins with NUL is empty. It replaces nothing, even with NULL.
     if matches!(pattern.first(), None | Some(0)) {
         return Ok(Some(Text(subject.into_owned())));
     }
     let Some(replacement) = text(context.get_raw(2))? else {
         return Ok(None);
     };
+
     let mut replaced = Vec::with_capacity(subject.len());
-    let mut rest = &subject[..];
-    while let Some(offset) = memmem::find(rest, &pattern) {
-        replaced.extend_from_slice(&rest[..offset]);
+    let mut unread = &subject[..];
+    while let Some(offset) = memmem::find(unread, &pattern) {
+        replaced.extend_from_slice(&unread[..offset]);
         replaced.extend_from_slice(&replacement);
-        rest = &rest[offset + pattern.len()..];
-        if replaced.len() + rest.len() > value_bytes {
+        unread = &unread[offset + pattern.len()..];
+        if replaced.len() + unread.len() > value_bytes {
             return Err(too_big());
         }
     }
-    replaced.extend_from_slice(rest);
+    replaced.extend_from_slice(unread);
     Ok(Some(Text(replaced)))
 }
 
-fn trim(context: &mut Context<'_>, start: bool, end: bool) -> Result<Option<Text>> {
+/// One end of a text.
+#[derive(Clone, Copy)]
+enum Side {
+    Start,
+    End,
+}
+
+/// Removes the characters of the second argument, or else spaces, from these sides of the first.
+fn trim(context: &mut Context<'_>, sides: &[Side]) -> Result<Option<Text>> {
     let Some(subject) = text(context.get_raw(0))? else {
         return Ok(None);
     };
     let set = match context.len() {
-        1 => Cow::Borrowed(&b" "[..]),
-        _ => match text(context.get_raw(1))? {
-            Some(set) => set,
-            None => return Ok(None),
-        },
+        1 => Some(Cow::Borrowed(&b" "[..])),
+        _ => text(context.get_raw(1))?,
     };
-    let set = set.split(|byte| *byte == 0).next().unwrap_or_default();
-    let mut places: HashMap<&[u8], usize> = HashMap::new();
-    for (place, character) in split_characters(set).enumerate() {
-        poll(place)?;
-        if character.len() <= CHARACTER_BYTES_MAX {
-            places.entry(character).or_insert(place);
+    let Some(set) = set else {
+        return Ok(None);
+    };
+    let positions = character_positions(pattern::until_nul(&set))?;
+
+    let mut remaining = &subject[..];
+    let mut trimmed_count = 0;
+    for &side in sides {
+        while let Some(length) = length_to_trim(remaining, side, &positions) {
+            trimmed_count += 1;
+            poll(trimmed_count)?;
+            remaining = match side {
+                Side::Start => &remaining[length..],
+                Side::End => &remaining[..remaining.len() - length],
+            };
         }
     }
-    let mut rest = &subject[..];
+    Ok(Some(Text(remaining.to_vec())))
+}
+
+/// Returns each character of a set, with the position at which it first occurs.
+fn character_positions(set: &[u8]) -> Result<HashMap<&[u8], usize>> {
+    let mut positions = HashMap::new();
+    for (position, character) in split_characters(set).enumerate() {
+        poll(position)?;
+        if character.len() <= CHARACTER_BYTES_MAX {
+            positions.entry(character).or_insert(position);
+        }
+    }
+    Ok(positions)
+}
+
+/// Returns the length of the character at one side of a text, if it is among a set's `positions`.
+fn length_to_trim(text: &[u8], side: Side, positions: &HashMap<&[u8], usize>) -> Option<usize> {
     // If several characters match, SQLite uses the one that comes first in the set. In valid UTF-8,
     // only one can match.
-    let matching = |rest: &[u8], at_end: bool| {
-        let lengths = 1..=CHARACTER_BYTES_MAX.min(rest.len());
-        let place = |length| {
-            places.get(if at_end {
-                &rest[rest.len() - length..]
-            } else {
-                &rest[..length]
-            })
+    let mut best_length = None;
+    let mut best_position = usize::MAX;
+    for length in 1..=CHARACTER_BYTES_MAX.min(text.len()) {
+        let candidate = match side {
+            Side::Start => &text[..length],
+            Side::End => &text[text.len() - length..],
         };
-        lengths
-            .filter_map(|length| Some((*place(length)?, length)))
-            .min()
-            .map(|(_, length)| length)
-    };
-    let mut trimmed = 0;
-    if start {
-        while let Some(length) = matching(rest, false) {
-            trimmed += 1;
-            poll(trimmed)?;
-            rest = &rest[length..];
+        if let Some(&position) = positions.get(candidate)
+            && position < best_position
+        {
+            best_length = Some(length);
+            best_position = position;
         }
     }
-    if end {
-        while let Some(length) = matching(rest, true) {
-            trimmed += 1;
-            poll(trimmed)?;
-            rest = &rest[..rest.len() - length];
-        }
-    }
-    Ok(Some(Text(rest.to_vec())))
+    best_length
 }
 
 /// Decodes pairs of hexadecimal digits, between which the characters of the second argument may
-/// stand.
+/// stand. Returns NULL for any other text.
 fn unhex(context: &mut Context<'_>) -> Result<Option<Vec<u8>>> {
     let (Some(hex), Some(ignored)) = (text(context.get_raw(0))?, text(context.get_raw(1))?) else {
         return Ok(None);
     };
-    let mut set = BTreeSet::new();
-    for (place, character) in pattern::code_points(&ignored).enumerate() {
-        poll(place)?;
-        set.insert(character);
+    let mut separators = BTreeSet::new();
+    for (position, character) in pattern::code_points(&ignored).enumerate() {
+        poll(position)?;
+        separators.insert(character);
     }
+
     let digit = |character: u32| char::from_u32(character)?.to_digit(16);
     let mut characters = pattern::code_points(pattern::until_nul(&hex)).enumerate();
     let mut bytes = Vec::new();
-    while let Some((place, character)) = characters.next() {
-        poll(place)?;
-        match digit(character) {
-            Some(high) => match characters.next().and_then(|(_, low)| digit(low)) {
-                Some(low) => bytes.push((high << 4 | low) as u8),
-                None => return Ok(None),
-            },
-            None if set.contains(&character) => {}
-            None => return Ok(None),
-        }
+    while let Some((position, character)) = characters.next() {
+        poll(position)?;
+        let Some(high) = digit(character) else {
+            if separators.contains(&character) {
+                continue;
+            }
+            return Ok(None);
+        };
+        let Some(low) = characters.next().and_then(|(_, next)| digit(next)) else {
+            return Ok(None);
+        };
+        bytes.push((high << 4 | low) as u8);
     }
     Ok(Some(bytes))
 }
 
 /// Fails now and then if the request must end. `done` counts the characters so far.
 fn poll(done: usize) -> Result<()> {
-    if done % CHARACTERS_BETWEEN_CHECKS == CHARACTERS_BETWEEN_CHECKS - 1 && must_stop() {
-        Err(interrupted())
-    } else {
-        Ok(())
+    let is_time_to_check = done % CHARACTERS_BETWEEN_CHECKS == CHARACTERS_BETWEEN_CHECKS - 1;
+    if is_time_to_check && must_stop() {
+        return Err(interrupted());
     }
+    Ok(())
 }
 
-/// Calls SQLite's own function if its arguments are short enough.
-fn bounded(context: &mut Context<'_>, sql: &str) -> Result<Value> {
+/// Calls SQLite's own function with the statement `sql`, if its two arguments are short enough.
+fn patch_json(context: &mut Context<'_>, sql: &str) -> Result<Value> {
     let values = [context.get_raw(0), context.get_raw(1)];
-    let bytes: usize = values
-        .iter()
-        .map(|value| {
-            value
-                .as_bytes_or_null()
-                .ok()
-                .flatten()
-                .map_or(0, <[u8]>::len)
-        })
-        .sum();
+    let mut bytes = 0;
+    for value in values {
+        if let ValueRef::Text(contents) | ValueRef::Blob(contents) = value {
+            bytes += contents.len();
+        }
+    }
     if bytes > QUADRATIC_BYTES_MAX {
         let problem =
             format!("JSON to patch of {bytes} bytes, above the limit of {QUADRATIC_BYTES_MAX}");
         return Err(Error::UserFunctionError(problem.into()));
     }
+
+    // The call cannot be stopped, so a request with a time slice yields before a long one.
     if bytes > QUADRATIC_BYTES_MAX / 4 {
         ask(|running| running.budget.end_slice());
     }
     if must_stop() {
         return Err(interrupted());
     }
+
     plain(|connection| {
         connection
             .prepare_cached(sql)?
@@ -285,7 +318,10 @@ fn plain<R>(work: impl FnOnce(&Connection) -> Result<R>) -> Result<R> {
     thread_local!(static PLAIN: Cell<Option<Connection>> = const { Cell::new(None) });
 
     // It is taken out, so that work which is aborted leaves no broken connection behind.
-    let connection = PLAIN.take().map_or_else(Connection::open_in_memory, Ok)?;
+    let connection = match PLAIN.take() {
+        Some(connection) => connection,
+        None => Connection::open_in_memory()?,
+    };
     let outcome = work(&connection);
     PLAIN.set(Some(connection));
     outcome
@@ -304,16 +340,21 @@ fn continues(byte: u8) -> bool {
 /// Splits text into characters as SQLite does: each lead byte is followed by its continuation
 /// bytes.
 fn split_characters(text: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let mut rest = text;
+    let mut unread = text;
     std::iter::from_fn(move || {
-        let (first, more) = rest.split_first()?;
-        let continued = if *first < 0xc0 {
-            0
+        let (first, following) = unread.split_first()?;
+        let is_lead_byte = *first >= 0xc0;
+        let continuation_bytes = if is_lead_byte {
+            following
+                .iter()
+                .take_while(|byte| continues(**byte))
+                .count()
         } else {
-            more.iter().take_while(|byte| continues(**byte)).count()
+            0
         };
-        let (character, left) = rest.split_at(1 + continued);
-        rest = left;
+
+        let (character, remainder) = unread.split_at(1 + continuation_bytes);
+        unread = remainder;
         Some(character)
     })
 }

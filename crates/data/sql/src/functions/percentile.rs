@@ -12,6 +12,9 @@ use crate::limits::memory::Reserved;
 /// As in SQLite, the fractions of two rows count as equal if they differ by at most this much.
 const FRACTION_TOLERANCE: f64 = 0.001;
 
+/// Number of values for which memory is reserved at first.
+const CAPACITY_MIN: usize = 16;
+
 #[derive(Clone, Copy)]
 struct Percentile {
     name: &'static str,
@@ -21,24 +24,33 @@ struct Percentile {
     discrete: bool,
 }
 
+const FUNCTIONS: [Percentile; 4] = [
+    Percentile {
+        name: "median",
+        scale: None,
+        discrete: false,
+    },
+    Percentile {
+        name: "percentile",
+        scale: Some(100.0),
+        discrete: false,
+    },
+    Percentile {
+        name: "percentile_cont",
+        scale: Some(1.0),
+        discrete: false,
+    },
+    Percentile {
+        name: "percentile_disc",
+        scale: Some(1.0),
+        discrete: true,
+    },
+];
+
 pub(crate) fn define(connection: &Connection, flags: FunctionFlags) -> Result<()> {
-    for (name, scale, discrete) in [
-        ("median", None, false),
-        ("percentile", Some(100.0), false),
-        ("percentile_cont", Some(1.0), false),
-        ("percentile_disc", Some(1.0), true),
-    ] {
-        let arguments = 1 + i32::from(scale.is_some());
-        connection.create_window_function(
-            name,
-            arguments,
-            flags,
-            Percentile {
-                name,
-                scale,
-                discrete,
-            },
-        )?;
+    for function in FUNCTIONS {
+        let argument_count = if function.scale.is_some() { 2 } else { 1 };
+        connection.create_window_function(function.name, argument_count, flags, function)?;
     }
     Ok(())
 }
@@ -54,11 +66,34 @@ struct Inputs {
 
 impl Inputs {
     fn sort(&mut self) {
-        if !std::mem::replace(&mut self.sorted, true) {
+        if !self.sorted {
             self.values.sort_unstable_by(f64::total_cmp);
+            self.sorted = true;
         }
     }
 
+    /// Adds a value. Fails if the request may not use the memory for it.
+    fn add(&mut self, value: f64) -> Result<()> {
+        // The vector is doubled here, so that its memory is counted before it is allocated.
+        if self.values.len() == self.values.capacity() {
+            let added_capacity = self.values.len().max(CAPACITY_MIN);
+            if !self.memory.grow(added_capacity * size_of::<f64>()) {
+                let out_of_memory = ffi::Error::new(ffi::SQLITE_NOMEM);
+                return Err(Error::SqliteFailure(out_of_memory, None));
+            }
+            self.values.reserve_exact(added_capacity);
+        }
+
+        if self.sorted {
+            let place = self.place(value);
+            self.values.insert(place, value);
+        } else {
+            self.values.push(value);
+        }
+        Ok(())
+    }
+
+    /// Returns the index of the first sorted value that is not less than this one.
     fn place(&self, value: f64) -> usize {
         self.values
             .partition_point(|other| other.total_cmp(&value).is_lt())
@@ -66,29 +101,27 @@ impl Inputs {
 }
 
 impl Percentile {
+    /// Returns the place of the result among the inputs, from 0 for the least to 1 for the
+    /// greatest.
     fn fraction(&self, context: &Context<'_>) -> Result<f64> {
+        // Only the median has no second argument.
         let Some(scale) = self.scale else {
             return Ok(0.5);
         };
-        let given = match context.get_raw(1) {
-            ValueRef::Integer(integer) => Some(integer as f64),
-            ValueRef::Real(real) => Some(real),
-            ValueRef::Text(text) => str::from_utf8(text)
-                .ok()
-                .and_then(|text| text.trim().parse().ok()),
-            ValueRef::Null | ValueRef::Blob(_) => None,
-        };
-        let fraction = given
-            .map(|given| given / scale)
-            .filter(|fraction| (0.0..=1.0).contains(fraction));
-        fraction.ok_or_else(|| {
-            refused(format!(
-                "the fraction argument to {}() is not between 0.0 and {scale:.1}",
-                self.name
-            ))
-        })
+
+        if let Some(given) = as_number(context.get_raw(1)) {
+            let fraction = given / scale;
+            if (0.0..=1.0).contains(&fraction) {
+                return Ok(fraction);
+            }
+        }
+        Err(refused(format!(
+            "the fraction argument to {}() is not between 0.0 and {scale:.1}",
+            self.name
+        )))
     }
 
+    /// Returns a row's value; `None` for NULL, which is ignored.
     fn input(&self, context: &Context<'_>) -> Result<Option<f64>> {
         match context.get_raw(0) {
             ValueRef::Null => Ok(None),
@@ -113,32 +146,18 @@ impl Aggregate<Inputs, Option<f64>> for Percentile {
     }
 
     fn step(&self, context: &mut Context<'_>, inputs: &mut Inputs) -> Result<()> {
-        if (self.fraction(context)? - inputs.fraction).abs() > FRACTION_TOLERANCE {
+        let fraction = self.fraction(context)?;
+        if (fraction - inputs.fraction).abs() > FRACTION_TOLERANCE {
             return Err(refused(format!(
                 "the fraction argument to {}() is not the same for all input rows",
                 self.name
             )));
         }
-        let Some(value) = self.input(context)? else {
-            return Ok(());
-        };
-        if inputs.values.len() == inputs.values.capacity() {
-            let more = inputs.values.len().max(16);
-            if !inputs.memory.grow(more * size_of::<f64>()) {
-                return Err(Error::SqliteFailure(
-                    ffi::Error::new(ffi::SQLITE_NOMEM),
-                    None,
-                ));
-            }
-            inputs.values.reserve_exact(more);
+
+        match self.input(context)? {
+            Some(value) => inputs.add(value),
+            None => Ok(()),
         }
-        let place = if inputs.sorted {
-            inputs.place(value)
-        } else {
-            inputs.values.len()
-        };
-        inputs.values.insert(place, value);
-        Ok(())
     }
 
     fn finalize(&self, _: &mut Context<'_>, mut inputs: Option<Inputs>) -> Result<Option<f64>> {
@@ -152,6 +171,8 @@ impl WindowAggregate<Inputs, Option<f64>> for Percentile {
             return Ok(None);
         };
         inputs.sort();
+
+        // The place may lie between two inputs.
         let place = inputs.fraction * (inputs.values.len() - 1) as f64;
         let below = inputs.values[place.floor() as usize];
         let above = inputs.values[place.ceil() as usize];
@@ -172,6 +193,19 @@ impl WindowAggregate<Inputs, Option<f64>> for Percentile {
             inputs.values.remove(place);
         }
         Ok(())
+    }
+}
+
+/// Returns a number, or the number that a text spells.
+fn as_number(value: ValueRef<'_>) -> Option<f64> {
+    match value {
+        ValueRef::Integer(integer) => Some(integer as f64),
+        ValueRef::Real(real) => Some(real),
+        ValueRef::Text(bytes) => {
+            let text = str::from_utf8(bytes).ok()?;
+            text.trim().parse().ok()
+        }
+        ValueRef::Null | ValueRef::Blob(_) => None,
     }
 }
 

@@ -57,30 +57,44 @@ pub(super) struct Identified {
 impl Incoming {
     /// Parses a body. Every body gets an answer, even an invalid one.
     pub fn parse(body: &[u8]) -> Incoming {
-        let single = |one: Identified| Incoming {
-            calls: vec![one],
+        match serde_json::from_slice(body) {
+            Ok(Value::Array(requests)) => Incoming::batch(requests),
+            Ok(request) => Incoming::single(identified(request)),
+            Err(error) => Incoming::refused(&error.to_string()),
+        }
+    }
+
+    fn single(call: Identified) -> Incoming {
+        Incoming {
+            calls: vec![call],
             is_batch: false,
-        };
-        let refused = |message: String| Identified {
+        }
+    }
+
+    fn batch(requests: Vec<Value>) -> Incoming {
+        let count = requests.len();
+        if count == 0 {
+            return Incoming::refused("an empty batch");
+        }
+        if count > BATCH_CALLS_MAX {
+            return Incoming::refused(&format!(
+                "a batch of {count} calls, above the limit of {BATCH_CALLS_MAX}"
+            ));
+        }
+        Incoming {
+            calls: requests.into_iter().map(identified).collect(),
+            is_batch: true,
+        }
+    }
+
+    /// Stands for a body that is refused as a whole. It gets a single answer, without an id.
+    fn refused(problem: &str) -> Incoming {
+        let message = format!("invalid json stream, {problem}");
+        Incoming::single(Identified {
             id: Value::Null,
             version_2: false,
             call: Err(RpcError::new(INVALID_REQUEST, message)),
-        };
-        match serde_json::from_slice(body) {
-            Err(error) => single(refused(format!("invalid json stream, {error}"))),
-            Ok(Value::Array(calls)) if calls.is_empty() => {
-                single(refused("invalid json stream, an empty batch".to_owned()))
-            }
-            Ok(Value::Array(calls)) if calls.len() > BATCH_CALLS_MAX => single(refused(format!(
-                "invalid json stream, a batch of {} calls, above the limit of {BATCH_CALLS_MAX}",
-                calls.len()
-            ))),
-            Ok(Value::Array(calls)) => Incoming {
-                calls: calls.into_iter().map(identified).collect(),
-                is_batch: true,
-            },
-            Ok(call) => single(identified(call)),
-        }
+        })
     }
 
     /// Returns the valid calls, in order.
@@ -118,67 +132,70 @@ fn identified(request: Value) -> Identified {
         version_2: request
             .get("jsonrpc")
             .is_some_and(|version| version == "2.0"),
-        call: call(&request),
+        call: parse_call(&request),
     }
 }
 
-fn call(request: &Value) -> Result<Call, RpcError> {
-    let invalid_request = |field: &str| {
-        RpcError::new(
-            INVALID_REQUEST,
-            format!("invalid json stream, not {field} property"),
-        )
+/// Parses `{"method": …, "params": [{…}]}`. Only the first element of `params` is used.
+fn parse_call(request: &Value) -> Result<Call, RpcError> {
+    let Some(method) = request["method"].as_str() else {
+        return Err(invalid_request("method"));
     };
-    let invalid_params = |field: &str| {
-        RpcError::new(
-            INVALID_PARAMS,
-            format!("invalid params, not {field} property"),
-        )
+    let Some(params) = request["params"].as_array() else {
+        return Err(invalid_request("params"));
+    };
+    let params = params.first().unwrap_or(&Value::Null);
+
+    if method.eq_ignore_ascii_case("execute") {
+        Ok(Call::Execute {
+            database: parse_database(params)?,
+            statements: parse_statements(params)?,
+        })
+    } else if method.eq_ignore_ascii_case("remove") {
+        let database = parse_database(params)?;
+        Ok(Call::Remove { database })
+    } else {
+        Err(RpcError::new(METHOD_NOT_FOUND, "Method not found."))
+    }
+}
+
+fn parse_database(params: &Value) -> Result<DatabaseId, RpcError> {
+    let Some(dbfile) = params["dbfile"].as_u64() else {
+        return Err(invalid_params("dbfile"));
+    };
+    let Some(user) = params["user"].as_str() else {
+        return Err(invalid_params("user"));
+    };
+    let Some(dbname) = params["dbname"].as_str() else {
+        return Err(invalid_params("dbname"));
     };
 
-    let method = request
-        .get("method")
-        .and_then(Value::as_str)
-        .ok_or_else(|| invalid_request("method"))?;
-    let params = request
-        .get("params")
-        .and_then(Value::as_array)
-        .ok_or_else(|| invalid_request("params"))?;
-    let executes = method.eq_ignore_ascii_case("execute");
-    if !executes && !method.eq_ignore_ascii_case("remove") {
-        return Err(RpcError::new(METHOD_NOT_FOUND, "Method not found."));
-    }
-    let params = params.first().unwrap_or(&Value::Null);
-    let text = |field: &str| {
-        params
-            .get(field)
-            .and_then(Value::as_str)
-            .ok_or_else(|| invalid_params(field))
-    };
-    let dbfile = params
-        .get("dbfile")
-        .and_then(Value::as_u64)
-        .ok_or_else(|| invalid_params("dbfile"))?;
-    let user = text("user")?;
-    let dbname = text("dbname")?;
+    // A number that is too large is refused like any other dbfile that is not offered.
     let dbfile = u32::try_from(dbfile).map_err(|_| RpcError::from(invalid("dbfile")))?;
-    let database = DatabaseId::new(dbfile, user.to_owned(), dbname);
-    if !executes {
-        return Ok(Call::Remove { database });
-    }
-    let sql = params
-        .get("sql")
-        .and_then(Value::as_array)
-        .filter(|sql| !sql.is_empty());
-    let sql = sql.ok_or_else(|| invalid_params("sql"))?;
-    let statement = |sql: &Value| {
-        sql.as_str()
-            .map(Statement::script)
-            .ok_or_else(|| invalid_params("sql"))
+    Ok(DatabaseId::new(dbfile, user.to_owned(), dbname))
+}
+
+/// Parses `sql`, which must be an array of one or more scripts.
+fn parse_statements(params: &Value) -> Result<Vec<Statement>, RpcError> {
+    let scripts = match params["sql"].as_array() {
+        Some(scripts) if !scripts.is_empty() => scripts,
+        _ => return Err(invalid_params("sql")),
     };
-    let statements = sql.iter().map(statement).collect::<Result<_, _>>()?;
-    Ok(Call::Execute {
-        database,
-        statements,
-    })
+
+    let mut statements = Vec::with_capacity(scripts.len());
+    for script in scripts {
+        let sql = script.as_str().ok_or_else(|| invalid_params("sql"))?;
+        statements.push(Statement::script(sql));
+    }
+    Ok(statements)
+}
+
+fn invalid_request(field: &str) -> RpcError {
+    let message = format!("invalid json stream, not {field} property");
+    RpcError::new(INVALID_REQUEST, message)
+}
+
+fn invalid_params(field: &str) -> RpcError {
+    let message = format!("invalid params, not {field} property");
+    RpcError::new(INVALID_PARAMS, message)
 }

@@ -1,6 +1,7 @@
 //! Builds the body of an HTTP response from the results of calls.
 
 use cirrus_proto::{Failure, Reason};
+use rusqlite::ffi;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -9,6 +10,9 @@ use super::request::{Call, Identified, Incoming};
 use crate::functions::real_as_text;
 use crate::sqlite::errors::{SQLITE_CODE, SQLITE_MESSAGE};
 use crate::statement::{Cell, ResultSet};
+
+/// The code of an error that does not come from SQLite.
+const NO_SQLITE_CODE: i64 = -1;
 
 /// The result of a call.
 #[derive(Clone, Debug, PartialEq)]
@@ -34,6 +38,7 @@ struct Response<'a> {
 #[serde(untagged)]
 enum Outcome {
     Results(Vec<Table>),
+    /// Always 0.
     Removed(u8),
 }
 
@@ -73,28 +78,38 @@ impl RpcError {
 
 impl From<Failure> for RpcError {
     fn from(failure: Failure) -> RpcError {
-        let code = failure
-            .metadata
-            .get(SQLITE_CODE)
-            .and_then(|code| code.parse().ok());
-        // For requests that Cirrus itself refuses, its messages are better than SQLite's "not
-        // authorized" or "interrupted".
-        let from_sqlite = matches!(failure.reason, Reason::SqlInvalid | Reason::SqlConstraint);
-        let message = match failure.metadata.get(SQLITE_MESSAGE) {
-            Some(message) if from_sqlite => message.clone(),
-            _ => without_position(&failure.message).to_owned(),
+        let data = ErrorData {
+            code: sqlite_code(&failure),
+            message: client_message(&failure).to_owned(),
         };
-        let code = code.unwrap_or(if failure.reason == Reason::SqlInvalid {
-            1
-        } else {
-            -1
-        });
-        let data = Some(ErrorData { code, message });
         RpcError {
             code: INTERNAL_ERROR,
             message: "Internal error.".to_owned(),
-            data,
+            data: Some(data),
         }
+    }
+}
+
+/// Returns SQLite's code for a failure. Invalid SQL has its general code, even if Cirrus found it.
+fn sqlite_code(failure: &Failure) -> i64 {
+    if let Some(code) = failure.metadata.get(SQLITE_CODE)
+        && let Ok(code) = code.parse()
+    {
+        return code;
+    }
+    match failure.reason {
+        Reason::SqlInvalid => i64::from(ffi::SQLITE_ERROR),
+        _ => NO_SQLITE_CODE,
+    }
+}
+
+/// Returns SQLite's own message if SQLite has found the mistake. For requests that Cirrus itself
+/// refuses, its messages are better than SQLite's "not authorized" or "interrupted".
+fn client_message(failure: &Failure) -> &str {
+    let from_sqlite = matches!(failure.reason, Reason::SqlInvalid | Reason::SqlConstraint);
+    match failure.metadata.get(SQLITE_MESSAGE) {
+        Some(message) if from_sqlite => message,
+        _ => without_position(&failure.message),
     }
 }
 
@@ -102,48 +117,43 @@ impl Incoming {
     /// Returns the body of the answer. `outcomes` contains the outcome of each of
     /// [`Incoming::calls`], in order. A call without an outcome is reported as failed.
     pub fn answer(&self, outcomes: impl IntoIterator<Item = Result<Answer, Failure>>) -> Vec<u8> {
-        self.join(
-            outcomes
-                .into_iter()
-                .enumerate()
-                .map(|(nth, outcome)| self.answer_call(nth, outcome))
-                .collect(),
-        )
+        let answers = outcomes
+            .into_iter()
+            .enumerate()
+            .map(|(nth, outcome)| self.answer_call(nth, outcome));
+        self.join(answers.collect())
     }
 
     /// Returns the answer to one of [`Incoming::calls`], counted from 0, as a part for
     /// [`Incoming::join`].
     pub fn answer_call(&self, nth: usize, outcome: Result<Answer, Failure>) -> Vec<u8> {
-        let mut valid = self
-            .calls
-            .iter()
-            .filter_map(|one| Some((one, one.call.as_ref().ok()?)));
-        let Some((one, call)) = valid.nth(nth) else {
+        let mut valid_calls = self.calls.iter().filter_map(|identified| {
+            let call = identified.call.as_ref().ok()?;
+            Some((identified, call))
+        });
+        let Some((identified, call)) = valid_calls.nth(nth) else {
             return Vec::new();
         };
-        response(
-            one,
-            outcome
-                .and_then(|answer| written(call, answer))
-                .map_err(RpcError::from),
-        )
+
+        let converted = outcome.and_then(|answer| to_outcome(call, answer));
+        response(identified, converted.map_err(RpcError::from))
     }
 
     /// Returns the body of the answer, from the answers to [`Incoming::calls`] in order. A call
     /// without one is reported as failed.
     pub fn join(&self, answers: Vec<Vec<u8>>) -> Vec<u8> {
         let mut body = Vec::new();
-        body.reserve_exact(if self.is_batch {
-            answers.iter().map(|answer| answer.len() + 1).sum::<usize>() + 1
-        } else {
-            0
-        });
+        if self.is_batch {
+            // A bracket or a comma comes before each answer, and a bracket after the last.
+            let answer_bytes: usize = answers.iter().map(Vec::len).sum();
+            body.reserve_exact(answer_bytes + answers.len() + 1);
+        }
+
         let mut answers = answers.into_iter();
-        let not_made = || Err(RpcError::from(Failure::internal("the call was not made")));
-        for one in &self.calls {
-            let answer = match &one.call {
-                Ok(_) => answers.next().unwrap_or_else(|| response(one, not_made())),
-                Err(refused) => response(one, Err(refused.clone())),
+        for identified in &self.calls {
+            let answer = match &identified.call {
+                Ok(_) => answers.next().unwrap_or_else(|| not_made(identified)),
+                Err(refusal) => response(identified, Err(refusal.clone())),
             };
             if !self.is_batch {
                 return answer;
@@ -163,35 +173,54 @@ impl Answer {
         let Answer::Executed(results) = self else {
             return 0;
         };
-        let escaped = |bytes: &[u8], is_text: bool| {
-            let width = |byte: &u8| match byte {
-                0..0x20 => 6,
-                b'"' | b'\\' => 2,
-                0x80.. if !is_text => 3,
-                _ => 1,
-            };
-            bytes.iter().map(width).sum::<usize>() + 3
-        };
-        let cell = |cell: &Cell| match cell {
-            Cell::Null => 5,
-            Cell::Integer(_) | Cell::Real(_) => 24,
-            Cell::Text(text) => escaped(text.as_bytes(), true),
-            Cell::Blob(blob) => escaped(blob, false),
-        };
-        let names = results
-            .iter()
-            .flat_map(|result| &result.columns)
-            .map(|column| escaped(column.name.as_bytes(), true));
-        results
-            .iter()
-            .flat_map(|result| &result.rows)
-            .flatten()
-            .map(cell)
-            .chain(names)
-            .sum()
+
+        let mut bytes = 0;
+        for result in results {
+            for column in &result.columns {
+                bytes += string_json_bytes(column.name.as_bytes());
+            }
+            for cell in result.rows.iter().flatten() {
+                bytes += cell_json_bytes(cell);
+            }
+        }
+        bytes
     }
 }
 
+/// Returns about how many bytes a cell takes as JSON, with the comma after it.
+fn cell_json_bytes(cell: &Cell) -> usize {
+    const NUMBER_BYTES: usize = 24;
+
+    match cell {
+        Cell::Null => "null,".len(),
+        Cell::Integer(_) | Cell::Real(_) => NUMBER_BYTES,
+        Cell::Text(text) => string_json_bytes(text.as_bytes()),
+        Cell::Blob(blob) => {
+            // Each byte beyond ASCII may be replaced with U+FFFD, which takes two bytes more.
+            let beyond_ascii = blob.iter().filter(|byte| !byte.is_ascii()).count();
+            string_json_bytes(blob) + 2 * beyond_ascii
+        }
+    }
+}
+
+/// Returns how many bytes a string takes at most as JSON, with its quotes and the comma after it.
+fn string_json_bytes(text: &[u8]) -> usize {
+    let escaped_width = |byte: &u8| match byte {
+        // A control character may become `\u0000`.
+        0..0x20 => 6,
+        b'"' | b'\\' => 2,
+        _ => 1,
+    };
+    text.iter().map(escaped_width).sum::<usize>() + "\"\",".len()
+}
+
+/// Returns the answer to a valid call that has no outcome.
+fn not_made(identified: &Identified) -> Vec<u8> {
+    let failure = Failure::internal("the call was not made");
+    response(identified, Err(failure.into()))
+}
+
+/// Returns the JSON of one call's answer.
 fn response(
     Identified { id, version_2, .. }: &Identified,
     outcome: Result<Outcome, RpcError>,
@@ -209,44 +238,48 @@ fn response(
     serde_json::to_vec(&response).expect("strings, numbers and lists of them can be written")
 }
 
-fn written(call: &Call, answer: Answer) -> Result<Outcome, Failure> {
+/// Converts the answer to a call to SPHiveDB's format.
+fn to_outcome(call: &Call, answer: Answer) -> Result<Outcome, Failure> {
     match (call, answer) {
-        (Call::Execute { .. }, Answer::Executed(results)) => Ok(Outcome::Results(
-            results.into_iter().map(table).collect::<Result<_, _>>()?,
-        )),
+        (Call::Execute { .. }, Answer::Executed(results)) => {
+            let tables = results.into_iter().map(table).collect::<Result<_, _>>()?;
+            Ok(Outcome::Results(tables))
+        }
         (Call::Remove { .. }, Answer::Removed) => Ok(Outcome::Removed(0)),
         _ => Err(Failure::internal("the call was answered as another")),
     }
 }
 
+/// Converts a statement's result to SPHiveDB's format.
 fn table(result: ResultSet) -> Result<Table, Failure> {
     if result.columns.is_empty() {
-        let strings = |strings: [&str; 2]| strings.map(str::to_owned).to_vec();
-        return Ok(Table {
-            name: strings(["affected", "last_insert_rowid"]),
-            r#type: strings(["int", "int"]),
-            row: vec![vec![
-                result.affected_rows.into(),
-                result.last_insert_rowid.into(),
-            ]],
-        });
+        return Ok(table_of_counts(&result));
     }
-    let (name, r#type) = result
-        .columns
-        .into_iter()
-        .map(|column| {
-            (
-                column.name,
-                column.declared_type.unwrap_or_else(|| "null".to_owned()),
-            )
-        })
-        .unzip();
-    let row = |row: Vec<Cell>| row.into_iter().map(value).collect::<Result<_, _>>();
+
+    let mut names = Vec::with_capacity(result.columns.len());
+    let mut types = Vec::with_capacity(result.columns.len());
+    for column in result.columns {
+        names.push(column.name);
+        types.push(column.declared_type.unwrap_or_else(|| "null".to_owned()));
+    }
+
+    let convert_row = |row: Vec<Cell>| row.into_iter().map(value).collect::<Result<_, _>>();
+    let rows = result.rows.into_iter().map(convert_row);
     Ok(Table {
-        name,
-        r#type,
-        row: result.rows.into_iter().map(row).collect::<Result<_, _>>()?,
+        name: names,
+        r#type: types,
+        row: rows.collect::<Result<_, _>>()?,
     })
+}
+
+/// Returns the table that SPHiveDB sends for a statement that cannot return rows.
+fn table_of_counts(result: &ResultSet) -> Table {
+    let counts = vec![result.affected_rows.into(), result.last_insert_rowid.into()];
+    Table {
+        name: vec!["affected".to_owned(), "last_insert_rowid".to_owned()],
+        r#type: vec!["int".to_owned(), "int".to_owned()],
+        row: vec![counts],
+    }
 }
 
 /// Returns the cell as text, in SQLite's format.
@@ -262,11 +295,11 @@ fn value(cell: Cell) -> Result<Value, Failure> {
 
 /// Returns the message without a leading position such as "statements[2]: ".
 fn without_position(message: &str) -> &str {
-    let rest = message
-        .strip_prefix("statements[")
-        .and_then(|rest| rest.split_once("]: "));
-    match rest {
-        Some((position, rest)) if position.bytes().all(|byte| byte.is_ascii_digit()) => rest,
-        _ => message,
+    if let Some(from_index) = message.strip_prefix("statements[")
+        && let Some((index, problem)) = from_index.split_once("]: ")
+        && index.bytes().all(|byte| byte.is_ascii_digit())
+    {
+        return problem;
     }
+    message
 }

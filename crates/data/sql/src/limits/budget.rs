@@ -119,36 +119,49 @@ impl<'a> Budget<'a> {
 
     /// Whether the request must end. Once this is true, it remains true.
     pub(crate) fn is_exhausted(&self) -> bool {
-        if self.stopped.get().is_none() {
-            let now = Instant::now();
-            if self.killed.load(Relaxed) {
-                self.stopped.set(Some(Stop::Killed));
-            } else if depth::is_exceeded() {
-                self.stopped.set(Some(Stop::Depth));
-            } else if now >= self.check_at.get() && self.check() {
-                self.stopped.set(Some(Stop::Time));
-            } else if self.yields_at.is_some_and(|at| now >= at) {
-                self.stopped.set(Some(Stop::Yielded));
-            }
+        if self.stopped.get().is_some() {
+            return true;
         }
-        self.stopped.get().is_some()
+
+        let now = Instant::now();
+        let stop = if self.killed.load(Relaxed) {
+            Stop::Killed
+        } else if depth::is_exceeded() {
+            Stop::Depth
+        } else if now >= self.check_at.get() && self.is_out_of_time() {
+            Stop::Time
+        } else if self.yields_at.is_some_and(|yields_at| now >= yields_at) {
+            Stop::Yielded
+        } else {
+            return false;
+        };
+        self.stopped.set(Some(stop));
+        true
     }
 
+    /// Reads the CPU clock, and returns whether the CPU time or the elapsed time is used up. Also
+    /// sets `check_at` to the earliest moment at which either can be.
     #[cold]
-    fn check(&self) -> bool {
+    fn is_out_of_time(&self) -> bool {
         let now = Instant::now();
-        let cpu = cpu_clock::thread_time();
+        let cpu_now = cpu_clock::thread_time();
         let limit = self.limit.get();
         let elapsed = now - self.began.get();
-        let cpu_began = self
-            .cpu_began
-            .get()
-            .unwrap_or_else(|| cpu.saturating_sub(elapsed.min(limit / FREE_SHARE)));
+
+        // Before the first reading, the request is charged for the elapsed time, up to the free
+        // share.
+        let cpu_began = self.cpu_began.get().unwrap_or_else(|| {
+            let charged = elapsed.min(limit / FREE_SHARE);
+            cpu_now.saturating_sub(charged)
+        });
         self.cpu_began.set(Some(cpu_began));
-        let left = limit.saturating_sub(cpu.saturating_sub(cpu_began));
+
+        let cpu_used = cpu_now.saturating_sub(cpu_began);
+        let cpu_left = limit.saturating_sub(cpu_used);
         let wall_left = limit.saturating_mul(WALL_FACTOR).saturating_sub(elapsed);
-        self.check_at.set(now + left.min(wall_left));
-        left.is_zero() || wall_left.is_zero()
+        let time_left = cpu_left.min(wall_left);
+        self.check_at.set(now + time_left);
+        time_left.is_zero()
     }
 }
 

@@ -41,10 +41,12 @@ pub(crate) struct Allowance {
 }
 
 impl Allowance {
-    /// With `usize::MAX`, no allocation fails, even if the request's time is up.
+    /// Allows this many more bytes. With `usize::MAX`, no allocation fails, even if the request's
+    /// time is up.
     pub(crate) fn begin(bytes: usize) -> Allowance {
-        // The same request is then checked at the same places, which simulations need.
+        // Counting from 0 checks the same request at the same places, which simulations need.
         ALLOCATIONS.set(0);
+
         let began = NET.get();
         let limit = i64::try_from(bytes).map_or(i64::MAX, |bytes| began.saturating_add(bytes));
         Allowance {
@@ -72,7 +74,9 @@ pub(crate) fn reset_after_abort() {
 
 /// Memory outside SQLite that counts towards this thread's allowance, until this value is dropped.
 #[derive(Default)]
-pub(crate) struct Reserved(i64);
+pub(crate) struct Reserved {
+    bytes: i64,
+}
 
 impl Reserved {
     /// Returns false if the allowance does not have that many bytes left.
@@ -81,7 +85,7 @@ impl Reserved {
         let fits = NET.get().saturating_add(bytes) <= LIMIT.get();
         if fits {
             NET.set(NET.get() + bytes);
-            self.0 += bytes;
+            self.bytes += bytes;
         }
         fits
     }
@@ -89,7 +93,7 @@ impl Reserved {
 
 impl Drop for Reserved {
     fn drop(&mut self) {
-        NET.set(NET.get() - self.0);
+        NET.set(NET.get() - self.bytes);
     }
 }
 
@@ -127,25 +131,24 @@ pub(crate) fn install() -> Result<(), c_int> {
     ) else {
         return Err(ffi::SQLITE_INTERNAL);
     };
-    if INNER
-        .set(Inner {
-            malloc,
-            free,
-            realloc,
-            size,
-        })
-        .is_err()
-    {
-        return Err(ffi::SQLITE_MISUSE);
-    }
+    let inner = Inner {
+        malloc,
+        free,
+        realloc,
+        size,
+    };
+    INNER.set(inner).map_err(|_| ffi::SQLITE_MISUSE)?;
+
     methods.xMalloc = Some(counted_malloc);
     methods.xFree = Some(counted_free);
     methods.xRealloc = Some(counted_realloc);
     // SAFETY: the option takes a pointer to a structure that it copies; its functions are static,
     // and behave like SQLite's own, which they call.
     succeeded(unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, &raw mut methods) })?;
+
     // Switch off SQLite's own statistics, since each allocation would otherwise take a lock that
-    // all threads share. SAFETY: the option takes an integer.
+    // all threads share.
+    // SAFETY: the option takes an integer.
     succeeded(unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MEMSTATUS, 0 as c_int) })?;
     // SAFETY: the option takes two integers.
     succeeded(unsafe {
@@ -171,17 +174,28 @@ fn inner() -> &'static Inner {
         .expect("the counting functions are known to SQLite only once this is set")
 }
 
-/// Whether SQLite may allocate this many more bytes.
+/// Whether SQLite may allocate this many more bytes. Some allocations also fail because the request
+/// must end.
 fn allows(bytes: c_int) -> bool {
     cirrus_guarded_stack::safepoint();
-    let limit = LIMIT.get();
     let count = ALLOCATIONS.get().wrapping_add(1);
     ALLOCATIONS.set(count);
-    let is_due = bytes >= CHECKED_BYTES
-        || count.is_multiple_of(ALLOCATIONS_BETWEEN_CHECKS)
-        || depth::is_exceeded();
-    let is_checked = is_due && limit != i64::MAX;
-    NET.get().saturating_add(i64::from(bytes)) <= limit && !(is_checked && must_stop())
+
+    let limit = LIMIT.get();
+    if NET.get().saturating_add(i64::from(bytes)) > limit {
+        return false;
+    }
+    let is_unlimited = limit == i64::MAX;
+    if is_unlimited {
+        return true;
+    }
+
+    let is_large = bytes >= CHECKED_BYTES;
+    let is_routine_check = count.is_multiple_of(ALLOCATIONS_BETWEEN_CHECKS);
+    if is_large || is_routine_check || depth::is_exceeded() {
+        return !must_stop();
+    }
+    true
 }
 
 /// SAFETY: SQLite calls these three functions under the same conditions as those of its own

@@ -9,11 +9,13 @@ const MESSAGE_CHARACTERS: usize = 300;
 /// this time.
 const RETRY_AFTER_MS: u64 = 60_000;
 
-/// Returns the failure of an upgrade whose step has failed.
+/// Returns the failure of an upgrade whose step has failed. An internal error stays as it is, since
+/// it is not the step's fault.
 pub(crate) fn of_step(version: u64, step: &str, cause: Failure) -> Failure {
     if cause.reason == Reason::Internal {
         return cause;
     }
+
     let message = format!(
         "{step} of schema version {version} failed: {}",
         cause.message
@@ -30,6 +32,7 @@ pub(crate) fn of_step(version: u64, step: &str, cause: Failure) -> Failure {
         .with("cause", reason.as_str())
 }
 
+/// Converts a failure from [`of_step`] to the record for the database's entry.
 pub(crate) fn record(failure: &Failure, generation: u64, now_ms: u64) -> StoredSchemaFailure {
     let metadata = |name: &str| failure.metadata.get(name).cloned().unwrap_or_default();
     StoredSchemaFailure {
@@ -43,17 +46,18 @@ pub(crate) fn record(failure: &Failure, generation: u64, now_ms: u64) -> StoredS
 
 /// Returns how the upgrade to this version has failed, unless it is worth another try.
 pub(crate) fn recent(entry: &StoredDatabase, version: u64, now_ms: u64) -> Option<Failure> {
-    let stored = entry
-        .schema_failure
-        .as_ref()
-        .filter(|stored| stored.schema_version == version)?;
-    (stored.generation == entry.generation && now_ms < stored.failed_at_ms + RETRY_AFTER_MS).then(
-        || {
-            Failure::new(Reason::SchemaUpgradeFailed, &stored.message)
-                .with("schema_version", version)
-                .with("step", &stored.step)
-        },
-    )
+    let stored = entry.schema_failure.as_ref()?;
+
+    // Another version may succeed, and so may the same one on other pages.
+    let is_same_upgrade = stored.schema_version == version && stored.generation == entry.generation;
+    if !is_same_upgrade || now_ms >= stored.failed_at_ms + RETRY_AFTER_MS {
+        return None;
+    }
+
+    let failure = Failure::new(Reason::SchemaUpgradeFailed, &stored.message)
+        .with("schema_version", version)
+        .with("step", &stored.step);
+    Some(failure)
 }
 
 /// Returns the error for a statement that has failed on the old version: that of the upgrade, if

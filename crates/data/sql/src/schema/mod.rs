@@ -20,7 +20,7 @@ mod upgrade;
 use std::sync::Arc;
 
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{SqlUpgradePlan, StoredDatabase, StoredSchema};
+use cirrus_proto::internal::v1::{StoredDatabase, StoredSchema};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest};
 
@@ -87,41 +87,41 @@ impl Schema {
 
     /// Returns the names of the DDL's tables.
     pub fn tables(&self) -> impl Iterator<Item = &str> {
-        let objects = self
-            .stored
-            .plan
-            .iter()
-            .flat_map(|plan: &SqlUpgradePlan| &plan.objects);
+        let objects = upgrade::declared_objects(&self.stored).iter();
         objects
             .filter(|object| object.kind == "table")
-            .map(|table| &table.name[..])
+            .map(|table| table.name.as_str())
     }
 
-    /// Whether a database is large, and has an upgrade before it that is worth a try.
+    /// Whether a database is large, and is outdated without a recent failure of its upgrade.
     pub fn needs_large_upgrade(&self, entry: &StoredDatabase, now_ms: u64) -> bool {
-        size_bytes(entry) >= LARGE_FROM_BYTES && self.is_due(entry, now_ms)
+        size_bytes(entry) >= LARGE_FROM_BYTES && self.should_try_upgrade(entry, now_ms)
     }
 
     /// Whether a reader must have the upgrade stored first, instead of running it for itself. A
     /// migration may give other rows each time.
     pub fn needs_stored_upgrade(&self, entry: &StoredDatabase, now_ms: u64) -> bool {
-        let migrates =
+        let runs_migrations =
             entry.page_count > 0 && entry.migration < upgrade::last_migration(&self.stored);
-        migrates && self.is_due(entry, now_ms) || self.needs_large_upgrade(entry, now_ms)
+        let is_large = size_bytes(entry) >= LARGE_FROM_BYTES;
+        (runs_migrations || is_large) && self.should_try_upgrade(entry, now_ms)
     }
 
-    fn is_due(&self, entry: &StoredDatabase, now_ms: u64) -> bool {
+    /// Whether a database is outdated, and its upgrade has not failed recently.
+    fn should_try_upgrade(&self, entry: &StoredDatabase, now_ms: u64) -> bool {
         entry.schema_version < self.version()
             && failure::recent(entry, self.version(), now_ms).is_none()
     }
 
     /// Whether foreign keys are on for a database.
     pub(crate) fn has_foreign_keys(&self, entry: &StoredDatabase) -> bool {
-        let next = self
-            .rolling_out
-            .as_deref()
-            .filter(|_| entry.schema_version > self.version());
-        next.unwrap_or(self).stored.foreign_keys
+        // A database that the rollout has reached follows the next version.
+        if let Some(next) = &self.rolling_out
+            && entry.schema_version > self.version()
+        {
+            return next.stored.foreign_keys;
+        }
+        self.stored.foreign_keys
     }
 
     /// Upgrades the session's database. If this fails with `SCHEMA_UPGRADE_FAILED`, the written

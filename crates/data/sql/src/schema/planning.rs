@@ -10,7 +10,7 @@ use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest, SqlSchemaObject};
 use cirrus_proto::{Failure, Reason};
 use rusqlite::config::DbConfig;
 
-use super::upgrade::{Upgrade, last_migration};
+use super::upgrade::{Upgrade, declared_objects, last_migration};
 use crate::limits::budget::Budget;
 use crate::limits::memory::Allowance;
 use crate::sqlite::authorizer::Mode;
@@ -37,134 +37,151 @@ pub fn next_version(
     limits: &SqlLimits,
 ) -> Result<StoredSchema, Failure> {
     check_fields(request, version, limits)?;
-    let SqlPutSchemaRequest {
-        dbname,
-        ddl,
-        migrations,
-        foreign_keys,
-        amend,
-        ..
-    } = request.clone();
-    let migrations = before
-        .map(|before| in_stored_order(before, &migrations))
-        .unwrap_or(migrations);
-    let foreign_keys = foreign_keys
-        .or(before.map(|before| before.foreign_keys))
-        .unwrap_or(false);
-    let mut next = with_plan(
-        StoredSchema {
-            dbname,
-            version,
-            ddl,
-            migrations,
-            foreign_keys,
-            ..Default::default()
-        },
-        limits,
-    )?;
-    let new = on_empty_database(limits, |session| {
-        Upgrade::new(session, &next)
-            .create()
-            .and_then(|()| objects(session))
+    let mut next = with_plan(requested_schema(before, request, version), limits)?;
+
+    // This also checks that a new database can be created at all.
+    let new_database = on_empty_database(limits, |session| {
+        Upgrade::new(session, &next).create()?;
+        objects(session)
     })?;
     let Some(before) = before else {
         return Ok(next);
     };
+
     let before = with_plan(before.clone(), limits)?;
-    check_earlier_migrations(&before, &next.migrations, amend, limits)?;
+    check_earlier_migrations(&before, &next.migrations, request.amend, limits)?;
+
     let planner = Planner {
         before: &before,
         next: &next,
-        new: &new,
+        new: &new_database,
         limits,
     };
-    let either_order = |is_strict| {
-        planner.try_step(false, is_strict).or_else(|failure| {
-            // If the migrations need the new columns, the second failure says more.
-            planner.try_step(true, is_strict).map_err(|second| {
-                if failure.message.contains("no such ") {
-                    second
-                } else {
-                    failure
-                }
-            })
-        })
-    };
-    let (step, upgraded) = either_order(true).or_else(|_| either_order(false))?;
+    let TriedStep { step, upgraded } = planner.find_step()?;
     planner.check_with_rows(&step)?;
+
     let plan = next.plan.get_or_insert_default();
-    // SQLite adds a column at the end, wherever the DDL has it. New databases get that order, too.
-    for table in plan
-        .objects
-        .iter_mut()
-        .filter(|object| is_ordinary_table(&object.sql))
-    {
-        if let Some(found) =
-            find(&upgraded, table).filter(|found| normalized(&found.sql) == normalized(&table.sql))
+    adopt_column_order(&mut plan.objects, &upgraded);
+    plan.steps = before.plan.unwrap_or_default().steps;
+    plan.steps.push(step);
+    Ok(next)
+}
+
+/// Returns the schema that a request describes, still without a plan.
+fn requested_schema(
+    before: Option<&StoredSchema>,
+    request: &SqlPutSchemaRequest,
+    version: u64,
+) -> StoredSchema {
+    let migrations = match before {
+        Some(before) => in_stored_order(before, &request.migrations),
+        None => request.migrations.clone(),
+    };
+    let had_foreign_keys = before.is_some_and(|before| before.foreign_keys);
+
+    StoredSchema {
+        dbname: request.dbname.clone(),
+        version,
+        ddl: request.ddl.clone(),
+        migrations,
+        foreign_keys: request.foreign_keys.unwrap_or(had_foreign_keys),
+        ..Default::default()
+    }
+}
+
+/// Gives the DDL's tables the texts that they have in an upgraded database. SQLite adds a column at
+/// the end, wherever the DDL has it. New databases get that order, too.
+fn adopt_column_order(declared: &mut [SqlSchemaObject], upgraded: &Objects) {
+    for object in declared {
+        if !is_ordinary_table(&object.sql) {
+            continue;
+        }
+        if let Some(upgraded_table) = find(upgraded, object)
+            && normalized(&upgraded_table.sql) == normalized(&object.sql)
         {
-            *table = found.clone();
+            *object = upgraded_table.clone();
         }
     }
-    plan.steps = before
-        .plan
-        .into_iter()
-        .flat_map(|plan| plan.steps)
-        .chain([step])
-        .collect();
-    Ok(next)
 }
 
 /// Returns migrations as they would be stored. A merge of branches may put a new one before those
 /// that databases have run. ORMs then run it last, and so does Cirrus.
 pub fn in_stored_order(before: &StoredSchema, given: &[SqlMigration]) -> Vec<SqlMigration> {
     let mut ordered = given.to_vec();
-    if given
-        .iter()
-        .chain(&before.migrations)
-        .all(|one| !one.name.is_empty())
-    {
-        let numbers: BTreeMap<_, _> = before
-            .migrations
-            .iter()
-            .map(|one| (&one.name, one.number))
-            .collect();
-        let mut new = (1..).map(|count| last_migration(before).saturating_add(count));
-        for one in &mut ordered {
-            one.number = numbers
-                .get(&one.name)
-                .copied()
-                .or_else(|| new.next())
-                .unwrap_or_default();
-        }
-        ordered.sort_by_key(|one| one.number);
+
+    // Only its name can show that a migration with another number is the same.
+    let mut all_migrations = given.iter().chain(&before.migrations);
+    if all_migrations.any(|migration| migration.name.is_empty()) {
+        return ordered;
     }
+
+    let stored_numbers: BTreeMap<&String, u64> = before
+        .migrations
+        .iter()
+        .map(|migration| (&migration.name, migration.number))
+        .collect();
+    let mut last_number = last_migration(before);
+    for migration in &mut ordered {
+        if let Some(&number) = stored_numbers.get(&migration.name) {
+            migration.number = number;
+        } else {
+            last_number = last_number.saturating_add(1);
+            migration.number = last_number;
+        }
+    }
+
+    ordered.sort_by_key(|migration| migration.number);
     ordered
 }
 
-/// Gives a schema that has no plan that of a first version.
+/// If a schema has no plan, gives it that of a first version: one step that creates the whole DDL.
 pub(super) fn with_plan(
     mut schema: StoredSchema,
     limits: &SqlLimits,
 ) -> Result<StoredSchema, Failure> {
-    if schema.plan.is_none() {
-        let objects = on_empty_database(limits, |session| {
-            session
-                .transaction(|| session.batch(&schema.ddl, Mode::Ddl))
-                .and_then(|()| objects(session))
-        })?;
-        let version = schema.version;
-        let last_migration = last_migration(&schema);
-        let steps = vec![SqlUpgradeStep {
-            version,
-            last_migration,
-            objects: objects.clone(),
-            tables_first: false,
-        }];
-        schema.plan = Some(SqlUpgradePlan { objects, steps });
+    if schema.plan.is_some() {
+        return Ok(schema);
     }
+
+    let objects = on_empty_database(limits, |session| {
+        session.transaction(|| session.batch(&schema.ddl, Mode::Ddl))?;
+        objects(session)
+    })?;
+    let steps = vec![SqlUpgradeStep {
+        version: schema.version,
+        last_migration: last_migration(&schema),
+        objects: objects.clone(),
+        tables_first: false,
+    }];
+    schema.plan = Some(SqlUpgradePlan { objects, steps });
     Ok(schema)
 }
 
+/// What a step does first.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Order {
+    MigrationsFirst,
+    /// The DDL's new tables and columns.
+    TablesFirst,
+}
+
+/// How SQLite reads a `"name"` that is no column.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Quotes {
+    /// As an error.
+    Strict,
+    /// As a string.
+    Lenient,
+}
+
+/// A step that has worked on an empty database.
+struct TriedStep {
+    step: SqlUpgradeStep,
+    /// What the database has after it.
+    upgraded: Objects,
+}
+
+/// Finds the step from one version to the next.
 struct Planner<'p> {
     before: &'p StoredSchema,
     next: &'p StoredSchema,
@@ -174,96 +191,126 @@ struct Planner<'p> {
 }
 
 impl Planner<'_> {
-    /// Returns the step, and what a database has after it. Unless `is_strict`, SQLite takes a
-    /// missing `"column"` for a string.
-    fn try_step(
-        &self,
-        tables_first: bool,
-        is_strict: bool,
-    ) -> Result<(SqlUpgradeStep, Objects), Failure> {
-        let declared = |schema: &StoredSchema| {
-            schema
-                .plan
-                .as_ref()
-                .map(|plan| plan.objects.clone())
-                .unwrap_or_default()
+    /// Returns a step after which an upgraded database equals a new one.
+    fn find_step(&self) -> Result<TriedStep, Failure> {
+        // With lenient quotes, a migration that needs a new `"column"` would seem to work without
+        // it.
+        self.try_both_orders(Quotes::Strict)
+            .or_else(|_| self.try_both_orders(Quotes::Lenient))
+    }
+
+    fn try_both_orders(&self, quotes: Quotes) -> Result<TriedStep, Failure> {
+        let first_failure = match self.try_step(Order::MigrationsFirst, quotes) {
+            Ok(tried) => return Ok(tried),
+            Err(failure) => failure,
         };
-        let dropped = declared(self.before)
-            .into_iter()
-            .filter(|old| old.kind != "table" && find(self.new, old).is_none());
-        let wanted = dropped
-            .map(|old| SqlSchemaObject {
-                sql: String::new(),
-                ..old
-            })
-            .chain(declared(self.next))
-            .collect();
-        let version = self.next.version;
-        let last = last_migration(self.next);
+        let second_failure = match self.try_step(Order::TablesFirst, quotes) {
+            Ok(tried) => return Ok(tried),
+            Err(failure) => failure,
+        };
+
+        // If the migrations need the new columns, the second failure says more.
+        if first_failure.message.contains("no such ") {
+            Err(second_failure)
+        } else {
+            Err(first_failure)
+        }
+    }
+
+    /// Upgrades an empty database of the version before. Fails unless it then equals a new one.
+    fn try_step(&self, order: Order, quotes: Quotes) -> Result<TriedStep, Failure> {
         let mut step = SqlUpgradeStep {
-            version,
-            last_migration: last,
-            objects: wanted,
-            tables_first,
+            version: self.next.version,
+            last_migration: last_migration(self.next),
+            objects: self.candidate_objects(),
+            tables_first: order == Order::TablesFirst,
         };
+
         on_empty_database(self.limits, |session| {
             Upgrade::new(session, self.before).create()?;
             session
                 .connection()
-                .set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, !is_strict)
+                .set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, quotes == Quotes::Lenient)
                 .map_err(|error| session.failure(&error))?;
+
+            // The step keeps only the objects that it has had to change.
             let upgrade = Upgrade::new(session, self.next);
             upgrade.take(&step, last_migration(self.before))?;
             step.objects
                 .retain(|object| upgrade.changed.borrow().contains(&object.name));
+
             let upgraded = objects(session)?;
-            match difference(
-                ("an upgraded database", &upgraded),
-                ("a new database", self.new),
-            ) {
-                Some(problem) => Err(invalid(
-                    "ddl",
-                    format!("{problem}; only a migration can drop or change a table or a column"),
-                )),
-                None => Ok((step, upgraded)),
-            }
+            self.check_equals_new(&upgraded)?;
+            Ok(TriedStep { step, upgraded })
         })
     }
 
-    /// Finds the DDL's columns that SQLite can only add to an empty table. What a migration does to
-    /// made-up rows proves nothing.
+    /// Returns all that the step may have to change: what the next version no longer has, except
+    /// for tables, and then the whole DDL.
+    fn candidate_objects(&self) -> Objects {
+        let mut candidates = Vec::new();
+        for old in declared_objects(self.before) {
+            if old.kind != "table" && find(self.new, old).is_none() {
+                // An object without a text is dropped.
+                candidates.push(SqlSchemaObject {
+                    sql: String::new(),
+                    ..old.clone()
+                });
+            }
+        }
+        candidates.extend_from_slice(declared_objects(self.next));
+        candidates
+    }
+
+    fn check_equals_new(&self, upgraded: &Objects) -> Result<(), Failure> {
+        let upgraded = Labeled::new("an upgraded database", upgraded);
+        let new = Labeled::new("a new database", self.new);
+        let Some(problem) = difference(upgraded, new) else {
+            return Ok(());
+        };
+        Err(invalid(
+            "ddl",
+            format!("{problem}; only a migration can drop or change a table or a column"),
+        ))
+    }
+
+    /// Refuses the DDL's columns that SQLite can only add to an empty table.
     fn check_with_rows(&self, step: &SqlUpgradeStep) -> Result<(), Failure> {
         on_empty_database(self.limits, |session| {
             Upgrade::new(session, self.before).create()?;
-            session.internal("PRAGMA ignore_check_constraints = ON")?;
-            for table in introspection::tables(session, &["table"])? {
-                let count = introspection::columns(session, &table)?
-                    .iter()
-                    .filter(|(_, is_hidden)| !is_hidden)
-                    .count();
-                // A trigger or a strict type may refuse this row. The table is then checked without
-                // one.
-                let _ = session.internal(&format!(
-                    "INSERT INTO {} VALUES ({})",
-                    quoted(&table),
-                    vec!["1"; count].join(", ")
-                ));
-            }
+            insert_made_up_rows(session)?;
+
+            // Other failures are ignored: what a migration does to made-up rows proves nothing.
             match Upgrade::new(session, self.next).take(step, last_migration(self.before)) {
-                Err(failure)
-                    if failure
-                        .metadata
-                        .get("step")
-                        .is_some_and(|step| step.starts_with("column ")) =>
-                {
-                    Err(failure)
-                }
+                Err(failure) if is_about_column(&failure) => Err(failure),
                 _ => Ok(()),
             }
         })
     }
 }
 
+/// Tries to insert a row of ones into each table.
+fn insert_made_up_rows(session: &Session<'_>) -> Result<(), Failure> {
+    session.internal("PRAGMA ignore_check_constraints = ON")?;
+    for table in introspection::tables(session, &["table"])? {
+        let columns = introspection::columns(session, &table)?;
+        let value_count = columns.iter().filter(|column| !column.is_hidden).count();
+        let values = vec!["1"; value_count].join(", ");
+
+        // A trigger or a strict type may refuse this row. The table is then checked without one.
+        let insert = format!("INSERT INTO {} VALUES ({values})", quoted(&table));
+        let _ = session.internal(&insert);
+    }
+    Ok(())
+}
+
+/// Whether an upgrade has failed to add a column.
+fn is_about_column(failure: &Failure) -> bool {
+    let step = failure.metadata.get("step");
+    step.is_some_and(|step| step.starts_with("column "))
+}
+
+/// Checks what can be checked without SQLite: numbers, names and sizes.
 fn check_fields(
     request: &SqlPutSchemaRequest,
     version: u64,
@@ -272,22 +319,18 @@ fn check_fields(
     if version == 0 {
         return Err(Failure::invalid_field("version", "must be at least 1"));
     }
-    let check_size = |field: &str, text: &str| match text.len() {
-        actual if actual > limits.sql_bytes => Err(Failure::too_large(
-            Reason::SqlTooLarge,
-            field,
-            actual,
-            limits.sql_bytes,
-        )),
-        _ => Ok(()),
-    };
-    let mut last = 0;
+
+    let mut previous_number = 0;
     let mut names = BTreeSet::new();
-    for SqlMigration {
-        number, sql, name, ..
-    } in &request.migrations
-    {
-        if name.len() > NAME_BYTES_MAX || !name.is_empty() && !names.insert(name) {
+    for migration in &request.migrations {
+        let SqlMigration {
+            number, sql, name, ..
+        } = migration;
+
+        // A name is optional, so only the empty one may repeat.
+        let is_first_use = names.insert(name);
+        let is_duplicate = !is_first_use && !name.is_empty();
+        if is_duplicate || name.len() > NAME_BYTES_MAX {
             let problem = format!(
                 "the name of number {number} must be unique, and have at most {NAME_BYTES_MAX} \
                  bytes; it has {}",
@@ -295,68 +338,98 @@ fn check_fields(
             );
             return Err(Failure::invalid_field("migrations", problem));
         }
-        if *number <= last {
-            return Err(Failure::invalid_field(
-                "migrations",
-                format!("number {number} does not follow {last}"),
-            ));
+
+        if *number <= previous_number {
+            let problem = format!("number {number} does not follow {previous_number}");
+            return Err(Failure::invalid_field("migrations", problem));
         }
-        check_size(&format!("migration {number}"), sql)?;
-        last = *number;
+        previous_number = *number;
+
+        check_size(&format!("migration {number}"), sql, limits)?;
     }
-    check_size("ddl", &request.ddl)
+    check_size("ddl", &request.ddl, limits)
 }
 
-/// Some databases have run the earlier migrations, and others have yet to. All must end up alike.
+fn check_size(field: &str, sql: &str, limits: &SqlLimits) -> Result<(), Failure> {
+    if sql.len() > limits.sql_bytes {
+        return Err(Failure::too_large(
+            Reason::SqlTooLarge,
+            field,
+            sql.len(),
+            limits.sql_bytes,
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that the `next` migrations begin with those of the version before. Some databases have
+/// run these, and others have yet to, and all must end up alike. With `amend`, a text may change if
+/// its results do not.
 fn check_earlier_migrations(
     before: &StoredSchema,
     next: &[SqlMigration],
     amend: bool,
     limits: &SqlLimits,
 ) -> Result<(), Failure> {
+    let refuse = |problem: String| Err(Failure::invalid_field("migrations", problem));
+
     let mut is_amended = false;
-    for (index, SqlMigration { number, sql, .. }) in before.migrations.iter().enumerate() {
-        let problem = match next.get(index).filter(|next| next.number <= *number) {
-            None => format!("number {number} of the version before is missing"),
-            Some(next) if next.number < *number => {
-                format!(
+    for (index, earlier) in before.migrations.iter().enumerate() {
+        let number = earlier.number;
+        let given = match next.get(index) {
+            Some(given) if given.number == number => given,
+            Some(given) if given.number < number => {
+                return refuse(format!(
                     "number {} is new, and must come after {}",
-                    next.number,
+                    given.number,
                     last_migration(before)
-                )
+                ));
             }
-            Some(next) if next.sql.trim().lines().eq(sql.trim().lines()) => continue,
-            Some(_) if amend => {
-                is_amended = true;
-                continue;
-            }
-            Some(_) => {
-                format!(
-                    "number {number} has changed, and databases may have run it: add another one, \
-                     or use `amend`"
-                )
-            }
+            _ => return refuse(format!("number {number} of the version before is missing")),
         };
-        return Err(Failure::invalid_field("migrations", problem));
+
+        // Line endings, and white space around the text, may differ.
+        let has_same_text = given.sql.trim().lines().eq(earlier.sql.trim().lines());
+        if has_same_text {
+            continue;
+        }
+        if !amend {
+            return refuse(format!(
+                "number {number} has changed, and databases may have run it: add another one, or \
+                 use `amend`"
+            ));
+        }
+        is_amended = true;
     }
-    if !is_amended {
-        return Ok(());
+
+    if is_amended {
+        check_same_history(before, next, limits)?;
     }
-    let amended = history(
-        &StoredSchema {
-            migrations: next.to_vec(),
-            ..before.clone()
-        },
-        limits,
-    )?;
-    let differs = |(old, new): (Objects, &Objects)| {
-        difference(("the original", &old), ("the amended version", new))
+    Ok(())
+}
+
+/// Checks that the amended migrations give each earlier version the same objects as the original
+/// ones.
+fn check_same_history(
+    before: &StoredSchema,
+    amended_migrations: &[SqlMigration],
+    limits: &SqlLimits,
+) -> Result<(), Failure> {
+    let amended_schema = StoredSchema {
+        migrations: amended_migrations.to_vec(),
+        ..before.clone()
     };
-    history(before, limits)?
-        .into_iter()
-        .zip(&amended)
-        .find_map(differs)
-        .map_or(Ok(()), |problem| Err(invalid("migrations", problem)))
+    let amended_history = history(&amended_schema, limits)?;
+    let original_history = history(before, limits)?;
+
+    for (original, amended) in original_history.iter().zip(&amended_history) {
+        let original = Labeled::new("the original", original);
+        let amended = Labeled::new("the amended version", amended);
+        if let Some(problem) = difference(original, amended) {
+            return Err(invalid("migrations", problem));
+        }
+    }
+    Ok(())
 }
 
 /// Returns what a database has at each version.
@@ -364,84 +437,107 @@ fn history(schema: &StoredSchema, limits: &SqlLimits) -> Result<Vec<Objects>, Fa
     on_empty_database(limits, |session| {
         let upgrade = Upgrade::new(session, schema);
         // The first DDL includes the results of its migrations.
-        let mut migrated = upgrade
-            .steps
-            .first()
-            .filter(|first| !first.objects.is_empty())
-            .map_or(0, |first| first.last_migration);
-        let take = |step: &SqlUpgradeStep| {
-            upgrade
-                .take(step, std::mem::replace(&mut migrated, step.last_migration))
-                .and_then(|()| objects(session))
+        let mut migrated = match upgrade.steps.first() {
+            Some(first) if !first.objects.is_empty() => first.last_migration,
+            _ => 0,
         };
-        upgrade.steps.iter().map(take).collect()
+
+        let mut versions = Vec::new();
+        for step in upgrade.steps {
+            upgrade.take(step, migrated)?;
+            migrated = step.last_migration;
+            versions.push(objects(session)?);
+        }
+        Ok(versions)
     })
 }
 
+/// Returns the object with the same kind and name as `wanted`.
 fn find<'o>(objects: &'o Objects, wanted: &SqlSchemaObject) -> Option<&'o SqlSchemaObject> {
     objects
         .iter()
         .find(|object| object.kind == wanted.kind && object.name.eq_ignore_ascii_case(&wanted.name))
 }
 
-/// Describes the first thing that only one of two named databases has.
-fn difference(one: (&str, &Objects), other: (&str, &Objects)) -> Option<String> {
-    [(one, other), (other, one)]
-        .into_iter()
-        .find_map(|((has, objects), (lacks, others))| {
-            objects.iter().find_map(
-                |object @ SqlSchemaObject {
-                     kind, name, sql, ..
-                 }| {
-                    let Some(other) = find(others, object) else {
-                        return Some(format!("{has} would have {kind} {name}, unlike {lacks}"));
-                    };
-                    let other = normalized(&other.sql);
-                    let part = normalized(sql)
-                        .into_iter()
-                        .find(|part| !other.contains(part))?;
-                    Some(format!(
-                        "{has} would have `{part}` in {kind} {name}, unlike {lacks}"
-                    ))
-                },
-            )
-        })
+/// A database's objects, with the words by which messages refer to it.
+#[derive(Clone, Copy)]
+struct Labeled<'l> {
+    label: &'l str,
+    objects: &'l Objects,
+}
+
+impl<'l> Labeled<'l> {
+    fn new(label: &'l str, objects: &'l Objects) -> Self {
+        Labeled { label, objects }
+    }
+}
+
+/// Describes the first thing that only one of two databases has.
+fn difference(one: Labeled<'_>, other: Labeled<'_>) -> Option<String> {
+    first_surplus(one, other).or_else(|| first_surplus(other, one))
+}
+
+/// Describes the first object, or part of one, that `one` has and `other` lacks.
+fn first_surplus(one: Labeled<'_>, other: Labeled<'_>) -> Option<String> {
+    let message = |surplus: String| {
+        let text = format!("{} would have {surplus}, unlike {}", one.label, other.label);
+        Some(text)
+    };
+
+    for object in one.objects {
+        let SqlSchemaObject { kind, name, .. } = object;
+        let Some(counterpart) = find(other.objects, object) else {
+            return message(format!("{kind} {name}"));
+        };
+
+        let other_parts = normalized(&counterpart.sql);
+        for part in normalized(&object.sql) {
+            if !other_parts.contains(&part) {
+                return message(format!("`{part}` in {kind} {name}"));
+            }
+        }
+    }
+    None
 }
 
 fn invalid(step: &str, problem: String) -> Failure {
     Failure::new(Reason::SchemaInvalid, format!("{step}: {problem}")).with("step", step)
 }
 
-/// Any failure becomes `SCHEMA_INVALID`.
+/// Runs `work` on a new database in memory, with the limits of an upgrade. Any failure becomes
+/// `SCHEMA_INVALID`.
 fn on_empty_database<R>(
     limits: &SqlLimits,
     work: impl FnOnce(&Session<'_>) -> Result<R, Failure>,
 ) -> Result<R, Failure> {
     crate::initialize()?;
     let killed = AtomicBool::new(false);
-    let running = Running::without_shard(
-        Vec::new(),
-        Budget::new(Duration::from_millis(limits.upgrade_cpu_ms), &killed),
-    );
+    let budget = Budget::new(Duration::from_millis(limits.upgrade_cpu_ms), &killed);
+    let running = Running::without_shard(Vec::new(), budget);
     let _allowance = Allowance::begin(limits.memory_bytes);
+
     let outcome = run(&running, || {
         let connection =
             open_empty(limits).map_err(|error| errors::failure(&error, &running, limits))?;
         work(&Session::new(&connection, &running, limits))
     });
-    outcome.map_err(|failure| {
-        match (
-            failure.reason,
-            failure.metadata.get("step"),
-            failure.message.split_once(" failed: "),
-        ) {
-            (Reason::SchemaInvalid, ..) => failure,
-            (Reason::SchemaUpgradeFailed, Some(step), Some((_, problem))) => {
-                invalid(step, problem.to_owned())
-            }
-            _ => invalid("ddl", failure.message),
-        }
-    })
+    outcome.map_err(as_invalid)
+}
+
+/// Converts a failure on an empty database to `SCHEMA_INVALID`.
+fn as_invalid(failure: Failure) -> Failure {
+    if failure.reason == Reason::SchemaInvalid {
+        return failure;
+    }
+
+    // An upgrade's message is "STEP of schema version N failed: PROBLEM".
+    if failure.reason == Reason::SchemaUpgradeFailed
+        && let Some(step) = failure.metadata.get("step")
+        && let Some((_, problem)) = failure.message.split_once(" failed: ")
+    {
+        return invalid(step, problem.to_owned());
+    }
+    invalid("ddl", failure.message)
 }
 
 /// Returns the database's tables, and then its other objects, without those that SQLite creates by
@@ -459,18 +555,24 @@ fn objects(session: &Session<'_>) -> Result<Objects, Failure> {
         })
     })?;
     objects.retain(|object| !shadows.contains(&object.name));
-    for SqlSchemaObject { name, sql, .. } in objects
-        .iter()
-        .filter(|object| is_ordinary_table(&object.sql))
-    {
-        if column_definitions(sql).unwrap_or_default().len()
-            != introspection::columns(session, name)?.len()
-        {
-            return Err(invalid(
-                "ddl",
-                format!("the columns of table {name} cannot be told apart in its text"),
-            ));
+
+    for object in &objects {
+        if is_ordinary_table(&object.sql) {
+            check_columns_are_parsed(session, object)?;
         }
     }
     Ok(objects)
+}
+
+/// Refuses a table in whose text we find another number of columns than SQLite does. An upgrade
+/// needs each column's text to add it.
+fn check_columns_are_parsed(session: &Session<'_>, table: &SqlSchemaObject) -> Result<(), Failure> {
+    let name = &table.name;
+    let parsed_count = column_definitions(&table.sql).unwrap_or_default().len();
+    let actual_count = introspection::columns(session, name)?.len();
+    if parsed_count != actual_count {
+        let problem = format!("the columns of table {name} cannot be told apart in its text");
+        return Err(invalid("ddl", problem));
+    }
+    Ok(())
 }

@@ -196,67 +196,75 @@ impl Authorizer {
         self.refused.take()
     }
 
+    /// Answers SQLite's question about one action, and notes the facts that the action reveals.
     pub(crate) fn decide(&self, context: &AuthContext<'_>) -> Authorization {
+        let action = &context.action;
         // `CREATE TABLE temp.t` is announced like any other table, except for the database's name.
-        if context.database_name == Some("temp")
-            && matches!(context.action, AuthAction::Insert { .. })
-        {
+        if context.database_name == Some("temp") && matches!(action, AuthAction::Insert { .. }) {
             self.facts.set(StatementFacts {
                 temporary: true,
                 ..self.facts.get()
             });
         }
-        let refused = match self.mode.get() {
+
+        let refusal = match self.mode.get() {
             Mode::Internal => None,
-            Mode::Client { read_only } => self.check(&context.action, read_only),
-            Mode::Connection => match self.decide_for_connection(&context.action) {
+            Mode::Client { .. } => self.check(action),
+            Mode::Connection => match self.decide_for_connection(action) {
                 Some(decision) => return decision,
-                None => self.check(&context.action, false),
+                None => self.check(action),
             },
-            Mode::Ddl => check_ddl(&context.action).or_else(|| self.check(&context.action, false)),
-        };
-        match refused {
-            None => Authorization::Allow,
-            Some(reason) => {
-                self.refused.borrow_mut().get_or_insert(reason);
-                Authorization::Deny
+            // Temporary objects would not be stored.
+            Mode::Ddl if creates_temporary(action) => {
+                Some("CREATE TEMP is refused in a schema's DDL".to_owned())
             }
-        }
+            Mode::Ddl => self.check(action),
+        };
+        let Some(reason) = refusal else {
+            return Authorization::Allow;
+        };
+
+        // If several actions of a statement are refused, the first one is reported.
+        self.refused.borrow_mut().get_or_insert(reason);
+        Authorization::Deny
     }
 
-    /// Decides about what only a connection may do.
+    /// Decides about what only a connection may do. Returns `None` for all other actions.
     fn decide_for_connection(&self, action: &AuthAction<'_>) -> Option<Authorization> {
+        if matches!(action, AuthAction::Transaction { .. }) {
+            return Some(Authorization::Allow);
+        }
         let AuthAction::Pragma {
             pragma_name,
             pragma_value,
         } = *action
         else {
-            return matches!(action, AuthAction::Transaction { .. })
-                .then_some(Authorization::Allow);
+            return None;
         };
-        let among = |names: &[&'static str]| {
-            names
-                .iter()
-                .copied()
-                .find(|name| name.eq_ignore_ascii_case(pragma_name))
-        };
-        let tuning = among(TUNING_PRAGMAS);
-        tuning.or_else(|| among(CONNECTION_PRAGMAS))?;
+
+        let tuning = find_name(TUNING_PRAGMAS, pragma_name);
+        if tuning.is_none() && find_name(CONNECTION_PRAGMAS, pragma_name).is_none() {
+            return None;
+        }
         self.facts.set(StatementFacts {
             pragma: true,
             tuning,
             ..self.facts.get()
         });
-        Some(if tuning.is_some() && pragma_value.is_some() {
-            Authorization::Ignore
+
+        let tunes_file = tuning.is_some() && pragma_value.is_some();
+        if tunes_file {
+            Some(Authorization::Ignore)
         } else {
-            Authorization::Allow
-        })
+            Some(Authorization::Allow)
+        }
     }
 
-    fn check(&self, action: &AuthAction<'_>, read_only: bool) -> Option<String> {
+    /// Notes the facts that an action reveals. Returns the reason to refuse it, if there is one.
+    fn check(&self, action: &AuthAction<'_>) -> Option<String> {
         let mut facts = self.facts.get();
-        let refused = match *action {
+        let refusal = match *action {
+            // VACUUM attaches a database without a name.
             AuthAction::Attach { filename: "" } | AuthAction::Detach { .. } => Some(
                 "VACUUM, ATTACH and DETACH are refused: a request has one database, and one \
                  transaction"
@@ -265,81 +273,67 @@ impl Authorizer {
             AuthAction::Attach { .. } => {
                 Some("ATTACH and VACUUM INTO are refused: a request has one database".to_owned())
             }
-            AuthAction::Transaction { operation } => {
-                let statement = match operation {
-                    TransactionOperation::Begin => "BEGIN",
-                    TransactionOperation::Rollback => "ROLLBACK",
-                    _ => "COMMIT",
-                };
-                Some(format!(
-                    "{statement} is refused: all statements of this request are one transaction; \
-                     use SAVEPOINT, or a connection"
-                ))
-            }
+            AuthAction::Transaction { operation } => Some(transaction_refusal(operation)),
             AuthAction::Pragma {
                 pragma_name,
                 pragma_value,
             } => {
-                facts.pragma = true;
                 let name = pragma_name.to_ascii_lowercase();
-                if name == "foreign_keys" && pragma_value.is_some() {
-                    facts.switches_foreign_keys = true;
-                }
-                if name == "optimize" && !self.is_running.get() {
-                    facts.optimizes = true;
-                }
-                self.check_pragma(&name, pragma_value.is_some(), read_only)
+                let has_argument = pragma_value.is_some();
+                facts.pragma = true;
+                facts.switches_foreign_keys |= name == "foreign_keys" && has_argument;
+                facts.optimizes |= name == "optimize" && !self.is_running.get();
+                self.check_pragma(&name, has_argument)
             }
             AuthAction::CreateVtable { module_name, .. } => {
                 facts.virtual_table = true;
-                let known = MODULES
-                    .iter()
-                    .any(|known| known.eq_ignore_ascii_case(module_name));
-                (!known).then(|| format!("virtual tables of the module {module_name} are refused"))
+                let is_unknown = find_name(MODULES, module_name).is_none();
+                is_unknown
+                    .then(|| format!("virtual tables of the module {module_name} are refused"))
             }
             AuthAction::Function { function_name } => {
-                let refused = REFUSED_FUNCTIONS
-                    .iter()
-                    .any(|refused| refused.eq_ignore_ascii_case(function_name));
-                refused.then(|| format!("the function {function_name} is refused"))
-            }
-            AuthAction::CreateTempTable { .. }
-            | AuthAction::CreateTempIndex { .. }
-            | AuthAction::CreateTempTrigger { .. }
-            | AuthAction::CreateTempView { .. } => {
-                facts.temporary = true;
-                None
+                let is_refused = find_name(REFUSED_FUNCTIONS, function_name).is_some();
+                is_refused.then(|| format!("the function {function_name} is refused"))
             }
             AuthAction::Unknown { code, .. } => Some(format!(
                 "an action that is not known here, {code}, is refused"
             )),
-            _ => None,
+            _ => {
+                facts.temporary |= creates_temporary(action);
+                None
+            }
         };
         self.facts.set(facts);
-        refused
+        refusal
     }
 
-    fn check_pragma(&self, name: &str, has_argument: bool, read_only: bool) -> Option<String> {
+    /// Returns the reason to refuse a pragma, if there is one. `name` is in lower case.
+    fn check_pragma(&self, name: &str, has_argument: bool) -> Option<String> {
         if READING_PRAGMAS.contains(&name) {
             return None;
         }
         if PRAGMAS_WITHOUT_ARGUMENT.contains(&name) {
             return has_argument.then(|| format!("PRAGMA {name} is refused with an argument"));
         }
-        // It creates tables, and the right to do so is decided by a statement's first word.
-        if name == "optimize" && self.is_running.get() && !self.facts.get().optimizes {
+
+        // This pragma creates tables, and the right to do so is decided by a statement's first
+        // word. So no other statement may run it through its virtual table.
+        let comes_from_virtual_table = self.is_running.get() && !self.facts.get().optimizes;
+        if name == "optimize" && comes_from_virtual_table {
             return Some("the table pragma_optimize is refused: send PRAGMA optimize".to_owned());
         }
+
+        let mode = self.mode.get();
         if WRITING_PRAGMAS.contains(&name) {
             let writes = has_argument || name == "optimize";
-            return (writes && read_only)
+            let is_query = matches!(mode, Mode::Client { read_only: true });
+            return (writes && is_query)
                 .then(|| format!("PRAGMA {name} is refused in a query, which only reads"));
         }
+
         if name == "foreign_keys" {
-            let late = has_argument
-                && !(self.before_transaction.get()
-                    && matches!(self.mode.get(), Mode::Client { .. }));
-            return late.then(|| {
+            let may_switch = self.before_transaction.get() && matches!(mode, Mode::Client { .. });
+            return (has_argument && !may_switch).then(|| {
                 "PRAGMA foreign_keys is refused but as a request's first statement".to_owned()
             });
         }
@@ -347,14 +341,32 @@ impl Authorizer {
     }
 }
 
-/// Refuses temporary objects in a schema's DDL, since they would not be stored.
-fn check_ddl(action: &AuthAction<'_>) -> Option<String> {
-    let temporary = matches!(
+/// Returns the entry of `names` that equals `name`, in upper or lower case.
+fn find_name(names: &[&'static str], name: &str) -> Option<&'static str> {
+    names
+        .iter()
+        .copied()
+        .find(|known| known.eq_ignore_ascii_case(name))
+}
+
+fn creates_temporary(action: &AuthAction<'_>) -> bool {
+    matches!(
         action,
         AuthAction::CreateTempTable { .. }
             | AuthAction::CreateTempIndex { .. }
             | AuthAction::CreateTempTrigger { .. }
             | AuthAction::CreateTempView { .. }
-    );
-    temporary.then(|| "CREATE TEMP is refused in a schema's DDL".to_owned())
+    )
+}
+
+fn transaction_refusal(operation: TransactionOperation) -> String {
+    let statement = match operation {
+        TransactionOperation::Begin => "BEGIN",
+        TransactionOperation::Rollback => "ROLLBACK",
+        _ => "COMMIT",
+    };
+    format!(
+        "{statement} is refused: all statements of this request are one transaction; use \
+         SAVEPOINT, or a connection"
+    )
 }

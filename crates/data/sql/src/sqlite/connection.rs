@@ -107,18 +107,43 @@ pub(crate) fn open_empty(limits: &SqlLimits) -> Result<Connection> {
     )
 }
 
+/// Gives a new connection our settings, limits, functions and callbacks.
 fn configure(
     mut connection: Connection,
     page_bytes: usize,
     purpose: Purpose,
     limits: &SqlLimits,
 ) -> Result<Connection> {
+    configure_storage(&connection, page_bytes, limits)?;
+
+    for (setting, value) in [
+        // Foreign keys are off, as in most builds of SQLite. In this build, they would be on by
+        // default.
+        (DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false),
+        (DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false),
+        (DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true),
+    ] {
+        connection.set_db_config(setting, value)?;
+    }
+    set_limits(&connection, purpose, limits)?;
+
+    functions::define(&connection, limits.value_bytes)?;
+    connection.set_prepared_statement_cache_capacity(STATEMENTS_KEPT);
+    connection.progress_handler(OPERATIONS_BETWEEN_CHECKS, Some(must_stop))?;
+    connection.authorizer(Some(decide))?;
+    Ok(connection)
+}
+
+/// Sets how SQLite uses its file.
+fn configure_storage(connection: &Connection, page_bytes: usize, limits: &SqlLimits) -> Result<()> {
+    // SQLite ignores a maximum of 0.
     let pages_max = (limits.database_bytes / page_bytes).max(1);
-    // With its journal in memory, SQLite can undo a single statement. A whole request is undone by
-    // dropping its pages. Only one connection uses the file at a time, so SQLite need not check
-    // whether another one has changed it, nor count changes in its first page. Foreign keys are
-    // off, as in most builds of SQLite. In this build, they would be on by default. A freed page is
-    // filled with zeros, which take no space.
+
+    // - `locking_mode`: only one connection uses the file at a time, so SQLite need not check
+    //   whether another one has changed it, nor count changes in its first page.
+    // - `journal_mode`: with its journal in memory, SQLite can undo a single statement. A whole
+    //   request is undone by dropping its pages.
+    // - `secure_delete`: a freed page is filled with zeros, which take no space.
     connection.execute_batch(&format!(
         "PRAGMA page_size = {page_bytes};
          PRAGMA locking_mode = EXCLUSIVE;
@@ -129,32 +154,29 @@ fn configure(
          PRAGMA secure_delete = ON;
          PRAGMA cell_size_check = ON;
          PRAGMA max_page_count = {pages_max};"
-    ))?;
-    for (setting, value) in [
-        (DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false),
-        (DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false),
-        (DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true),
-    ] {
-        connection.set_db_config(setting, value)?;
-    }
+    ))
+}
+
+fn set_limits(connection: &Connection, purpose: Purpose, limits: &SqlLimits) -> Result<()> {
     for (limit, value) in LIMITS {
         connection.set_limit(*limit, *value)?;
     }
-    let attached = i32::from(purpose == Purpose::Import);
-    connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, attached)?;
+
+    let attached_max = match purpose {
+        Purpose::Requests => 0,
+        Purpose::Import => 1,
+    };
+    connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, attached_max)?;
     connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, as_limit(limits.value_bytes))?;
     connection.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, as_limit(limits.sql_bytes))?;
-    functions::define(&connection, limits.value_bytes)?;
-    connection.set_prepared_statement_cache_capacity(STATEMENTS_KEPT);
-    connection.progress_handler(OPERATIONS_BETWEEN_CHECKS, Some(must_stop))?;
-    connection.authorizer(Some(decide))?;
-    Ok(connection)
+    Ok(())
 }
 
 fn as_limit(bytes: usize) -> i32 {
     i32::try_from(bytes).unwrap_or(i32::MAX)
 }
 
+/// Passes SQLite's question to the running request's authorizer. Without a request, refuses.
 fn decide(context: AuthContext<'_>) -> Authorization {
     ask(|running| running.authorizer.decide(&context)).unwrap_or(Authorization::Deny)
 }

@@ -13,73 +13,26 @@ pub(crate) const SQLITE_CODE: &str = "sqlite_code";
 /// Name of the metadata field that contains SQLite's own message.
 pub(crate) const SQLITE_MESSAGE: &str = "sqlite_message";
 
-/// Returns the failure for a request in which SQLite reported this error.
+/// Returns the failure for a request in which SQLite reported this error. If one of our callbacks
+/// has caused the error, its reason takes precedence, since SQLite does not know it.
 pub(crate) fn failure(error: &Error, running: &Running<'_>, limits: &SqlLimits) -> Failure {
     if let Some(fault) = running.file.borrow_mut().take_fault() {
         return fault;
     }
-    let (code, extended_code) = codes(error);
+
+    let extended_code = extended_code(error);
+    let code = primary_code(extended_code);
     let message = message(error);
-    let refused = running.authorizer.take_refused();
-    let mut failure = match running.budget.stopped() {
-        Some(Stop::Time) => {
-            let limit_ms = running.budget.limit().as_millis();
-            Failure::new(
-                Reason::SqlTimeout,
-                format!("the statements used more than {limit_ms} ms of CPU time"),
-            )
-            .with("limit", limit_ms)
-        }
-        Some(Stop::Depth) => {
-            let problem = format!(
-                "the statement is nested too deeply: it used more than {STACK_BYTES_MAX} bytes of \
-                 stack"
-            );
-            Failure::new(Reason::SqlMemory, problem)
-                .with("field", "stack")
-                .with("limit", STACK_BYTES_MAX)
-        }
-        Some(Stop::Killed) => Failure::new(Reason::SqlKilled, "the request was killed"),
-        Some(Stop::Yielded) => yielded(),
-        None => match (code, refused) {
-            (ffi::SQLITE_TOOBIG, Some(refused)) => Failure::new(Reason::SqlTooLarge, refused),
-            (_, Some(refused)) => Failure::new(Reason::SqlNotAllowed, refused),
-            (ffi::SQLITE_AUTH, None) => Failure::new(Reason::SqlNotAllowed, message.clone()),
-            (ffi::SQLITE_CONSTRAINT, None) => Failure::new(Reason::SqlConstraint, message.clone()),
-            (ffi::SQLITE_NOMEM, None) => Failure::new(
-                Reason::SqlMemory,
-                format!(
-                    "the statements used more than {} bytes of memory",
-                    limits.memory_bytes
-                ),
-            )
-            .with("limit", limits.memory_bytes),
-            (ffi::SQLITE_TOOBIG, None) => Failure::new(
-                Reason::SqlTooLarge,
-                format!("{message}: above the limit of {} bytes", limits.value_bytes),
-            )
-            .with("limit", limits.value_bytes),
-            (ffi::SQLITE_FULL, None) => Failure::new(
-                Reason::DatabaseTooLarge,
-                format!(
-                    "the database would be larger than the limit of {} bytes",
-                    limits.database_bytes
-                ),
-            )
-            .with("limit", limits.database_bytes),
-            (ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB, None) => {
-                Failure::new(Reason::DatabaseDamaged, message.clone())
-            }
-            (
-                ffi::SQLITE_IOERR
-                | ffi::SQLITE_CANTOPEN
-                | ffi::SQLITE_INTERNAL
-                | ffi::SQLITE_MISUSE,
-                None,
-            ) => Failure::internal(format!("SQLite failed: {message} ({extended_code})")),
-            (_, None) => Failure::new(Reason::SqlInvalid, message.clone()),
-        },
+    let refusal = running.authorizer.take_refused();
+    let mut failure = if let Some(stop) = running.budget.stopped() {
+        of_stop(stop, running)
+    } else if let Some(refusal) = refusal {
+        of_refusal(refusal, code)
+    } else {
+        of_code(extended_code, &message, limits)
     };
+
+    // The offset is negative if the error has no position in the text.
     if let Error::SqlInputError { offset, .. } = error
         && *offset >= 0
     {
@@ -89,6 +42,77 @@ pub(crate) fn failure(error: &Error, running: &Running<'_>, limits: &SqlLimits) 
         .with(SQLITE_CODE, code)
         .with("sqlite_extended_code", extended_code)
         .with(SQLITE_MESSAGE, message)
+}
+
+/// Returns the failure of a request that its budget has stopped.
+fn of_stop(stop: Stop, running: &Running<'_>) -> Failure {
+    match stop {
+        Stop::Time => {
+            let limit_ms = running.budget.limit().as_millis();
+            let problem = format!("the statements used more than {limit_ms} ms of CPU time");
+            Failure::new(Reason::SqlTimeout, problem).with("limit", limit_ms)
+        }
+        Stop::Depth => {
+            let problem = format!(
+                "the statement is nested too deeply: it used more than {STACK_BYTES_MAX} bytes of \
+                 stack"
+            );
+            Failure::new(Reason::SqlMemory, problem)
+                .with("field", "stack")
+                .with("limit", STACK_BYTES_MAX)
+        }
+        Stop::Killed => Failure::new(Reason::SqlKilled, "the request was killed"),
+        Stop::Yielded => yielded(),
+    }
+}
+
+/// Returns the failure for an action that the authorizer, or the functions' guard, has refused.
+fn of_refusal(refusal: String, code: i32) -> Failure {
+    match code {
+        ffi::SQLITE_TOOBIG => Failure::new(Reason::SqlTooLarge, refusal),
+        _ => Failure::new(Reason::SqlNotAllowed, refusal),
+    }
+}
+
+/// Returns the failure for an error about which only SQLite's code and message are known.
+fn of_code(extended_code: i32, message: &str, limits: &SqlLimits) -> Failure {
+    match primary_code(extended_code) {
+        ffi::SQLITE_AUTH => Failure::new(Reason::SqlNotAllowed, message),
+        ffi::SQLITE_CONSTRAINT => Failure::new(Reason::SqlConstraint, message),
+        ffi::SQLITE_NOMEM => {
+            let limit = limits.memory_bytes;
+            let problem = format!("the statements used more than {limit} bytes of memory");
+            Failure::new(Reason::SqlMemory, problem).with("limit", limit)
+        }
+        ffi::SQLITE_TOOBIG => {
+            let limit = limits.value_bytes;
+            let problem = format!("{message}: above the limit of {limit} bytes");
+            Failure::new(Reason::SqlTooLarge, problem).with("limit", limit)
+        }
+        ffi::SQLITE_FULL => {
+            let limit = limits.database_bytes;
+            let problem = format!("the database would be larger than the limit of {limit} bytes");
+            Failure::new(Reason::DatabaseTooLarge, problem).with("limit", limit)
+        }
+        ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB => Failure::new(Reason::DatabaseDamaged, message),
+        ffi::SQLITE_IOERR | ffi::SQLITE_CANTOPEN | ffi::SQLITE_INTERNAL | ffi::SQLITE_MISUSE => {
+            Failure::internal(format!("SQLite failed: {message} ({extended_code})"))
+        }
+        _ => Failure::new(Reason::SqlInvalid, message),
+    }
+}
+
+/// Returns the failure of a request during which this crate's code has panicked.
+pub(crate) fn panicked() -> Failure {
+    Failure::internal("the request hit a fault in the SQL runtime")
+}
+
+/// Returns the failure of a query that has a statement which writes.
+pub(crate) fn query_writes() -> Failure {
+    Failure::new(
+        Reason::SqlReadOnly,
+        "a query only reads, and the statement writes",
+    )
 }
 
 /// Returns the failure of a request whose time slice has ended. Its client never sees it.
@@ -111,12 +135,16 @@ pub(crate) fn interrupted() -> Error {
     Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_INTERRUPT), None)
 }
 
-fn codes(error: &Error) -> (i32, i32) {
-    let extended = match error {
+fn extended_code(error: &Error) -> i32 {
+    match error {
         Error::SqliteFailure(error, _) | Error::SqlInputError { error, .. } => error.extended_code,
         _ => ffi::SQLITE_ERROR,
-    };
-    (extended & 0xff, extended)
+    }
+}
+
+/// Returns SQLite's primary result code, which is the lowest byte of the extended one.
+fn primary_code(extended_code: i32) -> i32 {
+    extended_code & 0xff
 }
 
 fn message(error: &Error) -> String {

@@ -8,7 +8,7 @@ use cirrus_proto::internal::v1::StoredDatabase;
 
 use crate::DatabaseId;
 use crate::sqlite::running::Reads;
-use crate::storage::keys::page_key;
+use crate::storage::keys::{page_key, page_prefix};
 use crate::storage::page;
 
 /// The file that SQLite reads and writes during a request.
@@ -58,12 +58,21 @@ impl Written {
         before: &StoredDatabase,
         write_set_bytes: usize,
     ) -> bool {
-        let key_bytes = 24 + 2 * (id.user.len() + id.dbname.len());
-        let count =
-            self.pages.len() + before.page_count.saturating_sub(self.page_count) as usize + 4;
-        count * (before.page_bytes as usize + key_bytes) <= write_set_bytes
+        // Escaping may double the length of a name in a key.
+        let key_bytes = PAGE_OVERHEAD_BYTES + 2 * (id.user.len() + id.dbname.len());
+        let bytes_per_page = before.page_bytes as usize + key_bytes;
+
+        let removed_pages = before.page_count.saturating_sub(self.page_count) as usize;
+        let page_count = self.pages.len() + removed_pages + SPARE_PAGES;
+        page_count * bytes_per_page <= write_set_bytes
     }
 }
+
+/// Upper bound on what a stored page and its key take, beyond the contents and the two names.
+const PAGE_OVERHEAD_BYTES: usize = 24;
+
+/// Room in a write set that is left for the database's entry, counted in pages.
+const SPARE_PAGES: usize = 4;
 
 /// Maximum number of stored pages that a request keeps in memory.
 const STORED_KEPT: usize = 16;
@@ -73,6 +82,12 @@ const STORED_KEPT: usize = 16;
 pub(crate) struct Unreadable;
 
 impl File {
+    /// Returns the file of a stored database.
+    pub(crate) fn of_database(id: &DatabaseId, entry: &StoredDatabase) -> File {
+        let prefix = page_prefix(id, entry.page_set);
+        File::pages(prefix, entry.page_bytes as usize, entry.page_count)
+    }
+
     pub(crate) fn pages(prefix: Vec<u8>, page_bytes: usize, page_count: u32) -> File {
         let stored_count = page_count;
         let written = BTreeMap::new();
@@ -137,14 +152,7 @@ impl File {
     pub(crate) fn truncate(&mut self, bytes: usize) -> Result<(), Unreadable> {
         match self {
             File::Image(image) => image.truncate(bytes),
-            File::Pages(pages) => {
-                if !bytes.is_multiple_of(pages.page_bytes) {
-                    return Err(Unreadable);
-                }
-                pages.page_count = pages.page_count.min((bytes / pages.page_bytes) as u32);
-                pages.stored_count = pages.stored_count.min(pages.page_count);
-                pages.written.split_off(&(pages.page_count + 1));
-            }
+            File::Pages(pages) => pages.truncate(bytes)?,
         }
         Ok(())
     }
@@ -159,31 +167,35 @@ impl File {
 }
 
 impl Pages {
+    /// Fills `buffer` from `offset` on, page by page. Pages are numbered from 1.
     fn read(
         &mut self,
         reads: &dyn Reads,
-        offset: usize,
-        buffer: &mut [u8],
+        mut offset: usize,
+        mut buffer: &mut [u8],
     ) -> Result<(), Unreadable> {
-        let mut offset = offset;
-        let mut buffer = buffer;
         while !buffer.is_empty() {
             let number = (offset / self.page_bytes) as u32 + 1;
-            let within = offset % self.page_bytes;
-            let (part, rest) = buffer.split_at_mut(buffer.len().min(self.page_bytes - within));
-            if part.len() == self.page_bytes {
+            let offset_in_page = offset % self.page_bytes;
+            let length = buffer.len().min(self.page_bytes - offset_in_page);
+            let (part, remainder) = buffer.split_at_mut(length);
+
+            if length == self.page_bytes {
                 self.read_page(reads, number, part)?;
             } else {
                 let mut page = vec![0; self.page_bytes];
                 self.read_page(reads, number, &mut page)?;
-                part.copy_from_slice(&page[within..within + part.len()]);
+                part.copy_from_slice(&page[offset_in_page..offset_in_page + length]);
             }
-            offset += part.len();
-            buffer = rest;
+
+            offset += length;
+            buffer = remainder;
         }
         Ok(())
     }
 
+    /// Fills `page` with the page as the request sees it. If that fails, keeps the first reason in
+    /// `fault`.
     fn read_page(
         &mut self,
         reads: &dyn Reads,
@@ -194,46 +206,75 @@ impl Pages {
             page.copy_from_slice(written);
             return Ok(());
         }
+
         // SQLite may write pages out of order. Until the pages in between are written, they are
         // zeros.
         if number > self.stored_count {
             page.fill(0);
             return Ok(());
         }
+
+        if let Err(failure) = self.read_stored_page(reads, number, page) {
+            self.fault.get_or_insert(failure);
+            return Err(Unreadable);
+        }
+        Ok(())
+    }
+
+    /// Decodes a stored page into `page`. The first few that are read stay in memory.
+    fn read_stored_page(
+        &mut self,
+        reads: &dyn Reads,
+        number: u32,
+        page: &mut [u8],
+    ) -> Result<(), Failure> {
         if let Some(stored) = self.stored.get(&number)
             && page::decode(stored, page)
         {
             return Ok(());
         }
-        let read = match reads.get(&page_key(&self.prefix, number)) {
-            Ok(Some(stored)) if page::decode(&stored, page) => {
-                if self.stored.len() < STORED_KEPT {
-                    self.stored.insert(number, stored);
-                }
-                return Ok(());
-            }
-            Ok(Some(_)) => Failure::internal(format!(
-                "page {number} of a database is not stored as a page"
-            )),
-            Ok(None) => Failure::internal(format!("page {number} of a database is not stored")),
-            Err(failure) => failure,
+
+        let Some(stored) = reads.get(&page_key(&self.prefix, number))? else {
+            let problem = format!("page {number} of a database is not stored");
+            return Err(Failure::internal(problem));
         };
-        self.fault.get_or_insert(read);
-        Err(Unreadable)
+        if !page::decode(&stored, page) {
+            let problem = format!("page {number} of a database is not stored as a page");
+            return Err(Failure::internal(problem));
+        }
+
+        if self.stored.len() < STORED_KEPT {
+            self.stored.insert(number, stored);
+        }
+        Ok(())
     }
 
+    /// Writes whole pages. The file grows if they lie after its end.
     fn write(&mut self, offset: usize, data: &[u8]) -> Result<(), Unreadable> {
         if !offset.is_multiple_of(self.page_bytes) || !data.len().is_multiple_of(self.page_bytes) {
             return Err(Unreadable);
         }
-        let first = u32::try_from(offset / self.page_bytes).map_err(|_| Unreadable)?;
-        for (number, page) in (first + 1..).zip(data.chunks_exact(self.page_bytes)) {
-            match self.written.get_mut(&number) {
-                Some(written) => written.copy_from_slice(page),
-                None => drop(self.written.insert(number, page.into())),
+
+        let pages_before = u32::try_from(offset / self.page_bytes).map_err(|_| Unreadable)?;
+        for (number, page) in (pages_before + 1..).zip(data.chunks_exact(self.page_bytes)) {
+            if let Some(written) = self.written.get_mut(&number) {
+                written.copy_from_slice(page);
+            } else {
+                self.written.insert(number, page.into());
             }
             self.page_count = self.page_count.max(number);
         }
+        Ok(())
+    }
+
+    /// Cuts the file to whole pages, and drops what was written after them.
+    fn truncate(&mut self, bytes: usize) -> Result<(), Unreadable> {
+        if !bytes.is_multiple_of(self.page_bytes) {
+            return Err(Unreadable);
+        }
+        self.page_count = self.page_count.min((bytes / self.page_bytes) as u32);
+        self.stored_count = self.stored_count.min(self.page_count);
+        self.written.split_off(&(self.page_count + 1));
         Ok(())
     }
 

@@ -6,25 +6,42 @@ use cirrus_proto::Failure;
 use super::session::Session;
 use crate::text::ddl::quoted;
 
+/// A column of a table.
+pub(crate) struct TableColumn {
+    pub(crate) name: String,
+    /// Whether the column is hidden or generated.
+    pub(crate) is_hidden: bool,
+}
+
 /// Returns the names of the database's tables that have one of these types: "table", "shadow",
 /// "virtual" or "view".
 pub(crate) fn tables(session: &Session<'_>, types: &[&str]) -> Result<Vec<String>, Failure> {
-    let all: Vec<(String, String)> = session.rows("PRAGMA main.table_list", [], |row| {
+    // The pragma's rows begin with `schema, name, type`.
+    let listed: Vec<(String, String)> = session.rows("PRAGMA main.table_list", [], |row| {
         Ok((row.get(1)?, row.get(2)?))
     })?;
-    Ok(all
-        .into_iter()
-        .filter(|(_, kind)| types.contains(&&kind[..]))
-        .map(|(name, _)| name)
-        .collect())
+
+    let mut names = Vec::new();
+    for (name, kind) in listed {
+        if types.contains(&kind.as_str()) {
+            names.push(name);
+        }
+    }
+    Ok(names)
 }
 
-/// Returns the names of a table's columns, and whether each is hidden or generated. Empty if there
-/// is no such table.
-pub(crate) fn columns(session: &Session<'_>, table: &str) -> Result<Vec<(String, bool)>, Failure> {
-    session.rows(
-        &format!("PRAGMA main.table_xinfo({})", quoted(table)),
-        [],
-        |row| Ok((row.get(1)?, row.get(6)?)),
-    )
+/// Returns a table's columns. Empty if there is no such table.
+pub(crate) fn columns(session: &Session<'_>, table: &str) -> Result<Vec<TableColumn>, Failure> {
+    // The pragma's rows are `cid, name, type, notnull, dflt_value, pk, hidden`.
+    let pragma = format!("PRAGMA main.table_xinfo({})", quoted(table));
+    session.rows(&pragma, [], |row| {
+        Ok(TableColumn {
+            name: row.get(1)?,
+            is_hidden: row.get(6)?,
+        })
+    })
+}
+
+pub(crate) fn has_table(session: &Session<'_>, table: &str) -> Result<bool, Failure> {
+    Ok(!columns(session, table)?.is_empty())
 }

@@ -12,7 +12,7 @@ use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::limits::Limit;
 use rusqlite::{Batch, Connection, Error, Params, Row};
 
-use crate::limits::spent::Spent;
+use crate::request::Request;
 use crate::sqlite::authorizer::Mode;
 use crate::sqlite::errors;
 use crate::sqlite::running::Running;
@@ -24,7 +24,14 @@ const STANDARD_TYPES: &[&str] = &["ANY", "BLOB", "INT", "INTEGER", "REAL", "TEXT
 
 /// Maximum length of CREATE VIRTUAL TABLE. Tokenizers take quadratic time to read their options,
 /// and cannot be stopped while they do.
-pub(crate) const VIRTUAL_TABLE_BYTES_MAX: usize = 32 * 1024;
+const VIRTUAL_TABLE_BYTES_MAX: usize = 32 * 1024;
+
+/// The size of results, as the limits on a reply count it.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ReplySize {
+    pub(crate) rows: usize,
+    pub(crate) bytes: usize,
+}
 
 pub(crate) struct Session<'s> {
     connection: &'s Connection,
@@ -32,9 +39,9 @@ pub(crate) struct Session<'s> {
     limits: &'s SqlLimits,
     /// Number of rows and bytes in the results of earlier requests that share this request's
     /// limits.
-    reply_before: (usize, usize),
+    reply_before: ReplySize,
     /// Number of rows and bytes in the results so far.
-    reply: StdCell<(usize, usize)>,
+    reply: StdCell<ReplySize>,
     /// The part of these bytes that describes columns.
     column_bytes: StdCell<usize>,
     /// Number of rows that the last INSERT, UPDATE or DELETE in the current script affected, like
@@ -58,7 +65,7 @@ impl<'s> Session<'s> {
             connection,
             running,
             limits,
-            reply_before: (0, 0),
+            reply_before: ReplySize::default(),
             reply: StdCell::default(),
             column_bytes: StdCell::default(),
             changes: StdCell::default(),
@@ -69,22 +76,20 @@ impl<'s> Session<'s> {
     }
 
     /// Applies the options of a client's request.
-    pub(crate) fn with_options(
-        self,
-        types_as_written: bool,
-        distinct_columns: bool,
-        spent: Spent,
-    ) -> Self {
+    pub(crate) fn with_options_of(self, request: &Request<'_>) -> Self {
         Session {
-            types_as_written,
-            distinct_columns,
-            reply_before: (spent.rows, spent.bytes),
+            types_as_written: request.types_as_written,
+            distinct_columns: request.distinct_columns,
+            reply_before: ReplySize {
+                rows: request.spent.rows,
+                bytes: request.spent.bytes,
+            },
             ..self
         }
     }
 
     /// Returns the number of rows and bytes in the results so far.
-    pub(crate) fn reply(&self) -> (usize, usize) {
+    pub(crate) fn reply(&self) -> ReplySize {
         self.reply.get()
     }
 
@@ -102,15 +107,13 @@ impl<'s> Session<'s> {
     /// Switches foreign keys on or off, even within a transaction. Returns whether they were on.
     pub(crate) fn enforce_foreign_keys(&self, enforced: bool) -> Result<bool, Failure> {
         let setting = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
-        let switch = |before| {
-            self.connection
-                .set_db_config(setting, enforced)
-                .map(|_| before)
-        };
+        let failed = |error: Error| self.failure(&error);
+
+        let were_enforced = self.connection.db_config(setting).map_err(failed)?;
         self.connection
-            .db_config(setting)
-            .and_then(switch)
-            .map_err(|error| self.failure(&error))
+            .set_db_config(setting, enforced)
+            .map_err(failed)?;
+        Ok(were_enforced)
     }
 
     /// Runs a statement of a client's connection, without a transaction around it.
@@ -120,31 +123,37 @@ impl<'s> Session<'s> {
         read_only: bool,
     ) -> Result<ResultSet, Failure> {
         self.running.authorizer.enter(Mode::Connection);
-        let result = self.one(statement, read_only)?;
-        // Virtual tables run pragmas, too.
-        match self
-            .running
-            .authorizer
-            .facts()
-            .tuning
-            .filter(|_| begins_with_pragma(&statement.sql))
-        {
-            Some(name) if result.columns.is_empty() => {
-                self.one(&Statement::new(format!("PRAGMA {name}")), false)
-            }
-            _ => Ok(result),
+        let result = self.run_single(statement, read_only)?;
+
+        let Some(tuning_pragma) = self.running.authorizer.facts().tuning else {
+            return Ok(result);
+        };
+        // Virtual tables run pragmas, too, so the text must show that this one is the client's.
+        let was_ignored = begins_with_pragma(&statement.sql) && result.columns.is_empty();
+        if !was_ignored {
+            return Ok(result);
         }
+
+        // Setting a pragma that tunes a file does nothing. The client gets the value that holds.
+        let read_only = false;
+        self.run_single(
+            &Statement::new(format!("PRAGMA {tuning_pragma}")),
+            read_only,
+        )
     }
 
     /// Rebuilds the database, in a second one that is attached in memory.
     pub(crate) fn vacuum(&self) -> Result<(), Failure> {
-        let attach = |count| {
+        let allow_attached = |count| {
             self.connection
                 .set_limit(Limit::SQLITE_LIMIT_ATTACHED, count)
+                .map_err(|error| self.failure(&error))
         };
-        attach(1).map_err(|error| self.failure(&error))?;
+
+        allow_attached(1)?;
         let outcome = self.internal("VACUUM");
-        attach(0).map_err(|error| self.failure(&error)).and(outcome)
+        allow_attached(0)?;
+        outcome
     }
 
     /// Runs a client's statements as one transaction, after `prepare`. Leading
@@ -159,25 +168,33 @@ impl<'s> Session<'s> {
         let mode = Mode::Client { read_only };
         let mut results = Vec::with_capacity(statements.len());
         for statement in statements {
-            if !begins_with_pragma(&statement.sql) || !self.switch_foreign_keys(statement, mode)? {
+            if !begins_with_pragma(&statement.sql) {
                 break;
             }
-            self.pass(|| Part::Columns(Vec::new()))?;
-            self.pass(|| Part::End)?;
+            let has_switched = self.switch_foreign_keys(statement, mode)?;
+            if !has_switched {
+                break;
+            }
+            self.stream(|| Part::Columns(Vec::new()))?;
+            self.stream(|| Part::End)?;
             results.push(ResultSet::default());
         }
+        let leading_pragmas = results.len();
+
         prepare(self)?;
+
         self.transaction(|| {
-            for (index, statement) in statements.iter().enumerate().skip(results.len()) {
+            for (index, statement) in statements.iter().enumerate().skip(leading_pragmas) {
                 self.running.authorizer.enter(mode);
-                let result = if statement.script {
-                    self.script(&statement.sql, read_only)
+                let outcome = if statement.script {
+                    self.run_script(&statement.sql, read_only)
                 } else {
-                    self.one(statement, read_only)
+                    self.run_single(statement, read_only)
                 };
-                results.push(
-                    result.map_err(|failure| at_statement(index, statements.len(), failure))?,
-                );
+                match outcome {
+                    Ok(result) => results.push(result),
+                    Err(failure) => return Err(at_statement(index, statements.len(), failure)),
+                }
             }
             Ok(results)
         })
@@ -190,12 +207,27 @@ impl<'s> Session<'s> {
     ) -> Result<R, Failure> {
         self.internal("BEGIN")?;
         self.running.authorizer.transaction_began();
-        let outcome = work().and_then(|result| self.internal("COMMIT").map(|()| result));
-        if outcome.is_err() && !self.connection.is_autocommit() {
-            // After a stop, the rollback may be stopped as well. The connection is then closed
-            // instead.
-            self.internal("ROLLBACK")
-                .or_else(|failure| self.running.budget.stopped().map(drop).ok_or(failure))?;
+
+        let outcome = work().and_then(|result| {
+            self.internal("COMMIT")?;
+            Ok(result)
+        });
+        if outcome.is_err() {
+            self.roll_back()?;
+        }
+        outcome
+    }
+
+    /// Rolls the transaction back, unless SQLite has done so by itself.
+    fn roll_back(&self) -> Result<(), Failure> {
+        if self.connection.is_autocommit() {
+            return Ok(());
+        }
+        let outcome = self.internal("ROLLBACK");
+
+        // After a stop, the rollback may be stopped as well. The connection is then closed instead.
+        if self.running.budget.stopped().is_some() {
+            return Ok(());
         }
         outcome
     }
@@ -203,7 +235,7 @@ impl<'s> Session<'s> {
     /// Runs any number of statements, and ignores their rows.
     pub(crate) fn batch(&self, sql: &str, mode: Mode) -> Result<(), Failure> {
         self.running.authorizer.enter(mode);
-        self.each(sql, |statement| {
+        self.for_each_statement(sql, |statement| {
             if mode == Mode::Ddl {
                 check_creates(&statement.expanded_sql().unwrap_or_default())?;
             }
@@ -257,20 +289,23 @@ impl<'s> Session<'s> {
         self.running.authorizer.enter(mode);
         self.running.authorizer.next_statement();
         let compiled = self.connection.prepare(&statement.sql);
-        let switched = self.running.authorizer.facts().switches_foreign_keys;
-        if switched {
-            compiled.map_err(|error| match error {
-                Error::MultipleStatement => Failure::new(
-                    Reason::SqlInvalid,
-                    "PRAGMA foreign_keys stands alone in its text",
-                ),
-                error => self.failure(&error),
-            })?;
+
+        // Any other pragma is compiled again in the transaction, which reports its errors.
+        if !self.running.authorizer.facts().switches_foreign_keys {
+            return Ok(false);
         }
-        Ok(switched)
+        match compiled {
+            Ok(_) => Ok(true),
+            Err(Error::MultipleStatement) => Err(Failure::new(
+                Reason::SqlInvalid,
+                "PRAGMA foreign_keys stands alone in its text",
+            )),
+            Err(error) => Err(self.failure(&error)),
+        }
     }
 
-    fn one(&self, statement: &Statement, read_only: bool) -> Result<ResultSet, Failure> {
+    /// Runs a text that must be exactly one statement, with its parameters.
+    fn run_single(&self, statement: &Statement, read_only: bool) -> Result<ResultSet, Failure> {
         self.running.authorizer.next_statement();
         let compiled = self.connection.prepare_cached(&statement.sql);
         let mut compiled = compiled.map_err(|error| match error {
@@ -281,9 +316,11 @@ impl<'s> Session<'s> {
             Error::Empty => Failure::new(Reason::SqlInvalid, "there is no statement"),
             error => self.failure(&error),
         })?;
+
         let outcome = self
             .bind(&mut compiled, &statement.parameters)
-            .and_then(|()| self.step(&mut compiled, read_only));
+            .and_then(|()| self.run_compiled(&mut compiled, read_only));
+
         // Do not cache a pragma, since it may take effect when it is compiled, not when it runs.
         if self.running.authorizer.facts().pragma || outcome.is_err() {
             compiled.discard();
@@ -291,29 +328,34 @@ impl<'s> Session<'s> {
         outcome
     }
 
-    fn script(&self, sql: &str, read_only: bool) -> Result<ResultSet, Failure> {
-        let mut result: Option<ResultSet> = None;
+    /// Runs any number of statements. Their result has the columns and rows of the first one.
+    fn run_script(&self, sql: &str, read_only: bool) -> Result<ResultSet, Failure> {
+        let mut first_result: Option<ResultSet> = None;
         self.changes.set(0);
-        self.each(sql, |statement| {
-            let answered = self.step(statement, read_only)?;
-            match &mut result {
-                Some(first) if !first.columns.is_empty() => {}
-                Some(last) => last.last_insert_rowid = answered.last_insert_rowid,
-                none => *none = Some(answered),
+        self.for_each_statement(sql, |statement| {
+            let result = self.run_compiled(statement, read_only)?;
+            match &mut first_result {
+                None => first_result = Some(result),
+                // A result without columns reports the last row id of the whole script.
+                Some(first) if first.columns.is_empty() => {
+                    first.last_insert_rowid = result.last_insert_rowid;
+                }
+                Some(_) => {}
             }
             Ok(())
         })?;
+
         // SPHiveDB's clients expect the number of rows that an earlier statement changed, even if a
         // CREATE TABLE follows it.
         Ok(ResultSet {
             affected_rows: self.changes.get(),
-            ..result.unwrap_or_default()
+            ..first_result.unwrap_or_default()
         })
     }
 
     /// Compiles the statements in `sql` one by one. Each is compiled only after `act` has run the
     /// previous one, which may create a table that it uses.
-    fn each(
+    fn for_each_statement(
         &self,
         sql: &str,
         mut act: impl FnMut(&mut rusqlite::Statement<'_>) -> Result<(), Failure>,
@@ -328,122 +370,94 @@ impl<'s> Session<'s> {
         }
     }
 
+    /// Gives each of the statement's parameters its value. Fails if one is missing, or left over.
     fn bind(
         &self,
         statement: &mut rusqlite::Statement<'_>,
         parameters: &Parameters,
     ) -> Result<(), Failure> {
-        let expected = statement.parameter_count();
-        let wrong = |problem: String| Failure::new(Reason::SqlInvalid, problem);
         match parameters {
-            Parameters::Positional(cells) => {
-                if cells.len() != expected {
-                    return Err(wrong(format!(
-                        "the statement has {}, and got {}",
-                        counted(expected, "parameter"),
-                        counted(cells.len(), "value")
-                    )));
-                }
-                for (index, cell) in cells.iter().enumerate() {
-                    statement
-                        .raw_bind_parameter(index + 1, cell)
-                        .map_err(|error| self.failure(&error))?;
-                }
-            }
-            Parameters::Named(cells) => {
-                let mut bound = vec![false; expected];
-                for (name, cell) in cells {
-                    // SQLite searches all names for each one.
-                    self.check_time()?;
-                    let find = |name: &str| statement.parameter_index(name).ok().flatten();
-                    let index = find(name).or_else(|| {
-                        ":@$"
-                            .chars()
-                            .find_map(|sign| find(&format!("{sign}{name}")))
-                    });
-                    let index = index
-                        .ok_or_else(|| wrong(format!("the statement has no parameter {name:?}")))?;
-                    statement
-                        .raw_bind_parameter(index, cell)
-                        .map_err(|error| self.failure(&error))?;
-                    bound[index - 1] = true;
-                }
-                if let Some(unbound) = bound.iter().position(|bound| !bound) {
-                    let name = statement
-                        .parameter_name(unbound + 1)
-                        .unwrap_or("?")
-                        .to_owned();
-                    return Err(wrong(format!(
-                        "no cell is given for parameter {} ({name})",
-                        unbound + 1
-                    )));
-                }
-            }
+            Parameters::Positional(cells) => self.bind_positional(statement, cells),
+            Parameters::Named(cells) => self.bind_named(statement, cells),
+        }
+    }
+
+    fn bind_positional(
+        &self,
+        statement: &mut rusqlite::Statement<'_>,
+        cells: &[Cell],
+    ) -> Result<(), Failure> {
+        let expected = statement.parameter_count();
+        if cells.len() != expected {
+            let problem = format!(
+                "the statement has {}, and got {}",
+                counted(expected, "parameter"),
+                counted(cells.len(), "value")
+            );
+            return Err(Failure::new(Reason::SqlInvalid, problem));
+        }
+
+        // SQLite counts parameters from 1.
+        for (index, cell) in cells.iter().enumerate() {
+            statement
+                .raw_bind_parameter(index + 1, cell)
+                .map_err(|error| self.failure(&error))?;
+        }
+        Ok(())
+    }
+
+    fn bind_named(
+        &self,
+        statement: &mut rusqlite::Statement<'_>,
+        cells: &[(String, Cell)],
+    ) -> Result<(), Failure> {
+        let mut is_bound = vec![false; statement.parameter_count()];
+        for (name, cell) in cells {
+            // SQLite searches all names for each one.
+            self.check_time()?;
+            let Some(number) = parameter_number(statement, name) else {
+                let problem = format!("the statement has no parameter {name:?}");
+                return Err(Failure::new(Reason::SqlInvalid, problem));
+            };
+            statement
+                .raw_bind_parameter(number, cell)
+                .map_err(|error| self.failure(&error))?;
+            is_bound[number - 1] = true;
+        }
+
+        if let Some(index) = is_bound.iter().position(|is_bound| !is_bound) {
+            let number = index + 1;
+            let name = statement.parameter_name(number).unwrap_or("?");
+            let problem = format!("no cell is given for parameter {number} ({name})");
+            return Err(Failure::new(Reason::SqlInvalid, problem));
         }
         Ok(())
     }
 
     /// Runs one compiled statement completely.
-    fn step(
+    fn run_compiled(
         &self,
         statement: &mut rusqlite::Statement<'_>,
         read_only: bool,
     ) -> Result<ResultSet, Failure> {
-        // SQLite counts these two as writes, even if they only ask.
-        let only_asks = || {
-            matches!(
-                self.running.authorizer.facts().tuning,
-                Some("journal_mode" | "wal_checkpoint")
-            )
-        };
-        if read_only && !statement.readonly() && !only_asks() {
-            return Err(Failure::new(
-                Reason::SqlReadOnly,
-                "a query only reads, and the statement writes",
-            ));
+        if read_only {
+            self.check_only_reads(statement)?;
         }
         if self.running.authorizer.facts().virtual_table {
-            let actual = statement.expanded_sql().map_or(usize::MAX, |sql| sql.len());
-            let limit = VIRTUAL_TABLE_BYTES_MAX;
-            if actual > limit {
-                return Err(Failure::too_large(
-                    Reason::SqlTooLarge,
-                    "CREATE VIRTUAL TABLE",
-                    actual,
-                    limit,
-                ));
-            }
+            let sql_bytes = statement.expanded_sql().map_or(usize::MAX, |sql| sql.len());
+            check_virtual_table_size(sql_bytes)?;
         }
         // Each statement may be too short to reach a check of its own.
         self.check_time()?;
+
         self.running.authorizer.statement_compiled();
-        let changes = || (self.connection.total_changes(), self.connection.changes());
-        let changes_before = changes();
-        let mut result = ResultSet::default();
-        // If the schema has changed, SQLite recompiles a cached statement when it runs its first
-        // step. The columns are only correct after that.
-        {
-            let mut rows = statement.raw_query();
-            while let Some(row) = rows.next().map_err(|error| self.failure(&error))? {
-                if result.columns.is_empty() {
-                    result.columns = self.columns(row.as_ref())?;
-                    self.pass(|| Part::Columns(result.columns.clone()))?;
-                }
-                let cells = self.cells(row, result.columns.len())?;
-                match self.parts {
-                    Some(_) => self.pass(|| Part::Row(cells))?,
-                    None => result.rows.push(cells),
-                }
-            }
-        }
-        if result.columns.is_empty() {
-            result.columns = self.columns(statement)?;
-            self.pass(|| Part::Columns(result.columns.clone()))?;
-        }
-        self.pass(|| Part::End)?;
+        let change_counts = || (self.connection.total_changes(), self.connection.changes());
+        let counts_before = change_counts();
+        let mut result = self.read_result(statement)?;
+
         // Compare both counts: an UPDATE that matches no row leaves `total_changes` unchanged, but
         // sets `changes` to 0.
-        if changes() != changes_before {
+        if change_counts() != counts_before {
             result.affected_rows = self.connection.changes();
             self.changes.set(result.affected_rows);
         }
@@ -451,16 +465,60 @@ impl<'s> Session<'s> {
         Ok(result)
     }
 
+    /// Refuses the statement that was compiled last, if it writes.
+    fn check_only_reads(&self, statement: &rusqlite::Statement<'_>) -> Result<(), Failure> {
+        if statement.readonly() {
+            return Ok(());
+        }
+        // SQLite counts these two as writes, even if they only ask.
+        let tuning_pragma = self.running.authorizer.facts().tuning;
+        if matches!(tuning_pragma, Some("journal_mode" | "wal_checkpoint")) {
+            return Ok(());
+        }
+        Err(errors::query_writes())
+    }
+
+    /// Steps through a statement. Returns its columns, and its rows unless they are streamed.
+    fn read_result(&self, statement: &mut rusqlite::Statement<'_>) -> Result<ResultSet, Failure> {
+        let mut result = ResultSet::default();
+
+        // If the schema has changed, SQLite recompiles a cached statement when it runs its first
+        // step. The columns are only correct after that.
+        let mut rows = statement.raw_query();
+        while let Some(row) = rows.next().map_err(|error| self.failure(&error))? {
+            if result.columns.is_empty() {
+                result.columns = self.columns(row.as_ref())?;
+                self.stream(|| Part::Columns(result.columns.clone()))?;
+            }
+            let cells = self.read_row(row, result.columns.len())?;
+            match self.parts {
+                Some(_) => self.stream(|| Part::Row(cells))?,
+                None => result.rows.push(cells),
+            }
+        }
+        drop(rows);
+
+        // There was no row.
+        if result.columns.is_empty() {
+            result.columns = self.columns(statement)?;
+            self.stream(|| Part::Columns(result.columns.clone()))?;
+        }
+        self.stream(|| Part::End)?;
+        Ok(result)
+    }
+
     /// Passes a part of the results to the callback, if there is one. The time in the callback is
     /// not charged to the request.
-    fn pass(&self, part: impl FnOnce() -> Part) -> Result<(), Failure> {
+    fn stream(&self, part: impl FnOnce() -> Part) -> Result<(), Failure> {
         let Some(parts) = &self.parts else {
             return Ok(());
         };
+
         let began = Instant::now();
-        let taken = (*parts.borrow_mut())(part());
+        let flow = (*parts.borrow_mut())(part());
         self.running.budget.excuse(began.elapsed());
-        if taken.is_break() {
+
+        if flow.is_break() {
             return Err(Failure::new(
                 Reason::DeadlineExceeded,
                 "nobody takes the rows any more",
@@ -469,6 +527,7 @@ impl<'s> Session<'s> {
         Ok(())
     }
 
+    /// Returns a statement's columns, and counts them towards the reply.
     pub(crate) fn columns(
         &self,
         statement: &rusqlite::Statement<'_>,
@@ -477,95 +536,147 @@ impl<'s> Session<'s> {
             check_distinct(statement)?;
         }
         self.count_columns(statement)?;
-        let columns = statement.columns().map(|column| Column {
-            name: column.name().to_owned(),
-            declared_type: column.decl_type().map(str::to_owned),
-        });
-        let mut columns: Vec<Column> = columns.collect();
-        if !self.types_as_written {
-            return Ok(columns);
+
+        let mut columns: Vec<Column> = statement
+            .columns()
+            .map(|column| Column {
+                name: column.name().to_owned(),
+                declared_type: column.decl_type().map(str::to_owned),
+            })
+            .collect();
+        if self.types_as_written {
+            self.respell_types(statement, &mut columns)?;
         }
+        Ok(columns)
+    }
+
+    /// Gives each of the [`STANDARD_TYPES`] the spelling that it has in its CREATE TABLE.
+    fn respell_types(
+        &self,
+        statement: &rusqlite::Statement<'_>,
+        columns: &mut [Column],
+    ) -> Result<(), Failure> {
+        // Reading the schema switches the authorizer to this crate's own mode.
         let mode = self.running.authorizer.mode();
-        let sql = "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ?1 COLLATE NOCASE";
-        let mut texts: HashMap<String, Vec<String>> = HashMap::new();
+
+        let mut create_tables: HashMap<String, Option<String>> = HashMap::new();
         for (column, origin) in columns.iter_mut().zip(statement.columns_with_metadata()) {
-            let standard = column
-                .declared_type
-                .as_deref()
-                .filter(|declared| STANDARD_TYPES.contains(declared));
-            let (Some(standard), Some(table), Some(name)) =
-                (standard, origin.table_name(), origin.origin_name())
-            else {
+            let Some(declared) = column.declared_type.as_deref() else {
                 continue;
             };
-            let texts = match texts.entry(table.to_owned()) {
-                Entry::Occupied(read) => read.into_mut(),
-                Entry::Vacant(unread) => unread.insert(self.rows(sql, [table], |row| row.get(0))?),
+            if !STANDARD_TYPES.contains(&declared) {
+                continue;
+            }
+            let (Some(table), Some(name)) = (origin.table_name(), origin.origin_name()) else {
+                continue;
             };
-            if let Some(written) = texts
-                .first()
-                .and_then(|text| type_as_written(text, name, standard))
+
+            let create_table = match create_tables.entry(table.to_owned()) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(unknown) => unknown.insert(self.create_table_text(table)?),
+            };
+            if let Some(create_table) = create_table
+                && let Some(written) = type_as_written(create_table, name, declared)
             {
                 column.declared_type = Some(written);
             }
         }
+
         self.running.authorizer.enter(mode);
-        Ok(columns)
+        Ok(())
+    }
+
+    /// Returns the CREATE TABLE that SQLite keeps for a table of the database.
+    fn create_table_text(&self, table: &str) -> Result<Option<String>, Failure> {
+        let sql = "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ?1 COLLATE NOCASE";
+        let texts: Vec<String> = self.rows(sql, [table], |row| row.get(0))?;
+        Ok(texts.into_iter().next())
     }
 
     /// Counts the columns' names and types towards the reply. Unlike its rows, a stream keeps them
     /// until it ends.
     fn count_columns(&self, statement: &rusqlite::Statement<'_>) -> Result<(), Failure> {
-        let of_column = |column: rusqlite::Column<'_>| {
-            column.name().len() + column.decl_type().map_or(0, str::len)
+        let mut added_bytes = 0;
+        for column in statement.columns() {
+            added_bytes += column.name().len() + column.decl_type().map_or(0, str::len);
+        }
+
+        let mut reply = self.reply.get();
+        reply.bytes += added_bytes;
+        self.reply.set(reply);
+        self.column_bytes.set(self.column_bytes.get() + added_bytes);
+
+        let held_bytes = match self.parts {
+            Some(_) => self.column_bytes.get(),
+            None => reply.bytes,
         };
-        let more = statement.columns().map(of_column).sum::<usize>();
-        let (rows, bytes) = self.reply.get();
-        self.reply.set((rows, bytes + more));
-        self.column_bytes.set(self.column_bytes.get() + more);
-        self.check_reply_bytes(if self.parts.is_some() {
-            self.column_bytes.get()
-        } else {
-            bytes + more
-        })
+        self.check_reply_bytes(held_bytes)
     }
 
     fn check_reply_bytes(&self, bytes: usize) -> Result<(), Failure> {
         let limit = self.limits.reply_bytes;
-        if self.reply_before.1 + bytes <= limit {
-            return Ok(());
+        if self.reply_before.bytes + bytes > limit {
+            return Err(reply_too_large("bytes", limit));
         }
-        let failure = Failure::new(
-            Reason::SqlReplyTooLarge,
-            format!("the results have more than {limit} bytes"),
-        );
-        Err(failure.with("field", "bytes").with("limit", limit))
+        Ok(())
     }
 
-    fn cells(&self, row: &Row<'_>, count: usize) -> Result<Vec<Cell>, Failure> {
-        let (mut rows, mut bytes) = self.reply.get();
-        let collected = self.parts.is_none();
-        rows += 1;
-        if collected && self.reply_before.0 + rows > self.limits.reply_rows {
-            let limit = self.limits.reply_rows;
-            let failure = Failure::new(
-                Reason::SqlReplyTooLarge,
-                format!("the results have more than {limit} rows"),
-            );
-            return Err(failure.with("field", "rows").with("limit", limit));
+    /// Returns a row's cells, and counts them towards the reply. Streamed rows have no limit.
+    fn read_row(&self, row: &Row<'_>, column_count: usize) -> Result<Vec<Cell>, Failure> {
+        let is_limited = self.parts.is_none();
+        let mut reply = self.reply.get();
+        reply.rows += 1;
+        if is_limited && self.reply_before.rows + reply.rows > self.limits.reply_rows {
+            return Err(reply_too_large("rows", self.limits.reply_rows));
         }
-        let mut cells = Vec::with_capacity(count);
-        for index in 0..count {
+
+        let mut cells = Vec::with_capacity(column_count);
+        for index in 0..column_count {
             let value = row.get_ref(index).map_err(|error| self.failure(&error))?;
-            bytes += Cell::reply_bytes(value);
-            if collected {
-                self.check_reply_bytes(bytes)?;
+            reply.bytes += Cell::reply_bytes(value);
+            if is_limited {
+                self.check_reply_bytes(reply.bytes)?;
             }
             cells.push(Cell::read(value));
         }
-        self.reply.set((rows, bytes));
+
+        self.reply.set(reply);
         Ok(cells)
     }
+}
+
+/// Returns the failure for results above a limit. `unit` is "rows" or "bytes".
+fn reply_too_large(unit: &str, limit: usize) -> Failure {
+    let problem = format!("the results have more than {limit} {unit}");
+    Failure::new(Reason::SqlReplyTooLarge, problem)
+        .with("field", unit)
+        .with("limit", limit)
+}
+
+/// Returns the number of a named parameter, counted from 1. The name may lack its leading sign.
+fn parameter_number(statement: &rusqlite::Statement<'_>, name: &str) -> Option<usize> {
+    if let Ok(Some(number)) = statement.parameter_index(name) {
+        return Some(number);
+    }
+    for sign in [':', '@', '$'] {
+        if let Ok(Some(number)) = statement.parameter_index(&format!("{sign}{name}")) {
+            return Some(number);
+        }
+    }
+    None
+}
+
+/// Refuses a CREATE VIRTUAL TABLE whose text is longer than [`VIRTUAL_TABLE_BYTES_MAX`].
+pub(crate) fn check_virtual_table_size(sql_bytes: usize) -> Result<(), Failure> {
+    if sql_bytes > VIRTUAL_TABLE_BYTES_MAX {
+        return Err(Failure::too_large(
+            Reason::SqlTooLarge,
+            "CREATE VIRTUAL TABLE",
+            sql_bytes,
+            VIRTUAL_TABLE_BYTES_MAX,
+        ));
+    }
+    Ok(())
 }
 
 /// Refuses two columns with the same name, since a caller that finds columns by name would lose one

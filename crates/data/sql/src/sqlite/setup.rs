@@ -23,8 +23,8 @@ pub fn initialize() -> Result<(), Failure> {
     OUTCOME.get_or_init(set_up).clone()
 }
 
-/// A build can be made to link another SQLite, such as the system's. On that, a statement could not
-/// be stopped when its time is up.
+/// Fails unless this SQLite has our patches. A build can be made to link another one, such as the
+/// system's, on which a statement could not be stopped when its time is up.
 fn check_patches() -> Result<(), Failure> {
     match has_compile_option(cirrus_sqlite::PATCHES_OPTION) {
         Ok(true) => Ok(()),
@@ -46,9 +46,9 @@ fn has_compile_option(option: &str) -> rusqlite::Result<bool> {
     })
 }
 
-fn failed(what: &str, code: i32) -> Failure {
+fn failed(step: &str, code: i32) -> Failure {
     Failure::internal(format!(
-        "{what} failed: {} ({code})",
+        "{step} failed: {} ({code})",
         ffi::code_to_str(code)
     ))
 }

@@ -110,11 +110,13 @@ impl Vfs for RequestVfs {
     }
 }
 
-/// Answers a callback. Catches panics, since they must not unwind through SQLite's C code.
+/// Answers a callback. Returns the code `failed` if no request is running, and after a panic, which
+/// must not unwind through SQLite's C code.
 fn answer<R>(failed: c_int, question: impl FnOnce(&Running<'_>) -> VfsResult<R>) -> VfsResult<R> {
-    catch_unwind(AssertUnwindSafe(|| ask(question)))
-        .unwrap_or_default()
-        .unwrap_or(Err(failed))
+    match catch_unwind(AssertUnwindSafe(|| ask(question))) {
+        Ok(Some(outcome)) => outcome,
+        Ok(None) | Err(_) => Err(failed),
+    }
 }
 
 /// Registers the file system with SQLite. Call it once per process.
@@ -127,6 +129,7 @@ pub(crate) fn register() -> Result<(), c_int> {
             make_default: false,
         },
     )?;
+
     // SAFETY: the name is a C string, and SQLite allows looking up file systems at any time.
     let registered = unsafe { ffi::sqlite3_vfs_find(NAME.as_ptr()) };
     // SAFETY: this is the structure that was just registered. It lives as long as the process, and
@@ -134,6 +137,7 @@ pub(crate) fn register() -> Result<(), c_int> {
     let Some(vfs) = (unsafe { registered.as_mut() }) else {
         return Err(vars::SQLITE_NOTFOUND);
     };
+
     // Replace the functions that return the time, since those of `sqlite-plugin` read the machine's
     // clock.
     vfs.xCurrentTime = None;

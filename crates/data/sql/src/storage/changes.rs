@@ -25,12 +25,13 @@ pub fn changed_databases(
 ) -> BTreeMap<DatabaseId, Change> {
     let mut changes: BTreeMap<DatabaseId, Change> = BTreeMap::new();
     for (key, value) in transaction.written_after(savepoint, Table::Objects) {
-        let page = database_of_page(key);
-        let pages = usize::from(page.is_some());
-        if let Some(id) = page.or_else(|| database_of_entry(key)) {
+        let bytes = key.len() + value.map_or(0, |value| value.len());
+        if let Some(id) = database_of_page(key) {
             let change = changes.entry(id).or_default();
-            change.pages += pages;
-            change.bytes += key.len() + value.map_or(0, |value| value.len());
+            change.pages += 1;
+            change.bytes += bytes;
+        } else if let Some(id) = database_of_entry(key) {
+            changes.entry(id).or_default().bytes += bytes;
         }
     }
     changes

@@ -7,6 +7,8 @@
 //! 2 bytes, big-endian: bytes before the run │ those bytes │ the bytes after the run
 //! ```
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 const LENGTH: usize = 2;
@@ -16,7 +18,7 @@ const HEAD_MAX: usize = u16::MAX as usize;
 
 /// Encodes a page. Equal pages have equal encodings.
 pub(crate) fn encode(page: &[u8]) -> Bytes {
-    let (start, end) = longest_run_of_zeros(page);
+    let Range { start, end } = longest_run_of_zeros(page);
     let mut stored = Vec::with_capacity(LENGTH + page.len() - (end - start));
     stored.extend((start as u16).to_be_bytes());
     stored.extend_from_slice(&page[..start]);
@@ -27,51 +29,56 @@ pub(crate) fn encode(page: &[u8]) -> Bytes {
 /// Decodes a stored page into `page`. Returns false if the stored bytes are invalid or do not fit.
 #[must_use]
 pub(crate) fn decode(stored: &[u8], page: &mut [u8]) -> bool {
-    let Some((length, rest)) = stored.split_first_chunk::<LENGTH>() else {
+    let Some((length, contents)) = stored.split_first_chunk::<LENGTH>() else {
         return false;
     };
-    let Some((head, tail)) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length))) else {
+    let head_bytes = usize::from(u16::from_be_bytes(*length));
+    let Some((head, tail)) = contents.split_at_checked(head_bytes) else {
         return false;
     };
-    let Some(tail_start) = page
-        .len()
-        .checked_sub(tail.len())
-        .filter(|start| *start >= head.len())
-    else {
+    if contents.len() > page.len() {
         return false;
-    };
+    }
+
+    let tail_start = page.len() - tail.len();
     page[..head.len()].copy_from_slice(head);
     page[head.len()..tail_start].fill(0);
     page[tail_start..].copy_from_slice(tail);
     true
 }
 
-/// Returns the start and the end of the longest run, or of the first one if several are equally
-/// long. Returns (0, 0) if there is none.
-fn longest_run_of_zeros(page: &[u8]) -> (usize, usize) {
-    let mut longest = (0, 0);
+/// Returns the longest run, or the first one if several are equally long. Returns `0..0` if there
+/// is none.
+fn longest_run_of_zeros(page: &[u8]) -> Range<usize> {
+    let mut longest_start = 0;
+    let mut longest_length = 0;
     let mut position = 0;
     while let Some(offset) = memchr::memchr(0, &page[position..]) {
         let start = position + offset;
         if start > HEAD_MAX {
             break;
         }
+
         let length = page[start..].iter().take_while(|byte| **byte == 0).count();
-        if length > longest.1 - longest.0 {
-            longest = (start, start + length);
+        if length > longest_length {
+            longest_start = start;
+            longest_length = length;
         }
+
+        // Stop once the remaining bytes are too few for a longer run.
         position = start + length;
-        if page.len() - position <= longest.1 - longest.0 {
+        if page.len() - position <= longest_length {
             break;
         }
     }
-    longest
+    longest_start..longest_start + longest_length
 }
 
 /// A fuzz target (crates/tools/fuzz).
 #[doc(hidden)]
 pub fn fuzz_page(bytes: &[u8]) {
     let mut page = vec![0; bytes.len()];
+    // Arbitrary bytes may be refused, but must not cause a panic.
     let _ = decode(bytes, &mut page);
     assert!(decode(&encode(bytes), &mut page) && page == bytes);
 }

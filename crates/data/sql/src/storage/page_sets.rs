@@ -41,7 +41,7 @@ impl DatabaseSet {
         Ok(present.filter(|present| present.page_set == self.id))
     }
 
-    /// Whether the staging of this set may begin.
+    /// Whether the staging of this set may begin: it is neither recorded, nor in use, nor set 0.
     fn is_new(&self, transaction: &Transaction<'_>) -> Result<bool, Failure> {
         if page_sets::has_record(self, transaction)? {
             return Ok(false);
@@ -118,34 +118,20 @@ impl Databases {
         change: &SqlChange,
     ) -> Result<(), Failure> {
         let present = entry(transaction, id)?;
+        check_unchanged(present.as_ref(), change.before.as_ref())?;
+
         let mut after = change.after.clone().unwrap_or_default();
-        let is_unchanged = match (&present, &change.before) {
-            (Some(present), Some(before)) => {
-                has_contents_of(present, before) && present.page_set == before.page_set
-            }
-            (present, before) => present.is_none() && before.is_none(),
-        };
-        if !is_unchanged {
-            let problem = "the database was restored, erased or changed during the transaction; \
-                           nothing of it is written";
-            return Err(Failure::new(Reason::TransactionAborted, problem));
-        }
-        let (set, version) = present
-            .as_ref()
-            .map_or((0, 0), |present| (present.page_set, present.schema_version));
-        let is_upgrade = after.schema_version > version;
-        let stored = if after.page_set == set {
-            let pages = change
-                .pages
-                .iter()
-                .map(|(number, page)| (*number, page[..].into()))
-                .collect();
-            let written = Written {
-                page_count: after.page_count,
-                pages,
-                stored: Default::default(),
-            };
-            store(transaction, id, present.as_ref(), after, (&written, None))?.1
+        let present_set = present.as_ref().map_or(0, |present| present.page_set);
+        let present_version = present.as_ref().map_or(0, |present| present.schema_version);
+        let is_upgrade = after.schema_version > present_version;
+
+        // A small change carries its pages. A large one has staged the whole database as another
+        // set.
+        let stored = if after.page_set == present_set {
+            let written = carried_pages(change, after.page_count);
+            let (_generation, stored) =
+                store(transaction, id, present.as_ref(), after, &written, None)?;
+            stored
         } else {
             if present.is_none() {
                 after.created_at_ms = transaction.now_ms();
@@ -158,13 +144,14 @@ impl Databases {
                 ..Stored::default()
             }
         };
+
         self.count(stored, is_upgrade);
         Ok(())
     }
 
     /// Switches a database to the staged set, with this entry. Without an entry, removes the
-    /// database. Leaves a database that has the entry's generation, and so its pages. Fails with
-    /// `CONDITION_FAILED` if the pages are needed and not staged.
+    /// database. A database that already has the entry's contents stays as it is, and the set is
+    /// discarded. Fails with `CONDITION_FAILED` if the pages are needed and not staged.
     pub fn switch(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -202,6 +189,41 @@ impl Databases {
     }
 }
 
+/// Fails unless a database is as it was when its private copy was made. `None` means that it does
+/// not exist.
+fn check_unchanged(
+    present: Option<&StoredDatabase>,
+    copied: Option<&StoredDatabase>,
+) -> Result<(), Failure> {
+    let is_unchanged = match (present, copied) {
+        (Some(present), Some(copied)) => {
+            has_contents_of(present, copied) && present.page_set == copied.page_set
+        }
+        (None, None) => true,
+        (Some(_), None) | (None, Some(_)) => false,
+    };
+    if is_unchanged {
+        return Ok(());
+    }
+    let problem = "the database was restored, erased or changed during the transaction; nothing \
+                   of it is written";
+    Err(Failure::new(Reason::TransactionAborted, problem))
+}
+
+/// Returns the pages that a change carries, as if a request had just written them.
+fn carried_pages(change: &SqlChange, page_count: u32) -> Written {
+    let pages = change
+        .pages
+        .iter()
+        .map(|(number, page)| (*number, page[..].into()))
+        .collect();
+    Written {
+        page_count,
+        pages,
+        stored: Default::default(),
+    }
+}
+
 /// Has a set deleted, if it is still being staged.
 pub fn discard_page_set(
     transaction: &mut Transaction<'_>,
@@ -213,15 +235,10 @@ pub fn discard_page_set(
 
 /// Whether two entries describe the same pages, and the same state of the schema.
 pub fn has_contents_of(one: &StoredDatabase, other: &StoredDatabase) -> bool {
-    let contents = |entry: &StoredDatabase| {
-        (
-            entry.generation,
-            entry.schema_version,
-            entry.migration,
-            is_live(entry),
-        )
-    };
-    contents(one) == contents(other)
+    one.generation == other.generation
+        && one.schema_version == other.schema_version
+        && one.migration == other.migration
+        && is_live(one) == is_live(other)
 }
 
 /// Whether a database can be used: it is neither being imported nor being removed.

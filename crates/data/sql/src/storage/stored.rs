@@ -27,10 +27,10 @@ pub struct Stored {
 
 /// Returns the database's entry, even if the database is being imported or removed.
 pub(crate) fn entry(reads: &dyn Reads, id: &DatabaseId) -> Result<Option<StoredDatabase>, Failure> {
-    reads
-        .get(&entry_key(id))?
-        .map(|stored| decode_entry(&stored))
-        .transpose()
+    let Some(stored) = reads.get(&entry_key(id))? else {
+        return Ok(None);
+    };
+    Ok(Some(decode_entry(&stored)?))
 }
 
 /// Decodes a database's entry.
@@ -74,6 +74,11 @@ pub(crate) fn size_bytes(entry: &StoredDatabase) -> usize {
     entry.page_count as usize * entry.page_bytes as usize
 }
 
+/// Whether SQLite supports pages of this size.
+pub(crate) fn is_page_size(bytes: usize) -> bool {
+    bytes.is_power_of_two() && (512..=65_536).contains(&bytes)
+}
+
 pub(crate) fn not_found(id: &DatabaseId) -> Failure {
     let user = String::from_utf8_lossy(&id.user);
     Failure::new(
@@ -88,6 +93,7 @@ pub(crate) fn not_found(id: &DatabaseId) -> Failure {
 /// Returns a new generation: a random number, so that no earlier state of any database has the same
 /// one.
 pub(crate) fn new_generation() -> u64 {
+    // 0 is the generation of a database that does not exist yet.
     rand::random::<u64>().max(1)
 }
 
@@ -101,13 +107,50 @@ pub(crate) fn store(
     id: &DatabaseId,
     before: Option<&StoredDatabase>,
     mut entry: StoredDatabase,
-    (written, generation): (&Written, Option<u64>),
+    written: &Written,
+    generation: Option<u64>,
 ) -> Result<(u64, Stored), Failure> {
     let stored_count = before.map_or(0, |before| before.page_count);
     let prefix = page_prefix(id, entry.page_set);
+    let mut changes = changed_pages(transaction, &prefix, stored_count, written)?;
+    let pages = changes.writes.len();
+
+    entry.page_count = written.page_count;
+    if pages == 0 && is_unchanged(&entry, before) {
+        return Ok((entry.generation, Stored::default()));
+    }
+
+    let created = before.is_none();
+    if pages > 0 || created {
+        entry.generation = generation.unwrap_or_else(new_generation);
+    }
+    if created {
+        entry.created_at_ms = transaction.now_ms();
+        entry.set_stage(DatabaseStage::Live);
+        transaction.note_new_database(id.slot());
+    }
+    changes.add_entry(id, &mut entry, transaction.now_ms());
+
+    let stored = Stored {
+        created,
+        pages,
+        bytes: changes.bytes,
+    };
+    changes.write(transaction)?;
+    Ok((entry.generation, stored))
+}
+
+/// Returns the writes of the pages that differ from the stored ones, and the removals of those
+/// after the new end. `stored_count` is the number of stored pages.
+fn changed_pages(
+    transaction: &Transaction<'_>,
+    prefix: &[u8],
+    stored_count: u32,
+    written: &Written,
+) -> Result<Changes, Failure> {
     let mut changes = Changes::default();
     for (&number, page) in &written.pages {
-        let key = page_key(&prefix, number);
+        let key = page_key(prefix, number);
         let old = match written.stored.get(&number) {
             Some(stored) => Some(stored.clone()),
             None if number <= stored_count => transaction.read(Table::Objects, &key)?,
@@ -118,54 +161,24 @@ pub(crate) fn store(
             changes.add(key, old.as_ref(), Some(new));
         }
     }
+
     for number in written.page_count + 1..=stored_count {
-        let key = page_key(&prefix, number);
-        let old = transaction.read(Table::Objects, &key)?;
-        changes.add(key, old.as_ref(), None);
+        changes.add_removal(transaction, page_key(prefix, number))?;
     }
-    entry.page_count = written.page_count;
-    let pages = changes.writes.len();
-    let same_entry = match before {
-        Some(before) => *before == entry,
-        None => {
-            entry
-                == StoredDatabase {
-                    page_bytes: entry.page_bytes,
-                    ..StoredDatabase::default()
-                }
-        }
+    Ok(changes)
+}
+
+/// Whether an entry equals the stored one or, if there is none, that of a database which does not
+/// exist yet.
+fn is_unchanged(entry: &StoredDatabase, before: Option<&StoredDatabase>) -> bool {
+    if let Some(before) = before {
+        return entry == before;
+    }
+    let missing = StoredDatabase {
+        page_bytes: entry.page_bytes,
+        ..StoredDatabase::default()
     };
-    if pages == 0 && same_entry {
-        return Ok((entry.generation, Stored::default()));
-    }
-    if pages > 0 || before.is_none() {
-        entry.generation = generation.unwrap_or_else(new_generation);
-    }
-    entry.stored_bytes = entry
-        .stored_bytes
-        .saturating_add_signed(changes.stored_bytes);
-    entry.changed_at_ms = transaction.now_ms();
-    if before.is_none() {
-        entry.created_at_ms = transaction.now_ms();
-        entry.set_stage(DatabaseStage::Live);
-        transaction.note_new_database(id.slot());
-    }
-    let generation = entry.generation;
-    changes.add(
-        entry_key(id).into(),
-        None,
-        Some(entry.encode_to_vec().into()),
-    );
-    let bytes = changes.bytes;
-    changes.write(transaction)?;
-    Ok((
-        generation,
-        Stored {
-            created: before.is_none(),
-            pages,
-            bytes,
-        },
-    ))
+    *entry == missing
 }
 
 /// Writes that take effect either all together or not at all.
@@ -174,10 +187,12 @@ pub(crate) struct Changes {
     writes: Vec<(Bytes, Option<Bytes>)>,
     /// Size of the keys and values, in bytes.
     bytes: usize,
+    /// How much the size of the stored values grows, in bytes. Negative if it shrinks.
     stored_bytes: i64,
 }
 
 impl Changes {
+    /// Adds a write that replaces the value `old` with `new`. `None` means that there is no value.
     pub(crate) fn add(&mut self, key: Bytes, old: Option<&Bytes>, new: Option<Bytes>) {
         let old_bytes = old.map_or(0, Bytes::len);
         let new_bytes = new.as_ref().map_or(0, Bytes::len);
@@ -186,9 +201,25 @@ impl Changes {
         self.writes.push((key, new));
     }
 
-    /// Returns how much the size of the stored values grows, in bytes. Negative if it shrinks.
-    pub(crate) fn stored_bytes(&self) -> i64 {
-        self.stored_bytes
+    /// Adds the removal of a page, which is read for its size.
+    pub(crate) fn add_removal(
+        &mut self,
+        transaction: &Transaction<'_>,
+        key: Bytes,
+    ) -> Result<(), Failure> {
+        let old = transaction.read(Table::Objects, &key)?;
+        self.add(key, old.as_ref(), None);
+        Ok(())
+    }
+
+    /// Updates the entry's stored size and time of change, and adds its write. This must come after
+    /// all pages.
+    pub(crate) fn add_entry(&mut self, id: &DatabaseId, entry: &mut StoredDatabase, now_ms: u64) {
+        entry.stored_bytes = entry.stored_bytes.saturating_add_signed(self.stored_bytes);
+        entry.changed_at_ms = now_ms;
+
+        let encoded = Bytes::from(entry.encode_to_vec());
+        self.add(entry_key(id).into(), None, Some(encoded));
     }
 
     pub(crate) fn write(self, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
@@ -197,6 +228,7 @@ impl Changes {
         let fits =
             transaction.write_set_bytes() + self.bytes <= transaction.limits().write_set_bytes;
         let savepoint = (!fits).then(|| transaction.savepoint());
+
         for (key, value) in self.writes {
             let outcome = match value {
                 Some(value) => transaction.write(Table::Objects, key, value),

@@ -8,11 +8,13 @@
 /// `standard`, in upper or lower case. SQLite returns its standard types in capitals, however they
 /// were written.
 pub(crate) fn type_as_written(create_table: &str, column: &str, standard: &str) -> Option<String> {
-    let columns = column_definitions(create_table)?;
-    let column = columns
+    let definitions = column_definitions(create_table)?;
+    let definition = definitions
         .iter()
-        .find(|defined| defined.name.eq_ignore_ascii_case(column))?;
-    let mut words = Tokens(&column.text).filter(|token| !token.trim().is_empty());
+        .find(|definition| definition.name.eq_ignore_ascii_case(column))?;
+
+    // The type follows the column's name.
+    let mut words = Tokens::new(&definition.text).filter(|token| !token.trim().is_empty());
     let written = words.nth(1)?;
     written
         .eq_ignore_ascii_case(standard)
@@ -32,13 +34,12 @@ const TABLE_CONSTRAINTS: &[&str] = &["constraint", "primary", "unique", "check",
 
 /// Returns the columns of `CREATE TABLE name(…)`; `None` if the text has no list of columns.
 pub(crate) fn column_definitions(sql: &str) -> Option<Vec<ColumnDefinition>> {
-    Some(
-        definitions(sql)?
-            .0
-            .iter()
-            .filter_map(|text| column(text))
-            .collect(),
-    )
+    let body = table_body(sql)?;
+    let columns = body
+        .definitions
+        .iter()
+        .filter_map(|text| parse_column(text));
+    Some(columns.collect())
 }
 
 /// Whether the statement, as SQLite stores it, creates a table that is not virtual.
@@ -49,82 +50,97 @@ pub(crate) fn is_ordinary_table(sql: &str) -> bool {
 /// Returns a form in which two CREATE statements are equal unless they differ in more than case,
 /// quotes, comments and white space, and in the order of a table's columns and constraints.
 pub(crate) fn normalized(sql: &str) -> Vec<String> {
-    let words = |text: &str| {
-        let word = |token: &str| {
-            if token.starts_with('\'') {
-                token.to_owned()
-            } else {
-                unquoted(token).to_ascii_lowercase()
-            }
-        };
-        Tokens(text)
-            .filter(|token| !is_space(token))
-            .map(word)
-            .collect::<Vec<_>>()
-            .join(" ")
+    if !is_ordinary_table(sql) {
+        return vec![normalized_words(sql)];
+    }
+    let Some(body) = table_body(sql) else {
+        return vec![normalized_words(sql)];
     };
-    let Some((definitions, options)) = definitions(sql).filter(|_| is_ordinary_table(sql)) else {
-        return vec![words(sql)];
-    };
-    let mut parts: Vec<String> = definitions
-        .iter()
-        .map(|text| words(text))
-        .chain([words(options)])
-        .collect();
+
+    let mut parts = Vec::new();
+    for definition in &body.definitions {
+        parts.push(normalized_words(definition));
+    }
+    parts.push(normalized_words(body.options));
     parts.retain(|part| !part.is_empty());
     parts.sort();
     parts
 }
 
-fn is_space(token: &str) -> bool {
-    token.starts_with("--") || token.starts_with("/*") || token.trim().is_empty()
+/// Joins a text's tokens with single spaces, in lower case and without quotes. Strings stay as they
+/// are.
+fn normalized_words(text: &str) -> String {
+    let mut words = Vec::new();
+    for token in Tokens::new(text).filter(|token| !is_space(token)) {
+        let is_string = token.starts_with('\'');
+        if is_string {
+            words.push(token.to_owned());
+        } else {
+            words.push(unquoted(token).to_ascii_lowercase());
+        }
+    }
+    words.join(" ")
 }
 
-/// Returns the texts of a table's columns and constraints, and the text after them.
-pub(crate) fn definitions(sql: &str) -> Option<(Vec<String>, &str)> {
-    let mut definitions = vec![String::new()];
+fn is_comment(token: &str) -> bool {
+    token.starts_with("--") || token.starts_with("/*")
+}
+
+fn is_space(token: &str) -> bool {
+    is_comment(token) || token.trim().is_empty()
+}
+
+/// What follows the name in CREATE TABLE.
+pub(crate) struct TableBody<'a> {
+    /// The texts of the columns and constraints, with a space for each comment.
+    pub(crate) definitions: Vec<String>,
+    /// The text after the closing parenthesis, such as `WITHOUT ROWID`.
+    pub(crate) options: &'a str,
+}
+
+/// Splits the text in the outermost parentheses at its commas. `None` if they are missing, or are
+/// not closed.
+pub(crate) fn table_body(sql: &str) -> Option<TableBody<'_>> {
+    let mut definitions = Vec::new();
+    let mut current = String::new();
     let mut depth = 0;
-    let mut tokens = Tokens(sql);
+    let mut tokens = Tokens::new(sql);
     while let Some(token) = tokens.next() {
+        let depth_before = depth;
         match token {
-            "(" => {
-                depth += 1;
-                if depth == 1 {
-                    continue;
-                }
-            }
-            ")" => {
-                depth -= 1;
-                if depth == 0 {
-                    return Some((definitions, tokens.0));
-                }
-            }
-            "," if depth == 1 => {
-                definitions.push(String::new());
-                continue;
-            }
+            "(" => depth += 1,
+            ")" => depth -= 1,
             _ => {}
         }
-        if depth > 0
-            && let Some(definition) = definitions.last_mut()
-        {
-            definition.push_str(if token.starts_with("--") || token.starts_with("/*") {
-                " "
-            } else {
-                token
+        if depth_before <= 0 {
+            continue;
+        }
+
+        if depth == 0 {
+            definitions.push(current);
+            return Some(TableBody {
+                definitions,
+                options: tokens.rest,
             });
+        } else if token == "," && depth == 1 {
+            definitions.push(std::mem::take(&mut current));
+        } else if is_comment(token) {
+            current.push(' ');
+        } else {
+            current.push_str(token);
         }
     }
     None
 }
 
-fn column(text: &str) -> Option<ColumnDefinition> {
+/// Parses one of a table's definitions. `None` if it is a table constraint, or empty.
+fn parse_column(text: &str) -> Option<ColumnDefinition> {
     let text = text.trim();
-    let first = Tokens(text).next()?;
-    if TABLE_CONSTRAINTS
+    let first = Tokens::new(text).next()?;
+    let is_constraint = TABLE_CONSTRAINTS
         .iter()
-        .any(|word| word.eq_ignore_ascii_case(first))
-    {
+        .any(|word| word.eq_ignore_ascii_case(first));
+    if is_constraint {
         return None;
     }
     Some(ColumnDefinition {
@@ -135,15 +151,13 @@ fn column(text: &str) -> Option<ColumnDefinition> {
 
 /// Removes the quotes around a name.
 fn unquoted(name: &str) -> String {
-    let inside = |quote: char| {
-        let doubled: String = [quote, quote].iter().collect();
-        name[1..name.len() - 1].replace(&doubled, &quote.to_string())
-    };
+    let inside = || &name[1..name.len() - 1];
+    // Between quotes, a doubled quote stands for one.
     match name.as_bytes() {
-        [b'"', .., b'"'] => inside('"'),
-        [b'`', .., b'`'] => inside('`'),
-        [b'\'', .., b'\''] => inside('\''),
-        [b'[', .., b']'] => name[1..name.len() - 1].to_owned(),
+        [b'"', .., b'"'] => inside().replace("\"\"", "\""),
+        [b'`', .., b'`'] => inside().replace("``", "`"),
+        [b'\'', .., b'\''] => inside().replace("''", "'"),
+        [b'[', .., b']'] => inside().to_owned(),
         _ => name.to_owned(),
     }
 }
@@ -155,45 +169,52 @@ pub(crate) fn quoted(name: &str) -> String {
 
 /// Returns the statement's first word, after comments and white space.
 pub(crate) fn first_word(sql: &str) -> &str {
-    Tokens(sql)
+    Tokens::new(sql)
         .find(|token| !is_space(token))
         .unwrap_or_default()
 }
 
 /// Splits text into words, quoted names and strings, comments, white space, and single other
 /// characters.
-struct Tokens<'a>(&'a str);
+struct Tokens<'a> {
+    /// The text after the last token.
+    rest: &'a str,
+}
+
+impl<'a> Tokens<'a> {
+    fn new(text: &'a str) -> Self {
+        Tokens { rest: text }
+    }
+}
 
 impl<'a> Iterator for Tokens<'a> {
     type Item = &'a str;
 
     fn next(&mut self) -> Option<&'a str> {
-        let first = self.0.chars().next()?;
-        let word =
-            |character: char| character.is_alphanumeric() || character == '_' || character == '$';
+        let text = self.rest;
+        let first = text.chars().next()?;
+
+        // A token whose end is missing takes the whole text.
         let length = match first {
-            '\'' | '"' | '`' => quoted_length(self.0, first),
-            '[' => self.0.find(']').map_or(self.0.len(), |end| end + 1),
-            '-' if self.0.starts_with("--") => {
-                self.0.find('\n').map_or(self.0.len(), |end| end + 1)
+            '\'' | '"' | '`' => Some(quoted_length(text, first)),
+            '[' => text.find(']').map(|end| end + 1),
+            '-' if text.starts_with("--") => text.find('\n').map(|end| end + 1),
+            '/' if text.starts_with("/*") => {
+                text[2..].find("*/").map(|inside| inside + "/**/".len())
             }
-            '/' if self.0.starts_with("/*") => {
-                self.0[2..].find("*/").map_or(self.0.len(), |end| end + 4)
-            }
-            _ if first.is_whitespace() => self
-                .0
-                .find(|character: char| !character.is_whitespace())
-                .unwrap_or(self.0.len()),
-            _ if word(first) => self
-                .0
-                .find(|character| !word(character))
-                .unwrap_or(self.0.len()),
-            _ => first.len_utf8(),
+            _ if first.is_whitespace() => text.find(|next: char| !next.is_whitespace()),
+            _ if is_word_character(first) => text.find(|next: char| !is_word_character(next)),
+            _ => Some(first.len_utf8()),
         };
-        let (token, rest) = self.0.split_at(length);
-        self.0 = rest;
+
+        let (token, rest) = text.split_at(length.unwrap_or(text.len()));
+        self.rest = rest;
         Some(token)
     }
+}
+
+fn is_word_character(character: char) -> bool {
+    character.is_alphanumeric() || character == '_' || character == '$'
 }
 
 /// Returns the length up to the closing quote. A doubled quote does not close the string.

@@ -1,6 +1,6 @@
 //! Tells from its first words what a statement needs of a connection.
 
-use super::tokens::leading_tokens;
+use super::tokens::{Token, leading_tokens};
 
 /// What a statement does, if it is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,27 +30,43 @@ impl StatementKind {
         let Some(first) = words.next() else {
             return StatementKind::Other;
         };
-        let mut rest = words.filter(|word| !word.is("transaction"));
-        if first.is("begin")
-            && rest.next().is_some_and(|word| word.is("readonly"))
-            && rest.next().is_none()
-        {
-            StatementKind::BeginReadOnly
-        } else if first.is_any(&["begin", "savepoint"]) {
+        // The word TRANSACTION is optional wherever it is allowed.
+        let mut later_words = words.filter(|word| !word.is("transaction"));
+
+        if first.is("begin") {
+            StatementKind::of_begin(&mut later_words)
+        } else if first.is("savepoint") {
             StatementKind::Begin
         } else if first.is_any(&["commit", "end"]) {
             StatementKind::Commit
         } else if first.is("release") {
             StatementKind::Release
-        } else if first.is("rollback") && !rest.any(|word| word.is("to")) {
+        } else if first.is("rollback") && !later_words.any(|word| word.is("to")) {
             StatementKind::Rollback
-        } else if first.is("vacuum")
-            && rest.next().is_none_or(|word| word.names("main"))
-            && rest.next().is_none()
-        {
-            StatementKind::Vacuum
+        } else if first.is("vacuum") {
+            StatementKind::of_vacuum(&mut later_words)
         } else if first.is_any(&["insert", "update", "delete", "replace"]) {
             StatementKind::Modification
+        } else {
+            StatementKind::Other
+        }
+    }
+
+    /// Returns the kind of a BEGIN, from the words after it.
+    fn of_begin(words: &mut dyn Iterator<Item = Token<'_>>) -> StatementKind {
+        let is_read_only = words.next().is_some_and(|word| word.is("readonly"));
+        if is_read_only && words.next().is_none() {
+            StatementKind::BeginReadOnly
+        } else {
+            StatementKind::Begin
+        }
+    }
+
+    /// Returns the kind of a VACUUM, from the words after it. They may only name the main database.
+    fn of_vacuum(words: &mut dyn Iterator<Item = Token<'_>>) -> StatementKind {
+        let is_of_main = words.next().is_none_or(|word| word.names("main"));
+        if is_of_main && words.next().is_none() {
+            StatementKind::Vacuum
         } else {
             StatementKind::Other
         }

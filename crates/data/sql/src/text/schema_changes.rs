@@ -37,23 +37,28 @@ const PRAGMA_TOKENS_MAX: usize = 16;
 /// Whether a single statement may change the schema. If the text has further statements, none of
 /// them will run.
 pub fn may_change_schema(statement: &str) -> bool {
-    let mut rest = tokens(behind_empty_statements(statement));
-    rest.next().is_some_and(|first| is_change(first, rest))
+    let mut words = tokens(behind_empty_statements(statement));
+    let Some(first) = words.next() else {
+        return false;
+    };
+    is_change(first, words)
 }
 
 /// Whether any statement of a script may change the schema.
 pub fn script_may_change_schema(script: &str) -> bool {
+    // SQLite's text ends at a NUL, and that of `tokens` does not, so the two could disagree.
     if script.contains('\0') {
         return true;
     }
 
-    let mut rest = tokens(script);
+    let mut words = tokens(script);
     let mut begins_statement = true;
-    while let Some(token) = rest.next() {
+    while let Some(token) = words.next() {
         if may_begin_parameter(token) {
             return true;
         }
-        if begins_statement && token != SEMICOLON && is_change(token, tokens(rest.rest)) {
+        let is_first_word = begins_statement && token != SEMICOLON;
+        if is_first_word && is_change(token, tokens(words.rest)) {
             return true;
         }
         begins_statement = token == SEMICOLON;
@@ -71,13 +76,13 @@ fn may_begin_parameter(token: Token<'_>) -> bool {
     }
 }
 
-fn is_change<'a>(first: Token<'a>, rest: impl Iterator<Item = Token<'a>>) -> bool {
+/// Whether the statement that begins with these tokens may change the schema.
+fn is_change<'a>(first: Token<'a>, following: impl Iterator<Item = Token<'a>>) -> bool {
     if !first.is("pragma") {
         return !first.is_any(HARMLESS_WORDS);
     }
 
-    let is_schema_pragma = |token: &Token<'_>| SCHEMA_PRAGMAS.iter().any(|name| token.names(name));
-    let pragma: Vec<Token<'a>> = rest
+    let pragma: Vec<Token<'a>> = following
         .take_while(|token| *token != SEMICOLON)
         .take(PRAGMA_TOKENS_MAX + 1)
         .collect();
@@ -89,8 +94,13 @@ fn is_change<'a>(first: Token<'a>, rest: impl Iterator<Item = Token<'a>>) -> boo
     if pragma.iter().any(|token| token.names("optimize")) {
         return true;
     }
-    let mut from_name = pragma
-        .into_iter()
-        .skip_while(|token| !is_schema_pragma(token));
-    from_name.any(|token| matches!(token, Token::Symbol(b'=' | b'(')))
+
+    // A pragma is set with `name = value` or `name(value)`. Without either, it only reads.
+    let is_schema_pragma = |token: &Token<'_>| SCHEMA_PRAGMAS.iter().any(|name| token.names(name));
+    let Some(name_index) = pragma.iter().position(is_schema_pragma) else {
+        return false;
+    };
+    pragma[name_index..]
+        .iter()
+        .any(|token| matches!(token, Token::Symbol(b'=' | b'(')))
 }

@@ -12,15 +12,18 @@ pub fn split(text: &str) -> (Vec<&str>, &str) {
     while let Some(token) = tokens.next() {
         match token {
             Token::Symbol(b';') => {
-                if words.semicolon() {
-                    let end = text.len() - tokens.rest.len();
-                    let statement = text[start..end - 1].trim();
-                    if !is_blank(statement) {
-                        statements.push(statement);
-                    }
-                    start = end;
-                    words = Words::default();
+                let ends_statement = words.semicolon();
+                if !ends_statement {
+                    continue;
                 }
+
+                let semicolon_at = text.len() - tokens.rest.len() - 1;
+                let statement = text[start..semicolon_at].trim();
+                if !is_blank(statement) {
+                    statements.push(statement);
+                }
+                start = semicolon_at + 1;
+                words = Words::default();
             }
             Token::Word(word) => words.word(word),
             _ => words.other(),
@@ -36,8 +39,10 @@ pub fn is_blank(text: &str) -> bool {
 
 /// Returns the statements of a whole script. The last one needs no semicolon.
 pub fn statements(script: &str) -> Vec<&str> {
-    let (mut statements, rest) = split(script);
-    statements.extend(Some(rest).filter(|rest| !is_blank(rest)));
+    let (mut statements, unterminated) = split(script);
+    if !is_blank(unterminated) {
+        statements.push(unterminated);
+    }
     statements
 }
 
@@ -61,6 +66,8 @@ enum Last {
 }
 
 impl Words {
+    /// Processes a word: notes whether the statement creates a trigger, and whether "; END" was
+    /// read.
     fn word(&mut self, word: &str) {
         let is = |expected: &str| word.eq_ignore_ascii_case(expected);
         match self.count {
@@ -76,6 +83,7 @@ impl Words {
         };
     }
 
+    /// Processes a token that is neither a word nor a semicolon.
     fn other(&mut self) {
         self.count += 1;
         self.last = Last::Other;

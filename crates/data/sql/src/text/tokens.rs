@@ -43,7 +43,7 @@ impl<'a> Token<'a> {
     /// Whether this is the name, with or without quotes.
     pub fn names(self, name: &str) -> bool {
         self.name()
-            .is_some_and(|own| own.eq_ignore_ascii_case(name))
+            .is_some_and(|actual| actual.eq_ignore_ascii_case(name))
     }
 }
 
@@ -90,6 +90,7 @@ impl<'a> Iterator for Tokens<'a> {
     }
 }
 
+/// Whether a byte can be part of a word. As in SQLite, all bytes beyond ASCII can.
 fn is_letter(byte: u8) -> bool {
     matches!(byte, b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | b'$' | 0x80..)
 }

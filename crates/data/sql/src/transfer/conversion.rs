@@ -11,7 +11,7 @@ use crate::limits::budget::Budget;
 use crate::limits::memory::Allowance;
 use crate::sqlite::connection::{Purpose, open};
 use crate::sqlite::running::{Running, run};
-use crate::sqlite::session::{Session, VIRTUAL_TABLE_BYTES_MAX};
+use crate::sqlite::session::{Session, check_virtual_table_size};
 use crate::sqlite::{errors, introspection};
 use crate::storage::stored::new_generation;
 use crate::text::ddl::quoted;
@@ -26,6 +26,7 @@ pub(crate) fn convert(
     let killed = AtomicBool::new(false);
     let cpu = Duration::from_millis(limits.scaled_to(image.len()).import_cpu_ms);
     let running = Running::without_shard(image, Budget::new(cpu, &killed));
+
     // Other pages may double the size of a file, and SQLite doubles the memory of a file that
     // grows.
     let _allowance = Allowance::begin(limits.memory_bytes + 4 * limits.database_bytes);
@@ -36,6 +37,7 @@ pub(crate) fn convert(
         check_virtual_tables(&session)?;
         check_integrity(&session)?;
         check_values(&session, limits)?;
+
         let mut file = copy(&session, limits.page_bytes)?;
         // Some rows waste much space in smaller pages. The database then keeps its own.
         if file.len() > limits.database_bytes && page_bytes != limits.page_bytes {
@@ -63,6 +65,7 @@ fn copy(session: &Session<'_>, page_bytes: usize) -> Result<Vec<u8>, Failure> {
     session.internal(&format!(
         "PRAGMA auto_vacuum = NONE; PRAGMA page_size = {page_bytes}; VACUUM INTO '{name}'"
     ))?;
+
     // Without enough memory, SQLite would return zeros for some pages. The file's size is already
     // bounded.
     let _unlimited = Allowance::begin(usize::MAX);
@@ -74,22 +77,16 @@ fn copy(session: &Session<'_>, page_bytes: usize) -> Result<Vec<u8>, Failure> {
 
 /// Refuses a virtual table that no statement could have created here, before anything opens it.
 fn check_virtual_tables(session: &Session<'_>) -> Result<(), Failure> {
+    // Virtual tables are those without a root page.
     let sql = "SELECT coalesce(max(octet_length(sql)), 0) FROM sqlite_schema WHERE type LIKE \
                'table' AND coalesce(rootpage, 0) = 0";
-    match session
-        .rows(sql, [], |row| row.get::<_, u32>(0))?
-        .into_iter()
-        .max()
-        .unwrap_or(0) as usize
-    {
-        actual if actual > VIRTUAL_TABLE_BYTES_MAX => Err(Failure::too_large(
-            Reason::SqlTooLarge,
-            "CREATE VIRTUAL TABLE",
-            actual,
-            VIRTUAL_TABLE_BYTES_MAX,
-        )),
-        _ => Ok(()),
-    }
+    check_virtual_table_size(select_length(session, sql)?)
+}
+
+/// Runs a query whose only result is a length.
+fn select_length(session: &Session<'_>, sql: &str) -> Result<usize, Failure> {
+    let mut lengths: Vec<u32> = session.rows(sql, [], |row| row.get(0))?;
+    Ok(lengths.pop().unwrap_or(0) as usize)
 }
 
 /// Refuses a damaged file. SQLite's check also reports two things that are no damage, and that a
@@ -105,41 +102,29 @@ fn check_integrity(session: &Session<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Whether a finding of the integrity check is about the index of an FTS4 table that keeps no
+/// content of its own, and so has no table `…_content`.
 fn is_about_external_content(session: &Session<'_>, finding: &str) -> Result<bool, Failure> {
-    let Some((_, named)) = finding.split_once(" inverted index for FTS4 table main.") else {
+    // The table's name ends the finding, or is followed by ": " and a cause.
+    let Some((_, from_name)) = finding.split_once(" inverted index for FTS4 table main.") else {
         return Ok(false);
     };
     let without_content = "SELECT 1 FROM sqlite_schema t WHERE t.rootpage = 0 AND (?1 = t.name OR \
                            instr(?1, t.name || ': ') = 1) AND t.name || '_content' NOT IN (SELECT \
                            name FROM sqlite_schema)";
-    Ok(!session
-        .rows(without_content, [named], |_| Ok(()))?
-        .is_empty())
+    let tables = session.rows(without_content, [from_name], |_| Ok(()))?;
+    Ok(!tables.is_empty())
 }
 
 /// Refuses a file if one of its values is too long for statements on this cluster.
 fn check_values(session: &Session<'_>, limits: &SqlLimits) -> Result<(), Failure> {
-    let mut columns = Vec::new();
-    for table in introspection::tables(session, &["table", "shadow"])?
-        .into_iter()
-        .filter(|name| name != "sqlite_schema")
-    {
-        let stored = introspection::columns(session, &table)?
-            .into_iter()
-            .filter(|(_, is_hidden)| !is_hidden);
-        columns.extend(stored.map(|(column, _)| (table.clone(), column)));
-    }
-    for (table, column) in columns {
+    for (table, column) in stored_columns(session)? {
         let sql = format!(
             "SELECT coalesce(max(octet_length({})), 0) FROM {}",
             quoted(&column),
             quoted(&table)
         );
-        let longest = session
-            .rows(&sql, [], |row| row.get::<_, u32>(0))?
-            .into_iter()
-            .max()
-            .unwrap_or(0) as usize;
+        let longest = select_length(session, &sql)?;
         if longest > limits.value_bytes {
             let field = format!("a value of column {column} of table {table}");
             return Err(Failure::too_large(
@@ -151,4 +136,20 @@ fn check_values(session: &Session<'_>, limits: &SqlLimits) -> Result<(), Failure
         }
     }
     Ok(())
+}
+
+/// Returns the table and the name of each column that is neither hidden nor generated.
+fn stored_columns(session: &Session<'_>) -> Result<Vec<(String, String)>, Failure> {
+    let mut columns = Vec::new();
+    for table in introspection::tables(session, &["table", "shadow"])? {
+        if table == "sqlite_schema" {
+            continue;
+        }
+        for column in introspection::columns(session, &table)? {
+            if !column.is_hidden {
+                columns.push((table.clone(), column.name));
+            }
+        }
+    }
+    Ok(columns)
 }

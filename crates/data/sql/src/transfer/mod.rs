@@ -10,14 +10,13 @@ use cirrus_kv::{Transaction, View};
 use cirrus_proto::internal::v1::{DatabaseStage, StoredDatabase};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
-use prost::Message;
 
 use self::conversion::convert;
 use crate::sqlite::running::{Committed, Reads};
-use crate::storage::keys::{entry_key, page_key, page_prefix};
+use crate::storage::keys::{page_key, page_prefix};
 use crate::storage::page;
-use crate::storage::stored::{Changes, entry, live_entry, new_generation, not_found};
-use crate::{DatabaseId, Databases};
+use crate::storage::stored::{Changes, entry, is_page_size, live_entry, new_generation, not_found};
+use crate::{DatabaseId, Databases, is_live};
 
 /// The first bytes of a SQLite file.
 const MAGIC: &[u8; 16] = b"SQLite format 3\0";
@@ -56,28 +55,38 @@ pub fn export(
     id.check(limits)?;
     let reads = Committed(view);
     let entry = live_entry(&reads, id)?.ok_or_else(|| not_found(id))?;
+
     let prefix = page_prefix(id, entry.page_set);
     let mut page = vec![0; entry.page_bytes as usize];
     for number in 1..=entry.page_count {
-        let stored = reads.get(&page_key(&prefix, number))?;
-        if !stored.is_some_and(|stored| page::decode(&stored, &mut page)) {
+        let is_decoded = match reads.get(&page_key(&prefix, number))? {
+            Some(stored) => page::decode(&stored, &mut page),
+            None => false,
+        };
+        if !is_decoded {
             return Err(Failure::internal(format!(
                 "page {number} of a database is not stored as a page"
             )));
         }
+
         if number == 1 {
-            // Other programs only trust the header's page count if these two counters are equal.
-            page.copy_within(
-                CHANGE_COUNTER_AT..CHANGE_COUNTER_AT + 4,
-                VERSION_VALID_FOR_AT,
-            );
-            page[PAGE_COUNT_AT..PAGE_COUNT_AT + 4].copy_from_slice(&entry.page_count.to_be_bytes());
+            set_page_count(&mut page, entry.page_count);
         }
         if visit(&page).is_break() {
             break;
         }
     }
     Ok(())
+}
+
+/// Writes the number of pages into a file's header.
+fn set_page_count(header: &mut [u8], page_count: u32) {
+    // Other programs only trust the header's page count if these two counters are equal.
+    header.copy_within(
+        CHANGE_COUNTER_AT..CHANGE_COUNTER_AT + 4,
+        VERSION_VALID_FOR_AT,
+    );
+    header[PAGE_COUNT_AT..PAGE_COUNT_AT + 4].copy_from_slice(&page_count.to_be_bytes());
 }
 
 /// A file that has been checked, and converted.
@@ -144,15 +153,19 @@ impl Import {
                 limit,
             ));
         }
+
         let file = without_excess(file);
-        let page_bytes = check_header(file)?;
+        let original_page_bytes = check_header(file)?;
+
+        // In WAL mode, SQLite would need a second file, which our file system does not have.
         let mut image = file.to_vec();
         image[WRITE_VERSION_AT] = ROLLBACK_JOURNAL;
         image[READ_VERSION_AT] = ROLLBACK_JOURNAL;
-        let image = convert(image, page_bytes, limits).map_err(as_invalid)?;
-        let page_bytes = check_header(&image).map_err(Failure::internal)?;
+
+        let converted = convert(image, original_page_bytes, limits).map_err(as_invalid)?;
+        let page_bytes = check_header(&converted).map_err(Failure::internal)?;
         Ok(Import {
-            image: image.into(),
+            image: converted.into(),
             page_bytes,
             token: new_generation(),
         })
@@ -166,10 +179,10 @@ impl Import {
     /// Splits the import into parts of at most `part_bytes`. If a single page is larger, each part
     /// contains one page.
     pub fn parts(&self, part_bytes: usize) -> impl Iterator<Item = ImportPart> {
-        let pages = (part_bytes / self.page_bytes).max(1);
+        let pages_per_part = (part_bytes / self.page_bytes).max(1);
         let page_count = self.image.len() / self.page_bytes;
-        (0..page_count).step_by(pages).map(move |first| {
-            let end = (first + pages).min(page_count);
+        (0..page_count).step_by(pages_per_part).map(move |first| {
+            let end = (first + pages_per_part).min(page_count);
             ImportPart {
                 token: self.token,
                 page_bytes: self.page_bytes as u32,
@@ -200,59 +213,28 @@ impl Databases {
     ) -> Result<(), Failure> {
         id.check(self.limits())?;
         check_part(part, self.limits())?;
-        let mut entry = match entry(transaction, id)? {
-            None => StoredDatabase {
-                generation: part.token,
-                page_bytes: part.page_bytes,
-                created_at_ms: transaction.now_ms(),
-                ..StoredDatabase::default()
-            },
-            Some(entry)
-                if entry.stage() == DatabaseStage::Importing && entry.generation == part.token =>
-            {
-                entry
-            }
-            Some(entry)
-                if matches!(
-                    entry.stage(),
-                    DatabaseStage::Importing | DatabaseStage::Removing
-                ) =>
-            {
-                let idle_ms = transaction.now_ms().saturating_sub(entry.changed_at_ms);
-                let problem = "the database is being imported or removed already";
-                return Err(Failure::new(Reason::DatabaseBusy, problem)
-                    .with(IDLE_MS, idle_ms)
-                    .with(GENERATION, entry.generation));
-            }
-            Some(_) => {
-                return Err(Failure::new(
-                    Reason::DatabaseExists,
-                    "the database is there; remove it first",
-                ));
-            }
-        };
-        if part.first_page != entry.page_count + 1 {
+
+        let mut entry = entry_of_import(transaction, id, part)?;
+        let next_page = entry.page_count + 1;
+        if part.first_page != next_page {
             let problem = format!(
-                "must be {}, the page after those that are stored, not {}",
-                entry.page_count + 1,
+                "must be {next_page}, the page after those that are stored, not {}",
                 part.first_page
             );
             return Err(Failure::invalid_field("first_page", problem));
         }
         transaction.note_new_database(id.slot());
+
         let prefix = page_prefix(id, entry.page_set);
+        let pages = part.pages.chunks_exact(part.page_bytes as usize);
         let mut changes = Changes::default();
-        for (number, page) in
-            (part.first_page..).zip(part.pages.chunks_exact(part.page_bytes as usize))
-        {
+        for (number, page) in (part.first_page..).zip(pages) {
             changes.add(page_key(&prefix, number), None, Some(page::encode(page)));
             entry.page_count = number;
         }
-        entry.stored_bytes = entry
-            .stored_bytes
-            .saturating_add_signed(changes.stored_bytes());
-        entry.changed_at_ms = transaction.now_ms();
-        if entry.page_count == part.page_count {
+
+        let is_complete = entry.page_count == part.page_count;
+        if is_complete {
             entry.set_stage(DatabaseStage::Live);
             entry.generation = new_generation();
             entry.schema_version = part.schema_version;
@@ -260,23 +242,55 @@ impl Databases {
         } else {
             entry.set_stage(DatabaseStage::Importing);
         }
-        changes.add(
-            entry_key(id).into(),
-            None,
-            Some(entry.encode_to_vec().into()),
-        );
+        changes.add_entry(id, &mut entry, transaction.now_ms());
         changes.write(transaction)
     }
 }
 
+/// Returns the entry that the earlier parts of this import have left, or a new one. Until an import
+/// is complete, its token serves as the database's generation.
+fn entry_of_import(
+    transaction: &Transaction<'_>,
+    id: &DatabaseId,
+    part: &ImportPart,
+) -> Result<StoredDatabase, Failure> {
+    let Some(entry) = entry(transaction, id)? else {
+        return Ok(StoredDatabase {
+            generation: part.token,
+            page_bytes: part.page_bytes,
+            created_at_ms: transaction.now_ms(),
+            ..StoredDatabase::default()
+        });
+    };
+    if is_live(&entry) {
+        return Err(Failure::new(
+            Reason::DatabaseExists,
+            "the database is there; remove it first",
+        ));
+    }
+
+    let is_same_import =
+        entry.stage() == DatabaseStage::Importing && entry.generation == part.token;
+    if !is_same_import {
+        let idle_ms = transaction.now_ms().saturating_sub(entry.changed_at_ms);
+        let problem = "the database is being imported or removed already";
+        return Err(Failure::new(Reason::DatabaseBusy, problem)
+            .with(IDLE_MS, idle_ms)
+            .with(GENERATION, entry.generation));
+    }
+    Ok(entry)
+}
+
+/// Checks that a part has whole pages, which lie within a database of an allowed size.
 fn check_part(part: &ImportPart, limits: &SqlLimits) -> Result<(), Failure> {
     let page_bytes = part.page_bytes as usize;
-    if !page_bytes.is_power_of_two() || !(512..=65_536).contains(&page_bytes) {
+    if !is_page_size(page_bytes) {
         return Err(Failure::invalid_field(
             "page_bytes",
             format!("{page_bytes} is no size of a page"),
         ));
     }
+
     let bytes = page_bytes * part.page_count as usize;
     if bytes > limits.database_bytes {
         return Err(Failure::too_large(
@@ -286,14 +300,15 @@ fn check_part(part: &ImportPart, limits: &SqlLimits) -> Result<(), Failure> {
             limits.database_bytes,
         ));
     }
+
     if part.pages.is_empty() || !part.pages.len().is_multiple_of(page_bytes) {
         return Err(Failure::invalid_field(
             "pages",
             "must be one or more whole pages",
         ));
     }
-    let after = part.first_page as usize + part.pages.len() / page_bytes;
-    if after > part.page_count as usize + 1 {
+    let last_page = part.first_page as usize + part.pages.len() / page_bytes - 1;
+    if last_page > part.page_count as usize {
         return Err(Failure::invalid_field(
             "pages",
             format!(
@@ -307,13 +322,27 @@ fn check_part(part: &ImportPart, limits: &SqlLimits) -> Result<(), Failure> {
 
 /// Leaves out what follows the pages that the header counts. SQLite ignores it, too.
 fn without_excess(file: &[u8]) -> &[u8] {
-    let field = |at: usize| Some(u32::from_be_bytes(*file.get(at..)?.first_chunk()?));
-    let is_counted = field(CHANGE_COUNTER_AT) == field(VERSION_VALID_FOR_AT);
-    let page_count = field(PAGE_COUNT_AT).filter(|count| is_counted && *count > 0);
-    let counted = page_count
-        .zip(page_bytes(file))
-        .and_then(|(count, bytes)| file.get(..count as usize * bytes));
-    counted.unwrap_or(file)
+    match size_in_header(file) {
+        Some(bytes) if bytes <= file.len() => &file[..bytes],
+        _ => file,
+    }
+}
+
+/// Returns the file's size according to its header; `None` if SQLite would not trust that.
+fn size_in_header(file: &[u8]) -> Option<usize> {
+    let page_count = header_field(file, PAGE_COUNT_AT)?;
+    let is_up_to_date =
+        header_field(file, CHANGE_COUNTER_AT) == header_field(file, VERSION_VALID_FOR_AT);
+    if !is_up_to_date || page_count == 0 {
+        return None;
+    }
+    Some(page_count as usize * page_bytes(file)?)
+}
+
+/// Reads the four bytes at `offset`; `None` if the file is too short.
+fn header_field(file: &[u8], offset: usize) -> Option<u32> {
+    let bytes = file.get(offset..)?.first_chunk()?;
+    Some(u32::from_be_bytes(*bytes))
 }
 
 /// Returns the size of a file's pages. Refuses a file that SQLite would treat as empty or
@@ -344,6 +373,7 @@ fn check_header(file: &[u8]) -> Result<usize, Failure> {
 pub fn page_bytes(file: &[u8]) -> Option<usize> {
     let stored = u16::from_be_bytes([*file.get(PAGE_BYTES_AT)?, *file.get(PAGE_BYTES_AT + 1)?]);
     match stored {
+        // The largest size does not fit into the field, so 1 stands for it.
         1 => Some(65_536),
         512.. if stored.is_power_of_two() => Some(usize::from(stored)),
         _ => None,
