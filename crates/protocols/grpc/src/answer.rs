@@ -41,12 +41,14 @@ pub(super) fn message(routed: Routed<impl Message>) -> Result<Answer, Status> {
 
 /// Returns an answer with any number of messages.
 pub(super) fn stream<M: Message + 'static>(routed: Routed<Messages<M>>) -> Result<Answer, Status> {
+    let compression = None;
+    let message_bytes_max = None;
     let body = EncodeBody::new_server(
         SizedEncoder::default(),
         routed.value.err_into(),
-        None,
+        compression,
         Default::default(),
-        None,
+        message_bytes_max,
     );
     with_headers(
         AnswerBody::Stream(tonic::body::Body::new(body)),
@@ -74,7 +76,7 @@ impl Body for AnswerBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let (frame, rest) = match &mut *self {
+        let (frame, remaining) = match &mut *self {
             AnswerBody::Message(message) => {
                 (Frame::data(std::mem::take(message)), AnswerBody::Trailers)
             }
@@ -86,7 +88,7 @@ impl Body for AnswerBody {
             AnswerBody::Stream(body) => return Pin::new(body).poll_frame(context),
             AnswerBody::Nothing => return Poll::Ready(None),
         };
-        *self = rest;
+        *self = remaining;
         Poll::Ready(Some(Ok(frame)))
     }
 

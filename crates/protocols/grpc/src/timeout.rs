@@ -16,26 +16,21 @@ pub fn of(headers: &HeaderMap) -> Result<Option<Duration>, Failure> {
     let Some(value) = headers.get(const { HeaderName::from_static(HEADER) }) else {
         return Ok(None);
     };
-    let malformed = || {
-        Failure::invalid_field(
-            HEADER,
-            format!("{value:?} is not 1 to 8 digits and one of H, M, S, m, u, n"),
-        )
+    let Some(timeout) = value.to_str().ok().and_then(parse_timeout) else {
+        let problem = format!("{value:?} is not 1 to 8 digits and one of H, M, S, m, u, n");
+        return Err(Failure::invalid_field(HEADER, problem));
     };
-    value
-        .to_str()
-        .ok()
-        .and_then(parse_timeout)
-        .map(Some)
-        .ok_or_else(malformed)
+    Ok(Some(timeout))
 }
 
 /// Parses the value of the header `grpc-timeout`. Returns `None` if it is malformed.
 pub fn parse_timeout(text: &str) -> Option<Duration> {
-    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+    let unit_start = text.len().checked_sub(1)?;
+    let (digits, unit) = text.split_at_checked(unit_start)?;
+    if !(1..=8).contains(&digits.len()) || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
+
     let amount: u64 = digits.parse().ok()?;
     match unit {
         "H" => Some(Duration::from_secs(amount * 3600)),

@@ -25,7 +25,8 @@ use super::dispatch::check_encoding;
 use super::methods::{self, Call, CallBody, Method};
 use super::timeout;
 
-const BINARY: [&str; 2] = ["application/grpc-web+proto", "application/grpc-web"];
+/// The content types of binary gRPC-Web. Answers have the first.
+const CONTENT_TYPES: [&str; 2] = ["application/grpc-web+proto", "application/grpc-web"];
 /// The first byte of the frame with the trailers.
 const TRAILERS: u8 = 0x80;
 
@@ -49,26 +50,27 @@ pub fn router(ingress: Arc<Ingress>) -> Router {
 }
 
 async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Response {
-    let in_body = |frame: Frame<Bytes>| {
-        frame
-            .into_trailers()
-            .map_or_else(|data| data, |trailers| Frame::data(frame_of(&trailers)))
-    };
     let mut response = match endpoint.answer(request).await {
-        Ok(answer) => answer.map(|body| Body::new(body.map_frame(in_body))),
-        Err(status) => {
-            let reason = Failure::from_status(&status)
-                .map(|failure| HeaderValue::from_static(failure.reason.as_str()));
-            let mut response = status.into_http::<Body>();
-            if let Some(reason) = reason {
-                response.headers_mut().insert(REASON_METADATA, reason);
-            }
-            response
-        }
+        Ok(answer) => answer.map(|body| Body::new(body.map_frame(trailers_as_data))),
+        Err(status) => error_response(status),
     };
+
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(BINARY[0]));
-    headers.extend(UNBUFFERED.map(|(name, value)| (name, HeaderValue::from_static(value))));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPES[0]));
+    for (name, value) in UNBUFFERED {
+        headers.append(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+/// Returns an answer without a body, whose headers have the status and the failure's reason.
+fn error_response(status: Status) -> Response {
+    let failure = Failure::from_status(&status);
+    let mut response = status.into_http::<Body>();
+    if let Some(failure) = failure {
+        let reason = HeaderValue::from_static(failure.reason.as_str());
+        response.headers_mut().insert(REASON_METADATA, reason);
+    }
     response
 }
 
@@ -79,18 +81,10 @@ impl Endpoint {
             .methods
             .get(path)
             .ok_or_else(|| Status::unimplemented(format!("there is no method {path}")))?;
-        if let Some(kind) = request
-            .headers()
-            .get(CONTENT_TYPE)
-            .filter(|kind| !BINARY.iter().any(|binary| kind == binary))
-        {
-            return Err(Status::unimplemented(format!(
-                "content-type: {kind:?} is not supported, only {}",
-                BINARY[0]
-            )));
-        }
+        check_content_type(request.headers())?;
         check_encoding(request.headers())?;
         let timeout = timeout::of(request.headers())?;
+
         let message_bytes_max = method.message_bytes_max;
         let Received {
             gateway,
@@ -102,27 +96,51 @@ impl Endpoint {
             .ingress
             .receive(request, |_| PREFIX_BYTES + message_bytes_max)
             .await?;
-        if let Some(meant) = headers.get(CLUSTER_METADATA) {
-            gateway.check_cluster(meant.as_bytes())?;
+        if let Some(cluster_id) = headers.get(CLUSTER_METADATA) {
+            gateway.check_cluster(cluster_id.as_bytes())?;
         }
-        let head = RequestHead { timeout, ..head };
-        (method.serve)(Call {
+
+        let call = Call {
             gateway,
-            head,
+            head: RequestHead { timeout, ..head },
             body: CallBody::Whole(body),
             message_bytes_max,
-        })
-        .await
+        };
+        (method.serve)(call).await
     }
 }
 
-fn frame_of(trailers: &HeaderMap) -> Bytes {
-    let lines = trailers
-        .iter()
-        .flat_map(|(name, value)| [name.as_str().as_bytes(), b":", value.as_bytes(), b"\r\n"]);
-    let text = lines.collect::<Vec<_>>().concat();
-    let mut frame = vec![TRAILERS];
-    frame.put_u32(text.len() as u32);
-    frame.extend(text);
-    frame.into()
+/// Refuses a request that states another content type than binary gRPC-Web.
+fn check_content_type(headers: &HeaderMap) -> Result<(), Status> {
+    let Some(kind) = headers.get(CONTENT_TYPE) else {
+        return Ok(());
+    };
+    if CONTENT_TYPES.iter().any(|supported| kind == *supported) {
+        return Ok(());
+    }
+    Err(Status::unimplemented(format!(
+        "content-type: {kind:?} is not supported, only {}",
+        CONTENT_TYPES[0]
+    )))
+}
+
+/// Encodes trailers as the last frame of the body. Other frames stay as they are.
+fn trailers_as_data(frame: Frame<Bytes>) -> Frame<Bytes> {
+    let trailers = match frame.into_trailers() {
+        Ok(trailers) => trailers,
+        Err(data) => return data,
+    };
+
+    let mut text: Vec<u8> = Vec::new();
+    for (name, value) in &trailers {
+        text.extend_from_slice(name.as_str().as_bytes());
+        text.push(b':');
+        text.extend_from_slice(value.as_bytes());
+        text.extend_from_slice(b"\r\n");
+    }
+
+    let mut encoded = vec![TRAILERS];
+    encoded.put_u32(text.len() as u32);
+    encoded.extend(text);
+    Frame::data(encoded.into())
 }

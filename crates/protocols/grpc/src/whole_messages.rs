@@ -51,7 +51,9 @@ pub(super) struct RequestBody {
 struct Splitter {
     /// Longer messages are not held back, since decoders refuse them by their prefix.
     bytes_max: usize,
+    /// Number of messages of which at least one byte has arrived.
     begun: usize,
+    /// The bytes of an incomplete prefix.
     prefix: Vec<u8>,
     /// Number of bytes of the current message that have not arrived yet.
     missing: usize,
@@ -59,6 +61,7 @@ struct Splitter {
     is_holding: bool,
     /// The parts of an incomplete large message that have arrived.
     held: Vec<Bytes>,
+    /// The parts that may be passed on.
     whole: VecDeque<Bytes>,
 }
 
@@ -89,31 +92,39 @@ impl RequestBody {
         }
     }
 
+    /// Splits newly arrived bytes into messages, and counts those that stay in memory.
     fn take(&mut self, part: Bytes) -> Result<(), Failure> {
         let was_holding = self.messages.is_holding;
-        let begun = self.messages.begun;
+        let begun_before = self.messages.begun;
         let bytes = part.len();
         self.messages.take(part);
+        let is_holding = self.messages.is_holding;
+
         if self.expected == Expected::One && self.messages.begun > 1 {
             return Err(Failure::invalid_field(
                 "request",
                 "this method takes only one message",
             ));
         }
-        if was_holding && (!self.messages.is_holding || self.messages.begun != begun) {
+
+        // Each large message has its own count and deadline, which end once it is complete.
+        let has_next_begun = self.messages.begun != begun_before;
+        if was_holding && (!is_holding || has_next_begun) {
             self.arriving = None;
         }
+
         // Only a single small message stays in memory without being held here.
-        if self.messages.is_holding || (self.expected == Expected::One && !was_holding) {
+        let is_single_small = self.expected == Expected::One && !was_holding;
+        if is_holding || is_single_small {
             self.uncounted += bytes;
         }
-        if self.messages.is_holding || self.arriving.is_some() {
-            self.count()
-        } else {
-            Ok(())
+        if is_holding || self.arriving.is_some() {
+            self.count()?;
         }
+        Ok(())
     }
 
+    /// Registers the request as arriving, unless it is already, and adds its uncounted bytes.
     fn count(&mut self) -> Result<(), Failure> {
         let arriving = match &mut self.arriving {
             Some(arriving) => arriving,
@@ -127,22 +138,28 @@ impl RequestBody {
 
     /// Waits for a client that has sent nothing new, until its deadline.
     fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<Failure> {
+        // Counting starts the deadline, which a stream has only within a large message.
         if self.expected == Expected::One
             && let Err(failure) = self.count()
         {
             return Poll::Ready(failure);
         }
-        match &mut self.arriving {
-            Some(arriving) if self.expected != Expected::FromPeer => {
-                match arriving.poll_room(context) {
-                    Poll::Ready(Err(failure)) => Poll::Ready(failure),
-                    _ => arriving.poll_deadline(context),
-                }
-            }
-            _ => Poll::Pending,
+
+        if self.expected == Expected::FromPeer {
+            return Poll::Pending;
         }
+        let Some(arriving) = &mut self.arriving else {
+            return Poll::Pending;
+        };
+
+        // The request may have to make way for others while its client is silent.
+        if let Poll::Ready(Err(failure)) = arriving.poll_room(context) {
+            return Poll::Ready(failure);
+        }
+        arriving.poll_deadline(context)
     }
 
+    /// Frees all that has arrived, and returns the failure as the next frame.
     fn fail(&mut self, failure: Failure) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.arriving = None;
         self.messages = Splitter::default();
@@ -151,38 +168,52 @@ impl RequestBody {
 }
 
 impl Splitter {
+    /// Adds the next bytes of the body, which may begin and end anywhere in a message.
     fn take(&mut self, mut part: Bytes) {
         while !part.is_empty() {
-            if self.missing == 0 {
-                self.begun += usize::from(self.prefix.is_empty());
-                let is_alone = self.prefix.is_empty()
-                    && length(&part).is_some_and(|length| PREFIX_BYTES + length == part.len());
-                if is_alone {
-                    return self.whole.push_back(part);
-                }
-                let taken = part.len().min(PREFIX_BYTES - self.prefix.len());
-                self.prefix.extend_from_slice(&part[..taken]);
-                part.advance(taken);
-                if let Some(length) = length(&self.prefix) {
-                    self.missing = length;
-                    self.is_holding = length > SMALL_BODY_BYTES && length <= self.bytes_max;
-                    let prefix = std::mem::take(&mut self.prefix);
-                    self.pass(prefix.into());
-                }
-            } else {
+            if self.missing > 0 {
                 let arrived = part.split_to(part.len().min(self.missing));
                 self.missing -= arrived.len();
-                self.pass(arrived);
+                self.hold_or_pass(arrived);
+                continue;
             }
+
+            if self.prefix.is_empty() {
+                self.begun += 1;
+                // A part that is exactly one message needs no splitting.
+                if length(&part).is_some_and(|length| PREFIX_BYTES + length == part.len()) {
+                    self.whole.push_back(part);
+                    return;
+                }
+            }
+            self.take_prefix(&mut part);
         }
     }
 
-    fn pass(&mut self, part: Bytes) {
+    /// Moves bytes from `part` to the prefix. A complete prefix says how long its message is, and
+    /// so whether to hold it back.
+    fn take_prefix(&mut self, part: &mut Bytes) {
+        let taken = part.len().min(PREFIX_BYTES - self.prefix.len());
+        self.prefix.extend_from_slice(&part[..taken]);
+        part.advance(taken);
+
+        let Some(length) = length(&self.prefix) else {
+            return;
+        };
+        self.missing = length;
+        self.is_holding = length > SMALL_BODY_BYTES && length <= self.bytes_max;
+        let prefix = std::mem::take(&mut self.prefix);
+        self.hold_or_pass(prefix.into());
+    }
+
+    /// Queues a part of the current message. The last part releases all that were held back.
+    fn hold_or_pass(&mut self, part: Bytes) {
         if self.is_holding {
-            self.held.push(part)
+            self.held.push(part);
         } else {
-            self.whole.push_back(part)
+            self.whole.push_back(part);
         }
+
         if self.missing == 0 {
             self.is_holding = false;
             self.whole.extend(self.held.drain(..));
@@ -207,6 +238,7 @@ impl Body for RequestBody {
             if let Some(part) = self.messages.whole.pop_front() {
                 return Poll::Ready(Some(Ok(Frame::data(part))));
             }
+
             let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
                 let failure = ready!(self.poll_silence(context));
                 return self.fail(failure);
@@ -218,7 +250,7 @@ impl Body for RequestBody {
                             return self.fail(failure);
                         }
                     }
-                    Err(frame) => return Poll::Ready(Some(Ok(frame))),
+                    Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
                 },
                 Some(Err(error)) => {
                     return Poll::Ready(Some(Err(Status::from_error(error.into()))));
