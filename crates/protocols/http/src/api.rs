@@ -281,7 +281,7 @@ fn with_procedures(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
 pub fn router(ingress: Arc<Ingress>) -> Router {
     routes()
         .into_router()
-        .route("/v1/{*path}", any(nothing))
+        .route("/v1/{*path}", any(unknown_path))
         .method_not_allowed_fallback(wrong_method)
         .with_state(ingress)
 }
@@ -300,7 +300,7 @@ async fn describe() -> impl IntoResponse {
     ([(CONTENT_TYPE, "application/json")], DESCRIPTION.as_str())
 }
 
-async fn nothing(uri: Uri) -> Problem {
+async fn unknown_path(uri: Uri) -> Problem {
     let problem = format!(
         "{} is no path of this API; GET /v1/openapi.json lists them",
         uri.path()

@@ -64,40 +64,46 @@ impl Default for Parameters {
     }
 }
 
+/// Converts statements to their messages.
 pub(super) fn statements(statements: Vec<Statement>) -> Result<Vec<v1::SqlStatement>, Failure> {
-    let convert = |(number, Statement { sql, parameters })| {
-        let cell = |name: &dyn std::fmt::Display, value| {
-            let refused = |problem| {
-                Failure::invalid_field(
-                    "parameters",
-                    format!("{name} of statement {number}: {problem}"),
-                )
-            };
-            cell_from_json(value).map_err(refused)
+    let mut messages = Vec::new();
+    for (index, statement) in statements.into_iter().enumerate() {
+        messages.push(statement.into_message(index + 1)?);
+    }
+    Ok(messages)
+}
+
+impl Statement {
+    /// Converts the statement. Errors call it by its `number`, counted from 1.
+    fn into_message(self, number: usize) -> Result<v1::SqlStatement, Failure> {
+        let to_cell = |name: &dyn std::fmt::Display, value| {
+            cell_from_json(value).map_err(|problem| {
+                let problem = format!("{name} of statement {number}: {problem}");
+                Failure::invalid_field("parameters", problem)
+            })
         };
-        let mut statement = v1::SqlStatement {
-            sql,
+
+        let mut message = v1::SqlStatement {
+            sql: self.sql,
             ..Default::default()
         };
-        match parameters {
+        match self.parameters {
             Parameters::Positional(values) => {
-                statement.parameters = (1..)
-                    .zip(values)
-                    .map(|(place, value)| cell(&place, value))
-                    .collect::<Result<_, _>>()?;
+                for (index, value) in values.into_iter().enumerate() {
+                    let position = index + 1;
+                    message.parameters.push(to_cell(&position, value)?);
+                }
             }
             Parameters::Named(values) => {
                 for (name, value) in values {
-                    let value = Some(cell(&name, value)?);
-                    statement
-                        .named_parameters
-                        .push(v1::SqlNamedParameter { name, value });
+                    let value = Some(to_cell(&name, value)?);
+                    let parameter = v1::SqlNamedParameter { name, value };
+                    message.named_parameters.push(parameter);
                 }
             }
         }
-        Ok(statement)
-    };
-    (1_usize..).zip(statements).map(convert).collect()
+        Ok(message)
+    }
 }
 
 /// A text, or {"base64": "…"} for any bytes.

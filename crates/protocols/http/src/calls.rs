@@ -69,10 +69,14 @@ pub(super) fn arguments(field: &str, json: &[u8]) -> Result<Vec<LuaValue>, Failu
             "must be a list of the call's arguments, such as [1, \"two\"]".to_owned(),
         ));
     };
-    let argument = |(index, value)| {
-        from_json(value).map_err(|problem| refused(format!("argument {}: {problem}", index + 1)))
-    };
-    arguments.iter().enumerate().map(argument).collect()
+
+    let mut values = Vec::with_capacity(arguments.len());
+    for (index, argument) in arguments.iter().enumerate() {
+        let value = from_json(argument)
+            .map_err(|problem| refused(format!("argument {}: {problem}", index + 1)))?;
+        values.push(value);
+    }
+    Ok(values)
 }
 
 #[cfg(test)]

@@ -29,9 +29,27 @@ enum Tags {
     Versions(Vec<u64>),
 }
 
+/// How entity tags are compared. A weak tag, such as `W/"7"`, never matches in a strong comparison.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Comparison {
+    Strong,
+    Weak,
+}
+
+/// One entity tag of a list.
+struct Tag<'l> {
+    is_weak: bool,
+    /// The text between the quotes.
+    text: &'l [u8],
+}
+
 impl Tags {
-    /// Returns `None` if the header is missing. Weak tags count only if `weak` is set.
-    fn of(headers: &HeaderMap, name: &HeaderName, weak: bool) -> Result<Option<Tags>, Failure> {
+    /// Parses a header, which may have several lines. Returns `None` if it is missing.
+    fn of(
+        headers: &HeaderMap,
+        name: &HeaderName,
+        comparison: Comparison,
+    ) -> Result<Option<Tags>, Failure> {
         let lines: Vec<&[u8]> = headers
             .get_all(name)
             .iter()
@@ -42,24 +60,13 @@ impl Tags {
             [b"*"] => return Ok(Some(Tags::Any)),
             _ => {}
         }
+
         let list = lines.join(&b',');
-        let malformed = || {
+        let Some(versions) = parse_versions(&list, comparison) else {
             let given = String::from_utf8_lossy(&list);
-            Failure::invalid_field(
-                name.as_str(),
-                format!("{given:?} is neither * nor a list of versions such as \"7\""),
-            )
+            let problem = format!("{given:?} is neither * nor a list of versions such as \"7\"");
+            return Err(Failure::invalid_field(name.as_str(), problem));
         };
-        let mut versions = Vec::new();
-        let mut rest = &list[..];
-        while let Some(start) = rest.iter().position(|byte| !b", \t".contains(byte)) {
-            let (is_weak, tag, behind) = first_tag(&rest[start..]).ok_or_else(malformed)?;
-            rest = behind.trim_ascii_start();
-            if rest.first().is_some_and(|byte| *byte != b',') {
-                return Err(malformed());
-            }
-            versions.extend(version_in(tag).filter(|_| weak || !is_weak));
-        }
         Ok(Some(Tags::Versions(versions)))
     }
 
@@ -72,24 +79,52 @@ impl Tags {
     }
 }
 
-/// Returns whether the list's first tag is weak, the text between its quotes, and the rest of the
-/// list.
-fn first_tag(list: &[u8]) -> Option<(bool, &[u8], &[u8])> {
+/// Returns the versions that a list of tags can match, or `None` if the list is malformed.
+fn parse_versions(list: &[u8], comparison: Comparison) -> Option<Vec<u64>> {
+    let mut versions = Vec::new();
+    let mut unparsed = list;
+    while let Some(start) = unparsed.iter().position(|byte| !b", \t".contains(byte)) {
+        let (tag, after_tag) = split_first_tag(&unparsed[start..])?;
+        unparsed = after_tag.trim_ascii_start();
+        if unparsed.first().is_some_and(|byte| *byte != b',') {
+            return None;
+        }
+
+        let can_match = !tag.is_weak || comparison == Comparison::Weak;
+        if can_match && let Some(version) = version_in(tag.text) {
+            versions.push(version);
+        }
+    }
+    Some(versions)
+}
+
+/// Returns a list's first tag, and what follows it.
+fn split_first_tag(list: &[u8]) -> Option<(Tag<'_>, &[u8])> {
     // Shells remove quotes, so digits alone are accepted, too.
     let digits = list.iter().take_while(|byte| byte.is_ascii_digit()).count();
     if digits > 0 {
-        return Some((false, &list[..digits], &list[digits..]));
+        let tag = Tag {
+            is_weak: false,
+            text: &list[..digits],
+        };
+        return Some((tag, &list[digits..]));
     }
-    let weak = list.strip_prefix(b"W/");
-    let opened = weak.unwrap_or(list).strip_prefix(b"\"")?;
-    let end = opened.iter().position(|byte| *byte == b'"')?;
-    Some((weak.is_some(), &opened[..end], &opened[end + 1..]))
+
+    let quoted = list.strip_prefix(b"W/").unwrap_or(list);
+    let after_quote = quoted.strip_prefix(b"\"")?;
+    let end = after_quote.iter().position(|byte| *byte == b'"')?;
+    let tag = Tag {
+        is_weak: list.starts_with(b"W/"),
+        text: &after_quote[..end],
+    };
+    Some((tag, &after_quote[end + 1..]))
 }
 
-/// Tags are compared as text, so "07" is not version 7.
+/// Returns the version that a tag names, if any. Tags are compared as text, so "07" names none.
 fn version_in(tag: &[u8]) -> Option<u64> {
-    let version = str::from_utf8(tag).ok()?.parse().ok()?;
-    (matches!(tag[0], b'1'..=b'9') && version != UNTAGGED).then_some(version)
+    let version: u64 = str::from_utf8(tag).ok()?.parse().ok()?;
+    let is_canonical = matches!(tag[0], b'1'..=b'9');
+    (is_canonical && version != UNTAGGED).then_some(version)
 }
 
 /// The conditions of a request.
@@ -110,12 +145,12 @@ impl Conditions {
     /// Fails with INVALID_FIELD if a header is malformed.
     pub(super) fn of(headers: &HeaderMap) -> Result<Conditions, Failure> {
         Ok(Conditions {
-            if_match: Tags::of(headers, &IF_MATCH, false)?,
-            if_none_match: Tags::of(headers, &IF_NONE_MATCH, true)?,
+            if_match: Tags::of(headers, &IF_MATCH, Comparison::Strong)?,
+            if_none_match: Tags::of(headers, &IF_NONE_MATCH, Comparison::Weak)?,
         })
     }
 
-    fn must_match(&self, version: u64) -> bool {
+    fn if_match_allows(&self, version: u64) -> bool {
         self.if_match
             .as_ref()
             .is_none_or(|tags| tags.match_version(version))
@@ -128,13 +163,13 @@ impl Conditions {
             .is_some_and(|tags| tags.match_version(version))
     }
 
-    fn hold(&self, version: u64) -> bool {
-        self.must_match(version) && !self.is_known(version)
+    fn allow(&self, version: u64) -> bool {
+        self.if_match_allows(version) && !self.is_known(version)
     }
 
     /// Fails with CONDITION_FAILED if a client that reads wants another version.
     pub(super) fn check_read(&self, version: u64) -> Result<(), Failure> {
-        if self.must_match(version) {
+        if self.if_match_allows(version) {
             return Ok(());
         }
         let failure = Failure::new(
@@ -154,18 +189,19 @@ impl Conditions {
     ) -> Result<Written, Problem> {
         let mut kind = self.first_guess();
         for attempt in 1..=ATTEMPTS_MAX {
-            let written = propose(
-                kind.map(|kind| WriteCondition { kind: Some(kind) }),
-                attempt,
-            )
-            .await?;
+            let condition = kind.map(|kind| WriteCondition { kind: Some(kind) });
+            let written = propose(condition, attempt).await?;
+
             // A deletion is not applied if there is no value, even if its condition holds.
-            let held = matches!(kind, None | Some(Kind::IfAbsent(_))) && written.version == 0;
-            if written.applied || held || !self.hold(written.version) {
+            let has_nothing_to_delete =
+                written.version == 0 && matches!(kind, None | Some(Kind::IfAbsent(_)));
+            let is_final = written.applied || has_nothing_to_delete;
+            if is_final || !self.allow(written.version) {
                 return Ok(written);
             }
-            kind = self.once_found(written.version);
+            kind = self.next_guess(written.version);
         }
+
         let problem = format!(
             "the key changed {ATTEMPTS_MAX} times while its conditions were checked; nothing was \
              written"
@@ -185,7 +221,7 @@ impl Conditions {
                 let newest = versions
                     .iter()
                     .copied()
-                    .filter(|version| self.hold(*version))
+                    .filter(|version| self.allow(*version))
                     .max();
                 Some(Kind::IfVersion(newest.unwrap_or(UNTAGGED)))
             }
@@ -193,12 +229,16 @@ impl Conditions {
     }
 
     /// Like `first_guess`, after the shard has found a version that the conditions allow.
-    fn once_found(&self, found: u64) -> Option<Kind> {
+    fn next_guess(&self, found: u64) -> Option<Kind> {
         // Versions only grow, so one that the key has passed will not come back.
-        let passed = matches!(&self.if_none_match, Some(Tags::Versions(versions)) if versions.iter().all(|one| *one < found));
+        let is_past_excluded = match &self.if_none_match {
+            Some(Tags::Versions(excluded)) => excluded.iter().all(|version| *version < found),
+            _ => false,
+        };
         match &self.if_match {
-            None if passed => None,
-            Some(Tags::Any) if passed => Some(Kind::IfPresent(true)),
+            None if is_past_excluded => None,
+            Some(Tags::Any) if is_past_excluded => Some(Kind::IfPresent(true)),
+            // The shard has found no value.
             _ if found == 0 => Some(Kind::IfAbsent(true)),
             _ => Some(Kind::IfVersion(found)),
         }
@@ -212,8 +252,10 @@ pub(super) async fn untagged(request: Request, next: Next) -> Result<Response, P
     if !response.status().is_success() {
         return Ok(response);
     }
+
+    // Conditions, even malformed ones, count only for a request that would succeed without them.
     let conditions = conditions?;
-    if !conditions.must_match(UNTAGGED) {
+    if !conditions.if_match_allows(UNTAGGED) {
         return Err(Failure::new(
             Reason::ConditionFailed,
             "only the values of keys have versions",
@@ -230,14 +272,11 @@ pub(super) async fn untagged(request: Request, next: Next) -> Result<Response, P
 /// Refuses a condition on a request that does not support conditions. If the condition were
 /// ignored, the request could change a key that it must not change.
 pub(super) fn refuse_conditions(headers: &HeaderMap) -> Result<(), Failure> {
-    match [IF_MATCH, IF_NONE_MATCH]
-        .into_iter()
-        .find(|name| headers.contains_key(name))
-    {
-        None => Ok(()),
-        Some(name) => Err(Failure::invalid_field(
-            name.as_str(),
-            "POST takes no conditions",
-        )),
+    for name in [IF_MATCH, IF_NONE_MATCH] {
+        if headers.contains_key(&name) {
+            let problem = "POST takes no conditions";
+            return Err(Failure::invalid_field(name.as_str(), problem));
+        }
     }
+    Ok(())
 }

@@ -65,21 +65,24 @@ async fn page(
 ) -> Response {
     // Otherwise the page would ask for a password, and send it in plain text.
     if console.needs_tls && connection.tls.get().is_none() {
-        return match headers
-            .get(HOST)
-            .and_then(|host| Authority::try_from(host.as_bytes()).ok())
-        {
-            Some(host) => Redirect::temporary(&format!("https://{host}/")).into_response(),
-            None => (
-                StatusCode::BAD_REQUEST,
-                "this node serves its console only with https://\n",
-            )
-                .into_response(),
-        };
+        return redirect_to_https(&headers);
     }
     console.answer(INDEX, "no-cache", &headers)
 }
 
+fn redirect_to_https(headers: &HeaderMap) -> Response {
+    let host = headers
+        .get(HOST)
+        .and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let Some(host) = host else {
+        let problem = "this node serves its console only with https://\n";
+        return (StatusCode::BAD_REQUEST, problem).into_response();
+    };
+    Redirect::temporary(&format!("https://{host}/")).into_response()
+}
+
+/// Serves a file that may be cached for good, since its name changes with its contents. That is not
+/// true of the page, which only [`page`] serves.
 async fn file(
     State(console): State<Console>,
     Path(name): Path<String>,
@@ -92,22 +95,22 @@ async fn file(
 }
 
 impl Console {
+    fn contents(&self, name: &str) -> Option<&'static [u8]> {
+        let (_, contents) = self.files.iter().find(|(found, _)| *found == name)?;
+        Some(*contents)
+    }
+
+    /// Answers with a file, compressed if the client accepts that.
     fn answer(&self, name: &str, caching: &'static str, request: &HeaderMap) -> Response {
-        let find = |name: &str| {
-            self.files
-                .iter()
-                .find(|(found, _)| *found == name)
-                .map(|(_, contents)| *contents)
-        };
-        let Some((plain, content_type)) = find(name).zip(content_type(name)) else {
+        let (Some(plain), Some(content_type)) = (self.contents(name), content_type(name)) else {
             return StatusCode::NOT_FOUND.into_response();
         };
-        let codings = request
-            .get(ACCEPT_ENCODING)
-            .and_then(|codings| codings.to_str().ok())
-            .unwrap_or_default();
-        let compressed = find(&format!("{name}.gz"))
-            .filter(|_| codings.split(',').any(|coding| coding.trim() == "gzip"));
+        let compressed = if accepts_gzip(request) {
+            self.contents(&format!("{name}.gz"))
+        } else {
+            None
+        };
+
         let headers = [
             (CONTENT_TYPE, content_type),
             (CACHE_CONTROL, caching),
@@ -127,12 +130,21 @@ impl Console {
     }
 }
 
+fn accepts_gzip(headers: &HeaderMap) -> bool {
+    let codings = headers
+        .get(ACCEPT_ENCODING)
+        .and_then(|codings| codings.to_str().ok())
+        .unwrap_or_default();
+    codings.split(',').any(|coding| coding.trim() == "gzip")
+}
+
 fn content_type(name: &str) -> Option<&'static str> {
-    Some(match name.rsplit_once('.')?.1 {
-        "html" => "text/html; charset=utf-8",
-        "js" => "text/javascript; charset=utf-8",
-        "css" => "text/css; charset=utf-8",
-        "svg" => "image/svg+xml",
-        _ => return None,
-    })
+    let (_, extension) = name.rsplit_once('.')?;
+    match extension {
+        "html" => Some("text/html; charset=utf-8"),
+        "js" => Some("text/javascript; charset=utf-8"),
+        "css" => Some("text/css; charset=utf-8"),
+        "svg" => Some("image/svg+xml"),
+        _ => None,
+    }
 }

@@ -36,25 +36,27 @@ const CHANGE_BYTES_MAX: usize = 64 * 1024;
 pub(super) async fn watch(mut request: ApiRequest) -> Result<Response, Problem> {
     let prefix = request.parameters.bytes("prefix")?.unwrap_or_default();
     let user = request.parameters.bytes("user")?.unwrap_or_default();
-    let first = request.parameters.bytes("position")?.unwrap_or_default();
+    let position_in_url = request.parameters.bytes("position")?.unwrap_or_default();
     request.parameters.end()?;
+
     // A browser repeats the original URL when it reconnects, so the header is the newer position.
-    let position = single(&request.headers, &LAST_EVENT_ID)?.map_or(&first[..], |id| id.as_bytes());
-    let start = Some(Start::Position(
-        String::from_utf8_lossy(position).into_owned(),
-    ));
-    let messages = request
-        .serve(FollowRequest {
-            start,
-            prefix,
-            user,
-            batch_size: 1,
-            ..FollowRequest::default()
-        })
-        .await?;
-    Ok(event_stream(
-        messages.map_ok(|message| event(message).into()),
-    ))
+    let position = match single(&request.headers, &LAST_EVENT_ID)? {
+        Some(id) => id.as_bytes(),
+        None => &position_in_url[..],
+    };
+    let start = Start::Position(String::from_utf8_lossy(position).into_owned());
+
+    let operation = FollowRequest {
+        start: Some(start),
+        prefix,
+        user,
+        // A message has only one position, and each event needs its own as its id.
+        batch_size: 1,
+        ..FollowRequest::default()
+    };
+    let messages = request.serve(operation).await?;
+    let events = messages.map_ok(|message| Bytes::from(event(message)));
+    Ok(event_stream(events))
 }
 
 /// Returns an answer with these events. A failure becomes the last one.
@@ -71,16 +73,14 @@ fn without_pauses(
     events: impl Stream<Item = Result<Bytes, Failure>> + Send + 'static,
 ) -> impl Stream<Item = Bytes> {
     futures::stream::unfold(Some(events.boxed()), |events| async move {
+        // The state is `None` after a failure, which ends the stream.
         let mut events = events?;
-        Some(
-            match tokio::time::timeout(SILENCE_MAX, events.next()).await {
-                Ok(event) => match event? {
-                    Ok(event) => (event, Some(events)),
-                    Err(failure) => (failure_event(&failure).into(), None),
-                },
-                Err(_) => (SIGN_OF_LIFE.into(), Some(events)),
-            },
-        )
+        match tokio::time::timeout(SILENCE_MAX, events.next()).await {
+            Ok(Some(Ok(event))) => Some((event, Some(events))),
+            Ok(Some(Err(failure))) => Some((Bytes::from(failure_event(&failure)), None)),
+            Ok(None) => None,
+            Err(_elapsed) => Some((Bytes::from(SIGN_OF_LIFE), Some(events))),
+        }
     })
 }
 
@@ -88,7 +88,8 @@ pub(super) fn failure_event(failure: &Failure) -> String {
     format!("event: failure\ndata: {}\n\n", problem::object(failure))
 }
 
-/// An event without data only moves the position. JSON without indentation has no line breaks.
+/// Formats a message as an event. One without changes only moves the position. Each change fits on
+/// one `data` line, since JSON without indentation has no line breaks.
 fn event(
     FollowResponse {
         changes, position, ..
@@ -105,15 +106,18 @@ fn event(
     format!("id: {position}\n{data}\n")
 }
 
+/// Converts a change to JSON. The values of a large change become null.
 fn to_json(mut change: Change) -> serde_json::Value {
     if change.encoded_len() <= CHANGE_BYTES_MAX {
         return change_to_json(&change);
     }
-    change
-        .keys
-        .iter_mut()
-        .flat_map(|key| &mut key.pair)
-        .for_each(|pair| pair.value.clear());
+
+    // The values are cleared first, so that they are never converted.
+    for key in &mut change.keys {
+        if let Some(pair) = &mut key.pair {
+            pair.value.clear();
+        }
+    }
     let mut object = change_to_json(&change);
     for key in object["keys"].as_array_mut().into_iter().flatten() {
         key["value"] = serde_json::Value::Null;

@@ -10,7 +10,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
-use axum::http::{HeaderMap, HeaderName};
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use cirrus_proto::{Failure, Reason};
 use cirrus_tls::Certificate;
 
@@ -62,21 +62,17 @@ impl HttpHosts {
 
         // A browser sends its certificate unasked, and some requests need no preflight that could
         // forbid that.
-        if certificate.is_some() && self.is_listed(headers) && !headers.contains_key(AUTHORIZATION)
-        {
+        let relies_on_certificate = certificate.is_some() && !headers.contains_key(AUTHORIZATION);
+        if relies_on_certificate && self.is_listed(headers) {
             let problem = "a page from another server needs a token, and cannot use a certificate";
             return Err(Failure::new(Reason::OriginNotAllowed, problem));
         }
         Ok(())
     }
 
-    /// The error is the reason.
+    /// Checks `Host`, `Origin` and `Sec-Fetch-Site`. An error is the text for the client.
     fn check(&self, headers: &HeaderMap) -> Result<(), String> {
-        let text = |value: &axum::http::HeaderValue| {
-            String::from_utf8_lossy(value.as_bytes()).trim().to_owned()
-        };
-        let host = headers.get(HOST).map(text);
-        for host in headers.get_all(HOST).iter().map(text) {
+        for host in headers.get_all(HOST).iter().map(trimmed_text) {
             if !self.accepts(host_of(&host)) {
                 return Err(format!(
                     "this node is not known as {host:?}: list the name in http_hosts, or ask by \
@@ -84,17 +80,17 @@ impl HttpHosts {
                 ));
             }
         }
-        match headers
-            .get_all(ORIGIN)
-            .iter()
-            .map(text)
-            .find(|origin| !is_of(origin, host.as_deref()) && !self.origins.contains(origin))
-        {
-            Some(origin) => Err(format!(
-                "pages of {origin:?} may not use this node, unless http_origins lists them"
-            )),
-            None => self.check_fetch_site(headers),
+
+        let host = headers.get(HOST).map(trimmed_text);
+        for origin in headers.get_all(ORIGIN).iter().map(trimmed_text) {
+            if !is_same_origin(&origin, host.as_deref()) && !self.origins.contains(&origin) {
+                return Err(format!(
+                    "pages of {origin:?} may not use this node, unless http_origins lists them"
+                ));
+            }
         }
+
+        self.check_fetch_site(headers)
     }
 
     fn check_fetch_site(&self, headers: &HeaderMap) -> Result<(), String> {
@@ -120,6 +116,7 @@ impl HttpHosts {
             .any(|origin| self.origins.iter().any(|listed| origin == listed))
     }
 
+    /// Whether a host is one of the node's names, or an IP address, which DNS cannot rebind.
     fn accepts(&self, host: &str) -> bool {
         host.parse::<Ipv4Addr>().is_ok()
             || host.parse::<Ipv6Addr>().is_ok()
@@ -147,9 +144,15 @@ pub fn host_of(authority: &str) -> &str {
 
 /// Whether a page's origin, "scheme://host:port", matches the requested host. Both omit the port if
 /// it is the scheme's default.
-fn is_of(origin: &str, host: Option<&str>) -> bool {
-    let authority = origin.split_once("://").map(|(_, authority)| authority);
-    authority.is_some_and(|authority| host.is_some_and(|host| authority.eq_ignore_ascii_case(host)))
+fn is_same_origin(origin: &str, host: Option<&str>) -> bool {
+    let Some((_scheme, authority)) = origin.split_once("://") else {
+        return false;
+    };
+    host.is_some_and(|host| authority.eq_ignore_ascii_case(host))
+}
+
+fn trimmed_text(value: &HeaderValue) -> String {
+    String::from_utf8_lossy(value.as_bytes()).trim().to_owned()
 }
 
 #[cfg(test)]

@@ -66,6 +66,7 @@ impl Ingress {
             .extensions
             .get()
             .ok_or_else(|| Failure::internal("the request has no connection"))?;
+
         self.hosts.admit(&parts.headers, connection.certificate())?;
         let gateway = self
             .gateway
@@ -81,21 +82,26 @@ impl Ingress {
                 parts.uri.path(),
             )
             .await?;
+
         let limiter = if is_subscription(parts.uri.path()) {
             &self.subscriptions
         } else {
             &self.requests
         };
+        // The connection keeps the permit, since the answer is sent after the handler has returned.
         *connection.permit.lock() = Some(limiter.try_acquire(client.tenant())?);
         connection.belongs_to(client.tenant());
+
         let body = whole_bodies::read(body, bytes_max(&gateway), gateway.bodies(), client.tenant())
             .await?;
         connection.received_request();
+
         let trace = TraceParent::read(|name| parts.headers.get(name)?.to_str().ok());
         let head = RequestHead {
             client,
             timeout: None,
             is_forwarded: false,
+            // HTTP/1 answers one request at a time, so all its requests have the number 0.
             origin: Some(connection.origin(0)),
             trace,
         };
@@ -111,13 +117,15 @@ impl Ingress {
 
 /// Whether a path is answered with server-sent events.
 pub(super) fn has_events(path: &str) -> bool {
-    let Some(rest) = path.strip_prefix("/v1/") else {
+    let Some(below_v1) = path.strip_prefix("/v1/") else {
         return false;
     };
-    let mut segments = rest.split('/');
+    let mut segments = below_v1.split('/');
     match segments.next() {
         Some("watch") => segments.next().is_none(),
+        // `call/{procedure}/live`
         Some("call") => segments.skip(1).eq(["live"]),
+        // `sql/{user}/{dbname}/live`
         Some("sql") => segments.skip(2).eq(["live"]),
         _ => false,
     }

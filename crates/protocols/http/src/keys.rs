@@ -1,6 +1,8 @@
 //! Access to keys over HTTP: `/v1/keys/{key}` reads and writes a key's value as plain bytes, and
 //! `/v1/keys` lists keys.
 
+use std::convert::Infallible;
+
 use axum::body::Body;
 use axum::http::header::{
     ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_TYPE, ETAG, X_CONTENT_TYPE_OPTIONS,
@@ -36,30 +38,34 @@ pub(super) async fn read(method: Method, mut request: ApiRequest) -> Result<Resp
         key: request.name()?,
         consistency: consistency.into(),
     };
-    let found = request.serve(operation).await?;
-    if !found.found {
+
+    let stored = request.serve(operation).await?;
+    if !stored.found {
         return Err(absent());
     }
-    conditions.check_read(found.version)?;
-    let etag = etag(found.version);
-    let mut response = if conditions.is_known(found.version) {
+    conditions.check_read(stored.version)?;
+
+    let etag = etag(stored.version);
+    let mut response = if conditions.is_known(stored.version) {
         // Without the value's length, the answer to HEAD would state a length of 0.
         (
             StatusCode::NOT_MODIFIED,
-            [(CONTENT_LENGTH, found.value.len())],
+            [(CONTENT_LENGTH, stored.value.len())],
         )
             .into_response()
     } else if method == Method::GET {
-        ranges::answer(&request.headers, &etag, found.value)
+        ranges::answer(&request.headers, &etag, stored.value)
     } else {
-        found.value.into_response()
+        // Ranges are defined only for GET, not for HEAD.
+        stored.value.into_response()
     };
+
     let headers = response.headers_mut();
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     headers.insert(ETAG, etag);
-    headers.insert(FLAGS, found.flags.into());
-    if found.expires_at_ms != 0 {
-        headers.insert(EXPIRES_AT, found.expires_at_ms.into());
+    headers.insert(FLAGS, stored.flags.into());
+    if stored.expires_at_ms != 0 {
+        headers.insert(EXPIRES_AT, stored.expires_at_ms.into());
     }
     // Without this header, a browser might show a stored value as a page of this node.
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -77,6 +83,8 @@ pub(super) async fn write(mut request: ApiRequest) -> Result<Response, Problem> 
         .unwrap_or(0);
     request.parameters.end()?;
     ranges::refuse_part(&request.headers)?;
+
+    // The closure may run several times, so its futures only borrow these.
     let request = &request;
     let key = &request.name()?;
     let id = &request.request_id()?;
@@ -96,19 +104,19 @@ pub(super) async fn write(mut request: ApiRequest) -> Result<Response, Problem> 
             version: answer.version,
         })
     };
+
     let Written { applied, version } = Conditions::of(&request.headers)?.write(put).await?;
     if !applied {
         return Err(Failure::condition_failed(version).into());
     }
-    Ok((
-        [(ETAG, etag(version))],
-        json_line(&json!({ "version": version })),
-    )
-        .into_response())
+    let body = json_line(&json!({ "version": version }));
+    Ok(([(ETAG, etag(version))], body).into_response())
 }
 
 pub(super) async fn remove(request: ApiRequest) -> Result<Response, Problem> {
     request.parameters.end()?;
+
+    // The closure may run several times, so its futures only borrow these.
     let request = &request;
     let key = &request.name()?;
     let id = &request.request_id()?;
@@ -132,9 +140,11 @@ pub(super) async fn remove(request: ApiRequest) -> Result<Response, Problem> {
             version: answer.version,
         })
     };
+
     match Conditions::of(&request.headers)?.write(delete).await? {
         Written { applied: true, .. } => Ok(StatusCode::NO_CONTENT.into_response()),
-        // Conditions count only for a request that would succeed without them.
+        // Version 0 means that there is no value. That is no failed condition, since conditions
+        // count only for a request that would succeed without them.
         Written { version: 0, .. } => Err(absent()),
         Written { version, .. } => Err(Failure::condition_failed(version).into()),
     }
@@ -151,6 +161,7 @@ pub(super) async fn increment(mut request: ApiRequest) -> Result<Response, Probl
         .parsed("ttl_ms", "a number of milliseconds")?
         .unwrap_or(0);
     request.parameters.end()?;
+
     let operation = IncrementRequest {
         key: request.name()?,
         delta,
@@ -179,16 +190,14 @@ pub(super) async fn list(mut request: ApiRequest) -> Result<Response, Problem> {
         ..Default::default()
     };
     parameters.end()?;
+
     let pages = request.serve(operation).await?;
-    let lines = pages.map(move |page| Ok::<_, std::convert::Infallible>(lines(page, keys_only)));
-    Ok((
-        [(CONTENT_TYPE, "application/x-ndjson")],
-        Body::from_stream(lines),
-    )
-        .into_response())
+    let lines = pages.map(move |page| Ok::<_, Infallible>(page_to_lines(page, keys_only)));
+    let body = Body::from_stream(lines);
+    Ok(([(CONTENT_TYPE, "application/x-ndjson")], body).into_response())
 }
 
-fn lines(page: Result<ScanResponse, Failure>, keys_only: bool) -> String {
+fn page_to_lines(page: Result<ScanResponse, Failure>, keys_only: bool) -> String {
     match page {
         Ok(page) => page
             .pairs

@@ -50,7 +50,7 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::extract::connect_info::{ConnectInfo, Connected};
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{StatusCode, Version};
+use axum::http::{HeaderMap, StatusCode, Version};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::serve::IncomingStream;
@@ -74,8 +74,11 @@ pub async fn serve(
     address: SocketAddr,
     router: Router,
 ) {
-    let connections = Accepted(connections.into_stream(None, tls).boxed(), address);
-    let router = router.layer(middleware::from_fn(follow));
+    let connections = Accepted {
+        connections: connections.into_stream(None, tls).boxed(),
+        address,
+    };
+    let router = router.layer(middleware::from_fn(track_request));
     let served = axum::serve(
         connections,
         router.into_make_service_with_connect_info::<HttpConnection>(),
@@ -87,22 +90,25 @@ pub async fn serve(
 }
 
 /// The connections whose clients have begun to speak, and the listener's address.
-pub(crate) struct Accepted(BoxStream<'static, std::io::Result<Opened>>, SocketAddr);
+pub(crate) struct Accepted {
+    connections: BoxStream<'static, std::io::Result<Opened>>,
+    address: SocketAddr,
+}
 
 impl axum::serve::Listener for Accepted {
     type Io = Opened;
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Opened, SocketAddr) {
-        match self.0.next().await {
-            Some(Ok(opened)) => (opened, self.1),
+        match self.connections.next().await {
+            Some(Ok(opened)) => (opened, self.address),
             // The stream has no errors, and ends only when the runtime does.
             _ => std::future::pending().await,
         }
     }
 
     fn local_addr(&self) -> std::io::Result<SocketAddr> {
-        Ok(self.1)
+        Ok(self.address)
     }
 }
 
@@ -118,29 +124,16 @@ impl Connected<IncomingStream<'_, Accepted>> for HttpConnection {
 
 /// Records in the connection's state how far a request has come, and counts the bytes of the
 /// answer.
-async fn follow(
+async fn track_request(
     ConnectInfo(HttpConnection(state)): ConnectInfo<HttpConnection>,
     request: Request,
     next: Next,
 ) -> Response {
     // The code that closes idle connections and checks host names assumes HTTP/1.
     if request.version() == Version::HTTP_2 {
-        let is_grpc = request
-            .headers()
-            .get(CONTENT_TYPE)
-            .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-        if is_grpc {
-            // Without gRPC's own headers, a client would report that it does not understand the
-            // answer.
-            let problem = "this is the node's port for HTTP; gRPC has another one, by default 7100";
-            return Status::unimplemented(problem).into_http::<Body>();
-        }
-        return (
-            StatusCode::HTTP_VERSION_NOT_SUPPORTED,
-            "this port supports HTTP/1.1 only\n",
-        )
-            .into_response();
+        return refuse_http2(request.headers());
     }
+
     if request.body().is_end_stream() {
         state.received_request();
     } else {
@@ -151,17 +144,30 @@ async fn follow(
     let origin = state.origin(0);
     let busy = Busy(state);
     let response = next.run(request).await;
-    let origin = response
-        .extensions()
-        .get::<StaticBody>()
-        .is_none()
-        .then_some(origin);
+
+    let is_static = response.extensions().get::<StaticBody>().is_some();
+    let origin = if is_static { None } else { Some(origin) };
     response.map(|body| {
         Body::new(Answer {
             body: CountedBody::new(body, origin),
             _until_sent: busy,
         })
     })
+}
+
+/// Tells a client that this port has no HTTP/2, in a form that it understands.
+fn refuse_http2(headers: &HeaderMap) -> Response {
+    let is_grpc = headers
+        .get(CONTENT_TYPE)
+        .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+    if is_grpc {
+        // Without gRPC's own headers, a client would report that it does not understand the answer.
+        let problem = "this is the node's port for HTTP; gRPC has another one, by default 7100";
+        return Status::unimplemented(problem).into_http::<Body>();
+    }
+
+    let problem = "this port supports HTTP/1.1 only\n";
+    (StatusCode::HTTP_VERSION_NOT_SUPPORTED, problem).into_response()
 }
 
 /// Marks an answer that is a part of the program, and takes no memory. If it counted, strangers
@@ -206,7 +212,8 @@ struct Busy(Arc<ConnectionState>);
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        drop(self.0.permit.lock().take());
-        self.0.answered();
+        let Busy(connection) = self;
+        drop(connection.permit.lock().take());
+        connection.answered();
     }
 }

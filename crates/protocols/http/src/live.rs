@@ -23,31 +23,29 @@ pub(super) async fn sql(mut request: ApiRequest) -> Result<Response, Problem> {
         .parameters
         .parsed("sql", "text")?
         .ok_or_else(|| Failure::invalid_field("sql", "is missing"))?;
-    let parameters = request
-        .parameters
-        .bytes("parameters")?
-        .map(|json| bodies::parse("parameters", &json))
-        .transpose()?;
+    let parameters = match request.parameters.bytes("parameters")? {
+        Some(json) => bodies::parse("parameters", &json)?,
+        None => bodies::Parameters::default(),
+    };
     let statements = bodies::statements(vec![Statement {
         sql: text,
-        parameters: parameters.unwrap_or_default(),
+        parameters,
     }])?;
+
     let user = database.user.clone();
-    subscribe(
-        request,
-        user,
-        Query::Sql(SqlQueryRequest {
-            database: Some(database),
-            statements,
-            consistency: 0,
-        }),
-    )
-    .await
+    let query = Query::Sql(SqlQueryRequest {
+        database: Some(database),
+        statements,
+        ..Default::default()
+    });
+    subscribe(request, user, query).await
 }
 
 pub(super) async fn call(mut request: ApiRequest) -> Result<Response, Problem> {
-    let arguments = request.parameters.bytes("arguments")?.unwrap_or_default();
-    let call = calls::call_request(&mut request, calls::arguments("arguments", &arguments)?)?;
+    let json = request.parameters.bytes("arguments")?.unwrap_or_default();
+    let arguments = calls::arguments("arguments", &json)?;
+    let call = calls::call_request(&mut request, arguments)?;
+
     let user = Bytes::copy_from_slice(cirrus_proto::routing::routing_key(&call.key));
     subscribe(request, user, Query::Call(call)).await
 }
@@ -59,11 +57,13 @@ async fn subscribe(request: ApiRequest, user: Bytes, query: Query) -> Result<Res
         ..LiveQuery::default()
     }];
     let messages = request.serve(SubscribeRequest { queries }).await?;
+
     let converter = request.converter(&user);
-    Ok(event_stream(messages.then(move |message| {
+    let events = messages.then(move |message| {
         let converter = converter.clone();
         async move { converter.text(message?, event).await }
-    })))
+    });
+    Ok(event_stream(events))
 }
 
 fn event(message: &SubscribeResponse) -> String {

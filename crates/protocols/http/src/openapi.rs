@@ -22,9 +22,11 @@ impl Content {
 
     /// One object of this type, or a list of them.
     pub(super) fn one_or_list<T: JsonSchema>() -> Content {
-        Content::Json(
-            |generator| schemars::json_schema!({ "anyOf": [generator.subschema_for::<T>(), generator.subschema_for::<Vec<T>>()] }),
-        )
+        Content::Json(|generator| {
+            let one = generator.subschema_for::<T>();
+            let list = generator.subschema_for::<Vec<T>>();
+            schemars::json_schema!({ "anyOf": [one, list] })
+        })
     }
 
     fn describe(self, description: &str, generator: &mut SchemaGenerator) -> Value {
@@ -32,7 +34,8 @@ impl Content {
             Content::Nothing => json!({ "description": description }),
             Content::Media(kind) => json!({ "description": description, "content": { kind: {} } }),
             Content::Json(schema) => {
-                json!({ "description": description, "content": { JSON: { "schema": schema(generator) } } })
+                let content = json!({ JSON: { "schema": schema(generator) } });
+                json!({ "description": description, "content": content })
             }
         }
     }
@@ -96,9 +99,13 @@ impl Operation {
     /// Answers with server-sent events. `EventSource` sends no headers, so the token may be in the
     /// query.
     pub(super) fn events(self, description: &'static str) -> Operation {
-        let security = Some(
-            json!([{ "token": [] }, { "tokenInQuery": [] }, { "password": [] }, { "certificate": [] }, {}]),
-        );
+        let security = Some(json!([
+            { "token": [] },
+            { "tokenInQuery": [] },
+            { "password": [] },
+            { "certificate": [] },
+            {},
+        ]));
         Operation { security, ..self }.answer(200, Content::Media("text/event-stream"), description)
     }
 
@@ -111,32 +118,21 @@ impl Operation {
     }
 
     fn describe(&self, path: &str, generator: &mut SchemaGenerator) -> Value {
-        let in_path = path.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}')).map(|name| {
-            let description = "Percent-encoded: a/b is a%2Fb.";
-            json!({ "name": name, "in": "path", "required": true, "description": description, "schema": { "type": "string" } })
-        });
-        let others = self
-            .parameters
-            .iter()
-            .map(|(place, (name, kind, description))| {
-                let schema = if *kind == "array" {
-                    json!({ "type": kind, "items": { "type": "string" } })
-                } else {
-                    json!({ "type": kind })
-                };
-                json!({ "name": name, "in": place, "description": description, "schema": schema })
-            });
-        let mut responses: Map<String, Value> = self
-            .answers
-            .iter()
-            .map(|(status, content, text)| (status.to_string(), content.describe(text, generator)))
-            .collect();
+        let mut responses: Map<String, Value> = Map::new();
+        for (status, content, description) in &self.answers {
+            responses.insert(status.to_string(), content.describe(description, generator));
+        }
         responses.insert(
             "default".to_owned(),
             json!({ "$ref": "#/components/responses/Problem" }),
         );
-        let parameters: Value = in_path.chain(others).collect();
-        let mut operation = json!({ "operationId": self.id, "summary": self.summary, "parameters": parameters, "responses": responses });
+
+        let mut operation = json!({
+            "operationId": self.id,
+            "summary": self.summary,
+            "parameters": self.describe_parameters(path),
+            "responses": responses,
+        });
         if let Some((content, description)) = self.body {
             operation["requestBody"] = content.describe(description, generator);
         }
@@ -144,6 +140,38 @@ impl Operation {
             operation["security"] = security.clone();
         }
         operation
+    }
+
+    /// Describes the placeholders in the path, such as `{key}`, and then the other parameters.
+    fn describe_parameters(&self, path: &str) -> Vec<Value> {
+        let placeholders = path
+            .split('/')
+            .filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'));
+
+        let mut parameters = Vec::new();
+        for name in placeholders {
+            parameters.push(json!({
+                "name": name,
+                "in": "path",
+                "required": true,
+                "description": "Percent-encoded: a/b is a%2Fb.",
+                "schema": { "type": "string" },
+            }));
+        }
+        for (place, (name, kind, description)) in &self.parameters {
+            let schema = if *kind == "array" {
+                json!({ "type": kind, "items": { "type": "string" } })
+            } else {
+                json!({ "type": kind })
+            };
+            parameters.push(json!({
+                "name": name,
+                "in": place,
+                "description": description,
+                "schema": schema,
+            }));
+        }
+        parameters
     }
 }
 
@@ -158,13 +186,20 @@ pub(super) fn describe<'o>(
     for (method, path, operation) in operations {
         paths[path][method.to_lowercase()] = operation.describe(path, &mut generator);
     }
-    let problem = json!({ "application/problem+json": { "schema": generator.subschema_for::<super::problem::Details<'_>>() } });
+
+    let problem_schema = generator.subschema_for::<super::problem::Details<'_>>();
+    let problem = json!({
+        "description": "The request has failed.",
+        "content": { "application/problem+json": { "schema": problem_schema } },
+    });
+
     json!({
         "openapi": "3.1.0",
         "info": {
             "title": "Cirrus",
             "version": "1",
-            "description": "Keys, SQL and procedures over HTTP. Any node answers any request. gRPC-Web, on the same port, offers the rest.",
+            "description": "Keys, SQL and procedures over HTTP. Any node answers any request. \
+                            gRPC-Web, on the same port, offers the rest.",
             "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
         },
         "servers": [{ "url": "/" }],
@@ -173,9 +208,13 @@ pub(super) fn describe<'o>(
         "paths": paths,
         "components": {
             "schemas": generator.take_definitions(true),
-            "responses": { "Problem": { "description": "The request has failed.", "content": problem } },
+            "responses": { "Problem": problem },
             "securitySchemes": {
-                "token": { "type": "http", "scheme": "bearer", "description": "From `cirrus token create`, or an identity provider's JWT." },
+                "token": {
+                    "type": "http",
+                    "scheme": "bearer",
+                    "description": "From `cirrus token create`, or an identity provider's JWT.",
+                },
                 "tokenInQuery": { "type": "apiKey", "in": "query", "name": "access_token" },
                 "password": { "type": "http", "scheme": "basic" },
                 "certificate": { "type": "mutualTLS" },

@@ -20,42 +20,45 @@ pub(super) fn segment(path: &str, number: usize) -> Result<Bytes, Failure> {
 
 /// Decodes percent-encoded characters, such as `%2F`.
 fn decoded(text: &str) -> Result<Vec<u8>, Failure> {
-    let is_code = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    match text.split('%').skip(1).find(|rest| !is_code(rest)) {
-        None => Ok(percent_decode(text.as_bytes()).collect()),
-        Some(_) => {
+    // `percent_decode` would pass a malformed code through unchanged.
+    for after_percent in text.split('%').skip(1) {
+        let code = after_percent.as_bytes().get(..2);
+        if !code.is_some_and(|code| code.iter().all(u8::is_ascii_hexdigit)) {
             let problem = format!(
                 "{text:?} has a % without two hexadecimal digits after it; write % itself as %25"
             );
-            Err(Failure::invalid_field("address", problem))
+            return Err(Failure::invalid_field("address", problem));
         }
     }
+    Ok(percent_decode(text.as_bytes()).collect())
 }
 
 /// The parameters `name=value&…`. A handler takes those that it knows, and [`Parameters::end`]
 /// refuses the rest.
-pub(super) struct Parameters(Vec<(String, Vec<u8>)>);
+pub(super) struct Parameters {
+    /// The names and values that the handler has not taken yet.
+    remaining: Vec<(String, Vec<u8>)>,
+}
 
 impl Parameters {
+    /// Parses a query, in which `+` stands for a space. A name without `=` has an empty value.
     pub(super) fn of(query: Option<&str>) -> Result<Parameters, Failure> {
-        let pairs = query
-            .unwrap_or_default()
-            .split('&')
-            .filter(|pair| !pair.is_empty());
-        let decoded = |text: &str| decoded(&text.replace('+', " "));
-        let pair = |pair: &str| {
+        let mut remaining = Vec::new();
+        for pair in query.unwrap_or_default().split('&') {
+            if pair.is_empty() {
+                continue;
+            }
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            Ok((
-                String::from_utf8_lossy(&decoded(name)?).into_owned(),
-                decoded(value)?,
-            ))
-        };
-        Ok(Parameters(pairs.map(pair).collect::<Result<_, Failure>>()?))
+            let name = decoded(&name.replace('+', " "))?;
+            let value = decoded(&value.replace('+', " "))?;
+            remaining.push((String::from_utf8_lossy(&name).into_owned(), value));
+        }
+        Ok(Parameters { remaining })
     }
 
     /// Removes all values of a parameter, and returns them in order.
     pub(super) fn all(&mut self, name: &str) -> Vec<Bytes> {
-        let taken = self.0.extract_if(.., |(given, _)| given == name);
+        let taken = self.remaining.extract_if(.., |(given, _)| given == name);
         taken.map(|(_, value)| value.into()).collect()
     }
 
@@ -93,7 +96,7 @@ impl Parameters {
     /// Refuses parameters that the handler has not taken. Otherwise, for example, a value would
     /// never expire because `ttl_ms` was misspelt.
     pub(super) fn end(&self) -> Result<(), Failure> {
-        match self.0.first() {
+        match self.remaining.first() {
             None => Ok(()),
             Some((name, _)) => Err(Failure::invalid_field(name, "there is no such parameter")),
         }

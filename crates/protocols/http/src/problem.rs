@@ -79,18 +79,21 @@ impl IntoResponse for Problem {
                 HeaderValue::from(delay.as_millis().div_ceil(1000) as u64),
             );
         }
-        if let (Reason::ConditionFailed, Some(Ok(version))) = (
-            failure.reason,
-            failure
-                .metadata
-                .get("version")
-                .map(|version| version.parse::<u64>()),
-        ) && version != 0
-        {
+        if let Some(version) = conflicting_version(&failure) {
             headers.insert(ETAG, etag(version));
         }
         response
     }
+}
+
+/// Returns the version of the value on which a condition has failed, if there is such a value.
+fn conflicting_version(failure: &Failure) -> Option<u64> {
+    if failure.reason != Reason::ConditionFailed {
+        return None;
+    }
+    let version: u64 = failure.metadata.get("version")?.parse().ok()?;
+    // Version 0 means that the key has no value.
+    (version != 0).then_some(version)
 }
 
 /// Formats a version as an entity tag.
@@ -99,19 +102,15 @@ pub(super) fn etag(version: u64) -> HeaderValue {
 }
 
 fn status_of(failure: &Failure) -> StatusCode {
+    let field = failure.metadata.get("field");
+    let is_about_range = field.is_some_and(|field| field == RANGE.as_str());
+
     match (failure.reason, failure.code()) {
         (Reason::ConditionFailed, _) => StatusCode::PRECONDITION_FAILED,
         (Reason::MethodNotAllowed, _) => StatusCode::METHOD_NOT_ALLOWED,
         (Reason::DiskFull, _) => StatusCode::INSUFFICIENT_STORAGE,
         (Reason::ValueTooLarge | Reason::WriteSetTooLarge, _) => StatusCode::PAYLOAD_TOO_LARGE,
-        (Reason::InvalidField, _)
-            if failure
-                .metadata
-                .get("field")
-                .is_some_and(|field| field == RANGE.as_str()) =>
-        {
-            StatusCode::RANGE_NOT_SATISFIABLE
-        }
+        (Reason::InvalidField, _) if is_about_range => StatusCode::RANGE_NOT_SATISFIABLE,
         (_, Code::InvalidArgument | Code::OutOfRange) => StatusCode::BAD_REQUEST,
         (_, Code::Unauthenticated) => StatusCode::UNAUTHORIZED,
         (_, Code::PermissionDenied) => StatusCode::FORBIDDEN,

@@ -40,11 +40,12 @@ impl FromRequest<Arc<Ingress>> for ApiRequest {
         ingress: &Arc<Ingress>,
     ) -> Result<ApiRequest, Problem> {
         let bytes_max = |gateway: &Gateway| {
-            gateway
-                .limits()
-                .value_bytes
-                .max(gateway.limits().write_set_bytes)
+            let limits = gateway.limits();
+            limits.value_bytes.max(limits.write_set_bytes)
         };
+
+        // The query comes first, since it may have the token. Its errors are reported only after
+        // those of `receive`.
         let parameters = Parameters::of(request.uri().query())
             .and_then(|parameters| take_token(parameters, &mut request));
         let Received {
@@ -68,20 +69,21 @@ impl FromRequest<Arc<Ingress>> for ApiRequest {
 /// Moves a token from the query to the headers (RFC 6750, section 2.3). Only `EventSource` needs
 /// that, and addresses end up in logs, so other requests refuse the parameter.
 fn take_token(mut parameters: Parameters, request: &mut Request) -> Result<Parameters, Failure> {
-    let has_events = has_events(request.uri().path());
-    if let Some(token) = has_events
-        .then(|| parameters.bytes(ACCESS_TOKEN))
-        .transpose()?
-        .flatten()
-    {
-        let value = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat());
-        let value = value.map_err(|_| Failure::invalid_field(ACCESS_TOKEN, "is no token"))?;
-        if request.headers_mut().insert(AUTHORIZATION, value).is_some() {
-            return Err(Failure::invalid_field(
-                ACCESS_TOKEN,
-                "must not be combined with the header Authorization",
-            ));
-        }
+    if !has_events(request.uri().path()) {
+        return Ok(parameters);
+    }
+    let Some(token) = parameters.bytes(ACCESS_TOKEN)? else {
+        return Ok(parameters);
+    };
+
+    let header = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat())
+        .map_err(|_| Failure::invalid_field(ACCESS_TOKEN, "is no token"))?;
+    let replaced = request.headers_mut().insert(AUTHORIZATION, header);
+    if replaced.is_some() {
+        return Err(Failure::invalid_field(
+            ACCESS_TOKEN,
+            "must not be combined with the header Authorization",
+        ));
     }
     Ok(parameters)
 }
@@ -89,11 +91,8 @@ fn take_token(mut parameters: Parameters, request: &mut Request) -> Result<Param
 impl ApiRequest {
     /// Runs an operation for the request's client.
     pub(super) async fn serve<O: Operation>(&self, operation: O) -> Result<O::Response, Failure> {
-        Ok(self
-            .gateway
-            .serve(self.head.clone(), operation)
-            .await?
-            .value)
+        let routed = self.gateway.serve(self.head.clone(), operation).await?;
+        Ok(routed.value)
     }
 
     /// Returns the path's third segment, for example the key in `/v1/keys/{key}`.
@@ -182,11 +181,11 @@ pub(super) fn single<'a>(
     name: &HeaderName,
 ) -> Result<Option<&'a HeaderValue>, Failure> {
     let mut values = headers.get_all(name).iter();
-    match (values.next(), values.count()) {
-        (first, 0) => Ok(first),
-        (_, more) => Err(Failure::invalid_field(
-            name.as_str(),
-            format!("given {} times, may be given once", more + 1),
-        )),
+    let first = values.next();
+    let repetitions = values.count();
+    if repetitions > 0 {
+        let problem = format!("given {} times, may be given once", repetitions + 1);
+        return Err(Failure::invalid_field(name.as_str(), problem));
     }
+    Ok(first)
 }

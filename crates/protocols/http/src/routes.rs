@@ -12,7 +12,14 @@ use super::openapi::Operation;
 /// Routes whose handlers get the state `S`.
 pub struct Routes<S> {
     router: Router<S>,
-    listed: Vec<(&'static str, &'static str, Option<Operation>)>,
+    listed: Vec<Route>,
+}
+
+struct Route {
+    method: &'static str,
+    path: &'static str,
+    /// What the API's description says about the route, if it is a part of the API.
+    operation: Option<Operation>,
 }
 
 impl<S: Clone + Send + Sync + 'static> Default for Routes<S> {
@@ -26,7 +33,11 @@ impl<S: Clone + Send + Sync + 'static> Default for Routes<S> {
 
 impl<S: Clone + Send + Sync + 'static> Routes<S> {
     fn add(mut self, method: &'static str, path: &'static str, handler: MethodRouter<S>) -> Self {
-        self.listed.push((method, path, None));
+        self.listed.push(Route {
+            method,
+            path,
+            operation: None,
+        });
         Routes {
             router: self.router.route(path, handler),
             listed: self.listed,
@@ -72,14 +83,14 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     pub fn list(self) -> Vec<(&'static str, &'static str)> {
         self.listed
             .into_iter()
-            .map(|(method, path, _)| (method, path))
+            .map(|route| (route.method, route.path))
             .collect()
     }
 
     /// Describes the route that was added last.
     pub(super) fn is(mut self, operation: Operation) -> Self {
-        if let Some((_, _, described)) = self.listed.last_mut() {
-            *described = Some(operation);
+        if let Some(route) = self.listed.last_mut() {
+            route.operation = Some(operation);
         }
         self
     }
@@ -88,7 +99,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     pub(super) fn operations(&self) -> impl Iterator<Item = (&str, &str, &Operation)> {
         self.listed
             .iter()
-            .filter_map(|(method, path, operation)| Some((*method, *path, operation.as_ref()?)))
+            .filter_map(|route| Some((route.method, route.path, route.operation.as_ref()?)))
     }
 
     /// Returns a router that serves the routes.

@@ -5,7 +5,8 @@ use cirrus_proto::Failure;
 use cirrus_proto::json::sql::results_to_json;
 use cirrus_proto::v1::write_result::Result as Written;
 use cirrus_proto::v1::{
-    BatchRequest, BatchResponse, SqlDatabase, SqlExecuteRequest, SqlQueryRequest, WriteResult,
+    BatchRequest, BatchResponse, SqlDatabase, SqlExecuteRequest, SqlQueryRequest, SqlStatement,
+    WriteOperation, WriteResult,
 };
 use serde_json::{Value, json};
 
@@ -34,9 +35,8 @@ pub(super) async fn execute(mut request: ApiRequest) -> Result<Response, Problem
     refuse_conditions(&request.headers)?;
     let database = database(&mut request)?;
     request.parameters.end()?;
-    let statements = request
-        .parse_body(|body| bodies::statements(bodies::parse_list(body)?))
-        .await?;
+    let statements = request.parse_body(parse_statements).await?;
+
     let operation = SqlExecuteRequest {
         database: Some(database.clone()),
         statements,
@@ -55,9 +55,8 @@ pub(super) async fn query(mut request: ApiRequest) -> Result<Response, Problem> 
     let database = database(&mut request)?;
     let consistency = consistency(&mut request.parameters)?.into();
     request.parameters.end()?;
-    let statements = request
-        .parse_body(|body| bodies::statements(bodies::parse_list(body)?))
-        .await?;
+    let statements = request.parse_body(parse_statements).await?;
+
     let answer = request
         .serve(SqlQueryRequest {
             database: Some(database.clone()),
@@ -75,24 +74,33 @@ pub(super) async fn query(mut request: ApiRequest) -> Result<Response, Problem> 
 pub(super) async fn batch(request: ApiRequest) -> Result<Response, Problem> {
     refuse_conditions(&request.headers)?;
     request.parameters.end()?;
-    let parse = |body: &[u8]| {
-        bodies::parse_list::<Write>(body)?
-            .into_iter()
-            .map(Write::into_message)
-            .collect()
+    let operations = request.parse_body(parse_writes).await?;
+
+    let batch = BatchRequest {
+        operations,
+        request_id: request.request_id()?,
     };
-    let operations = request.parse_body(parse).await?;
-    let answer = request
-        .serve(BatchRequest {
-            operations,
-            request_id: request.request_id()?,
-        })
-        .await?;
-    let convert = |answer: &BatchResponse| json!({ "results": answer.results.iter().map(written).collect::<Value>() });
-    Ok(request.answer_json(b"", answer, convert).await?)
+    let answer = request.serve(batch).await?;
+
+    // A batch may write the data of several users, so its answer counts for none of them.
+    Ok(request.answer_json(b"", answer, batch_to_json).await?)
 }
 
-fn written(result: &WriteResult) -> Value {
+fn parse_statements(body: &[u8]) -> Result<Vec<SqlStatement>, Failure> {
+    bodies::statements(bodies::parse_list(body)?)
+}
+
+fn parse_writes(body: &[u8]) -> Result<Vec<WriteOperation>, Failure> {
+    let writes: Vec<Write> = bodies::parse_list(body)?;
+    writes.into_iter().map(Write::into_message).collect()
+}
+
+fn batch_to_json(answer: &BatchResponse) -> Value {
+    let results: Value = answer.results.iter().map(write_to_json).collect();
+    json!({ "results": results })
+}
+
+fn write_to_json(result: &WriteResult) -> Value {
     match &result.result {
         Some(Written::Put(put)) => json!({ "version": put.version }),
         Some(Written::Delete(delete)) => json!({ "deleted": delete.deleted }),

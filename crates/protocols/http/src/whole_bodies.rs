@@ -3,11 +3,11 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Poll, ready};
+use std::task::{Context, Poll, ready};
 
-use axum::body::{Body, HttpBody as _};
+use axum::body::{Body, BodyDataStream, HttpBody as _};
 use bytes::Bytes;
-use cirrus_gateway::Bodies;
+use cirrus_gateway::{ArrivingBody, Bodies};
 use cirrus_limiter::Tenant;
 use cirrus_proto::{Failure, Reason};
 use futures::Stream as _;
@@ -29,47 +29,58 @@ pub(super) async fn read(
     if body.is_end_stream() {
         return Ok(Bytes::new());
     }
-    let too_long = || {
-        let problem = format!("the body has more than {} bytes, the limit", bytes_max);
-        Err(Failure::new(Reason::ValueTooLarge, problem).with("limit", bytes_max))
-    };
     if body.size_hint().lower() > bytes_max as u64 {
-        return too_long();
+        return Err(too_long(bytes_max));
     }
+
     let mut arriving = bodies.begin(tenant)?;
     let mut parts = body.into_data_stream();
     // A single growing buffer would take up to twice as much memory.
-    let mut whole: Vec<Vec<u8>> = Vec::new();
-    let mut bytes = 0;
-    loop {
-        let next = poll_fn(|context| match ready!(arriving.poll_room(context)) {
-            Ok(()) => match Pin::new(&mut parts).poll_next(context) {
-                Poll::Pending => arriving.poll_deadline(context).map(Err),
-                ready => ready.map(Ok),
-            },
-            Err(failure) => Poll::Ready(Err(failure)),
-        });
-        match next.await {
-            Ok(Some(Ok(part))) if bytes + part.len() > bytes_max => return too_long(),
-            Ok(Some(Ok(part))) => {
-                arriving.add(part.len());
-                bytes += part.len();
-                // Copy the part, since it may keep a larger buffer in memory.
-                match whole.last_mut() {
-                    // Small parts share a buffer, since a client may send one byte at a time.
-                    Some(last) if last.capacity() - last.len() >= part.len() => {
-                        last.extend_from_slice(&part)
-                    }
-                    _ => {
-                        let mut next = Vec::with_capacity(part.len().max(PART_BYTES));
-                        next.extend_from_slice(&part);
-                        whole.push(next);
-                    }
-                }
-            }
-            Ok(Some(Err(error))) => return Err(Failure::invalid_field("body", error)),
-            Ok(None) => return Ok(whole.concat().into()),
-            Err(failure) => return Err(failure),
+    let mut buffers: Vec<Vec<u8>> = Vec::new();
+    let mut total_bytes = 0;
+    while let Some(part) = poll_fn(|context| poll_part(&mut parts, &mut arriving, context)).await? {
+        total_bytes += part.len();
+        if total_bytes > bytes_max {
+            return Err(too_long(bytes_max));
         }
+        arriving.add(part.len());
+        append(&mut buffers, &part);
     }
+    Ok(buffers.concat().into())
+}
+
+/// Waits for room and for the body's next part, until its deadline. Returns `None` at its end.
+fn poll_part(
+    parts: &mut BodyDataStream,
+    arriving: &mut ArrivingBody,
+    context: &mut Context<'_>,
+) -> Poll<Result<Option<Bytes>, Failure>> {
+    ready!(arriving.poll_room(context))?;
+
+    match Pin::new(parts).poll_next(context) {
+        Poll::Ready(Some(Ok(part))) => Poll::Ready(Ok(Some(part))),
+        Poll::Ready(Some(Err(error))) => Poll::Ready(Err(Failure::invalid_field("body", error))),
+        Poll::Ready(None) => Poll::Ready(Ok(None)),
+        Poll::Pending => arriving.poll_deadline(context).map(Err),
+    }
+}
+
+/// Appends a copy of the part, since the part itself may keep a larger buffer in memory.
+fn append(buffers: &mut Vec<Vec<u8>>, part: &[u8]) {
+    // Small parts share a buffer, since a client may send one byte at a time.
+    if let Some(last) = buffers.last_mut()
+        && last.capacity() - last.len() >= part.len()
+    {
+        last.extend_from_slice(part);
+        return;
+    }
+
+    let mut buffer = Vec::with_capacity(part.len().max(PART_BYTES));
+    buffer.extend_from_slice(part);
+    buffers.push(buffer);
+}
+
+fn too_long(bytes_max: usize) -> Failure {
+    let problem = format!("the body has more than {bytes_max} bytes, the limit");
+    Failure::new(Reason::ValueTooLarge, problem).with("limit", bytes_max)
 }

@@ -31,64 +31,75 @@ impl AsRef<[u8]> for Body {
 }
 
 /// Returns the body of the answer. Fails if the node is too busy even for the first call.
-pub(super) async fn run(
-    Batch {
+pub(super) async fn run(batch: Batch) -> Result<Bytes, Failure> {
+    let Batch {
         gateway,
         head,
         incoming,
-    }: Batch,
-) -> Result<Bytes, Failure> {
+    } = batch;
     let limit = gateway.sql_limits().reply_bytes;
+
     let mut answers = Vec::new();
     let mut permits = Vec::new();
     let mut total_bytes = 0;
+    // A small answer gets no permit, so small ones add up until they need one together.
     let mut uncounted_bytes = 0;
-    for (nth, call) in incoming.calls().enumerate() {
+    for (index, call) in incoming.calls().enumerate() {
         // A call that is refused at once never waits, and there may be thousands of them.
         tokio::task::consume_budget().await;
         if total_bytes >= limit {
-            let text = format!(
-                "the call was not made: the batch's answers already take {total_bytes} bytes, and \
-                 the limit is {limit}"
-            );
-            answers
-                .push(incoming.answer_call(nth, Err(Failure::new(Reason::SqlReplyTooLarge, text))));
+            let failure = answers_too_large(total_bytes, limit);
+            answers.push(incoming.answer_call(index, Err(failure)));
             continue;
         }
-        let outcome = match gateway
-            .serve(head.clone(), SphivedbCall(call.clone()))
-            .await
-        {
-            Err(failure) if nth == 0 && failure.reason == Reason::TooManyRequests => {
+
+        let operation = SphivedbCall(call.clone());
+        let outcome = match gateway.serve(head.clone(), operation).await {
+            Ok(routed) => Ok(routed.value),
+            // No call has run yet, so the request can still be refused as a whole.
+            Err(failure) if index == 0 && failure.reason == Reason::TooManyRequests => {
                 return Err(failure);
             }
-            outcome => outcome.map(|routed| routed.value),
+            Err(failure) => Err(failure),
         };
-        let bytes = outcome
-            .as_ref()
-            .map_or_else(|failure| failure.message.len(), Answer::json_bytes);
+
+        let bytes = match &outcome {
+            Ok(answer) => Answer::json_bytes(answer),
+            Err(failure) => failure.message.len(),
+        };
         total_bytes += bytes;
         uncounted_bytes += bytes;
+
         let calls = incoming.clone();
-        let convert = move || calls.answer_call(nth, outcome);
-        match gateway
+        let convert = move || calls.answer_call(index, outcome);
+        let converted = gateway
             .convert_answer(
                 (&head.client, &call.database().user),
                 uncounted_bytes,
                 convert,
             )
-            .await
-        {
-            Ok((answer, permit)) => {
+            .await;
+        match converted {
+            Ok((answer, None)) => answers.push(answer),
+            Ok((answer, Some(permit))) => {
                 answers.push(answer);
-                uncounted_bytes = if permit.is_some() { 0 } else { uncounted_bytes };
-                permits.extend(permit);
+                permits.push(permit);
+                uncounted_bytes = 0;
             }
-            Err(failure) => answers.push(incoming.answer_call(nth, Err(failure))),
+            Err(failure) => answers.push(incoming.answer_call(index, Err(failure))),
         }
     }
+
     Ok(Bytes::from_owner(Body {
         json: incoming.join(answers),
         _permits: permits,
     }))
+}
+
+fn answers_too_large(total_bytes: usize, limit: usize) -> Failure {
+    let problem = format!(
+        "the call was not made: the batch's answers already take {total_bytes} bytes, and the \
+         limit is {limit}"
+    );
+    Failure::new(Reason::SqlReplyTooLarge, problem)
 }

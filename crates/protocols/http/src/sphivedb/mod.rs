@@ -62,7 +62,12 @@ async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Respo
     if received.is_err() {
         REFUSED.begin().answer(&received);
     }
-    match async { batch::run(received?).await }.await {
+
+    let outcome = match received {
+        Ok(batch) => batch::run(batch).await,
+        Err(failure) => Err(failure),
+    };
+    match outcome {
         Ok(body) => ([(CONTENT_TYPE, "application/json")], body).into_response(),
         Err(failure) => (status_of(&failure), format!("{}\n", failure.message)).into_response(),
     }
