@@ -64,7 +64,7 @@ impl Connections {
 
     /// Accepts the next connection. If no slot is free, closes the new connection immediately, so
     /// that its peer gets an error. If the connection were left in the listener's queue, the node
-    /// would seem to hang.
+    /// would seem to hang. While it waits, it regularly closes connections that make no progress.
     pub(crate) async fn next(&mut self) -> (Connection, SocketAddr) {
         let mut retries = ACCEPT_RETRY.start();
         loop {
@@ -85,6 +85,7 @@ impl Connections {
                     continue;
                 }
             };
+
             if let Err(error) = stream.set_nodelay(true) {
                 tracing::debug!(%error, %address, "the connection closed before it was served");
                 continue;
@@ -94,16 +95,15 @@ impl Connections {
                 continue;
             };
             state.peer.get_or_init(|| address);
-            return (
-                Connection {
-                    stream,
-                    number,
-                    state,
-                    table: Arc::clone(&self.table),
-                    counts_bytes: true,
-                },
-                address,
-            );
+
+            let connection = Connection {
+                stream,
+                number,
+                state,
+                table: Arc::clone(&self.table),
+                counts_bytes: true,
+            };
+            return (connection, address);
         }
     }
 
@@ -135,24 +135,21 @@ impl Connections {
                     (connection, _) = next => connection,
                     Some(_) = open.join_next() => continue,
                 };
+
                 let clients = clients.clone();
                 let links = links.clone();
                 let tls = tls.clone();
                 open.spawn(async move {
-                    match (Opened::of(connection, tls, listener).await, links) {
-                        // Sending fails only if the node has stopped.
-                        (Ok(opened), Some(links)) if opened.first_byte == LINK_FIRST_BYTE => {
-                            opened.state.is_link();
-                            drop(links.send(opened).await);
-                        }
-                        (Ok(opened), _) => drop(clients.send(Ok(opened)).await),
-                        (Err(error), _) => {
-                            tracing::debug!(%error, "a connection ended before it was served")
+                    match Opened::of(connection, tls, listener).await {
+                        Ok(opened) => hand_over(opened, clients, links).await,
+                        Err(error) => {
+                            tracing::debug!(%error, "a connection ended before it was served");
                         }
                     }
                 });
             }
         };
+
         // The stream owns this set. Dropping the stream therefore cancels the task that accepts
         // connections.
         let mut tasks = JoinSet::new();
@@ -177,6 +174,23 @@ impl Connection {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             _ => Ok(first[0]),
         }
+    }
+}
+
+/// Passes a link on to `links`, if the port accepts links, and any other connection to `clients`.
+async fn hand_over(
+    opened: Opened,
+    clients: mpsc::Sender<io::Result<Opened>>,
+    links: Option<mpsc::Sender<Opened>>,
+) {
+    // Sending fails only if the node has stopped.
+    if let Some(links) = links
+        && opened.first_byte == LINK_FIRST_BYTE
+    {
+        opened.state.becomes_link();
+        let _ = links.send(opened).await;
+    } else {
+        let _ = clients.send(Ok(opened)).await;
     }
 }
 

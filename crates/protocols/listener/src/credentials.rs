@@ -45,12 +45,13 @@ impl Credentials for HeaderCredentials<'_> {
         if !self.headers.contains_key(CALLER_METADATA) {
             return Ok(None);
         }
-        let forwarded = MetadataMap::from_headers(self.headers.clone());
-        let caller = forwarded
-            .get_bin(CALLER_METADATA)
-            .and_then(|caller| Caller::decode(caller.to_bytes().ok()?).ok());
-        caller
-            .map(Some)
-            .ok_or_else(|| Failure::invalid_field(CALLER_METADATA, "is unreadable"))
+
+        // `MetadataMap` decodes the Base64 of binary headers.
+        let metadata = MetadataMap::from_headers(self.headers.clone());
+        let unreadable = || Failure::invalid_field(CALLER_METADATA, "is unreadable");
+        let header = metadata.get_bin(CALLER_METADATA).ok_or_else(unreadable)?;
+        let encoded = header.to_bytes().map_err(|_| unreadable())?;
+        let caller = Caller::decode(encoded).map_err(|_| unreadable())?;
+        Ok(Some(caller))
     }
 }

@@ -20,6 +20,7 @@ pub async fn serve_each<F: Future<Output = ()> + Send + 'static>(
     let mut accepted = Box::pin(connections.into_stream(None, tls));
     let mut open = JoinSet::new();
     while let Some(Ok(opened)) = accepted.next().await {
+        // The set keeps finished tasks until they are joined.
         while open.try_join_next().is_some() {}
         let state = opened.state.clone();
         open.spawn(serve(Box::new(opened), state));

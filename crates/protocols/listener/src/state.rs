@@ -154,7 +154,7 @@ impl ConnectionState {
     }
 
     /// Records that the connection is another node's link.
-    pub(crate) fn is_link(&self) {
+    pub(crate) fn becomes_link(&self) {
         self.enter(phase::LINK);
     }
 

@@ -88,8 +88,8 @@ struct Open {
     taken_at: Instant,
 }
 
-/// Returns the user or account that has the most of something, if that is more than a sixteenth of
-/// all, or its account has more than half.
+/// Returns the id of the user or account that has the most of something, if that is more than a
+/// sixteenth of all, or its account has more than half. `amount` measures one connection.
 fn greedy_tenant(
     open: &BTreeMap<u64, Open>,
     amount: impl Fn(&ConnectionState) -> usize,
@@ -105,20 +105,37 @@ fn greedy_tenant(
         *accounts.entry(tenant.account_id()).or_default() += amount;
     }
     let total: usize = accounts.values().sum();
-    let is_greedy = |((account, _), own): &((u64, u64), usize)| {
-        *account != 0 && *own > 1 && (*own > total / 16 || accounts[account] > total / 2)
-    };
-    tenants
-        .into_iter()
-        .filter(is_greedy)
-        .max_by_key(|(_, own)| *own)
-        .map(|((_, tenant), _)| tenant)
+
+    let mut greediest = None;
+    let mut largest_amount = 0;
+    for ((account_id, tenant_id), tenant_amount) in tenants {
+        // The id 0 stands for all connections without an account.
+        if account_id == 0 || tenant_amount <= 1 {
+            continue;
+        }
+        let is_greedy = tenant_amount > total / 16 || accounts[&account_id] > total / 2;
+        if is_greedy && tenant_amount >= largest_amount {
+            greediest = Some(tenant_id);
+            largest_amount = tenant_amount;
+        }
+    }
+    greediest
+}
+
+/// Whether a connection's client has yet to complete its first request or its greeting.
+fn never_requested(state: &ConnectionState) -> bool {
+    match state.phase.load(Ordering::Relaxed) {
+        phase::OPENING => true,
+        phase::BODY => state.tenant() == Tenant::NONE,
+        phase::LINK => state.received.load(Ordering::Relaxed) < LINK_OPENING_BYTES,
+        _ => false,
+    }
 }
 
 /// The slots of a listener.
 pub struct ConnectionTable {
     pub(crate) protocol: Protocol,
-    most: usize,
+    connections_max: usize,
     /// Each of its permits adds a slot.
     subscriptions: Option<Limiter>,
     /// Number of bytes that a client must send before it may be silent. HTTP/1 has no such number:
@@ -130,6 +147,7 @@ pub struct ConnectionTable {
     open: Mutex<BTreeMap<u64, Open>>,
     open_gauge: Gauge,
     refused: Counter,
+    /// In the order of [`CloseReason`].
     closed: [Counter; 4],
 }
 
@@ -146,18 +164,24 @@ pub enum Protocol {
 }
 
 impl ConnectionTable {
-    /// Creates slots for at most `most` connections. `name` is the label of their metrics.
+    /// Creates slots for `connections_max` connections. `name` is the label of their metrics.
     pub fn new(
         name: &'static str,
         protocol: Protocol,
-        most: usize,
+        connections_max: usize,
         timeouts: Timeouts,
         answers: Arc<Answers>,
     ) -> ConnectionTable {
-        let closed = |reason: &'static str| metrics::counter!("cirrus_connections_closed_total", "listener" => name, "why" => reason);
+        let closed = |reason: &'static str| {
+            metrics::counter!(
+                "cirrus_connections_closed_total",
+                "listener" => name,
+                "why" => reason
+            )
+        };
         ConnectionTable {
             protocol,
-            most,
+            connections_max,
             subscriptions: None,
             opening_bytes: match protocol {
                 Protocol::Http1 => u64::MAX,
@@ -200,15 +224,17 @@ impl ConnectionTable {
     /// closed to free one.
     pub(crate) fn take(&self, number: u64, stream: &TcpStream) -> Option<Arc<ConnectionState>> {
         let mut open = self.open();
-        if open.len() >= self.most + self.subscriptions.as_ref().map_or(0, Limiter::in_use) {
+        let subscription_slots = self.subscriptions.as_ref().map_or(0, Limiter::in_use);
+        if open.len() >= self.connections_max + subscription_slots {
             let Some(displaced) = self.displaceable(&open) else {
                 self.refused.increment(1);
                 return None;
             };
-            if let Some(displaced) = open.remove(&displaced) {
-                self.close(&displaced, CloseReason::Displaced);
+            if let Some(entry) = open.remove(&displaced) {
+                self.close(&entry, CloseReason::Displaced);
             }
         }
+
         let now = Instant::now();
         let state = Arc::new(ConnectionState::new(&self.answers));
         let entry = Open {
@@ -235,31 +261,25 @@ impl ConnectionTable {
                 .find(|(_, entry)| makes_way(&entry.state))
                 .map(|(number, _)| *number)
         };
-        let never_requested = |state: &ConnectionState| match state.phase.load(Ordering::Relaxed) {
-            phase::OPENING => true,
-            phase::BODY => state.tenant() == Tenant::NONE,
-            phase::LINK => state.received.load(Ordering::Relaxed) < LINK_OPENING_BYTES,
-            _ => false,
-        };
         let idle = oldest(|state| state.phase.load(Ordering::Relaxed) == phase::ANSWERED);
 
         // Browsers keep the slots full of idle connections. Clients who connect at the same time
         // must not replace each other then.
-        if idle.is_some()
-            && open
-                .values()
-                .filter(|entry| never_requested(&entry.state))
-                .count()
-                < self.most / 2
-        {
-            return idle;
+        if idle.is_some() {
+            let without_request = open.values().filter(|entry| never_requested(&entry.state));
+            if without_request.count() < self.connections_max / 2 {
+                return idle;
+            }
         }
-        oldest(never_requested).or(idle).or_else(|| {
-            let greedy = greedy_tenant(open, |_| 1)?;
-            open.iter()
-                .rfind(|(_, entry)| entry.state.tenant().id() == greedy)
-                .map(|(number, _)| *number)
-        })
+        if let Some(number) = oldest(never_requested).or(idle) {
+            return Some(number);
+        }
+
+        let greedy = greedy_tenant(open, |_| 1)?;
+        let (newest, _) = open
+            .iter()
+            .rfind(|(_, entry)| entry.state.tenant().id() == greedy)?;
+        Some(*newest)
     }
 
     /// Frees a connection's slot. Call it before closing the socket.
@@ -273,12 +293,13 @@ impl ConnectionTable {
         self.answers.report();
         let now = Instant::now();
         let mut open = self.open();
-        let greedy = self
-            .answers
-            .is_full()
-            .then(|| greedy_tenant(&open, |state| state.waiting.bytes()))
-            .flatten();
-        open.retain(|_, entry| match self.given_up(entry, now, greedy) {
+        let greedy = if self.answers.is_full() {
+            greedy_tenant(&open, |state| state.waiting.bytes())
+        } else {
+            None
+        };
+
+        open.retain(|_, entry| match self.check_connection(entry, now, greedy) {
             Some(reason) => {
                 self.close(entry, reason);
                 false
@@ -287,46 +308,68 @@ impl ConnectionTable {
         });
     }
 
-    /// `greedy` is the tenant whose unread answers leave no room for those of the others.
-    fn given_up(&self, entry: &mut Open, now: Instant, greedy: Option<u64>) -> Option<CloseReason> {
+    /// Records a connection's progress since the last check, and returns why it must be closed, if
+    /// it must. `greedy` is the tenant whose unread answers leave no room for those of the others.
+    fn check_connection(
+        &self,
+        entry: &mut Open,
+        now: Instant,
+        greedy: Option<u64>,
+    ) -> Option<CloseReason> {
+        self.record_request_progress(entry, now);
+        if now.duration_since(entry.unfinished_since) >= self.timeouts.unfinished {
+            if entry.received == 0 {
+                return Some(CloseReason::Silent);
+            }
+            return Some(CloseReason::Unfinished);
+        }
+
+        let sent = entry.state.sent.load(Ordering::Relaxed);
+        let is_reading = entry.state.waiting.bytes() == 0 || sent >= entry.sent + TAKEN_BYTES;
+        if is_reading {
+            entry.sent = sent;
+            entry.taken_at = now;
+        }
+        if now.duration_since(entry.taken_at) >= self.idle_timeout(&entry.state, greedy) {
+            return Some(CloseReason::Idle);
+        }
+        None
+    }
+
+    /// Restarts the time that a client has for its request, unless it stalls in the middle of one.
+    fn record_request_progress(&self, entry: &mut Open, now: Instant) {
         let state = &entry.state;
         let phase = state.phase.load(Ordering::Relaxed);
         let received = state.received.load(Ordering::Relaxed);
-        let finished = match phase {
-            phase::OPENING => received >= self.opening_bytes,
-            phase::BODY => received != entry.received,
-            phase::ANSWERED => received == state.received_before.load(Ordering::Relaxed),
+        let is_unfinished = match phase {
+            phase::OPENING => received < self.opening_bytes,
+            // A body may take any time while more of it arrives.
+            phase::BODY => received == entry.received,
+            // Bytes after the last answer are the beginning of the next request.
+            phase::ANSWERED => received != state.received_before.load(Ordering::Relaxed),
             // The link itself checks whether the greeting arrives.
-            _ => true,
+            _ => false,
         };
-        if finished || phase != entry.phase {
+
+        if !is_unfinished || phase != entry.phase {
             entry.unfinished_since = now;
         }
         entry.phase = phase;
         entry.received = received;
-        if now.duration_since(entry.unfinished_since) >= self.timeouts.unfinished {
-            return Some(if received == 0 {
-                CloseReason::Silent
-            } else {
-                CloseReason::Unfinished
-            });
-        }
-        let sent = state.sent.load(Ordering::Relaxed);
-        if state.waiting.bytes() == 0 || sent >= entry.sent + TAKEN_BYTES {
-            entry.sent = sent;
-            entry.taken_at = now;
-        }
-        let idle = if self.answers.is_full() {
+    }
+
+    /// Returns how long a client may leave its answers unread. A greedy one has only until the next
+    /// check.
+    fn idle_timeout(&self, state: &ConnectionState, greedy: Option<u64>) -> Duration {
+        let timeout = if self.answers.is_full() {
             self.timeouts.idle_when_full
         } else {
             self.timeouts.idle
         };
-        let idle = if greedy == Some(state.tenant().id()) {
-            idle.min(self.timeouts.check_interval)
-        } else {
-            idle
-        };
-        (now.duration_since(entry.taken_at) >= idle).then_some(CloseReason::Idle)
+        if greedy == Some(state.tenant().id()) {
+            return timeout.min(self.timeouts.check_interval);
+        }
+        timeout
     }
 
     /// Shuts down the socket, which ends the task that serves the connection.

@@ -30,8 +30,12 @@ pub struct Opened {
 
 enum Transport {
     Plain(Connection),
-    /// With the first byte, until it is read again.
-    Tls(Box<dyn Stream>, Option<u8>, Arc<Tls>),
+    Tls {
+        stream: Box<dyn Stream>,
+        /// The first byte, until it is read again.
+        unread_byte: Option<u8>,
+        tls: Arc<Tls>,
+    },
 }
 
 impl Opened {
@@ -53,26 +57,34 @@ impl Opened {
                 is_write_vectored,
             });
         };
+
+        // From here on, `Opened` counts the bytes, without those that TLS adds.
         connection.counts_bytes = false;
         let accepted = tls.accept(listener, connection).await;
         let (mut stream, certified) = accepted
             .inspect_err(|_| metrics::counter!("cirrus_handshake_failures_total").increment(1))?;
         state.tls.get_or_init(|| certified);
+
         let first_byte = stream.read_u8().await?;
         Ok(Opened {
-            stream: Transport::Tls(Box::new(stream), Some(first_byte), tls),
+            stream: Transport::Tls {
+                stream: Box::new(stream),
+                unread_byte: Some(first_byte),
+                tls,
+            },
             state,
             first_byte,
             is_write_vectored,
         })
     }
 
+    /// Runs `write` on the stream, and counts the bytes. A plain connection counts them itself.
     fn write(
         &mut self,
         write: impl FnOnce(Pin<&mut dyn Stream>) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         let written = ready!(write(self.stream()))?;
-        if matches!(self.stream, Transport::Tls(..)) {
+        if matches!(self.stream, Transport::Tls { .. }) {
             self.state.sent(written);
         }
         Poll::Ready(Ok(written))
@@ -81,7 +93,7 @@ impl Opened {
     fn stream(&mut self) -> Pin<&mut dyn Stream> {
         Pin::new(match &mut self.stream {
             Transport::Plain(connection) => connection,
-            Transport::Tls(stream, ..) => &mut **stream,
+            Transport::Tls { stream, .. } => &mut **stream,
         })
     }
 }
@@ -104,25 +116,34 @@ impl AsyncRead for Opened {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
         let Opened { stream, state, .. } = &mut *self;
-        let certified = state.tls.get().and_then(Option::as_ref);
-        match stream {
+        let (stream, unread_byte, tls) = match stream {
             Transport::Plain(connection) => return Pin::new(connection).poll_read(context, buffer),
-            // After a rotation, those who have a new certificate connect again.
-            Transport::Tls(.., tls)
-                if certified.is_some_and(|certified| !tls.still_trusts(certified)) =>
-            {
-                return Poll::Ready(Err(io::Error::other(
-                    "the authority of the client's certificate is no longer trusted",
-                )));
-            }
-            Transport::Tls(stream, first, _) => match first.take_if(|_| buffer.remaining() > 0) {
-                Some(first) => buffer.put_slice(&[first]),
-                None => ready!(Pin::new(stream).poll_read(context, buffer))?,
-            },
+            Transport::Tls {
+                stream,
+                unread_byte,
+                tls,
+            } => (stream, unread_byte, tls),
+        };
+
+        // After a rotation, those who have a new certificate connect again.
+        if let Some(Some(certified)) = state.tls.get()
+            && !tls.still_trusts(certified)
+        {
+            return Poll::Ready(Err(io::Error::other(
+                "the authority of the client's certificate is no longer trusted",
+            )));
         }
-        self.state.received(buffer.filled().len() - before);
+
+        let filled_before = buffer.filled().len();
+        if buffer.remaining() > 0
+            && let Some(byte) = unread_byte.take()
+        {
+            buffer.put_slice(&[byte]);
+        } else {
+            ready!(Pin::new(stream).poll_read(context, buffer))?;
+        }
+        state.received(buffer.filled().len() - filled_before);
         Poll::Ready(Ok(()))
     }
 }
