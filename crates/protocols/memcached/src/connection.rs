@@ -50,13 +50,18 @@ impl<'s> Connection<'s> {
             tokio::task::consume_budget().await;
             let (line, value) = self.read().await?;
             let request = value.map(|value| request::parse(&line, value));
-            // The gateway checks and counts the commands that reach items.
-            if !matches!(
+
+            // The gateway checks and counts the commands that reach items. All others but `quit`
+            // are admitted here, even malformed ones.
+            let skips_admission = matches!(
                 request,
                 Ok(Ok(Request::Get { .. } | Request::Item(..) | Request::Quit))
-            ) {
+            );
+            if !skips_admission {
                 store.admit().await?;
             }
+
+            // The outer error refuses the value, and the inner one the line.
             match request {
                 Ok(Ok(request)) => self.answer(&store, request).await?,
                 Ok(Err(error)) => self.refuse(error.to_owned())?,
@@ -66,17 +71,18 @@ impl<'s> Connection<'s> {
         }
     }
 
+    /// Reads a command's line and its value, or the reason why the value was refused. A command
+    /// without a value gets an empty one.
     async fn read(&mut self) -> Result<(Vec<u8>, Result<Bytes, Failure>), End> {
         let line = self.socket.line().await?;
         self.is_silent = request::is_silent(&line);
-        let value =
-            match request::value_bytes(&line).map_err(|error| End::With(error.to_owned()))? {
-                Some(bytes) => {
-                    self.service.statistics.sets.fetch_add(1, Relaxed);
-                    self.socket.value(bytes).await?
-                }
-                None => Ok(Bytes::new()),
-            };
+
+        let length = request::value_bytes(&line).map_err(|error| End::With(error.to_owned()))?;
+        let Some(bytes) = length else {
+            return Ok((line, Ok(Bytes::new())));
+        };
+        self.service.statistics.sets.fetch_add(1, Relaxed);
+        let value = self.socket.value(bytes).await?;
         Ok((line, value))
     }
 
@@ -124,25 +130,21 @@ impl<'s> Connection<'s> {
                 with_cas,
                 exptime,
             } => self.get(store, keys, with_cas, exptime).await?,
-            Request::Item(item, style) => match (item.mode(), store.run(*item).await) {
-                (mode, Ok(outcome)) => {
-                    if mode == ItemMode::Touch && matches!(style, Style::Meta { .. }) {
-                        self.count_hit(&outcome);
-                    }
-                    reply::of_item(mode, &style, &outcome, self.service.gateway.now_ms())
-                        .inspect(|reply| self.reply(reply));
+            Request::Item(item, style) => {
+                let mode = item.mode();
+                match store.run(*item).await {
+                    Ok(outcome) => self.reply_with_item(mode, &style, &outcome),
+                    Err(failure) => self.fail(&failure)?,
                 }
-                (_, Err(failure)) => self.fail(&failure)?,
-            },
+            }
             Request::Flush => match store.flush().await {
                 Ok(()) => self.reply("OK"),
                 Err(failure) => self.fail(&failure)?,
             },
-            Request::Stats => self.reply(
-                self.service
-                    .statistics
-                    .report(self.service.gateway.now_ms()),
-            ),
+            Request::Stats => {
+                let now_ms = self.service.gateway.now_ms();
+                self.reply(self.service.statistics.report(now_ms));
+            }
             Request::Version => self.reply(format!("VERSION {VERSION}")),
             Request::Verbosity => self.reply("OK"),
             Request::NoOperation => self.reply("MN"),
@@ -151,6 +153,19 @@ impl<'s> Connection<'s> {
         Ok(())
     }
 
+    fn reply_with_item(&mut self, mode: ItemMode, style: &Style<'_>, outcome: &ItemOutcome) {
+        // Of the commands for one item, only `mg` counts as a get.
+        if mode == ItemMode::Touch && matches!(style, Style::Meta { .. }) {
+            self.count_hit(outcome);
+        }
+
+        let now_ms = self.service.gateway.now_ms();
+        if let Some(reply) = reply::of_item(mode, style, outcome, now_ms) {
+            self.reply(reply);
+        }
+    }
+
+    /// Answers a get, reading a few of its keys at a time.
     async fn get(
         &mut self,
         store: &Store<'_>,
@@ -166,30 +181,32 @@ impl<'s> Connection<'s> {
         };
         let mut keys: Box<dyn Iterator<Item = &[u8]> + Send> = Box::new(request::words(keys));
         loop {
-            let some: Vec<Bytes> = keys
+            let batch: Vec<Bytes> = keys
                 .by_ref()
                 .take(READS_AT_ONCE)
                 .map(Bytes::copy_from_slice)
                 .collect();
-            if some.is_empty() {
+            if batch.is_empty() {
                 self.reply("END");
                 return Ok(());
             }
-            let outcomes = join_all(some.iter().map(|key| {
+
+            let outcomes = join_all(batch.iter().map(|key| {
                 store.run(ChangeItem {
                     key: key.clone(),
                     ..item.clone()
                 })
             }))
             .await;
-            for (key, outcome) in some.iter().zip(outcomes) {
-                match outcome {
-                    Ok(found) if self.count_hit(&found) => {
-                        self.reply(reply::of_hit(key, &found, with_cas))
-                    }
-                    Ok(_) => {}
+            for (key, outcome) in batch.iter().zip(outcomes) {
+                let outcome = match outcome {
+                    Ok(outcome) => outcome,
                     // An outage must not look like a missing key.
                     Err(failure) => return self.fail(&failure),
+                };
+                let is_hit = self.count_hit(&outcome);
+                if is_hit {
+                    self.reply(reply::of_hit(key, &outcome, with_cas));
                 }
             }
             self.socket.flush_if_full().await?;
@@ -201,11 +218,10 @@ impl<'s> Connection<'s> {
         let is_hit = outcome.status() == ItemStatus::Done;
         let statistics = &self.service.statistics;
         if is_hit {
-            &statistics.hits
+            statistics.hits.fetch_add(1, Relaxed);
         } else {
-            &statistics.misses
+            statistics.misses.fetch_add(1, Relaxed);
         }
-        .fetch_add(1, Relaxed);
         is_hit
     }
 
@@ -215,6 +231,8 @@ impl<'s> Connection<'s> {
         }
     }
 
+    /// Reports a failure. The connection ends if the command may still take effect, since later
+    /// ones must not overtake it, or if the client's credentials are not valid.
     fn fail(&mut self, failure: &Failure) -> Result<(), End> {
         match failure.reason {
             Reason::OutcomeUnknown => Err(End::Closed),
@@ -223,8 +241,8 @@ impl<'s> Connection<'s> {
         }
     }
 
-    /// A client that expects no reply would take the error for that of its next command, and stay
-    /// out of step.
+    /// Sends an error line. After `noreply`, it also ends the connection, since the client would
+    /// take the error for that of its next command, and stay out of step.
     fn refuse(&mut self, error: String) -> Result<(), End> {
         if self.is_silent {
             return Err(End::With(error));

@@ -49,7 +49,8 @@ pub(crate) fn words(line: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
 /// Returns the length of the value that follows a line, if one does. After an error, nobody knows
 /// where the next command begins.
 pub(crate) fn value_bytes(line: &[u8]) -> Parsed<Option<usize>> {
-    let (position, words_max) = match words(line).next().unwrap_or_default() {
+    // `length_index` says which word is the length. `words_max` does not include `noreply`.
+    let (length_index, words_max) = match words(line).next().unwrap_or_default() {
         b"set" | b"add" | b"replace" | b"append" | b"prepend" => (4, 5),
         b"cas" => (4, 6),
         b"ms" => (2, WORDS_MAX),
@@ -59,83 +60,94 @@ pub(crate) fn value_bytes(line: &[u8]) -> Parsed<Option<usize>> {
         }
         _ => return Ok(None),
     };
+
     if words(line).count() > words_max + usize::from(is_silent(line)) {
         return Err(BAD_FORMAT);
     }
-    number::<u32>(words(line).nth(position).unwrap_or_default()).map(|bytes| Some(bytes as usize))
+    let bytes: u32 = number(words(line).nth(length_index).unwrap_or_default())?;
+    Ok(Some(bytes as usize))
 }
 
-/// Whether the client expects no reply. A key may be named `noreply`, too.
+/// Whether the client expects no reply. A key may be named `noreply`, too, so the command's name
+/// and its key are skipped.
 pub(crate) fn is_silent(line: &[u8]) -> bool {
-    let before = match words(line).next().unwrap_or_default() {
+    let leading_words = match words(line).next().unwrap_or_default() {
         b"flush_all" | b"verbosity" => 1,
         b"set" | b"add" | b"replace" | b"append" | b"prepend" | b"cas" | b"delete" | b"incr"
         | b"decr" | b"touch" => 2,
         _ => return false,
     };
-    words(line).skip(before).last() == Some(b"noreply")
+    words(line).skip(leading_words).last() == Some(b"noreply")
 }
 
+/// Parses a command. `value` is what has followed its line, if anything.
 pub(crate) fn parse(line: &[u8], value: Bytes) -> Parsed<Request<'_>> {
-    let (name, rest) = first_word(line);
+    let (name, after_name) = split_first_word(line);
     if let b"get" | b"gets" | b"gat" | b"gats" = name {
-        words(rest).next().ok_or(UNKNOWN)?;
-        let (exptime, keys) = match first_word(rest) {
-            (exptime, keys) if name.starts_with(b"gat") => {
-                (Some(number(exptime).or(Err(BAD_EXPTIME))?), keys)
-            }
-            _ => (None, rest),
-        };
-        let fit = words(keys).all(|key| key.len() <= KEY_BYTES_MAX);
-        return fit
-            .then_some(Request::Get {
-                keys,
-                with_cas: name.ends_with(b"s"),
-                exptime,
-            })
-            .ok_or(BAD_FORMAT);
+        return parse_get(name, after_name);
     }
-    let mut arguments: Vec<&[u8]> = words(rest).take(WORDS_MAX).collect();
-    arguments.pop_if(|_| is_silent(line));
-    Ok(match (name, &arguments[..]) {
+
+    let mut arguments: Vec<&[u8]> = words(after_name).take(WORDS_MAX).collect();
+    if is_silent(line) {
+        // `noreply` is no argument.
+        arguments.pop();
+    }
+
+    match (name, &arguments[..]) {
         (b"mg" | b"md" | b"ma", [key, flags @ ..]) | (b"ms", [key, _, flags @ ..]) => {
-            Request::Item(
-                meta(name, key, flags, value)?.into(),
-                Style::Meta {
-                    key,
-                    flags: flags.to_vec(),
-                },
-            )
+            let item = parse_meta(name, key, flags, value)?;
+            let flags = flags.to_vec();
+            Ok(Request::Item(Box::new(item), Style::Meta { key, flags }))
         }
         (b"me", [key, flags @ ..]) => {
-            Request::Item(meta(name, key, flags, value)?.into(), Style::Debug { key })
+            let item = parse_meta(name, key, flags, value)?;
+            Ok(Request::Item(Box::new(item), Style::Debug { key }))
         }
-        (b"mn", []) => Request::NoOperation,
-        (b"flush_all", [] | [b"0"]) => Request::Flush,
-        (b"flush_all", [_]) => return Err("CLIENT_ERROR flush_all takes no delay"),
-        (b"stats", []) => Request::Stats,
-        (b"version", _) => Request::Version,
-        (b"verbosity", [level]) => number::<u32>(level).map(|_| Request::Verbosity)?,
-        (b"verbosity", []) if is_silent(line) => Request::Verbosity,
-        (b"quit", _) => Request::Quit,
-        (_, [key, rest @ ..]) => {
-            let item = text(name, rest)?;
-            Request::Item(
-                ChangeItem {
-                    key: checked_key(key)?,
-                    value,
-                    ..item
-                }
-                .into(),
-                Style::Text,
-            )
+        (b"mn", []) => Ok(Request::NoOperation),
+        (b"flush_all", [] | [b"0"]) => Ok(Request::Flush),
+        (b"flush_all", [_]) => Err("CLIENT_ERROR flush_all takes no delay"),
+        (b"stats", []) => Ok(Request::Stats),
+        (b"version", _) => Ok(Request::Version),
+        (b"verbosity", [level]) => number::<u32>(level).map(|_| Request::Verbosity),
+        (b"verbosity", []) if is_silent(line) => Ok(Request::Verbosity),
+        (b"quit", _) => Ok(Request::Quit),
+        (_, [key, after_key @ ..]) => {
+            let mut item = parse_text(name, after_key)?;
+            item.key = checked_key(key)?;
+            item.value = value;
+            Ok(Request::Item(Box::new(item), Style::Text))
         }
-        _ => return Err(UNKNOWN),
+        _ => Err(UNKNOWN),
+    }
+}
+
+/// Parses `get key…` or `gat exptime key…`. `gets` and `gats` also ask for the items' versions.
+fn parse_get<'l>(name: &[u8], arguments: &'l [u8]) -> Parsed<Request<'l>> {
+    if words(arguments).next().is_none() {
+        return Err(UNKNOWN);
+    }
+
+    let mut keys = arguments;
+    let mut exptime = None;
+    if name.starts_with(b"gat") {
+        let (word, after_word) = split_first_word(arguments);
+        exptime = Some(number(word).or(Err(BAD_EXPTIME))?);
+        keys = after_word;
+    }
+
+    if words(keys).any(|key| key.len() > KEY_BYTES_MAX) {
+        return Err(BAD_FORMAT);
+    }
+    Ok(Request::Get {
+        keys,
+        with_cas: name.ends_with(b"s"),
+        exptime,
     })
 }
 
-fn text(name: &[u8], arguments: &[&[u8]]) -> Parsed<ChangeItem> {
-    let of = |mode: Mode| ChangeItem {
+/// Parses the arguments after the key of a text command. The result has neither key nor value.
+fn parse_text(name: &[u8], arguments: &[&[u8]]) -> Parsed<ChangeItem> {
+    let with_mode = |mode: Mode| ChangeItem {
         mode: mode.into(),
         ..Default::default()
     };
@@ -143,14 +155,17 @@ fn text(name: &[u8], arguments: &[&[u8]]) -> Parsed<ChangeItem> {
         Parsed::Ok(ChangeItem {
             flags: number(flags)?,
             exptime: Some(number(exptime)?),
-            ..of(mode)
+            ..with_mode(mode)
         })
     };
     let delta = |word| number(word).or(Err("CLIENT_ERROR invalid numeric delta argument"));
+
+    // The third argument of a storing command is the length, which `value_bytes` has parsed.
     Ok(match (name, arguments) {
         (b"set", [flags, exptime, _]) => storing(Mode::Set, flags, exptime)?,
         (b"add", [flags, exptime, _]) => storing(Mode::Add, flags, exptime)?,
         (b"replace", [flags, exptime, _]) => storing(Mode::Replace, flags, exptime)?,
+        // `append` and `prepend` have an exptime, but the item keeps its expiry.
         (b"append", [flags, exptime, _]) => ChangeItem {
             exptime: None,
             ..storing(Mode::Append, flags, exptime)?
@@ -165,17 +180,17 @@ fn text(name: &[u8], arguments: &[&[u8]]) -> Parsed<ChangeItem> {
         },
         (b"incr", [by]) => ChangeItem {
             delta: delta(by)?,
-            ..of(Mode::Increment)
+            ..with_mode(Mode::Increment)
         },
         (b"decr", [by]) => ChangeItem {
             delta: delta(by)?,
-            ..of(Mode::Decrement)
+            ..with_mode(Mode::Decrement)
         },
         (b"touch", [exptime]) => ChangeItem {
             exptime: Some(number(exptime).or(Err(BAD_EXPTIME))?),
-            ..of(Mode::Touch)
+            ..with_mode(Mode::Touch)
         },
-        (b"delete", [] | [b"0"]) => of(Mode::Delete),
+        (b"delete", [] | [b"0"]) => with_mode(Mode::Delete),
         (b"delete", [_]) => {
             return Err("CLIENT_ERROR bad command line format.  Usage: delete <key> [noreply]");
         }
@@ -183,13 +198,15 @@ fn text(name: &[u8], arguments: &[&[u8]]) -> Parsed<ChangeItem> {
     })
 }
 
-fn meta(name: &[u8], key: &[u8], flags: &[&[u8]], value: Bytes) -> Parsed<ChangeItem> {
-    let (mode, known, value) = match name {
-        b"mg" => (Mode::Touch, "bcfkOqstuvTPL", value),
-        b"ms" => (Mode::Set, "bcCFkOqsTMNPL", value),
-        b"md" => (Mode::Delete, "bCkOqPL", value),
-        b"ma" => (Mode::Increment, "bCNJDTMOqtcvkPL", "0".into()),
-        _ => (Mode::Touch, "b", value),
+/// Parses a meta command. Each flag is a letter, which a token may follow.
+fn parse_meta(name: &[u8], key: &[u8], flags: &[&[u8]], value: Bytes) -> Parsed<ChangeItem> {
+    let (mode, allowed_letters) = match name {
+        b"mg" => (Mode::Touch, "bcfkOqstuvTPL"),
+        b"ms" => (Mode::Set, "bcCFkOqsTMNPL"),
+        b"md" => (Mode::Delete, "bCkOqPL"),
+        b"ma" => (Mode::Increment, "bCNJDTMOqtcvkPL"),
+        // This is `me`.
+        _ => (Mode::Touch, "b"),
     };
     let mut item = ChangeItem {
         key: checked_key(key)?,
@@ -198,59 +215,85 @@ fn meta(name: &[u8], key: &[u8], flags: &[&[u8]], value: Bytes) -> Parsed<Change
         delta: 1,
         ..Default::default()
     };
-    for (index, (&letter, token)) in flags
-        .iter()
-        .filter_map(|flag| flag.split_first())
-        .enumerate()
-    {
-        match letter {
-            _ if !known.contains(char::from(letter)) => return Err("CLIENT_ERROR invalid flag"),
-            _ if flags[..index].iter().any(|earlier| earlier[0] == letter) => {
-                return Err("CLIENT_ERROR duplicate flag");
-            }
-            b'O' if token.len() > OPAQUE_BYTES_MAX => {
-                return Err("CLIENT_ERROR opaque token too long");
-            }
-            b'b' => {
-                item.key = BASE64_STANDARD
-                    .decode(key)
-                    .or(Err("CLIENT_ERROR error decoding key"))?
-                    .into()
-            }
-            b'v' => item.returns_value = true,
-            b'C' => item.cas = Some(number(token)?),
-            b'F' => item.flags = number(token)?,
-            b'T' => item.exptime = Some(number(token)?),
-            b'N' => item.initial_exptime = Some(number(token)?),
-            b'J' => item.value = number::<u64>(token)?.to_string().into(),
-            b'D' => item.delta = number(token)?,
-            b'M' => item.set_mode(match (mode, token) {
-                (Mode::Set, b"S") | (Mode::Increment, b"I" | b"+") => mode,
-                (Mode::Set, b"E") => Mode::Add,
-                (Mode::Set, b"R") => Mode::Replace,
-                (Mode::Set, b"A") => Mode::Append,
-                (Mode::Set, b"P") => Mode::Prepend,
-                (Mode::Increment, b"D" | b"-") => Mode::Decrement,
-                _ => return Err("CLIENT_ERROR invalid mode for the M token"),
-            }),
-            _ => {}
-        }
+    if mode == Mode::Increment {
+        // A counter that the flag `N` creates begins with this, unless the flag `J` is given.
+        item.value = "0".into();
     }
+
+    for (index, flag) in flags.iter().enumerate() {
+        let Some((&letter, token)) = flag.split_first() else {
+            continue;
+        };
+        if !allowed_letters.contains(char::from(letter)) {
+            return Err("CLIENT_ERROR invalid flag");
+        }
+        if flags[..index].iter().any(|earlier| earlier[0] == letter) {
+            return Err("CLIENT_ERROR duplicate flag");
+        }
+        apply_flag(&mut item, letter, token)?;
+    }
+
+    // An item that is extended keeps its expiry.
     if matches!(item.mode(), Mode::Append | Mode::Prepend) {
         item.exptime = None;
     }
     Ok(item)
 }
 
-fn first_word(text: &[u8]) -> (&[u8], &[u8]) {
-    let text = &text[text.iter().take_while(|byte| **byte == b' ').count()..];
-    text.split_at(words(text).next().map_or(0, <[u8]>::len))
+/// Changes the item as one flag of a meta command demands.
+fn apply_flag(item: &mut ChangeItem, letter: u8, token: &[u8]) -> Parsed<()> {
+    match letter {
+        b'O' if token.len() > OPAQUE_BYTES_MAX => {
+            return Err("CLIENT_ERROR opaque token too long");
+        }
+        b'b' => {
+            let decoded = BASE64_STANDARD.decode(&item.key);
+            item.key = decoded.or(Err("CLIENT_ERROR error decoding key"))?.into();
+        }
+        b'v' => item.returns_value = true,
+        b'C' => item.cas = Some(number(token)?),
+        b'F' => item.flags = number(token)?,
+        b'T' => item.exptime = Some(number(token)?),
+        b'N' => item.initial_exptime = Some(number(token)?),
+        b'J' => item.value = number::<u64>(token)?.to_string().into(),
+        b'D' => item.delta = number(token)?,
+        b'M' => {
+            let mode = parse_mode(item.mode(), token)?;
+            item.set_mode(mode);
+        }
+        // The other flags only shape the reply, or are ignored.
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Parses the token of the flag `M`, which replaces the default mode of `ms` or `ma`.
+fn parse_mode(default: Mode, token: &[u8]) -> Parsed<Mode> {
+    match (default, token) {
+        (Mode::Set, b"S") => Ok(Mode::Set),
+        (Mode::Set, b"E") => Ok(Mode::Add),
+        (Mode::Set, b"R") => Ok(Mode::Replace),
+        (Mode::Set, b"A") => Ok(Mode::Append),
+        (Mode::Set, b"P") => Ok(Mode::Prepend),
+        (Mode::Increment, b"I" | b"+") => Ok(Mode::Increment),
+        (Mode::Increment, b"D" | b"-") => Ok(Mode::Decrement),
+        _ => Err("CLIENT_ERROR invalid mode for the M token"),
+    }
+}
+
+/// Returns the first word, and all that follows it.
+fn split_first_word(text: &[u8]) -> (&[u8], &[u8]) {
+    let leading_spaces = text.iter().take_while(|byte| **byte == b' ').count();
+    let trimmed = &text[leading_spaces..];
+    let word = words(trimmed).next().unwrap_or_default();
+    trimmed.split_at(word.len())
 }
 
 fn checked_key(key: &[u8]) -> Parsed<Bytes> {
-    (key.len() <= KEY_BYTES_MAX)
-        .then(|| Bytes::copy_from_slice(key))
-        .ok_or(BAD_FORMAT)
+    if key.len() > KEY_BYTES_MAX {
+        return Err(BAD_FORMAT);
+    }
+    Ok(Bytes::copy_from_slice(key))
 }
 
 fn number<N: FromStr>(word: &[u8]) -> Parsed<N> {

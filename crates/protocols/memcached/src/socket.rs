@@ -15,6 +15,9 @@ use crate::service::Service;
 const SMALL_BYTES: usize = 8 << 10;
 /// Maximum length of a line. A get may have thousands of keys.
 const LINE_BYTES_MAX: usize = 1 << 20;
+/// The first byte of a request in the binary protocol.
+const BINARY_MAGIC: u8 = 0x80;
+const LINE_END: &[u8; 2] = b"\r\n";
 
 /// Why a connection ends.
 pub(crate) enum End {
@@ -39,14 +42,15 @@ pub(crate) struct Socket<'s> {
     pub(crate) tenant: Option<Tenant>,
 }
 
+/// Runs a transfer. If it fails or takes too long, the connection is closed.
 async fn within<T>(
     timeout: Duration,
     transfer: impl Future<Output = io::Result<T>>,
 ) -> Result<T, End> {
-    tokio::time::timeout(timeout, transfer)
-        .await
-        .or(Err(End::Closed))?
-        .or(Err(End::Closed))
+    match tokio::time::timeout(timeout, transfer).await {
+        Ok(Ok(transferred)) => Ok(transferred),
+        Ok(Err(_)) | Err(_) => Err(End::Closed),
+    }
 }
 
 impl<'s> Socket<'s> {
@@ -60,104 +64,122 @@ impl<'s> Socket<'s> {
         }
     }
 
+    /// Takes a permit for a buffer, unless it is small. Only authenticated clients get large ones.
     fn reserve(&self, bytes: usize) -> Result<Option<Permit>, Failure> {
         if bytes <= SMALL_BYTES {
             return Ok(None);
         }
-        let unauthenticated = || {
-            Failure::too_large(
+        let Some(tenant) = self.tenant else {
+            return Err(Failure::too_large(
                 Reason::Unauthenticated,
                 "a request before the login",
                 bytes,
                 SMALL_BYTES,
-            )
+            ));
         };
-        self.service
-            .buffers
-            .try_acquire_many(self.tenant.ok_or_else(unauthenticated)?, bytes >> 10)
-            .map(Some)
+
+        let size_kib = bytes >> 10;
+        let permit = self.service.buffers.try_acquire_many(tenant, size_kib)?;
+        Ok(Some(permit))
+    }
+
+    /// Reserves a buffer until the current request ends.
+    fn reserve_for_request(&mut self, bytes: usize) -> Result<(), Failure> {
+        if let Some(permit) = self.reserve(bytes)? {
+            self.permits.push(permit);
+        }
+        Ok(())
     }
 
     /// Ends the last request, and returns the next one's line without its end.
     pub(crate) async fn line(&mut self) -> Result<Vec<u8>, End> {
         self.permits.clear();
+
+        // Replies are collected while further commands are buffered, and sent before any wait.
         if !self.stream.buffer().contains(&b'\n') {
             self.flush().await?;
         }
-        if self.stream.fill_buf().await.or(Err(End::Closed))?.first() == Some(&0x80) {
+        let buffered = self.stream.fill_buf().await.or(Err(End::Closed))?;
+        if buffered.first() == Some(&BINARY_MAGIC) {
             return Err(End::With(
                 "CLIENT_ERROR the binary protocol is not supported".to_owned(),
             ));
         }
-        let mut line = Vec::new();
-        while line.pop_if(|last| *last == b'\n').is_none() {
+
+        let mut line: Vec<u8> = Vec::new();
+        while line.last() != Some(&b'\n') {
             if line.len() >= LINE_BYTES_MAX {
                 return Err(End::With(format!(
                     "CLIENT_ERROR the line is longer than {LINE_BYTES_MAX} bytes"
                 )));
             }
-            let more = line.len().max(SMALL_BYTES);
-            self.permits.extend(self.reserve(more)?);
-            let mut part = (&mut self.stream).take(more as u64);
-            if within(
-                self.service.transfer_timeout,
-                part.read_until(b'\n', &mut line),
-            )
-            .await?
-                == 0
-            {
+
+            // Each round at most doubles the line, and reserves the memory for that first.
+            let part_bytes = line.len().max(SMALL_BYTES);
+            self.reserve_for_request(part_bytes)?;
+            let timeout = self.service.transfer_timeout;
+            let mut part = (&mut self.stream).take(part_bytes as u64);
+            let read_bytes = within(timeout, part.read_until(b'\n', &mut line)).await?;
+            if read_bytes == 0 {
                 return Err(End::Closed);
             }
         }
+
+        // A line ends with "\n" or "\r\n".
+        line.pop();
         line.pop_if(|last| *last == b'\r');
         Ok(line)
     }
 
-    /// Reads a value. One that is refused is skipped, so that the connection can go on.
+    /// Reads a value. One that is refused is skipped, so that the connection can go on. The inner
+    /// error is that refusal.
     pub(crate) async fn value(&mut self, bytes: usize) -> Result<Result<Bytes, Failure>, End> {
-        if self.stream.buffer().len() < bytes + 2 {
+        // The earlier replies are sent before any wait.
+        if self.stream.buffer().len() < bytes + LINE_END.len() {
             self.flush().await?;
         }
-        let limit = self.service.gateway.limits().value_bytes;
+
         let timeout = self.service.transfer_timeout;
-        let admitted = if bytes > limit {
-            Err(Failure::too_large(
+        let mut value = self.allocate_value(bytes);
+        let reading = async {
+            if let Ok(buffer) = &mut value {
+                self.stream.read_exact(buffer).await?;
+            } else {
+                let mut refused = (&mut self.stream).take(bytes as u64);
+                tokio::io::copy_buf(&mut refused, &mut tokio::io::sink()).await?;
+            }
+            self.stream.read_u16().await
+        };
+
+        let terminator = within(timeout, reading).await?.to_be_bytes();
+        if terminator != *LINE_END {
+            return Err(End::With("CLIENT_ERROR bad data chunk".to_owned()));
+        }
+        Ok(value.map(Bytes::from))
+    }
+
+    /// Returns a buffer for a value, unless it is too large or there is no room for it.
+    fn allocate_value(&mut self, bytes: usize) -> Result<Vec<u8>, Failure> {
+        let limit = self.service.gateway.limits().value_bytes;
+        if bytes > limit {
+            return Err(Failure::too_large(
                 Reason::ValueTooLarge,
                 "value",
                 bytes,
                 limit,
-            ))
-        } else {
-            self.reserve(bytes)
-        };
-        let mut value = admitted
-            .map(|permit| self.permits.extend(permit))
-            .map(|()| vec![0; bytes]);
-        let reading = async {
-            match &mut value {
-                Ok(value) => _ = self.stream.read_exact(value).await?,
-                Err(_) => {
-                    _ = tokio::io::copy_buf(
-                        &mut (&mut self.stream).take(bytes as u64),
-                        &mut tokio::io::sink(),
-                    )
-                    .await?
-                }
-            }
-            self.stream.read_u16().await
-        };
-        match &within(timeout, reading).await?.to_be_bytes() {
-            b"\r\n" => Ok(value.map(Bytes::from)),
-            _ => Err(End::With("CLIENT_ERROR bad data chunk".to_owned())),
+            ));
         }
+        self.reserve_for_request(bytes)?;
+        Ok(vec![0; bytes])
     }
 
     /// Adds a reply and its line end to what is sent next.
     pub(crate) fn push(&mut self, reply: impl AsRef<[u8]>) {
         self.unsent.extend_from_slice(reply.as_ref());
-        self.unsent.extend_from_slice(b"\r\n");
+        self.unsent.extend_from_slice(LINE_END);
     }
 
+    /// Sends the collected replies once they fill half of the size that needs no permit.
     pub(crate) async fn flush_if_full(&mut self) -> Result<(), End> {
         if self.unsent.len() < SMALL_BYTES / 2 {
             Ok(())
@@ -171,8 +193,9 @@ impl<'s> Socket<'s> {
         if unsent.is_empty() {
             return Ok(());
         }
-        // An error line would take the place of the replies that are dropped, and some of those
-        // report writes.
+
+        // Without room, the connection closes silently. An error line would take the place of the
+        // replies that are dropped, and some of those report writes.
         let _permit = self.reserve(unsent.len()).or(Err(End::Closed))?;
         let writing = async {
             self.stream.write_all(&unsent).await?;

@@ -24,15 +24,14 @@ impl Statistics {
         }
     }
 
+    /// Returns the reply to `stats`, without its last line end.
     pub(crate) fn report(&self, now_ms: u64) -> String {
-        let [closed, opened, hits, misses, sets] = [
-            &self.closed,
-            &self.opened,
-            &self.hits,
-            &self.misses,
-            &self.sets,
-        ]
-        .map(|count| count.load(Relaxed));
+        let closed = self.closed.load(Relaxed);
+        let opened = self.opened.load(Relaxed);
+        let hits = self.hits.load(Relaxed);
+        let misses = self.misses.load(Relaxed);
+        let sets = self.sets.load(Relaxed);
+
         let figures = [
             ("pid", std::process::id().into()),
             ("uptime", now_ms.saturating_sub(self.started_at_ms) / 1000),
@@ -44,11 +43,7 @@ impl Statistics {
             ("get_hits", hits),
             ("get_misses", misses),
         ];
-        figures
-            .map(|(name, figure)| format!("STAT {name} {figure}\r\n"))
-            .concat()
-            + "STAT version "
-            + VERSION
-            + "\r\nEND"
+        let lines = figures.map(|(name, figure)| format!("STAT {name} {figure}\r\n"));
+        format!("{}STAT version {VERSION}\r\nEND", lines.concat())
     }
 }

@@ -20,17 +20,23 @@ pub(crate) struct Store<'s> {
 }
 
 impl<'s> Store<'s> {
+    /// The keys belong to the user to whom the client's token is restricted, or else to the
+    /// configured one. Without either, they get no prefix.
     pub(crate) fn new(service: &'s Service, session: Session) -> Self {
-        let user = [
-            session.client().only_user(),
-            service.settings.user.as_bytes(),
-        ]
-        .into_iter()
-        .find(|user| !user.is_empty());
+        let mut user = session.client().only_user();
+        if user.is_empty() {
+            user = service.settings.user.as_bytes();
+        }
+        let prefix = if user.is_empty() {
+            Vec::new()
+        } else {
+            key_of_user(user)
+        };
+
         Store {
             service,
-            prefix: user.map(key_of_user).unwrap_or_default(),
             session,
+            prefix,
         }
     }
 
@@ -43,36 +49,18 @@ impl<'s> Store<'s> {
     /// nothing.
     pub(crate) async fn run(&self, item: ChangeItem) -> Result<ItemOutcome, Failure> {
         let key = Bytes::from([&self.prefix[..], &item.key].concat());
-        if item.mode() != ItemMode::Touch || item.exptime.is_some() {
+
+        // To touch an item without an exptime is to read it.
+        let is_read = item.mode() == ItemMode::Touch && item.exptime.is_none();
+        if !is_read {
             return self.change(ChangeItem { key, ..item }).await;
         }
-        let GetResponse {
-            found,
-            value,
-            version,
-            expires_at_ms,
-            flags,
-        } = self
-            .session
-            .read(GetRequest {
-                key,
-                ..Default::default()
-            })
-            .await?;
-        let status = if found {
-            ItemStatus::Done
-        } else {
-            ItemStatus::NotFound
-        }
-        .into();
-        Ok(ItemOutcome {
-            status,
-            size_bytes: value.len() as u64,
-            value,
-            flags,
-            version,
-            expires_at_ms,
-        })
+
+        let get = GetRequest {
+            key,
+            ..Default::default()
+        };
+        Ok(outcome_of_read(self.session.read(get).await?))
     }
 
     /// Deletes all items, a few at a time. If this fails, some may be gone.
@@ -83,6 +71,7 @@ impl<'s> Store<'s> {
                 "flush_all not allowed: see the setting memcached.allow_flush",
             ));
         }
+
         let scan = ScanRequest {
             prefix: self.prefix.clone().into(),
             keys_only: true,
@@ -111,5 +100,21 @@ impl<'s> Store<'s> {
                 ..item.clone()
             })
             .await
+    }
+}
+
+fn outcome_of_read(response: GetResponse) -> ItemOutcome {
+    let status = if response.found {
+        ItemStatus::Done
+    } else {
+        ItemStatus::NotFound
+    };
+    ItemOutcome {
+        status: status.into(),
+        size_bytes: response.value.len() as u64,
+        value: response.value,
+        flags: response.flags,
+        version: response.version,
+        expires_at_ms: response.expires_at_ms,
     }
 }
