@@ -262,60 +262,64 @@ impl ServerConfig {
         }
         figment = figment.merge(Environment::of(environment));
         figment = figment.merge(Serialized::defaults(flags));
+
+        // These flags belong to sections, so they are not serialized with the others.
         for (key, path) in [
             ("tls.dir", &flags.tls_dir),
             ("encryption.key_dir", &flags.key_dir),
         ] {
-            figment = path.iter().fold(figment, |figment, path| {
-                figment.merge(Serialized::default(key, path))
-            });
+            if let Some(path) = path {
+                figment = figment.merge(Serialized::default(key, path));
+            }
         }
         Self::extract(figment, limits)
     }
 
-    /// Puts the defaults below the other layers. They depend on one setting from those.
+    /// Puts the defaults below the other layers, finds the node's id, and validates the result.
     fn extract(layers: Figment, limits: ResourceLimits) -> Result<ServerConfig, ConfigError> {
-        let memory_mib = match layers
-            .extract::<ServerConfig>()
-            .map_err(Box::new)?
-            .memory_mib
-        {
+        // The defaults depend on the setting `memory_mib`, so the layers are read twice.
+        let preliminary: ServerConfig = layers.extract().map_err(Box::new)?;
+        let memory_mib = match preliminary.memory_mib {
             0 => limits.memory_bytes.map_or(0, |bytes| bytes >> 20),
             configured => configured,
         };
+
         let defaults = resources::defaults(memory_mib, limits.has_cpu_quota);
-        let config: ServerConfig = layers
+        let mut config: ServerConfig = layers
             .join(Serialized::defaults(defaults))
             .extract()
             .map_err(Box::new)?;
-        let mut config = ServerConfig {
-            memory_mib,
-            ..config
-        };
-        if !config.invitation.is_empty() {
-            let invalid = |error: std::io::Error| ConfigError::Invalid {
-                field: "invitation".into(),
-                problem: error.to_string(),
-            };
-            config.node_id.get_or_insert(
-                cirrus_tls::invitation::decode(&config.invitation)
-                    .map_err(invalid)?
-                    .node_id,
-            );
-        }
-        let files = config.tls_files();
-        if config.node_id.is_none() && !config.join.is_empty() && files.has_certificate() {
-            let invalid = |error: std::io::Error| ConfigError::Invalid {
-                field: "tls.dir".into(),
-                problem: error.to_string(),
-            };
-            config.node_id = Tls::load(files)
-                .map_err(invalid)?
-                .certificate()
-                .and_then(|own| own.node_id());
-        }
+        config.memory_mib = memory_mib;
+        config.fill_in_node_id()?;
+
         validation::validate(&config)?;
         Ok(config)
+    }
+
+    /// Takes a missing id from the invitation, or for a node with `join`, from its certificate.
+    fn fill_in_node_id(&mut self) -> Result<(), ConfigError> {
+        let invalid = |field: &'static str, error: std::io::Error| ConfigError::Invalid {
+            field: field.into(),
+            problem: error.to_string(),
+        };
+
+        if !self.invitation.is_empty() {
+            let invitation = cirrus_tls::invitation::decode(&self.invitation)
+                .map_err(|error| invalid("invitation", error))?;
+            self.node_id.get_or_insert(invitation.node_id);
+        }
+        if self.node_id.is_some() || self.join.is_empty() {
+            return Ok(());
+        }
+
+        let files = self.tls_files();
+        if files.has_certificate() {
+            let tls = Tls::load(files).map_err(|error| invalid("tls.dir", error))?;
+            self.node_id = tls
+                .certificate()
+                .and_then(|certificate| certificate.node_id());
+        }
+        Ok(())
     }
 
     /// Returns the directory with the node's certificate, which need not exist.

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
 use cirrus_gateway::Answers;
 use cirrus_http::console::{self, Console, ConsoleFiles};
 use cirrus_http::{Ingress, sphivedb};
@@ -12,8 +13,9 @@ use cirrus_listener::{ConnectionTable, Connections, Protocol, Timeouts, serve_ea
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::Machine;
 use cirrus_security_admin::SecurityConfig;
+use cirrus_tls::Tls;
 use futures::FutureExt as _;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::resource::{Resource, getrlimit, rlim_t, setrlimit};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -36,6 +38,8 @@ const HTTP_CONNECTIONS_MAX: usize = 1024;
 const HTTP_REQUESTS_MAX: usize = HTTP_CONNECTIONS_MAX - 64;
 /// Subscriptions leave this many open files to storage, even while all ports are full.
 const STORAGE_FILES_MIN: usize = 2048;
+/// A limit on open files below this causes a warning.
+const FEW_FILES: rlim_t = 4096;
 
 /// Runs a node until `shutdown` completes. After that, hands over the node's leadership, finishes
 /// its requests, and stops it. If users' code crashes or stalls, the node stops in the same way,
@@ -55,28 +59,26 @@ pub async fn run(
     let traces = Traces::start(&config)?;
     let reopening = logging::initialise(&config.log, traces.as_ref())?;
     let recorder = metrics::recorder().map_err(ServeError::Metrics)?;
-    let ports = [
-        &config.listen,
-        &config.redis.listen,
-        &config.memcached.listen,
-    ]
-    .into_iter()
-    .filter(|address| !address.is_empty());
+
     let files = raise_open_files_limit();
-    // The other half of the files is for storage and HTTP.
-    let connections_max = config.limits.connections.min(files / 2 / ports.count());
+    let connections_max = connections_per_port(&config, files);
 
     let (grpc_listener, grpc_address) = listen(&config.listen).await?;
     let (http_listener, http_address) = listen(&config.http_listen).await?;
     let (redis_listener, redis_address) = listen_if_set(&config.redis.listen).await?.unzip();
     let (memcached_listener, memcached_address) =
         listen_if_set(&config.memcached.listen).await?.unzip();
-    let listening = Vec::from_iter(
-        [grpc_address, http_address]
-            .into_iter()
-            .chain(redis_address)
-            .chain(memcached_address),
-    );
+    let listening: Vec<SocketAddr> = [
+        Some(grpc_address),
+        Some(http_address),
+        redis_address,
+        memcached_address,
+    ]
+    .into_iter()
+    .flatten()
+    .collect();
+
+    // A node with an invitation may wait for its certificate indefinitely.
     tokio::pin!(shutdown);
     let security = tokio::select! {
         prepared = certificate::prepare(&config, &listening) => prepared?,
@@ -87,19 +89,22 @@ pub async fn run(
     if let Some(tls) = &tls {
         machine.connector = tls.node_connector(config.insecure);
     }
+
     let stop = Stop::new();
     // Dropping this set ends the background tasks, no matter how the function returns.
     let mut background = JoinSet::new();
     background.spawn(reopening);
     background.spawn(metrics::drain_samples(recorder.clone()));
     background.spawn(supervisor::follow(stop.state.subscribe()));
-    // Start the HTTP listener first, so that it answers probes while storage is being opened.
+
     let limits = &config.limits;
     let answers = Answers::new(limits.answer_bytes_per_connection, limits.answer_bytes);
     let timeouts = Timeouts::new(Duration::from_millis(limits.answer_idle_ms));
-    let table = |name, protocol, most| {
-        ConnectionTable::new(name, protocol, most, timeouts, Arc::clone(&answers))
+    let table = |name, protocol, slots| {
+        ConnectionTable::new(name, protocol, slots, timeouts, Arc::clone(&answers))
     };
+
+    // Start the HTTP listener first, so that it answers probes while storage is being opened.
     let subscriptions = Limiter::with_metric(
         "subscriptions over HTTP",
         limits.connections.min(subscriptions_by_files(files)),
@@ -112,15 +117,8 @@ pub async fn run(
         HTTP_REQUESTS_MAX,
         subscriptions,
     ));
-    let for_pages = cirrus_http::api::router(ingress.clone())
-        .merge(cirrus_grpc::web::router(ingress.clone()))
-        .merge(cirrus_http::libsql::router(ingress.clone()));
-    let for_pages = match &config.http_origins[..] {
-        [] => for_pages,
-        origins => for_pages.route_layer(cirrus_http::cors::layer(origins)),
-    };
     let router = probes::router(stop.state.subscribe(), recorder.clone())
-        .merge(for_pages)
+        .merge(cross_origin_router(&ingress, &config.http_origins))
         .merge(console::router(Console {
             files: console,
             needs_tls: tls.is_some() && !config.insecure,
@@ -140,13 +138,13 @@ pub async fn run(
         .advertise
         .clone()
         .unwrap_or_else(|| grpc_address.to_string());
-    let told_http_address = advertised_http(&config, &address, http_address);
+    let advertised_http_address = advertised_http(&config, &address, http_address);
     let node = ClusterNode::start(node_config(
         &config,
         machine,
         security,
         address.clone(),
-        told_http_address,
+        advertised_http_address,
     ))
     .await?;
     restart::force_after_timeout(node.evaluators().quarantine(), stop.state.subscribe());
@@ -165,28 +163,14 @@ pub async fn run(
     background.spawn(running.gateway.clone().follow_identity_provider());
     background.spawn(running.gateway.clone().sample_metrics());
     ingress.open(running.gateway.clone());
-    if let Some((listener, own)) = redis_listener.zip(redis_address) {
+
+    if let Some((listener, redis_address)) = redis_listener.zip(redis_address) {
         let connections =
             Connections::new(listener, table("redis", Protocol::Pooled, connections_max));
-        let port = redis::port(
-            &running.gateway,
-            &config,
-            i32::from(own.port()) - i32::from(grpc_address.port()),
-        );
+        let port_offset = i32::from(redis_address.port()) - i32::from(grpc_address.port());
+        let port = redis::port(&running.gateway, &config, port_offset);
         background.spawn(port.clone().forget_erased_users());
-        background.spawn(serve_each(
-            connections,
-            tls.clone(),
-            move |stream, state| {
-                let port = port.clone();
-                let peer = state
-                    .peer
-                    .get()
-                    .map(ToString::to_string)
-                    .unwrap_or_default();
-                async move { port.serve(stream, peer, &*state).await }
-            },
-        ));
+        background.spawn(serve_redis(connections, tls.clone(), port));
     }
     if let Some(listener) = memcached_listener {
         let connections = Connections::new(
@@ -194,15 +178,9 @@ pub async fn run(
             table("memcached", Protocol::Pooled, connections_max),
         );
         let service = memcached::service(&running.gateway, &config);
-        background.spawn(serve_each(
-            connections,
-            tls.clone(),
-            move |stream, state| {
-                let service = service.clone();
-                async move { cirrus_memcached::serve(&service, stream, &*state).await }
-            },
-        ));
+        background.spawn(serve_memcached(connections, tls.clone(), service));
     }
+
     let (links, accepted_links) = mpsc::channel(1);
     background.spawn(peers::serve_links(
         node.replication().clone(),
@@ -214,6 +192,7 @@ pub async fn run(
         table("grpc", Protocol::Http2, connections_max),
     );
     let accepted = connections.into_stream(Some(links), tls.clone());
+
     tracing::info!(
         node = node.replication().node().node_id,
         grpc = %grpc_address,
@@ -230,7 +209,9 @@ pub async fn run(
     supervisor::started();
 
     let after = running.serve(accepted, || (), &mut shutdown).await;
-    if let Err(failure) = audit.flush(false).await {
+
+    let prunes = false;
+    if let Err(failure) = audit.flush(prunes).await {
         tracing::error!(%failure, "the last audit events are lost");
     }
     if let Some(traces) = traces {
@@ -244,6 +225,55 @@ pub async fn run(
     }
     tracing::info!("stopped");
     Ok(())
+}
+
+/// Returns how many connections each port but that for HTTP may have, with a limit on open files.
+fn connections_per_port(config: &ServerConfig, files: usize) -> usize {
+    let addresses = [
+        &config.listen,
+        &config.redis.listen,
+        &config.memcached.listen,
+    ];
+    let ports = addresses.iter().filter(|address| !address.is_empty());
+    // The other half of the files is for storage and HTTP.
+    config.limits.connections.min(files / 2 / ports.count())
+}
+
+/// Returns a router for the protocols that web pages of the listed `origins` may use, too.
+fn cross_origin_router(ingress: &Arc<Ingress>, origins: &[String]) -> Router {
+    let router = cirrus_http::api::router(ingress.clone())
+        .merge(cirrus_grpc::web::router(ingress.clone()))
+        .merge(cirrus_http::libsql::router(ingress.clone()));
+    if origins.is_empty() {
+        return router;
+    }
+    router.route_layer(cirrus_http::cors::layer(origins))
+}
+
+fn serve_redis(
+    connections: Connections,
+    tls: Option<Arc<Tls>>,
+    port: cirrus_redis::Port,
+) -> impl Future<Output = ()> {
+    serve_each(connections, tls, move |stream, state| {
+        let port = port.clone();
+        let peer = match state.peer.get() {
+            Some(address) => address.to_string(),
+            None => String::new(),
+        };
+        async move { port.serve(stream, peer, &*state).await }
+    })
+}
+
+fn serve_memcached(
+    connections: Connections,
+    tls: Option<Arc<Tls>>,
+    service: Arc<cirrus_memcached::Service>,
+) -> impl Future<Output = ()> {
+    serve_each(connections, tls, move |stream, state| {
+        let service = service.clone();
+        async move { cirrus_memcached::serve(&service, stream, &*state).await }
+    })
 }
 
 /// Returns the method and the path of every route of the HTTP listener, from the tables from which
@@ -294,6 +324,7 @@ pub(crate) fn node_config(
 ) -> NodeConfig {
     NodeConfig {
         stores: Default::default(),
+        // A node without an id creates a cluster of its own, which no other node can join.
         node_id: config.node_id.unwrap_or(1),
         expected_nodes: config.expect,
         closed: config.node_id.is_none(),
@@ -335,7 +366,7 @@ fn raise_open_files_limit() -> usize {
         Ok(()) => hard,
         Err(_) => soft,
     };
-    if files < 4096 {
+    if files < FEW_FILES {
         tracing::warn!(
             files,
             "the limit on open files is low; raise it (ulimit -n)"

@@ -55,10 +55,13 @@ impl SimulatedNode {
         adjust(&mut node_config);
         let node = ClusterNode::start(node_config).await?;
         let running = Running::new(&node, config, Stop::new(), HealthReporter::new())?;
+
+        // A simulated node has one port for all protocols.
+        let redis_port_offset = 0;
         Ok(SimulatedNode {
             node,
             memcached: crate::memcached::service(&running.gateway, config),
-            redis: crate::redis::port(&running.gateway, config, 0),
+            redis: crate::redis::port(&running.gateway, config, redis_port_offset),
             running,
         })
     }
@@ -88,7 +91,8 @@ impl SimulatedNode {
     }
 }
 
-/// Serves the links of other nodes, and passes all other connections on to `clients`.
+/// Serves the links of other nodes and the clients of memcached and Redis. Passes all other
+/// connections on to `clients`.
 async fn accept(
     node: Arc<ClusterNode>,
     memcached: Arc<cirrus_memcached::Service>,
@@ -96,28 +100,28 @@ async fn accept(
     mut accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>,
     clients: mpsc::UnboundedSender<io::Result<Connection>>,
 ) {
-    while let Some(stream) = accepted.recv().await {
+    while let Some(mut stream) = accepted.recv().await {
         let clients = clients.clone();
         let node = Arc::clone(&node);
         let memcached = memcached.clone();
         let redis = redis.clone();
         tokio::spawn(async move {
-            let mut connection = Connection {
-                first: None,
+            // If this fails, the other side has closed the connection.
+            let Ok(first_byte) = stream.read_u8().await else {
+                return;
+            };
+            let connection = Connection {
+                first: Some(first_byte),
                 stream,
             };
-            // If this fails, the other side has closed the connection.
-            if let Ok(first) = connection.stream.read_u8().await {
-                connection.first = Some(first);
-                match first {
-                    LINK_FIRST_BYTE => node.replication().serve_link(connection, None).await,
-                    // A simulated node has one port. HTTP/2 begins with a capital.
-                    b'a'..=b'z' => {
-                        cirrus_memcached::serve(&memcached, Box::new(connection), &()).await
-                    }
-                    b'*' => redis.serve(Box::new(connection), String::new(), &()).await,
-                    _ => drop(clients.send(Ok(connection))),
-                }
+
+            // A simulated node has one port, so the first byte tells the protocols apart. HTTP/2
+            // begins with a capital.
+            match first_byte {
+                LINK_FIRST_BYTE => node.replication().serve_link(connection, None).await,
+                b'a'..=b'z' => cirrus_memcached::serve(&memcached, Box::new(connection), &()).await,
+                b'*' => redis.serve(Box::new(connection), String::new(), &()).await,
+                _ => drop(clients.send(Ok(connection))),
             }
         });
     }

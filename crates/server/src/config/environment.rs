@@ -55,13 +55,13 @@ fn known_keys() -> Vec<String> {
         }
     }
     // Set the optional keys, so that they are listed, too.
-    let every = ServerConfig {
+    let complete = ServerConfig {
         node_id: Some(1),
         advertise: Some(String::new()),
         http_advertise: Some(String::new()),
         ..ServerConfig::default()
     };
-    let value = Value::serialize(every).expect("the configuration is a tree of plain values");
+    let value = Value::serialize(complete).expect("the configuration is a tree of plain values");
     let mut keys = Vec::new();
     collect(
         "",
@@ -73,17 +73,18 @@ fn known_keys() -> Vec<String> {
     keys
 }
 
+/// Inserts a value at a key such as "section.key", and creates the section if it is missing.
 fn insert(dict: &mut Dict, key: &str, value: Value) {
     match key.split_once('.') {
         None => {
             dict.insert(key.to_owned(), value);
         }
-        Some((section, rest)) => {
+        Some((section, key_in_section)) => {
             let entry = dict
                 .entry(section.to_owned())
                 .or_insert_with(|| Dict::new().into());
             if let Value::Dict(_, section) = entry {
-                insert(section, rest, value);
+                insert(section, key_in_section, value);
             }
         }
     }
@@ -92,11 +93,12 @@ fn insert(dict: &mut Dict, key: &str, value: Value) {
 /// Converts a variable's value to a number or a Boolean if possible, and otherwise to a string. No
 /// key needs another type.
 fn parse(text: &str) -> Value {
-    match text.trim().parse::<u64>() {
-        Ok(number) => Value::from(number),
-        Err(_) => text
-            .trim()
-            .parse::<bool>()
-            .map_or_else(|_| Value::from(text.trim()), Value::from),
+    let text = text.trim();
+    if let Ok(number) = text.parse::<u64>() {
+        return Value::from(number);
     }
+    if let Ok(boolean) = text.parse::<bool>() {
+        return Value::from(boolean);
+    }
+    Value::from(text)
 }

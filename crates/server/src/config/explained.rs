@@ -20,10 +20,12 @@ const HEAD: &str = "\
 impl ServerConfig {
     /// Returns a TOML file with every setting commented out below its explanation.
     pub fn explained() -> String {
-        let settings = SchemaSettings::default().with(|settings| settings.inline_subschemas = true);
-        let schema = settings
+        let schema = SchemaSettings::default()
+            .with(|settings| settings.inline_subschemas = true)
             .into_generator()
             .into_root_schema_for::<ServerConfig>();
+
+        // In TOML, the settings outside sections must come first.
         let mut text = HEAD.to_owned();
         let (sections, settings): (Vec<_>, Vec<_>) =
             fields(schema.as_value()).partition(|(_, field)| field["properties"].is_object());
@@ -50,6 +52,7 @@ fn fields(section: &Value) -> impl Iterator<Item = (&String, &Value)> {
 fn explain_setting(text: &mut String, name: &str, field: &Value) {
     text.push('\n');
     explain(text, "", &field["description"]);
+    // If the setting is an enum, each of its values has an explanation of its own.
     for value in field["oneOf"].as_array().into_iter().flatten() {
         explain(
             text,
@@ -70,7 +73,7 @@ fn explain_setting(text: &mut String, name: &str, field: &Value) {
 /// Adds a comment that begins with `label`, and wraps its lines.
 fn explain(text: &mut String, label: &str, description: &Value) {
     let mut line = format!("# {label}");
-    let start = line.len();
+    let label_bytes = line.len();
     for word in description.as_str().unwrap_or_default().split_whitespace() {
         if line.chars().count() + word.chars().count() > COMMENT_CHARS {
             push_line(text, format_args!("{}", line.trim_end()));
@@ -79,7 +82,9 @@ fn explain(text: &mut String, label: &str, description: &Value) {
         line.push_str(word);
         line.push(' ');
     }
-    if line.len() > start {
+
+    // Without a description, there is no comment.
+    if line.len() > label_bytes {
         push_line(text, format_args!("{}", line.trim_end()));
     }
 }

@@ -28,6 +28,7 @@ pub(super) fn defaults(memory_mib: u64, has_cpu_quota: bool) -> ServerConfig {
     if memory_mib == 0 {
         return config;
     }
+
     let memory_mib = memory_mib.min(MIB_MAX as u64) as usize;
     let ServerConfig {
         storage,
@@ -35,6 +36,8 @@ pub(super) fn defaults(memory_mib: u64, has_cpu_quota: bool) -> ServerConfig {
         sql,
         ..
     } = &mut config;
+
+    // Only the block cache grows with more than the usual memory. All of them shrink with less.
     storage.block_cache_mib = (storage.block_cache_mib * memory_mib).div_ceil(USUAL_MIB);
     for size in [
         &mut storage.write_buffer_mib,
@@ -51,6 +54,8 @@ pub(super) fn defaults(memory_mib: u64, has_cpu_quota: bool) -> ServerConfig {
     ] {
         *size = (*size * memory_mib.min(USUAL_MIB)).div_ceil(USUAL_MIB);
     }
+
+    // The largest message must still fit.
     limits.request_bytes = limits.request_bytes.max(MESSAGE_BYTES_MAX);
     config
 }

@@ -128,13 +128,20 @@ pub struct EncryptionSection {
 impl EncryptionSection {
     /// Returns the source of cluster keys and the key ring's path, if the node encrypts.
     pub(crate) fn sources(&self, data_dir: &Path) -> Option<(ClusterKeys, PathBuf)> {
-        let set = |path: &PathBuf| (!path.as_os_str().is_empty()).then(|| path.clone());
-        let keys = set(&self.key_dir)
-            .map(ClusterKeys::Directory)
-            .or_else(|| set(&self.key_command).map(ClusterKeys::command))?;
-        Some((
-            keys,
-            set(&self.key_ring).unwrap_or_else(|| data_dir.join("KEYRING")),
-        ))
+        let is_set = |path: &Path| !path.as_os_str().is_empty();
+        let keys = if is_set(&self.key_dir) {
+            ClusterKeys::Directory(self.key_dir.clone())
+        } else if is_set(&self.key_command) {
+            ClusterKeys::command(self.key_command.clone())
+        } else {
+            return None;
+        };
+
+        let key_ring = if is_set(&self.key_ring) {
+            self.key_ring.clone()
+        } else {
+            data_dir.join("KEYRING")
+        };
+        Some((keys, key_ring))
     }
 }

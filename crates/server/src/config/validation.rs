@@ -36,6 +36,7 @@ const LOG_LINES_KEPT_MAX: usize = 10_000;
 /// blocking threads.
 const SQL_QUERY_STREAMS_MAX: usize = 256;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+const YEAR_MS: u64 = 365 * DAY_MS;
 
 /// Checks everything that the types of the fields do not guarantee.
 pub(crate) fn validate(config: &ServerConfig) -> Result<(), ConfigError> {
@@ -50,20 +51,16 @@ pub(crate) fn validate(config: &ServerConfig) -> Result<(), ConfigError> {
         "shards",
         format!("must be 1 to {SHARDS_MAX}"),
     )?;
-    let threads = format!("must be 0 to {WORKER_THREADS_MAX}");
     require(
         config.worker_threads <= WORKER_THREADS_MAX,
         "worker_threads",
-        threads,
+        format!("must be 0 to {WORKER_THREADS_MAX}"),
     )?;
-    let idle_poll = format!(
-        "must be 0 to {IDLE_POLL_MAX_US}, not {}",
-        config.idle_poll_us
-    );
+    let idle_poll_us = config.idle_poll_us;
     require(
-        config.idle_poll_us <= IDLE_POLL_MAX_US,
+        idle_poll_us <= IDLE_POLL_MAX_US,
         "idle_poll_us",
-        idle_poll,
+        format!("must be 0 to {IDLE_POLL_MAX_US}, not {idle_poll_us}"),
     )?;
     require(
         !config.data_dir.as_os_str().is_empty(),
@@ -71,12 +68,27 @@ pub(crate) fn validate(config: &ServerConfig) -> Result<(), ConfigError> {
         "must not be empty",
     )?;
     cirrus_control_plane::check_zone(&config.zone).map_err(|problem| invalid("zone", problem))?;
+
     addresses(config)?;
-    security(config)?;
+    web_pages(config)?;
+    advertised_addresses(config)?;
+    tls(config)?;
+    audit(config)?;
+    identity_provider(config)?;
+    encryption(config)?;
     replication(config)?;
     limits(config)?;
     procedures(config)?;
     sql(config)?;
+    storage(config)?;
+
+    match EnvFilter::try_new(&config.log.filter) {
+        Ok(_) => Ok(()),
+        Err(error) => Err(invalid("log.filter", error.to_string())),
+    }
+}
+
+fn storage(config: &ServerConfig) -> Result<(), ConfigError> {
     for (field, mib) in [
         ("storage.block_cache_mib", config.storage.block_cache_mib),
         ("storage.write_buffer_mib", config.storage.write_buffer_mib),
@@ -90,14 +102,11 @@ pub(crate) fn validate(config: &ServerConfig) -> Result<(), ConfigError> {
             format!("must be 1 to {MIB_MAX}"),
         )?;
     }
-    match EnvFilter::try_new(&config.log.filter) {
-        Ok(_) => Ok(()),
-        Err(error) => Err(invalid("log.filter", error.to_string())),
-    }
+    Ok(())
 }
 
 fn addresses(config: &ServerConfig) -> Result<(), ConfigError> {
-    let (listen_host, _) = host_and_port("listen", &config.listen)?;
+    host_and_port("listen", &config.listen)?;
     host_and_port("http_listen", &config.http_listen)?;
     for (name, address) in [
         ("redis.listen", &config.redis.listen),
@@ -118,35 +127,42 @@ fn addresses(config: &ServerConfig) -> Result<(), ConfigError> {
     if !config.traces.collector.is_empty() {
         reachable("traces.collector", &config.traces.collector)?;
     }
+    Ok(())
+}
+
+/// Checks the settings that decide which web pages may call the node.
+fn web_pages(config: &ServerConfig) -> Result<(), ConfigError> {
     for host in &config.http_hosts {
         let problem = format!("{host:?} is not the name of a host; leave out the port");
         require(!host.contains([':', '/']), "http_hosts", problem)?;
     }
     for origin in &config.http_origins {
-        let is_host = |host: &str| {
-            !host.is_empty()
-                && host
-                    .bytes()
-                    .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_' | b':' | b'[' | b']'))
-        };
-        let is_exact = |(scheme, host): (&str, &str)| {
-            is_host(scheme)
-                && is_host(host)
-                && !matches!(
-                    (scheme, host.rsplit(':').next()),
-                    ("http", Some("80")) | ("https", Some("443"))
-                )
-        };
         let problem = format!(
             "{origin:?} is no origin such as https://app.example: in lower case, without *, a \
              path or a default port"
         );
-        require(
-            origin.split_once("://").is_some_and(is_exact),
-            "http_origins",
-            problem,
-        )?;
+        require(is_exact_origin(origin), "http_origins", problem)?;
     }
+    Ok(())
+}
+
+/// Whether an origin is spelled as browsers send it. Any other spelling would never match.
+fn is_exact_origin(origin: &str) -> bool {
+    let Some((scheme, host)) = origin.split_once("://") else {
+        return false;
+    };
+    let is_allowed =
+        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-_:[]".contains(&byte);
+    let is_well_formed = |part: &str| !part.is_empty() && part.bytes().all(is_allowed);
+    let has_default_port = matches!(
+        (scheme, host.rsplit(':').next()),
+        ("http", Some("80")) | ("https", Some("443"))
+    );
+    is_well_formed(scheme) && is_well_formed(host) && !has_default_port
+}
+
+fn advertised_addresses(config: &ServerConfig) -> Result<(), ConfigError> {
+    let (listen_host, _) = host_and_port("listen", &config.listen)?;
     match &config.advertise {
         Some(address) => reachable("advertise", address)?,
         None if is_unspecified(listen_host) => {
@@ -187,51 +203,59 @@ fn founding(config: &ServerConfig) -> Result<(), ConfigError> {
     )
 }
 
-fn security(config: &ServerConfig) -> Result<(), ConfigError> {
+fn tls(config: &ServerConfig) -> Result<(), ConfigError> {
     let lifetime_ms = config.tls.certificate_lifetime_ms;
-    let most = 3650 * DAY_MS;
-    let problem = format!("must be 0, or 3000 to {most}, not {lifetime_ms}");
+    let lifetime_max_ms = 10 * YEAR_MS;
     require(
-        lifetime_ms == 0 || (3000..=most).contains(&lifetime_ms),
+        lifetime_ms == 0 || (3000..=lifetime_max_ms).contains(&lifetime_ms),
         "tls.certificate_lifetime_ms",
-        problem,
-    )?;
+        format!("must be 0, or 3000 to {lifetime_max_ms}, not {lifetime_ms}"),
+    )
+}
+
+fn audit(config: &ServerConfig) -> Result<(), ConfigError> {
+    let keep_max_ms = 100 * YEAR_MS;
     require(
-        (1000..=10 * most).contains(&config.audit.keep_ms),
+        (1000..=keep_max_ms).contains(&config.audit.keep_ms),
         "audit.keep_ms",
-        format!("must be 1000 to {}", 10 * most),
+        format!("must be 1000 to {keep_max_ms}"),
     )?;
     require(
         (1..=MIB_MAX as u64).contains(&config.audit.keep_mib),
         "audit.keep_mib",
         format!("must be 1 to {MIB_MAX}"),
-    )?;
+    )
+}
+
+/// A provider needs all of its keys, issuer and audience. Without any of them, there is none.
+fn identity_provider(config: &ServerConfig) -> Result<(), ConfigError> {
     let jwt = &config.jwt;
-    let named = [
+    let required = [
         ("jwt.keys", &jwt.keys),
         ("jwt.issuer", &jwt.issuer),
         ("jwt.audience", &jwt.audience),
     ];
-    if named.iter().any(|(_, value)| !value.is_empty()) {
-        named.iter().try_for_each(|(field, value)| {
-            require(
-                !value.is_empty(),
-                field,
-                "must be set for an identity provider",
-            )
-        })?;
-        require(
-            !jwt.keys.contains("://") || jwt.keys.starts_with("https://"),
-            "jwt.keys",
-            "must be a file, or begin with https://",
-        )?;
+    if required.iter().all(|(_, value)| value.is_empty()) {
+        return Ok(());
     }
-    let [key_dir, key_command, key_ring] = [
-        &config.encryption.key_dir,
-        &config.encryption.key_command,
-        &config.encryption.key_ring,
-    ]
-    .map(|path| std::path::absolute(path).ok());
+
+    for (field, value) in required {
+        let problem = "must be set for an identity provider";
+        require(!value.is_empty(), field, problem)?;
+    }
+    require(
+        !jwt.keys.contains("://") || jwt.keys.starts_with("https://"),
+        "jwt.keys",
+        "must be a file, or begin with https://",
+    )
+}
+
+fn encryption(config: &ServerConfig) -> Result<(), ConfigError> {
+    // A setting that is not set becomes `None`, since `absolute` fails for an empty path.
+    let key_dir = std::path::absolute(&config.encryption.key_dir).ok();
+    let key_command = std::path::absolute(&config.encryption.key_command).ok();
+    let key_ring = std::path::absolute(&config.encryption.key_ring).ok();
+
     require(
         key_dir.is_none() || key_command.is_none(),
         "encryption.key_command",
@@ -242,6 +266,7 @@ fn security(config: &ServerConfig) -> Result<(), ConfigError> {
         "encryption.key_ring",
         "needs key_dir or key_command",
     )?;
+
     let is_inside = key_dir
         .zip(std::path::absolute(&config.data_dir).ok())
         .is_some_and(|(keys, data)| keys.starts_with(data));
@@ -294,18 +319,20 @@ fn replication(config: &ServerConfig) -> Result<(), ConfigError> {
             format!("must be 1 to {MIB_MAX}, not {mib}"),
         )?;
     }
-    let most = timing.catch_up_log_mib;
+
+    let catch_up_mib = timing.catch_up_log_mib;
     let least = timing.snapshot_log_mib.saturating_add(timing.keep_log_mib);
     require(
-        most >= least,
+        catch_up_mib >= least,
         "replication.catch_up_log_mib",
-        format!("{most} is below snapshot_log_mib and keep_log_mib together ({least})"),
+        format!("{catch_up_mib} is below snapshot_log_mib and keep_log_mib together ({least})"),
     )
 }
 
 fn limits(config: &ServerConfig) -> Result<(), ConfigError> {
     let limits = &config.limits;
     at_least_one("limits", limits)?;
+
     // Each of these limits may be at most half the maximum size of a message. The other half leaves
     // room for further fields. It also allows contents that are somewhat too large to arrive, so
     // that the error can name the exceeded limit.
@@ -324,6 +351,7 @@ fn limits(config: &ServerConfig) -> Result<(), ConfigError> {
             format!("{value} is above {most}, half the largest message"),
         )?;
     }
+
     let arriving = limits.request_bytes;
     let largest = MESSAGE_BYTES_MAX.max(config.sql.http_body_bytes);
     let problem = format!("{arriving} is below {largest}, the largest request");
@@ -340,12 +368,10 @@ fn limits(config: &ServerConfig) -> Result<(), ConfigError> {
 
 fn procedures(config: &ServerConfig) -> Result<(), ConfigError> {
     let procedures = &config.procedures;
-    let field = "procedures.suspend_after_kills";
-    let most = SUSPEND_AFTER_KILLS_MAX;
     require(
-        procedures.suspend_after_kills <= most,
-        field,
-        format!("must be 0 to {most}"),
+        procedures.suspend_after_kills <= SUSPEND_AFTER_KILLS_MAX,
+        "procedures.suspend_after_kills",
+        format!("must be 0 to {SUSPEND_AFTER_KILLS_MAX}"),
     )?;
     require(
         procedures.suspend_window_ms >= 1,
@@ -361,12 +387,10 @@ fn procedures(config: &ServerConfig) -> Result<(), ConfigError> {
     let first = procedures.suspend_ms;
     let problem = format!("{longest} is below suspend_ms ({first})");
     require(longest >= first, "procedures.suspend_max_ms", problem)?;
-    let kept = procedures.log_lines_kept;
-    let most = LOG_LINES_KEPT_MAX;
     require(
-        kept <= most,
+        procedures.log_lines_kept <= LOG_LINES_KEPT_MAX,
         "procedures.log_lines_kept",
-        format!("must be 0 to {most}"),
+        format!("must be 0 to {LOG_LINES_KEPT_MAX}"),
     )?;
     require(
         procedures.log_lines_per_second >= 1,
@@ -382,12 +406,14 @@ fn procedures(config: &ServerConfig) -> Result<(), ConfigError> {
 
 fn sql(config: &ServerConfig) -> Result<(), ConfigError> {
     at_least_one("sql", &config.sql)?;
+
     let page_bytes = config.sql.page_bytes;
     require(
         page_bytes.is_power_of_two() && (512..=65_536).contains(&page_bytes),
         "sql.page_bytes",
         format!("{page_bytes} is not a power of two from 512 to 65536"),
     )?;
+
     let database_bytes = config.sql.database_bytes;
     let most = cirrus_proto::limits::SqlLimits::DATABASE_BYTES_MAX;
     require(
@@ -395,13 +421,14 @@ fn sql(config: &ServerConfig) -> Result<(), ConfigError> {
         "sql.database_bytes",
         format!("{database_bytes} is above {most}"),
     )?;
+
     let streams = config.sql.query_streams;
-    let most = SQL_QUERY_STREAMS_MAX;
     require(
-        streams <= most,
+        streams <= SQL_QUERY_STREAMS_MAX,
         "sql.query_streams",
-        format!("{streams} is above {most}"),
+        format!("{streams} is above {SQL_QUERY_STREAMS_MAX}"),
     )?;
+
     let reply_bytes = config.sql.reply_bytes;
     let most = MESSAGE_BYTES_MAX / 2;
     let problem = format!("{reply_bytes} is above {most}, half the largest message");
@@ -424,15 +451,18 @@ fn at_least_one(section: &str, values: &impl Serialize) -> Result<(), ConfigErro
 
 /// Splits "host:port". An IPv6 address must be in brackets.
 fn host_and_port<'a>(field: &'static str, address: &'a str) -> Result<(&'a str, u16), ConfigError> {
-    let parts = address.rsplit_once(':').and_then(|(host, port)| {
-        let host = host
-            .strip_prefix('[')
-            .and_then(|inner| inner.strip_suffix(']'))
-            .unwrap_or(host);
-        Some((host, port.parse::<u16>().ok()?))
-            .filter(|(host, _)| !host.is_empty() && !host.contains('/'))
-    });
-    parts.ok_or_else(|| invalid(field, format!("{address:?} is not host:port")))
+    let malformed = || invalid(field, format!("{address:?} is not host:port"));
+    let (host, port) = address.rsplit_once(':').ok_or_else(malformed)?;
+    let port: u16 = port.parse().map_err(|_| malformed())?;
+
+    let host = host
+        .strip_prefix('[')
+        .and_then(|inner| inner.strip_suffix(']'))
+        .unwrap_or(host);
+    if host.is_empty() || host.contains('/') {
+        return Err(malformed());
+    }
+    Ok((host, port))
 }
 
 /// Checks that other nodes and clients can connect to an address.

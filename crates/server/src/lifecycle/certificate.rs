@@ -1,6 +1,7 @@
 //! Prepares a node's certificate and its other settings for security, before the node starts.
 
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
@@ -40,34 +41,23 @@ pub(crate) async fn prepare(
     config: &ServerConfig,
     listening: &[SocketAddr],
 ) -> Result<SecurityConfig, ServeError> {
-    let is_named = !config.tls.dir.as_os_str().is_empty();
     let files = config.tls_files();
-    let open = listening.iter().find(|address| !address.ip().is_loopback());
     if !files.has_certificate() && !config.invitation.is_empty() {
         enroll(config, &files).await?;
     }
-    let tls = match (files.has_certificate(), open) {
-        (true, _) => Some(Tls::load(files).map_err(unusable)?),
-        (false, _) if is_named => {
-            return Err(unusable(format!(
-                "{} has no tls.crt: `cirrus cert init` creates one",
-                files.path().display()
-            )));
-        }
-        (false, Some(address)) if !config.insecure => {
-            return Err(unusable(format!(
-                "other machines can reach {address}, and this node has no certificate. Use \
-                 `cirrus cert init` and --tls-dir for a new cluster, or `cirrus node invite` and \
-                 --invitation for a running one. With --insecure, anybody can read and change \
-                 everything"
-            )));
-        }
-        (false, _) => None,
+
+    let tls = if files.has_certificate() {
+        Some(Tls::load(files).map_err(unusable)?)
+    } else {
+        check_may_run_without_tls(config, &files, listening)?;
+        None
     };
     close_directory(&config.data_dir);
-    let cluster_id = tls
-        .as_ref()
-        .and_then(|tls| Some(tls.certificate()?.names?.0));
+
+    let cluster_id = tls.as_ref().and_then(|tls| {
+        let (cluster_id, _holder) = tls.certificate()?.names?;
+        Some(cluster_id)
+    });
     Ok(SecurityConfig {
         needs_tls: tls.is_some() && !config.insecure,
         tls,
@@ -76,45 +66,84 @@ pub(crate) async fn prepare(
     })
 }
 
+/// Refuses to start without a certificate if its directory is configured, or if other machines can
+/// reach the node and `insecure` is not set.
+fn check_may_run_without_tls(
+    config: &ServerConfig,
+    files: &Files,
+    listening: &[SocketAddr],
+) -> Result<(), ServeError> {
+    if !config.tls.dir.as_os_str().is_empty() {
+        return Err(unusable(format!(
+            "{} has no tls.crt: `cirrus cert init` creates one",
+            files.path().display()
+        )));
+    }
+
+    let exposed = listening.iter().find(|address| !address.ip().is_loopback());
+    if let Some(address) = exposed
+        && !config.insecure
+    {
+        return Err(unusable(format!(
+            "other machines can reach {address}, and this node has no certificate. Use \
+             `cirrus cert init` and --tls-dir for a new cluster, or `cirrus node invite` and \
+             --invitation for a running one. With --insecure, anybody can read and change \
+             everything"
+        )));
+    }
+    Ok(())
+}
+
 /// Takes away the rights of other users to an existing data directory. New directories never have
 /// them.
 // Simulated nodes do not call this.
 #[allow(clippy::disallowed_methods)]
 fn close_directory(directory: &Path) {
-    if std::fs::metadata(directory)
-        .is_ok_and(|found| found.is_dir() && found.permissions().mode() & 0o077 != 0)
-        && let Err(error) =
-            std::fs::set_permissions(directory, std::fs::Permissions::from_mode(0o700))
-    {
-        tracing::warn!(%error, directory = %directory.display(), "other users can enter the data directory");
+    let Ok(metadata) = std::fs::metadata(directory) else {
+        return;
+    };
+    let is_open_to_others = metadata.permissions().mode() & 0o077 != 0;
+    if !metadata.is_dir() || !is_open_to_others {
+        return;
+    }
+
+    let owner_only = std::fs::Permissions::from_mode(0o700);
+    if let Err(error) = std::fs::set_permissions(directory, owner_only) {
+        tracing::warn!(
+            %error,
+            directory = %directory.display(),
+            "other users can enter the data directory"
+        );
     }
 }
 
 /// Returns the names by which clients may reach the node, as they appear in a certificate.
 fn hosts(config: &ServerConfig) -> Vec<String> {
-    let own = [
+    let addresses = [
         Some(&config.listen),
         Some(&config.http_listen),
         config.advertise.as_ref(),
         config.http_advertise.as_ref(),
     ];
-    let named = own
-        .into_iter()
-        .flatten()
-        .map(|address| host_of(address))
-        .chain(config.http_hosts.iter().map(String::as_str));
-    let normal = |host: &str| {
-        host.parse::<std::net::IpAddr>()
-            .map_or(host.to_owned(), |address| address.to_string())
-    };
-    let hosts = named
-        .chain(["localhost", "127.0.0.1"])
-        .filter(|host| !is_unspecified(host))
-        .map(normal);
-    hosts
-        .collect::<std::collections::BTreeSet<_>>()
-        .into_iter()
-        .collect()
+    let mut names = vec!["localhost", "127.0.0.1"];
+    for address in addresses.into_iter().flatten() {
+        names.push(host_of(address));
+    }
+    names.extend(config.http_hosts.iter().map(String::as_str));
+
+    let mut hosts = BTreeSet::new();
+    for name in names {
+        if is_unspecified(name) {
+            continue;
+        }
+        // An IP address has several spellings, of which this keeps the usual one.
+        let host = match name.parse::<IpAddr>() {
+            Ok(address) => address.to_string(),
+            Err(_) => name.to_owned(),
+        };
+        hosts.insert(host);
+    }
+    hosts.into_iter().collect()
 }
 
 /// Exchanges the invitation for a certificate. Keeps trying until a node answers.
@@ -126,53 +155,54 @@ async fn enroll(config: &ServerConfig, files: &Files) -> Result<(), ServeError> 
             invited.node_id
         )));
     }
+
     files
         .trust(&invitation::authorities(&invited))
         .map_err(unusable)?;
     let key = files.first_key().map_err(unusable)?;
+    let or_plain = false;
     let connector = Tls::load(files.clone())
         .map_err(unusable)?
-        .node_connector(false);
+        .node_connector(or_plain);
     let request = EnrollRequest {
         invitation: config.invitation.clone(),
         public_key: key.public.clone(),
         hosts: hosts(config),
     };
+
     let mut retries = ENROLL_RETRY.start();
-    let mut logged = String::new();
+    let mut logged_problem = String::new();
     loop {
+        // All nodes are asked before a refusal counts.
         let mut refusal = None;
         let mut problem = String::new();
         for address in &config.join {
-            let mut client = SecurityClient::new(
-                cirrus_replication::channel(&connector, address).map_err(unusable)?,
-            );
+            let channel = cirrus_replication::channel(&connector, address).map_err(unusable)?;
+            let mut client = SecurityClient::new(channel);
             match tokio::time::timeout(ENROLL_BOUND, client.enroll(request.clone())).await {
-                Ok(Ok(issued)) => {
-                    return files
-                        .install(&key, &issued.into_inner().certificate.unwrap_or_default())
-                        .map_err(unusable);
+                Ok(Ok(response)) => {
+                    let certificate = response.into_inner().certificate.unwrap_or_default();
+                    return files.install(&key, &certificate).map_err(unusable);
                 }
-                Ok(Err(status)) => {
-                    match Failure::from_status(&status)
-                        .filter(|failure| failure.advice() == Advice::FixRequest)
-                    {
-                        Some(failure) => refusal = Some(failure),
-                        None => problem = format!("{address}: {}", status.message()),
+                Ok(Err(status)) => match Failure::from_status(&status) {
+                    Some(failure) if failure.advice() == Advice::FixRequest => {
+                        refusal = Some(failure);
                     }
-                }
+                    _ => problem = format!("{address}: {}", status.message()),
+                },
                 Err(_) => problem = format!("{address} does not answer"),
             }
         }
+
         if let Some(failure) = refusal {
             return Err(unusable(format!(
                 "{}: `cirrus node invite --id {}` prints a new one",
                 failure.message, invited.node_id
             )));
         }
-        if problem != logged {
+        if problem != logged_problem {
             tracing::warn!(problem, "has no certificate yet");
-            logged = problem;
+            logged_problem = problem;
         }
         retries.pause().await;
     }

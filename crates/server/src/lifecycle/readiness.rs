@@ -83,7 +83,8 @@ pub(crate) async fn follow(
         if node.cluster().check_speaks_for_cluster().is_err() {
             ends_streams.send_replace(true);
         }
-        let seen = match node.replication().failed() {
+
+        let observed = match node.replication().failed() {
             Some(fault) => State::Failed(fault),
             None => node
                 .status()
@@ -93,12 +94,13 @@ pub(crate) async fn follow(
         if state.borrow().is_final() {
             return;
         }
-        let pause = if seen == State::Ready {
+
+        let pause = if observed == State::Ready {
             READY_LOOK_INTERVAL + READY_LOOK_PER_SHARD * node.router().shard_count()
         } else {
             LOOK_INTERVAL
         };
-        advance(&state, seen);
+        advance(&state, observed);
         tokio::time::sleep(pause).await;
     }
 }

@@ -38,14 +38,14 @@ impl Running {
         health: HealthReporter,
     ) -> Result<Running, ServeError> {
         let directory = config.data_dir.join("audit");
-        let kept = &config.audit;
         let audit = AuditLog::new(
             node.cluster(),
             node.evaluators(),
             &directory,
-            kept.keep_ms,
-            kept.keep_mib << 20,
+            config.audit.keep_ms,
+            config.audit.keep_mib << 20,
         );
+
         let forwarder = GrpcForwarder::new(
             node.replication(),
             node.router(),
@@ -59,6 +59,7 @@ impl Running {
             identity_provider(&config.jwt),
             stop.streams.subscribe(),
         ));
+
         let dispatcher = Dispatcher::new(
             &gateway,
             peer_service,
@@ -94,6 +95,7 @@ impl Running {
             let _ = closing.wait_for(|closing| *closing).await;
             on_close();
         };
+
         let serving = cirrus_grpc::serve(
             self.dispatcher,
             self.streams_per_connection,
@@ -101,6 +103,7 @@ impl Running {
             closes,
         );
         tokio::pin!(serving);
+
         let after = tokio::select! {
             () = &mut serving => return AfterStop::Exit,
             () = shutdown => AfterStop::Exit,

@@ -84,17 +84,13 @@ impl Stop {
             // The server has not been asked to stop yet, so it only ends if its listener has.
             () = &mut serving => return,
         }
+
         let handed_over = Instant::now();
         self.streams.send_replace(true);
         self.listeners.send_replace(true);
-        let answered = answer_all(gateway, serving);
-        tokio::pin!(answered);
-        if timeout(LEADERLESS_BOUND, &mut answered).await.is_err() {
-            node.turn_away_leaderless().await;
-            if timeout(DRAIN_BOUND, answered).await.is_err() {
-                tracing::warn!(left = gateway.under_way(), "requests were cut off");
-            }
-        }
+        drain(node, gateway, serving).await;
+
+        // Another stopping node may have made this one a leader in the meantime.
         let drained = Instant::now();
         node.hand_over(LAST_HAND_OVER_BOUND).await;
         if timeout(FLUSH_BOUND, node.shutdown()).await.is_err() {
@@ -103,6 +99,7 @@ impl Stop {
                 FLUSH_BOUND.as_secs()
             );
         }
+
         // Wait for requests over HTTP, whose listener stays open for probes.
         if timeout(CLOSE_BOUND, none_under_way(gateway)).await.is_err() {
             tracing::warn!("late requests were cut off");
@@ -113,6 +110,21 @@ impl Stop {
             flush_ms = drained.elapsed().as_millis(),
             "the groups have stopped"
         );
+    }
+}
+
+/// Lets the running requests finish. Those that still wait for a leader after a short time are
+/// refused, and the others get longer.
+async fn drain(node: &ClusterNode, gateway: &Gateway, serving: Pin<&mut impl Future<Output = ()>>) {
+    let answered = answer_all(gateway, serving);
+    tokio::pin!(answered);
+    if timeout(LEADERLESS_BOUND, &mut answered).await.is_ok() {
+        return;
+    }
+
+    node.turn_away_leaderless().await;
+    if timeout(DRAIN_BOUND, answered).await.is_err() {
+        tracing::warn!(left = gateway.under_way(), "requests were cut off");
     }
 }
 

@@ -11,18 +11,18 @@ use super::readiness::State;
 /// wait until the node is ready to serve requests. That may depend on other nodes, and systemd
 /// stops services that take too long to start.
 pub(crate) fn started() {
-    tell(&[NotifyState::Ready]);
+    notify(&[NotifyState::Ready]);
 }
 
 /// Reports every change of the node's state, as the text that `systemctl status` shows.
 pub(crate) async fn follow(mut state: watch::Receiver<State>) {
     loop {
-        let seen = state.borrow_and_update().clone();
-        let text = status_line(&seen);
+        let current = state.borrow_and_update().clone();
+        let text = status_line(&current);
         let status = NotifyState::Status(&text);
-        match seen {
-            State::Stopping => tell(&[NotifyState::Stopping, status]),
-            _ => tell(&[status]),
+        match current {
+            State::Stopping => notify(&[NotifyState::Stopping, status]),
+            _ => notify(&[status]),
         }
         if state.changed().await.is_err() {
             return;
@@ -38,8 +38,8 @@ fn status_line(state: &State) -> String {
         .replace(['\n', '\r'], " ")
 }
 
-fn tell(news: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(news) {
+fn notify(messages: &[NotifyState<'_>]) {
+    if let Err(error) = sd_notify::notify(messages) {
         tracing::warn!(%error, "the process manager did not get the node's state (NOTIFY_SOCKET)");
     }
 }

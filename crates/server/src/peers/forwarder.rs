@@ -44,6 +44,8 @@ impl GrpcForwarder {
     }
 }
 
+/// Converts a streaming call to what the gateway expects. Both a refusal and a later error become a
+/// [`BrokenStream`].
 fn opening<M: 'static>(
     call: impl Future<Output = Result<Response<Streaming<M>>, Status>> + Send + 'static,
 ) -> Opening<M> {
@@ -52,12 +54,8 @@ fn opening<M: 'static>(
         message: status.message().to_owned(),
     };
     Box::pin(async move {
-        Ok(call
-            .await
-            .map_err(broken)?
-            .into_inner()
-            .map_err(broken)
-            .boxed())
+        let messages = call.await.map_err(broken)?.into_inner();
+        Ok(messages.map_err(broken).boxed())
     })
 }
 

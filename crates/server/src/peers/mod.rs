@@ -25,23 +25,12 @@ pub(crate) async fn serve_links(
     gateway: Arc<Gateway>,
     mut accepted: mpsc::Receiver<Opened>,
 ) {
-    let is_peer = |link: &Opened| {
-        gateway
-            .authenticate_peer(
-                &HeaderCredentials {
-                    headers: &HeaderMap::new(),
-                    connection: Some(&link.state),
-                },
-                Peer::MemberOrRemoved,
-                "a link",
-            )
-            .is_ok()
-    };
     let mut open = JoinSet::new();
     loop {
         tokio::select! {
-            Some(link) = accepted.recv() => if is_peer(&link) {
-                let certified_id = link.state.certificate().and_then(|certificate| certificate.node_id());
+            Some(link) = accepted.recv() => if is_from_peer(&gateway, &link) {
+                let certificate = link.state.certificate();
+                let certified_id = certificate.and_then(|certificate| certificate.node_id());
                 open.spawn(replication.serve_link(link, certified_id));
             },
             Some(_) = open.join_next() => {}
@@ -49,4 +38,15 @@ pub(crate) async fn serve_links(
             else => return,
         }
     }
+}
+
+/// Whether a node has opened a link. A link has no headers, so only its connection can show that.
+fn is_from_peer(gateway: &Gateway, link: &Opened) -> bool {
+    let credentials = HeaderCredentials {
+        headers: &HeaderMap::new(),
+        connection: Some(&link.state),
+    };
+    gateway
+        .authenticate_peer(&credentials, Peer::MemberOrRemoved, "a link")
+        .is_ok()
 }

@@ -28,6 +28,9 @@ static EXECUTE: MethodMetrics = MethodMetrics::new("Node/Execute");
 static JOIN: MethodMetrics = MethodMetrics::new("Node/Join");
 static HASH_REPLICA: MethodMetrics = MethodMetrics::new("Node/HashReplica");
 
+/// The sender has already chosen this node.
+const MAY_FORWARD: bool = false;
+
 /// Returns the service for other nodes.
 pub(crate) fn service(node: &Arc<ClusterNode>, deadlines: Deadlines) -> Routes {
     let service = NodeServer::new(NodeService {
@@ -43,6 +46,7 @@ struct NodeService {
 }
 
 impl NodeService {
+    /// Runs another node's request here, within a deadline that counts from `started`.
     async fn run(
         &self,
         request: Request<ExecuteRequest>,
@@ -52,8 +56,9 @@ impl NodeService {
         let deadline = self
             .deadlines
             .deadline(started, timeout::of(metadata.as_ref())?);
+
         let node = &self.node;
-        let (kind, applied_index) = match kind {
+        let kind = match kind {
             Some(execute_request::Kind::Command(command)) => {
                 // The sender has validated the command with its own limits, but this node's limits
                 // may be different.
@@ -63,84 +68,75 @@ impl NodeService {
                     .await?;
                 let executed = node
                     .router()
-                    .command_inline(shard_id, command, deadline, false)
+                    .command_inline(shard_id, command, deadline, MAY_FORWARD)
                     .await?
                     .value;
-                (
-                    execute_response::Kind::Reply(executed.reply),
-                    executed.applied_index,
-                )
+                return Ok(ExecuteResponse {
+                    kind: Some(execute_response::Kind::Reply(executed.reply)),
+                    applied_index: executed.applied_index,
+                });
             }
             Some(execute_request::Kind::Query(query)) => {
                 let mut routed = node
                     .router()
-                    .query_inline(shard_id, &query, deadline, false)
+                    .query_inline(shard_id, &query, deadline, MAY_FORWARD)
                     .await?;
+
+                // A large answer without room is dropped, and read again once there is room.
                 let origin = extensions
                     .get::<RequestInfo>()
                     .and_then(RequestInfo::origin);
-                if let Some(origin) =
-                    origin.filter(|origin| origin.lacks_room_for(|| routed.value.encoded_len()))
+                if let Some(origin) = origin
+                    && origin.lacks_room_for(|| routed.value.encoded_len())
                 {
                     drop(routed);
                     // Boxed, since the future of every forwarded request would otherwise be larger.
                     let _room = Box::pin(origin.room_by(deadline)).await?;
                     routed = node
                         .router()
-                        .query(shard_id, &query, deadline, false)
+                        .query(shard_id, &query, deadline, MAY_FORWARD)
                         .await?;
                 }
-                (execute_response::Kind::Result(routed.value), 0)
+                execute_response::Kind::Result(routed.value)
             }
-            Some(execute_request::Kind::ListRunningCalls(_)) => (
-                execute_response::Kind::ListRunningCalls(node.calls().local_running_calls()),
-                0,
-            ),
-            Some(execute_request::Kind::KillCall(request)) => (
-                execute_response::Kind::KillCall(
-                    node.calls().kill_call(request, deadline, false).await?,
-                ),
-                0,
-            ),
+            Some(execute_request::Kind::ListRunningCalls(_)) => {
+                execute_response::Kind::ListRunningCalls(node.calls().local_running_calls())
+            }
+            Some(execute_request::Kind::KillCall(request)) => {
+                let calls = node.calls();
+                let response = calls.kill_call(request, deadline, MAY_FORWARD).await?;
+                execute_response::Kind::KillCall(response)
+            }
             Some(execute_request::Kind::History(request)) => {
                 // Boxed, since the future of every forwarded request would otherwise be as large as
                 // this one.
-                (
-                    execute_response::Kind::History(
-                        Box::pin(node.reader().answer_history(shard_id, request, deadline)).await?,
-                    ),
-                    0,
-                )
+                let response =
+                    Box::pin(node.reader().answer_history(shard_id, request, deadline)).await?;
+                execute_response::Kind::History(response)
             }
-            Some(execute_request::Kind::Recovery(request)) => (
-                execute_response::Kind::Recovery(
-                    Box::pin(
-                        node.recovery_peers()
-                            .answer_recovery(shard_id, request, deadline),
-                    )
-                    .await?,
-                ),
-                0,
-            ),
-            Some(execute_request::Kind::Archiving(request)) => (
-                execute_response::Kind::Archiving(node.archivers().describe_archiving(request)),
-                0,
-            ),
-            Some(execute_request::Kind::Incidents(list)) => (
-                execute_response::Kind::Incidents(node.backstop().answer_exchange(list)),
-                0,
-            ),
-            Some(execute_request::Kind::Security(request)) => (
-                execute_response::Kind::Security(
-                    Box::pin(node.security().peers().answer_security(request, deadline)).await?,
-                ),
-                0,
-            ),
+            Some(execute_request::Kind::Recovery(request)) => {
+                let peers = node.recovery_peers();
+                let response = Box::pin(peers.answer_recovery(shard_id, request, deadline)).await?;
+                execute_response::Kind::Recovery(response)
+            }
+            Some(execute_request::Kind::Archiving(request)) => {
+                execute_response::Kind::Archiving(node.archivers().describe_archiving(request))
+            }
+            Some(execute_request::Kind::Incidents(list)) => {
+                execute_response::Kind::Incidents(node.backstop().answer_exchange(list))
+            }
+            Some(execute_request::Kind::Security(request)) => {
+                let response =
+                    Box::pin(node.security().peers().answer_security(request, deadline)).await?;
+                execute_response::Kind::Security(response)
+            }
             None => return Err(Failure::invalid_field("kind", "one must be set")),
         };
+
+        // Only the answer to a command has an index.
         Ok(ExecuteResponse {
             kind: Some(kind),
-            applied_index,
+            applied_index: 0,
         })
     }
 }
@@ -157,16 +153,20 @@ fn certified_node(extensions: &http::Extensions) -> Option<u64> {
 
 /// Checks that a node with a certificate greets as itself.
 fn check_sender(extensions: &http::Extensions, greeting: Option<&Greeting>) -> Result<(), Failure> {
+    let Some(certified_id) = certified_node(extensions) else {
+        return Ok(());
+    };
+
+    // Node ids count from 1, so 0 stands for a greeting that names no node.
     let stated_id = greeting
         .and_then(|greeting| greeting.node.as_ref())
         .map_or(0, |node| node.node_id);
-    match certified_node(extensions).filter(|certified_id| *certified_id != stated_id) {
-        None => Ok(()),
-        Some(id) => Err(Failure::new(
-            Reason::PermissionDenied,
-            format!("node {stated_id} greets with the certificate of node {id}"),
-        )),
+    if stated_id != certified_id {
+        let problem =
+            format!("node {stated_id} greets with the certificate of node {certified_id}");
+        return Err(Failure::new(Reason::PermissionDenied, problem));
     }
+    Ok(())
 }
 
 #[tonic::async_trait]

@@ -19,7 +19,7 @@ use tower_service::Service as _;
 const CALLS_MAX: usize = 1024;
 /// The methods whose receiver believes the certificate of the connection. Passed on, they would let
 /// the sender speak as this node.
-const ONLY_IN_PERSON: [&str; 3] = ["InstallSnapshot", "Greet", "Join"];
+const NEVER_PASSED_ON: [&str; 3] = ["InstallSnapshot", "Greet", "Join"];
 
 /// The calls that this node passes on.
 pub(crate) struct PeerTransit {
@@ -43,33 +43,41 @@ impl PeerTransit {
         to: &HeaderValue,
         request: http::Request<Body>,
     ) -> Result<http::Response<Body>, Failure> {
-        if let Some(method) = ONLY_IN_PERSON
-            .iter()
-            .find(|method| request.uri().path().ends_with(**method))
-        {
-            return Err(Failure::new(
-                Reason::PermissionDenied,
-                format!("{method} is not passed on to other nodes"),
-            ));
-        }
-        let node_id = to.to_str().ok().and_then(|id| id.parse().ok());
-        let node_id = node_id.ok_or_else(|| {
-            Failure::invalid_field(PASS_TO_METADATA, format!("{to:?} is no node id"))
-        })?;
+        check_may_pass_on(request.uri().path())?;
+        let Some(node_id) = to.to_str().ok().and_then(|id| id.parse().ok()) else {
+            let problem = format!("{to:?} is no node id");
+            return Err(Failure::invalid_field(PASS_TO_METADATA, problem));
+        };
+
         let mut channel = self.channels.straight_to(node_id)?;
         let permit = self.limiter.try_acquire(Tenant::NONE)?;
+
         let broke_off =
             move |status: Status| format!("node {node_id} broke off: {}", status.message());
         let answer = channel.call(request).await.map_err(|status| {
             Failure::from_status(&status)
                 .unwrap_or_else(|| Failure::new(Reason::OutcomeUnknown, broke_off(status)))
         })?;
+
         // The answer's body keeps the permit until the stream ends. Its errors lose their causes,
         // which HTTP/2 would pass on as if they concerned the caller's own connection.
-        let keep_permit = move |frame| (frame, &permit).0;
+        let keep_permit = move |frame| {
+            let _held = &permit;
+            frame
+        };
         let without_cause = move |status| Status::internal(broke_off(status));
         Ok(answer.map(|body| Body::new(body.map_frame(keep_permit).map_err(without_cause))))
     }
+}
+
+fn check_may_pass_on(path: &str) -> Result<(), Failure> {
+    for method in NEVER_PASSED_ON {
+        if path.ends_with(method) {
+            let problem = format!("{method} is not passed on to other nodes");
+            return Err(Failure::new(Reason::PermissionDenied, problem));
+        }
+    }
+    Ok(())
 }
 
 impl Transit for PeerTransit {

@@ -58,6 +58,7 @@ fn install() -> Result<PrometheusHandle, BuildError> {
         "cirrus_certificate_expiry_timestamp_seconds",
         "When the node's certificate expires, in Unix seconds"
     );
+    // This registers the gauge, so that a node without a certificate has it, too.
     metrics::gauge!("cirrus_certificate_expiry_timestamp_seconds").increment(0);
     metrics::describe_gauge!("cirrus_requests_in_flight", "Requests under way, by kind");
     metrics::describe_gauge!("cirrus_connections", "Open connections, by listener");

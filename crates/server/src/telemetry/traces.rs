@@ -38,35 +38,29 @@ impl Traces {
         if section.collector.is_empty() {
             return Ok(None);
         }
+
         let exporter = SpanExporter::builder()
             .with_tonic()
             .with_endpoint(format!("http://{}", section.collector))
-            .build();
-        let exporter =
-            exporter.map_err(|error| ServeError::Log(format!("traces.collector: {error}")))?;
+            .build()
+            .map_err(|error| ServeError::Log(format!("traces.collector: {error}")))?;
+
+        // A node without an id is the only one of its cluster.
+        let node_id = config.node_id.unwrap_or(1);
         let resource = Resource::builder()
             .with_service_name("cirrus")
             .with_attributes([
                 KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
-                KeyValue::new(
-                    "service.instance.id",
-                    config.node_id.unwrap_or(1).to_string(),
-                ),
+                KeyValue::new("service.instance.id", node_id.to_string()),
             ]);
-        let share = if section.one_in == 0 {
-            0.0
-        } else {
-            1.0 / f64::from(section.one_in)
-        };
-        let sampler = Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(share)));
+
         opentelemetry::global::set_text_map_propagator(TraceContextPropagator::new());
-        Ok(Some(Traces(
-            SdkTracerProvider::builder()
-                .with_batch_exporter(exporter)
-                .with_sampler(sampler)
-                .with_resource(resource.build())
-                .build(),
-        )))
+        let provider = SdkTracerProvider::builder()
+            .with_batch_exporter(exporter)
+            .with_sampler(sampler(section.one_in))
+            .with_resource(resource.build())
+            .build();
+        Ok(Some(Traces(provider)))
     }
 
     pub(crate) fn layer(&self) -> impl Layer<Registry> + use<> {
@@ -85,4 +79,15 @@ impl Traces {
             tracing::warn!(?flushed, "the last traces were not sent");
         }
     }
+}
+
+/// Follows the client's decision. Of the requests without one, traces one in `one_in`, or none if
+/// that is 0.
+fn sampler(one_in: u32) -> Sampler {
+    let share = if one_in == 0 {
+        0.0
+    } else {
+        1.0 / f64::from(one_in)
+    };
+    Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(share)))
 }
