@@ -31,7 +31,11 @@ impl KnownProcedures {
     fn admit(&self, library: &str, function: &str) -> bool {
         let mut known = self.0.lock();
         let procedure = (library.to_owned(), function.to_owned());
-        known.contains(&procedure) || (known.len() < PROCEDURES_MAX && known.insert(procedure))
+        if known.len() < PROCEDURES_MAX {
+            known.insert(procedure);
+            return true;
+        }
+        known.contains(&procedure)
     }
 
     /// Returns the labels for a procedure's metrics.
@@ -141,14 +145,17 @@ impl CallMetrics {
     /// separately, since clients could make up any number of names.
     pub(crate) fn record(
         &mut self,
-        (library, function): (&str, &str),
+        library: &str,
+        function: &str,
         request: &CallRequest,
         outcome: &Result<CallOutcome, Failure>,
         took: Duration,
         write_bytes: usize,
     ) {
         let exists = !matches!(outcome, Err(failure) if failure.reason == Reason::FunctionNotFound);
-        let meters = self.meters_of(library, if exists { function } else { OTHER });
+        let function = if exists { function } else { OTHER };
+
+        let meters = self.meters_of(library, function);
         meters.calls.increment(1);
         meters.seconds.record(took);
         match outcome {
@@ -168,6 +175,7 @@ impl CallMetrics {
                 metrics::counter!("cirrus_call_failures_total", &labels).increment(1);
             }
         }
+
         if took >= SLOW {
             // Log only sizes, since users' data does not belong in the log.
             tracing::warn!(
@@ -185,24 +193,27 @@ impl CallMetrics {
         }
     }
 
+    /// Returns a procedure's metrics, which are created at its first call. Beyond the node's limit,
+    /// returns those that all other procedures share.
     fn meters_of(&mut self, library: &str, function: &str) -> &Meters {
-        let is_known = |meters: &HashMap<String, HashMap<String, Meters>>| {
-            meters
-                .get(library)
-                .is_some_and(|functions| functions.contains_key(function))
-        };
-        // Do not use `entry`, since it would copy the name even if the procedure is known.
-        if !is_known(&self.meters) {
-            let (library, function) = match self.known.admit(library, function) {
-                true => (library, function),
-                false => (OTHER, OTHER),
-            };
-            let functions = self.meters.entry(library.to_owned()).or_default();
-            return functions
-                .entry(function.to_owned())
-                .or_insert_with(|| Meters::new(library, function));
+        // Do not begin with `entry`, since it would copy the names even if the procedure is known.
+        let is_known = self
+            .meters
+            .get(library)
+            .is_some_and(|functions| functions.contains_key(function));
+        if is_known {
+            return &self.meters[library][function];
         }
-        &self.meters[library][function]
+
+        let (library, function) = if self.known.admit(library, function) {
+            (library, function)
+        } else {
+            (OTHER, OTHER)
+        };
+        let functions = self.meters.entry(library.to_owned()).or_default();
+        functions
+            .entry(function.to_owned())
+            .or_insert_with(|| Meters::new(library, function))
     }
 }
 

@@ -25,28 +25,39 @@ impl Erasures {
 
     /// Returns how often a user has been erased, as far as this node knows.
     pub fn of_user(&self, user: &[u8]) -> u32 {
+        let Some(ring) = self.keys.held() else {
+            return 0;
+        };
+
         // Hashing the name is needless while nobody has been erased.
-        let ring = self
-            .keys
-            .held()
-            .filter(|ring| ring.generations().next().is_some());
-        ring.map_or(0, |ring| ring.generation(ring.leaf(user)))
+        if ring.generations().next().is_none() {
+            return 0;
+        }
+        ring.generation(ring.leaf(user))
     }
 
     /// Waits until somebody has been erased since this last returned.
     pub async fn changed(&mut self) {
+        // A cluster that does not encrypt cannot erase.
         if !self.keys.encrypts() {
             return std::future::pending().await;
         }
+
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let total = self.keys.held().map_or(0, |ring| {
-                ring.generations().map(|(_, count)| u64::from(count)).sum()
-            });
+            let total = self.total();
             if total != self.seen {
                 self.seen = total;
                 return;
             }
         }
+    }
+
+    /// Returns the number of all erasures that this node knows of.
+    fn total(&self) -> u64 {
+        let Some(ring) = self.keys.held() else {
+            return 0;
+        };
+        ring.generations().map(|(_, count)| u64::from(count)).sum()
     }
 }

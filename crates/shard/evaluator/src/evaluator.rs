@@ -379,12 +379,14 @@ impl ShardEvaluator {
             runner,
             &self.rights,
             &self.quarantine,
-            (command, request),
+            command,
+            request,
             transaction,
             mode,
         )
     }
 
+    /// Locks users for another shard's transaction, once their databases allow that.
     fn lock(
         &mut self,
         request: &pb::Lock,
@@ -417,6 +419,8 @@ impl ShardEvaluator {
         }
     }
 
+    /// Records in the shard's head that its later commands need the catalog up to an index, and
+    /// notes the erasures that the request names.
     fn require_catalog(
         &self,
         request: &pb::RequireCatalog,
@@ -438,6 +442,7 @@ impl ShardEvaluator {
         Ok(reply::Kind::Done(pb::Done {}))
     }
 
+    /// Deletes some unused pages, and subtracts them from what their users have stored.
     fn sweep_pages(&self, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
         let before = transaction.savepoint();
         let outcome = crate::sweep_pages(transaction)?;

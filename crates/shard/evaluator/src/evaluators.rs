@@ -5,6 +5,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use cirrus_catalog::{CATALOG_SHARD, CatalogHandle, offers_dbfile, schemas};
 use cirrus_kv::Transaction;
@@ -34,9 +35,12 @@ use crate::governor::{self, Governor};
 use crate::pool::ReadPool;
 use crate::procedure_settings::ProcedureSettings;
 use crate::quotas::{Shares, StoredBytes};
-use crate::reads::{ReadCalls, ReadOutcome, Reader, SqlReads, stream_query};
+use crate::reads::{QueryStream, ReadCalls, ReadOutcome, Reader, SqlReads};
 use crate::rights::{Rights, RightsSettings};
 use crate::sql_transactions::{CopyContext, Gate, LargeChanges, SqlConnections};
+
+/// A log index that every replica of the catalog has reached.
+const ANY_INDEX: u64 = 0;
 
 /// The settings that all evaluators of a node share.
 #[derive(Clone, Copy, Debug)]
@@ -76,42 +80,8 @@ impl Evaluators {
         call_metrics::describe();
         calls::describe();
         databases::describe();
-        let catalog = Arc::new(CatalogHandle::new(quarantine.clone()));
-        let procedures = Arc::new(KnownProcedures::default());
-        let governor = Arc::new(Governor::new(settings.procedures, procedures.clone()));
-        let rights = Arc::new(Rights::new(rights, catalog.clone()));
-        let key_ring_version = {
-            let rights = rights.clone();
-            move || {
-                rights
-                    .keys()
-                    .encrypts()
-                    .then(|| rights.keys().held().map_or(0, |ring| ring.version()))
-            }
-        };
-        let log_book = LogBook::new(
-            settings.node_id,
-            settings.procedures,
-            Box::new(key_ring_version),
-        );
-        let shares = Arc::new(Shares::new(
-            settings.limits.fair_shares,
-            settings.limits.mailbox_commands,
-        ));
-        let limits = settings.limits;
-        let stored = Arc::default();
-        let context = CallContext {
-            limits,
-            catalog,
-            procedures,
-            versions: Arc::default(),
-            governor,
-            log_book,
-            rights,
-            shares,
-            stored,
-            quarantine,
-        };
+
+        let context = new_call_context(&settings, rights, quarantine);
         let controls = Arc::new(CallControls::default());
         let large_changes = LargeChanges::new(CopyContext::new(
             settings.sql,
@@ -121,6 +91,7 @@ impl Evaluators {
             &context.stored,
             &context.quarantine,
         ));
+
         let reader = Reader {
             limits: settings.limits,
             calls: ReadCalls::new(context.clone(), controls.clone(), settings.sql),
@@ -129,6 +100,7 @@ impl Evaluators {
             shares: context.shares.clone(),
             disk: ReadPool::new("read"),
         };
+
         Ok(Evaluators {
             settings,
             context,
@@ -220,23 +192,25 @@ impl Evaluators {
         if shard.id() == CATALOG_SHARD {
             return Ok(());
         }
-        let refused = self.context.governor.admit_arriving(
+
+        let admission = self.context.governor.admit_arriving(
             &self.context.catalog,
             shard,
             command.principal(),
             request,
         );
-        let Err(refusal) = refused else { return Ok(()) };
+        let Err(refusal) = admission else {
+            return Ok(());
+        };
+
         // If this may be a repeated request, let the evaluator decide, because such a request must
         // get its first answer again.
         let view = shard.view();
         let Ok(head) = shard.clock().head_now(&view) else {
             return Err(refusal);
         };
-        match sessions::admit(
-            &mut Transaction::new(&view, head, &self.settings.limits),
-            command,
-        ) {
+        let mut transaction = Transaction::new(&view, head, &self.settings.limits);
+        match sessions::admit(&mut transaction, command) {
             Ok(Admission::New) => Err(refusal),
             Ok(Admission::Repeat(_)) | Err(_) => Ok(()),
         }
@@ -276,7 +250,9 @@ impl Evaluators {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Option<RedisExecuteResponse>, Failure>> {
         Box::pin(async move {
-            crate::reads::redis::read(&self.context, shard, request, &limits, deadline).await
+            let (command, request) = request;
+            crate::reads::redis::read(&self.context, shard, command, request, &limits, deadline)
+                .await
         })
     }
 
@@ -293,17 +269,15 @@ impl Evaluators {
         killed: &AtomicBool,
         visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
-        stream_query(
-            (
-                &self.context.catalog,
-                &self.settings.sql,
-                &self.large_changes,
-            ),
+        let stream = QueryStream {
+            catalog: &self.context.catalog,
+            limits: &self.settings.sql,
+            large_changes: &self.large_changes,
             shard,
             request,
             killed,
-            visit,
-        )
+        };
+        stream.run(visit)
     }
 
     /// Whether the procedure is declared read-only, according to this node's catalog.
@@ -321,35 +295,45 @@ impl Evaluators {
         call: Option<&CallRequest>,
         databases: &[SqlDatabase],
     ) -> u64 {
-        let catalog = &self.context.catalog;
         let mut hasher = DefaultHasher::new();
-        if let Some((request, Ok(procedure))) =
-            call.map(|request| (request, ProcedureName::parse(&request.procedure)))
-        {
-            let found = catalog.runnable(&procedure, &request.key, 0, std::time::Duration::ZERO);
-            found
-                .ok()
-                .map(|found| found.runnable.source.version)
-                .hash(&mut hasher);
-            let policy = self.context.rights.policy();
-            let stored = policy.stored();
-            for role in stored
-                .libraries
-                .get(procedure.library)
-                .iter()
-                .flat_map(|granted| &granted.roles)
-            {
-                (role, stored.roles.get(role).map(|role| &role.rules)).hash(&mut hasher);
-            }
+        if let Some(request) = call {
+            self.hash_library(request, &mut hasher);
         }
-        for dbname in BTreeSet::from_iter(databases.iter().map(|database| &database.dbname)) {
-            let schema = catalog
-                .schema(dbname, 0, std::time::Duration::ZERO, &self.settings.sql)
-                .ok()
-                .flatten();
-            schema.map(|schema| schema.version()).hash(&mut hasher);
+
+        // The digest depends neither on the databases' order, nor on how many share a dbname.
+        let dbnames: BTreeSet<_> = databases.iter().map(|database| &database.dbname).collect();
+        for dbname in dbnames {
+            let catalog = &self.context.catalog;
+            let schema = catalog.schema(dbname, ANY_INDEX, Duration::ZERO, &self.settings.sql);
+            let version = match schema {
+                Ok(Some(schema)) => Some(schema.version()),
+                Ok(None) | Err(_) => None,
+            };
+            version.hash(&mut hasher);
         }
         hasher.finish()
+    }
+
+    /// Hashes the version of the library that a call would run, and the roles that it is granted.
+    fn hash_library(&self, request: &CallRequest, hasher: &mut DefaultHasher) {
+        let Ok(procedure) = ProcedureName::parse(&request.procedure) else {
+            return;
+        };
+
+        let catalog = &self.context.catalog;
+        let found = catalog.runnable(&procedure, &request.key, ANY_INDEX, Duration::ZERO);
+        let version = found.ok().map(|found| found.runnable.source.version);
+        version.hash(hasher);
+
+        let policy = self.context.rights.policy();
+        let access = policy.stored();
+        let Some(granted) = access.libraries.get(procedure.library) else {
+            return;
+        };
+        for role_name in &granted.roles {
+            let rules = access.roles.get(role_name).map(|role| &role.rules);
+            (role_name, rules).hash(hasher);
+        }
     }
 
     /// Returns whether SPHiveDB's protocol offers this dbfile, and whether it offers this dbname,
@@ -360,10 +344,9 @@ impl Evaluators {
     pub fn sphivedb_offers(&self, dbfile: u32, dbname: &str) -> Result<(bool, bool), Failure> {
         self.context.catalog.read(|reads| {
             let settings = schemas::sphivedb_settings(reads)?;
-            Ok((
-                offers_dbfile(&settings, dbfile),
-                schemas::current(reads, dbname)?.is_some(),
-            ))
+            let has_dbfile = offers_dbfile(&settings, dbfile);
+            let has_dbname = schemas::current(reads, dbname)?.is_some();
+            Ok((has_dbfile, has_dbname))
         })
     }
 
@@ -406,10 +389,55 @@ impl Evaluators {
     ) -> Result<impl Stream<Item = FollowLocalLogsResponse> + Send + 'static, Failure> {
         let (kept, subscription) = self.context.log_book.read(request)?;
         let kept = stream::iter(calls::kept_messages(kept));
+
+        // Without a subscription, this part ends at once. With one, it never does.
         let written = stream::unfold(subscription, |subscription| async move {
             let mut subscription = subscription?;
-            Some((subscription.next().await, Some(subscription)))
+            let message = subscription.next().await;
+            Some((message, Some(subscription)))
         });
         Ok(kept.chain(written))
     }
+}
+
+/// Creates the state that all evaluators and readers of a node share.
+fn new_call_context(
+    settings: &EvaluatorSettings,
+    rights: RightsSettings,
+    quarantine: Arc<Quarantine>,
+) -> CallContext {
+    let limits = settings.limits;
+    let catalog = Arc::new(CatalogHandle::new(quarantine.clone()));
+    let procedures = Arc::new(KnownProcedures::default());
+    let governor = Arc::new(Governor::new(settings.procedures, procedures.clone()));
+    let rights = Arc::new(Rights::new(rights, catalog.clone()));
+
+    let rights_for_log = rights.clone();
+    let log_book = LogBook::new(
+        settings.node_id,
+        settings.procedures,
+        Box::new(move || key_ring_version(&rights_for_log)),
+    );
+
+    CallContext {
+        limits,
+        catalog,
+        procedures,
+        versions: Arc::default(),
+        governor,
+        log_book,
+        rights,
+        shares: Arc::new(Shares::new(limits.fair_shares, limits.mailbox_commands)),
+        stored: Arc::default(),
+        quarantine,
+    }
+}
+
+/// Returns `None` if the node does not encrypt, and 0 while it has no key ring yet.
+fn key_ring_version(rights: &Rights) -> Option<u64> {
+    let keys = rights.keys();
+    if !keys.encrypts() {
+        return None;
+    }
+    Some(keys.held().map_or(0, |ring| ring.version()))
 }

@@ -19,22 +19,22 @@ const READS_PER_CORE: usize = 2;
 /// Luau runtimes, so that later reads can reuse them.
 pub(crate) struct ReadPool<T> {
     /// The name for this kind of read in messages, for example "call".
-    what: &'static str,
+    name: &'static str,
     permits: FairSemaphore,
     /// The objects that no read is using. There are never more than the maximum number of
-    /// concurrent reads.
+    /// concurrent reads. The outer lock lets [`Self::discard_all`] replace the whole list.
     idle: Mutex<Arc<Mutex<Vec<T>>>>,
 }
 
 impl<T: Send + 'static> ReadPool<T> {
-    pub(crate) fn new(what: &'static str) -> Self {
-        ReadPool::with_size(what, READS_PER_CORE)
+    pub(crate) fn new(name: &'static str) -> Self {
+        ReadPool::with_size(name, READS_PER_CORE)
     }
 
-    pub(crate) fn with_size(what: &'static str, per_core: usize) -> Self {
+    pub(crate) fn with_size(name: &'static str, per_core: usize) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         ReadPool {
-            what,
+            name,
             permits: FairSemaphore::new(cores.max(2) * per_core),
             idle: Mutex::default(),
         }
@@ -61,8 +61,11 @@ impl<T: Send + 'static> ReadPool<T> {
         make: impl FnOnce() -> Result<T, Failure>,
         read: impl FnOnce(&mut T, &SnapshotView<'_>) -> Result<R, Failure> + Send + 'static,
     ) -> Result<R, Failure> {
-        let on_snapshot = |tool: &mut T, state: &ShardState| {
-            read(tool, &SnapshotView(state.pin().snapshot(), state.cipher()))
+        let on_snapshot = |object: &mut T, state: &ShardState| {
+            read(
+                object,
+                &SnapshotView(state.pin().snapshot(), state.cipher()),
+            )
         };
         self.run_without_snapshot(shard, user, deadline, make, on_snapshot)
             .await
@@ -78,25 +81,33 @@ impl<T: Send + 'static> ReadPool<T> {
         make: impl FnOnce() -> Result<T, Failure>,
         read: impl FnOnce(&mut T, &ShardState) -> Result<R, Failure> + Send + 'static,
     ) -> Result<R, Failure> {
-        let what = self.what;
-        let late = || {
-            let problem = format!("the deadline passed while the {what} waited for its turn");
-            Failure::new(Reason::DeadlineExceeded, problem)
-        };
+        let name = self.name;
         let waiting = tokio::time::timeout_at(deadline, self.permits.acquire(user));
-        let permit = waiting.await.map_err(|_| late())??;
+        let permit = waiting.await.map_err(|_| deadline_passed(name))??;
+
+        // The object returns to the list from which it came, so that a read that outlasts
+        // `discard_all` does not bring it back.
         let idle = self.idle.lock().clone();
-        let kept = idle.lock().pop();
-        let mut tool = kept.map_or_else(make, Ok)?;
+        let reused = idle.lock().pop();
+        let mut object = match reused {
+            Some(object) => object,
+            None => make()?,
+        };
+
         let state = shard.state().clone();
-        let answered = threads::spawn_blocking(move || {
+        let task = threads::spawn_blocking(move || {
+            // The thread holds the permit, since it goes on if this future is dropped.
             let _permit = permit;
-            let outcome = read(&mut tool, &state);
-            idle.lock().push(tool);
+            let outcome = read(&mut object, &state);
+            idle.lock().push(object);
             outcome
         });
-        answered
-            .await
-            .map_err(|error| Failure::internal(format!("a {what}: {error}")))?
+        task.await
+            .map_err(|error| Failure::internal(format!("a {name}: {error}")))?
     }
+}
+
+fn deadline_passed(name: &str) -> Failure {
+    let problem = format!("the deadline passed while the {name} waited for its turn");
+    Failure::new(Reason::DeadlineExceeded, problem)
 }

@@ -21,11 +21,13 @@ const _: () = assert!(
 
 pub(crate) type Runner = cirrus_redis_commands::Runner<cirrus_lua_redis::Interpreter>;
 
+/// Runs a request's commands within its caller's rights, and its scripts through the quarantine.
 pub(crate) fn run(
     runner: &mut Runner,
     rights: &Rights,
     quarantine: &Quarantine,
-    (command, request): (&Command, &RedisExecute),
+    command: &Command,
+    request: &RedisExecute,
     transaction: &mut Transaction<'_>,
     mode: RunMode,
 ) -> Result<RedisExecuteResponse, Failure> {
@@ -67,6 +69,7 @@ impl ScriptSupervisor for Supervisor<'_> {
         let suspect = Claim::of_command(self.command).suspect(Code::Script(script));
         self.quarantine.check(&suspect)?;
 
+        // Unlike the refusal above, a failure from here on must fail the whole request.
         let outcome = self.quarantine.supervise(&suspect, work);
         if let Err(failure) = &outcome {
             self.abort.set(Some(failure.clone()));
@@ -126,8 +129,8 @@ impl Scope for CallerScope<'_> {
         self.require(Action::Call, &Resource::Script(key))
     }
 
-    /// Tokens that differ only in their ids and lifetimes have the same rights. Renewing one
-    /// therefore takes no further heap.
+    /// Identifies the caller by its rights, since each owner's scripts get a heap of their own. A
+    /// token's ids and lifetime are left out, so that renewing it takes no further heap.
     fn script_owner(&self) -> ScriptOwner {
         let rights = Caller {
             token_ids: Vec::new(),

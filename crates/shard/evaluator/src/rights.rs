@@ -22,6 +22,16 @@ use cirrus_replication::{NodeClock, Shard, StateView};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
+/// How soon a caller should retry if this node does not know the rights yet.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Which of a request's decisions go to the audit log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Audited {
+    All,
+    OnlyDenials,
+}
+
 /// Settings for rights and keys.
 #[derive(Clone, Default)]
 pub struct RightsSettings {
@@ -96,24 +106,30 @@ impl Rights {
     /// NOT_READY; INTERNAL if the records are unreadable.
     pub fn refresh(&self, index: u64, wait: Duration) -> Result<(), Failure> {
         let (_, state) = self.catalog.at_least(index, wait)?;
+
         // The index is read first, so that the records are at least as new.
         let applied_next = state
             .applied()
             .log_id
             .map_or(0, |applied| applied.index + 1);
+
         let _one_at_a_time = self.refreshing.lock();
         // A replica that is filled again passes through earlier versions.
-        if applied_next > self.applied_next.load(Ordering::Acquire) {
-            let view = StateView(&state);
-            let (access, _) = record::<StoredAccess>(&view)?;
-            if access.version != self.policy().stored().version {
-                *self.policy.write() = Arc::new(Policy::new(access)?);
-            }
-            if self.keys().encrypts() {
-                self.keys().follow(record(&view)?.0);
-            }
-            self.applied_next.store(applied_next, Ordering::Release);
+        if applied_next <= self.applied_next.load(Ordering::Acquire) {
+            return Ok(());
         }
+
+        let view = StateView(&state);
+        let (access, _) = record::<StoredAccess>(&view)?;
+        if access.version != self.policy().stored().version {
+            *self.policy.write() = Arc::new(Policy::new(access)?);
+        }
+        if self.keys().encrypts() {
+            let (key_record, _) = record(&view)?;
+            self.keys().follow(key_record);
+        }
+
+        self.applied_next.store(applied_next, Ordering::Release);
         Ok(())
     }
 
@@ -127,17 +143,19 @@ impl Rights {
         self.has_caught_up.store(true, Ordering::Release);
     }
 
-    /// Rights may have been granted while the node was down, so it asks the caller to retry instead
-    /// of denying by old rules.
+    /// Call this before a denial. Fails with NOT_READY if the node has not caught up yet: rights
+    /// may have been granted while it was down, so the caller must retry instead of being denied by
+    /// old rules.
     fn check_caught_up(&self, caller: &Caller) -> Result<(), Failure> {
         if self.has_caught_up() || caller.is_anonymous() {
             return Ok(());
         }
         let text = "this node has just started, and may not know the caller's latest rights";
-        Err(Failure::new(Reason::NotReady, text).retry_after(Duration::from_millis(100)))
+        Err(Failure::new(Reason::NotReady, text).retry_after(RETRY_DELAY))
     }
 
-    fn has(&self, index: u64) -> bool {
+    /// Whether the catalog's entry with this index is in force. 0 requires nothing.
+    fn is_in_force(&self, index: u64) -> bool {
         index == 0 || index < self.applied_next.load(Ordering::Acquire)
     }
 
@@ -147,9 +165,11 @@ impl Rights {
         head: &ShardHead,
         wait: Duration,
     ) -> Result<Arc<Policy>, Failure> {
-        if !self.has(head.security_index) {
+        if !self.is_in_force(head.security_index) {
             self.refresh(head.security_index, wait)?;
         }
+
+        // This fails while a node that encrypts still waits for its key ring.
         self.keys().ring()?;
         Ok(self.policy())
     }
@@ -169,6 +189,7 @@ impl Rights {
         if !policy.is_enforced() && !self.keys().encrypts() {
             return Ok(policy);
         }
+
         if consistency == ReadConsistency::Stale && shard.leader().borrow().is_overdue {
             let text = format!(
                 "this replica of shard {} has lost contact with its leader, so its rights may be \
@@ -177,22 +198,27 @@ impl Rights {
             );
             return Err(Failure::new(Reason::NoLeader, text));
         }
-        if !shard
+
+        let is_up_to_date = shard
             .head_in_memory()
-            .is_some_and(|head| self.has(head.security_index))
-        {
+            .is_some_and(|head| self.is_in_force(head.security_index));
+        if !is_up_to_date {
             Box::pin(self.catch_up(shard, deadline)).await?;
         }
+
+        // This fails while a node that encrypts still waits for its key ring.
         self.keys().ring()?;
         Ok(self.policy())
     }
 
+    /// Puts the rights into force that the shard's head requires, after waiting for this node's
+    /// catalog. The head is read on another thread, since that may need the disk.
     async fn catch_up(&self, shard: &Shard, deadline: Instant) -> Result<(), Failure> {
         let state = shard.state().clone();
         let head = threads::spawn_blocking(move || ShardHead::load(&StateView(&state)))
             .await
             .map_err(Failure::internal)??;
-        if self.has(head.security_index) {
+        if self.is_in_force(head.security_index) {
             return Ok(());
         }
         self.catalog.applied(head.security_index, deadline).await?;
@@ -210,22 +236,22 @@ impl Rights {
         request: &str,
     ) -> Result<(), Failure> {
         self.check_ready(policy, caller)?;
-        policy
-            .check_caller(caller, || self.now_ms())
-            .or_else(|failure| {
-                self.check_caught_up(caller)?;
-                self.note_refused(caller, request, &failure);
-                Err(failure)
-            })
+        let Err(failure) = policy.check_caller(caller, || self.now_ms()) else {
+            return Ok(());
+        };
+
+        self.check_caught_up(caller)?;
+        self.note_refused(caller, request, &failure);
+        Err(failure)
     }
 
+    /// Refuses all callers but other nodes while a cluster that must be secure checks no rights
+    /// yet.
     fn check_ready(&self, policy: &Policy, caller: &Caller) -> Result<(), Failure> {
         let is_node = caller.kind() == cirrus_proto::internal::v1::CallerKind::Node;
         if self.settings.needs_administrator && !policy.is_enforced() && !is_node {
             let text = "this node does not have the cluster's roles yet";
-            return Err(
-                Failure::new(Reason::NotReady, text).retry_after(Duration::from_millis(100))
-            );
+            return Err(Failure::new(Reason::NotReady, text).retry_after(RETRY_DELAY));
         }
         Ok(())
     }
@@ -251,7 +277,7 @@ impl Rights {
         caller: &Caller,
         needs: impl FnOnce(Check<'_>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        self.decide(&self.policy.read(), caller, true, needs)
+        self.decide(&self.policy.read(), caller, Audited::All, needs)
     }
 
     /// Like [`Rights::check`], but the audit log only gets a denial. This is for repeated checks,
@@ -265,30 +291,30 @@ impl Rights {
         caller: &Caller,
         needs: impl FnOnce(Check<'_>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        self.decide(policy, caller, false, needs)
+        self.decide(policy, caller, Audited::OnlyDenials, needs)
     }
 
+    /// Checks the caller's credentials, and then each right that `needs` asks for.
     fn decide(
         &self,
         policy: &Policy,
         caller: &Caller,
-        audits_allowed: bool,
+        audited: Audited,
         needs: impl FnOnce(Check<'_>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         self.check_caller(policy, caller, "a request")?;
         if !policy.is_enforced() {
             return Ok(());
         }
+
         needs(&mut |action, resource| {
             let decision = policy.decide(caller, action, &resource);
             if !decision.allowed {
                 self.check_caught_up(caller)?;
+            } else if audited == Audited::OnlyDenials {
+                return Ok(());
             }
-            if audits_allowed || !decision.allowed {
-                self.enforce(caller, decision, action, &resource)
-            } else {
-                Ok(())
-            }
+            self.enforce(caller, decision, action, &resource)
         })
     }
 
@@ -315,6 +341,7 @@ impl Rights {
             rule: decision.to_string(),
             ..AuditEvent::default()
         });
+
         if decision.allowed {
             Ok(())
         } else {

@@ -16,6 +16,7 @@ pub(crate) struct TokenBucket {
     per_second: f64,
     size: f64,
     level: f64,
+    /// The time up to which `level` includes the growth.
     at: Instant,
 }
 

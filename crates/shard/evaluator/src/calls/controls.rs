@@ -8,6 +8,9 @@ use cirrus_proto::v1::RunningCall;
 use cirrus_proto::{Failure, ShardMap};
 use parking_lot::Mutex;
 
+/// An error quotes at most this much of an invalid id.
+const QUOTED_CHARS_MAX: usize = 64;
+
 /// Identifies one of a node's Luau runtimes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum RuntimeId {
@@ -29,29 +32,36 @@ impl CallControls {
         controls.insert(runtime, control);
     }
 
+    /// Returns the calls that this node's runtimes are running now.
     pub(crate) fn running(&self, node_id: u64, map: &ShardMap) -> Vec<RunningCall> {
         let controls = self.0.lock();
-        let running = controls
-            .iter()
-            .filter_map(|(&runtime, control)| Some((runtime, control.running()?)));
-        let calls = running.map(|(runtime, call)| RunningCall {
-            call_id: CallId {
+        let mut calls = Vec::new();
+        for (&runtime, control) in controls.iter() {
+            let Some(call) = control.running() else {
+                continue;
+            };
+
+            let call_id = CallId {
                 node_id,
                 runtime,
                 sequence: call.sequence,
-            }
-            .to_string(),
-            node_id,
-            shard_id: match runtime {
+            };
+            let shard_id = match runtime {
                 RuntimeId::Shard(shard_id) => shard_id,
+                // Such a runtime serves all shards.
                 RuntimeId::Reader(_) => map.shard_of(&call.key),
-            },
-            procedure: format!("{}.{}", call.library, call.function),
-            library_version: call.version,
-            key: call.key,
-            running_us: call.began.elapsed().as_micros() as u64,
-        });
-        calls.collect()
+            };
+            calls.push(RunningCall {
+                call_id: call_id.to_string(),
+                node_id,
+                shard_id,
+                procedure: format!("{}.{}", call.library, call.function),
+                library_version: call.version,
+                key: call.key,
+                running_us: call.began.elapsed().as_micros() as u64,
+            });
+        }
+        calls
     }
 
     pub(crate) fn kill(&self, id: &CallId) -> bool {
@@ -94,27 +104,27 @@ impl CallId {
     /// # Errors
     /// INVALID_FIELD.
     pub fn parse(text: &str) -> Result<Self, Failure> {
-        let mut parts = text.split('-');
-        let parsed = (|| {
-            let node_id = parts.next()?.parse().ok()?;
-            let runtime = parts.next()?;
-            let runtime = match runtime.strip_prefix('r') {
-                Some(number) => RuntimeId::Reader(number.parse().ok()?),
-                None => RuntimeId::Shard(runtime.parse().ok()?),
-            };
-            let id = CallId {
-                node_id,
-                runtime,
-                sequence: u64::from_str_radix(parts.next()?, 16).ok()?,
-            };
-            parts.next().is_none().then_some(id)
-        })();
-        parsed.ok_or_else(|| {
-            let text: String = text.chars().take(64).collect();
-            Failure::invalid_field(
-                "call_id",
-                format!("{text:?} is not what ListRunningCalls answers"),
-            )
+        if let Some(id) = Self::try_parse(text) {
+            return Ok(id);
+        }
+
+        let excerpt: String = text.chars().take(QUOTED_CHARS_MAX).collect();
+        let problem = format!("{excerpt:?} is not what ListRunningCalls answers");
+        Err(Failure::invalid_field("call_id", problem))
+    }
+
+    fn try_parse(text: &str) -> Option<Self> {
+        let (node_id, after_node) = text.split_once('-')?;
+        let (runtime, sequence) = after_node.split_once('-')?;
+
+        let runtime = match runtime.strip_prefix('r') {
+            Some(number) => RuntimeId::Reader(number.parse().ok()?),
+            None => RuntimeId::Shard(runtime.parse().ok()?),
+        };
+        Some(CallId {
+            node_id: node_id.parse().ok()?,
+            runtime,
+            sequence: u64::from_str_radix(sequence, 16).ok()?,
         })
     }
 }

@@ -31,14 +31,17 @@ impl Handlers for CatalogHandlers<'_> {
 
     fn check(&self, trigger: Trigger, procedure: &str, key: &[u8]) -> Result<(), Failure> {
         self.check_feature_level()?;
-        self.scope
-            .map_or(Ok(()), |scope| scope.check_handler(procedure, key))?;
+        if let Some(scope) = self.scope {
+            scope.check_handler(procedure, key)?;
+        }
+
         let name = ProcedureName::parse(procedure)?;
         // The running call has already waited for the catalog that its shard requires.
-        let runnable = self
+        let any_index = 0;
+        let found = self
             .catalog
-            .runnable(&name, key, 0, Duration::ZERO)?
-            .runnable;
+            .runnable(&name, key, any_index, Duration::ZERO)?;
+        let runnable = found.runnable;
         if !runnable.exports(name.function) {
             let text = format!(
                 "library {} exports no function {:?}",
@@ -46,6 +49,7 @@ impl Handlers for CatalogHandlers<'_> {
             );
             return Err(Failure::new(Reason::FunctionNotFound, text));
         }
+
         check_trigger(procedure, runnable.declaration(name.function), trigger)
     }
 }

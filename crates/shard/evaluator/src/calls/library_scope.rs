@@ -24,6 +24,8 @@ pub(super) struct LibraryScope<'a> {
 
 impl LibraryScope<'_> {
     fn decide(&self, action: Action, resource: &Resource<'_>) -> Decision<'_> {
+        // The call's own users are always within reach. This is about those that the function's
+        // declaration adds.
         let is_reached = match (self.reach(), resource) {
             (Reach::Users(_), _) => false,
             (Reach::Shard(_), Resource::Key(key)) => self.slots.has_key(key),
@@ -40,7 +42,8 @@ impl LibraryScope<'_> {
         self.enforce(self.decide(action, resource), action, resource)
     }
 
-    /// A refusal and the audit log name the library, on behalf of the user of the call's first key.
+    /// Fails if the decision is a denial. The error and the audit log name the library as the
+    /// caller, on behalf of the user of the call's first key.
     fn enforce(
         &self,
         decision: Decision<'_>,
@@ -50,6 +53,7 @@ impl LibraryScope<'_> {
         if decision.allowed {
             return Ok(());
         }
+
         let only_user = self
             .users
             .first()
@@ -96,18 +100,27 @@ impl KeyScope for LibraryScope<'_> {
         self.require(Action::Write, &Resource::Key(key))
     }
 
+    /// Most scans are allowed, since [`Self::shows`] hides the keys that the call may not read.
+    /// Only a few need the right to read all keys with the prefix `start`.
     fn check_scan(&self, start: &[u8], end: Option<&[u8]>) -> Result<(), Failure> {
-        let sees_nothing_else = match (Footprint::of_scan(start, end).users.first(), self.reach()) {
-            (Some(user), _) if self.users.contains(&&user[..]) => false,
-            (_, Reach::Cluster) => !self.policy.has_granted(self.library),
-            (user, Reach::Users(_)) => user.is_some(),
-            (_, Reach::Shard(_)) => false,
-        };
-        if sees_nothing_else {
-            self.require(Action::Read, &Resource::Prefix(start))
-        } else {
-            Ok(())
+        let footprint = Footprint::of_scan(start, end);
+        // This is `None` if the range may have the keys of several users.
+        let only_user = footprint.users.first();
+        if only_user.is_some_and(|user| self.users.contains(&&user[..])) {
+            return Ok(());
         }
+
+        let needs_prefix_right = match self.reach() {
+            // The range belongs to one user, who is out of the call's reach.
+            Reach::Users(_) => only_user.is_some(),
+            Reach::Shard(_) => false,
+            // The library has only the default role.
+            Reach::Cluster => !self.policy.has_granted(self.library),
+        };
+        if needs_prefix_right {
+            self.require(Action::Read, &Resource::Prefix(start))?;
+        }
+        Ok(())
     }
 
     fn shows(&self, key: &[u8]) -> bool {
@@ -124,9 +137,10 @@ impl KeyScope for LibraryScope<'_> {
         }
     }
 
+    /// The stash belongs to no user, so it takes the rights to read and write all keys.
     fn check_stash(&self) -> Result<(), Failure> {
-        [Action::Read, Action::Write]
-            .into_iter()
-            .try_for_each(|action| self.require(action, &Resource::Prefix(b"")))
+        let all_keys = Resource::Prefix(b"");
+        self.require(Action::Read, &all_keys)?;
+        self.require(Action::Write, &all_keys)
     }
 }

@@ -100,7 +100,8 @@ impl LogBook {
     fn lock(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         let version = (self.key_ring_version)();
-        if std::mem::replace(&mut state.key_ring_version, version) != version {
+        if state.key_ring_version != version {
+            state.key_ring_version = version;
             state.kept.clear();
         }
         state
@@ -115,6 +116,7 @@ impl LogBook {
         })
     }
 
+    /// Sends a line to the subscribers, and keeps it among the latest ones.
     fn write(&self, shard_id: u32, line: cirrus_lua::LogLine<'_>) {
         self.lines.increment(1);
         let mut line = LogLine {
@@ -127,25 +129,37 @@ impl LogBook {
             time_ms: 0,
             text: line.text.to_owned(),
         };
+
         let mut state = self.lock();
         // Read the clock while holding the lock, so that the lines are sorted by time.
         line.time_ms = wall_clock().now_ms;
         let line = Arc::new(line);
-        if !state.subscribers.is_empty() {
-            let now = Instant::now();
-            state.subscribers.retain_mut(|subscriber| {
-                let is_there = !subscriber.queue.is_closed();
-                if is_there && subscriber.wants(&line) && !subscriber.offer(&line, now) {
-                    self.dropped.increment(1);
-                }
-                is_there
-            });
-        }
+
+        self.send_to_subscribers(&mut state.subscribers, &line);
         if self.settings.log_lines_kept > 0 {
             if state.kept.len() >= self.settings.log_lines_kept {
                 state.kept.pop_front();
             }
             state.kept.push_back(line);
+        }
+    }
+
+    /// Offers a line to the subscribers that want it, and removes those that have left.
+    fn send_to_subscribers(&self, subscribers: &mut Vec<Subscriber>, line: &Arc<LogLine>) {
+        if subscribers.is_empty() {
+            return;
+        }
+
+        let now = Instant::now();
+        subscribers.retain(|subscriber| !subscriber.queue.is_closed());
+        for subscriber in subscribers {
+            if !subscriber.wants(line) {
+                continue;
+            }
+            let is_queued = subscriber.offer(line, now);
+            if !is_queued {
+                self.dropped.increment(1);
+            }
         }
     }
 
@@ -160,10 +174,13 @@ impl LogBook {
     ) -> Result<(Vec<LogLine>, Option<Subscription>), Failure> {
         let level = request.level();
         let mut state = self.lock();
-        let subscription = request
-            .follow
-            .then(|| self.add_subscriber(&mut state, request))
-            .transpose()?;
+        let subscription = if request.follow {
+            Some(self.add_subscriber(&mut state, request)?)
+        } else {
+            None
+        };
+
+        // The request asks for the last lines, so they are collected backwards.
         let wanted = state
             .kept
             .iter()
@@ -194,6 +211,7 @@ impl LogBook {
             let failure = Failure::new(Reason::TooManyRequests, problem).with("limit", limit);
             return Err(failure.retry_after(Duration::from_secs(1)));
         }
+
         let (sender, queue) = mpsc::channel(QUEUE_LINES);
         let dropped = Arc::new(AtomicU64::new(0));
         let lines_per_second = f64::from(self.settings.log_lines_per_second);
@@ -222,13 +240,14 @@ impl Subscriber {
         wants(&self.library, self.level, line)
     }
 
-    /// Queues the line for the subscriber. If that is not possible, counts it as dropped.
+    /// Queues the line for the subscriber. If that is not possible, counts it as dropped, and
+    /// returns false.
     fn offer(&mut self, line: &Arc<LogLine>, now: Instant) -> bool {
-        let goes = self.rate.try_take(1.0, now) && self.queue.try_send(line.clone()).is_ok();
-        if !goes {
+        let is_queued = self.rate.try_take(1.0, now) && self.queue.try_send(line.clone()).is_ok();
+        if !is_queued {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
-        goes
+        is_queued
     }
 }
 

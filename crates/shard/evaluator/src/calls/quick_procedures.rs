@@ -35,6 +35,8 @@ impl QuickProcedures {
         let is_quick = took.is_some_and(|took| took <= QUICK);
         match self.0.get_mut(procedure) {
             Some(in_a_row) if is_quick => *in_a_row = in_a_row.saturating_add(1),
+            // The count begins anew. A negative one stays, since it stands for an earlier use of
+            // SQL.
             Some(in_a_row) => *in_a_row = (*in_a_row).min(0),
             None if is_quick => self.insert(procedure, 1),
             None => {}
@@ -49,6 +51,7 @@ impl QuickProcedures {
         }
     }
 
+    /// Begins to track a procedure. If there is no room, all others must be learned anew.
     fn insert(&mut self, procedure: &str, in_a_row: i16) {
         if self.0.len() >= PROCEDURES_MAX {
             self.0.clear();

@@ -47,62 +47,76 @@ impl Reads {
         }
     }
 
-    fn has_room(&mut self, bytes: usize) -> bool {
+    /// Counts an entry of this size, and returns whether it fits. Once one does not, no other will.
+    fn reserve(&mut self, bytes: usize) -> bool {
         self.bytes += bytes + ENTRY_BYTES;
         self.bytes <= BYTES_MAX
     }
 
+    /// Notes all data of a user. One user beyond the limit is kept, to show that there were too
+    /// many.
     fn add_user(&mut self, user: &[u8]) {
         if self.users.len() <= READ_USERS_MAX && !self.users.contains(user) {
             self.users.insert(Bytes::copy_from_slice(user));
         }
     }
 
+    /// Notes a key, or its whole user if there is no room.
     fn add_key(&mut self, key: &[u8]) {
-        match self.keys.contains(key) {
-            true => {}
-            false if self.has_room(key.len()) => {
-                self.keys.insert(Bytes::copy_from_slice(key));
-            }
-            false => self.add_user(routing_key(key)),
-        }
-    }
-
-    fn add_database(&mut self, database: &SqlDatabase) {
-        match self.databases.contains(database) {
-            true => {}
-            false if self.has_room(database.user.len() + database.dbname.len()) => {
-                self.databases.push(database.clone())
-            }
-            false => self.add_user(&database.user),
-        }
-    }
-
-    fn add_range(&mut self, start: &[u8], end: &[u8]) {
-        let ends_within =
-            |range: &KeyRange| range.end.is_empty() || !end.is_empty() && end <= &range.end[..];
-        if self
-            .ranges
-            .iter()
-            .any(|range| &range.start[..] <= start && ends_within(range))
-        {
+        if self.keys.contains(key) {
             return;
         }
+
+        if self.reserve(key.len()) {
+            self.keys.insert(Bytes::copy_from_slice(key));
+        } else {
+            self.add_user(routing_key(key));
+        }
+    }
+
+    /// Notes a database, or its whole user if there is no room.
+    fn add_database(&mut self, database: &SqlDatabase) {
+        if self.databases.contains(database) {
+            return;
+        }
+
+        if self.reserve(database.user.len() + database.dbname.len()) {
+            self.databases.push(database.clone());
+        } else {
+            self.add_user(&database.user);
+        }
+    }
+
+    /// Notes a range of keys. An empty `end` means that it has none.
+    fn add_range(&mut self, start: &[u8], end: &[u8]) {
+        let covers = |known: &KeyRange| &known.start[..] <= start && extends_to(known, end);
+        if self.ranges.iter().any(covers) {
+            return;
+        }
+
         let mut range = KeyRange {
             start: Bytes::copy_from_slice(start),
             end: Bytes::copy_from_slice(end),
         };
-        let is_full = self.ranges.len() == RANGES_MAX || !self.has_room(start.len() + end.len());
-        if let Some(last) = self.ranges.pop_if(|_| is_full) {
-            range.end = if ends_within(&last) {
-                last.end
-            } else {
-                range.end
-            };
+
+        // If there is no room, one range that spans both replaces the last one.
+        let has_room = self.ranges.len() != RANGES_MAX && self.reserve(start.len() + end.len());
+        if !has_room && let Some(last) = self.ranges.pop() {
+            if extends_to(&last, end) {
+                range.end = last.end;
+            }
             range.start = range.start.min(last.start);
         }
         self.ranges.push(range);
     }
+}
+
+/// Whether a range ends at `end` or later. An empty end is later than all keys.
+fn extends_to(range: &KeyRange, end: &[u8]) -> bool {
+    if range.end.is_empty() {
+        return true;
+    }
+    !end.is_empty() && end <= &range.end[..]
 }
 
 /// A scope that notes all reads that another one allows.
@@ -113,9 +127,9 @@ pub(super) struct ReadRecorder<'a> {
 
 impl KeyScope for ReadRecorder<'_> {
     fn check(&self, key: &[u8]) -> Result<(), Failure> {
-        self.scope
-            .check(key)
-            .map(|()| self.reads.borrow_mut().add_key(key))
+        self.scope.check(key)?;
+        self.reads.borrow_mut().add_key(key);
+        Ok(())
     }
 
     fn check_write(&self, key: &[u8]) -> Result<(), Failure> {
@@ -130,8 +144,11 @@ impl KeyScope for ReadRecorder<'_> {
         self.scope.check_scan(start, end)?;
         let mut reads = self.reads.borrow_mut();
         match self.scope.reach() {
+            // The range spans several users, but the call sees only its own in it.
             Reach::Users(users) if Footprint::of_scan(start, end).has_range => {
-                users.iter().for_each(|user| reads.add_user(user))
+                for user in users {
+                    reads.add_user(user);
+                }
             }
             _ => reads.add_range(start, end.unwrap_or_default()),
         }
@@ -147,9 +164,9 @@ impl KeyScope for ReadRecorder<'_> {
     }
 
     fn check_database(&self, database: &SqlDatabase, writes: bool) -> Result<(), Failure> {
-        self.scope
-            .check_database(database, writes)
-            .map(|()| self.reads.borrow_mut().add_database(database))
+        self.scope.check_database(database, writes)?;
+        self.reads.borrow_mut().add_database(database);
+        Ok(())
     }
 }
 

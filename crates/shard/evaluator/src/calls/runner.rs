@@ -155,7 +155,8 @@ impl CallRunner {
     /// version that ran and the call's outcome. Fails only if the call could not start.
     pub(crate) fn tick(
         &mut self,
-        (schedule, tick): (&Schedule, Tick),
+        schedule: &Schedule,
+        tick: Tick,
         transaction: &mut Transaction<'_>,
         sql: &mut SqlCommands,
     ) -> Result<(u64, Result<CallResponse, Failure>), Stopped> {
@@ -166,6 +167,7 @@ impl CallRunner {
 
         let outcome = match self.answer(&request, &callee, transaction, ThreadKind::Own, sql) {
             Ok(response) => Ok(response),
+            // NOT_READY is this node's problem, and so not the tick's outcome.
             Err(Stopped::Failed(failure)) if failure.reason != Reason::NotReady => Err(failure),
             Err(stopped) => return Err(stopped),
         };
@@ -180,6 +182,7 @@ impl CallRunner {
         transaction: &mut Transaction<'_>,
         sql: &mut SqlCommands,
     ) -> Result<u64, Stopped> {
+        // The arguments depend on the procedure's declaration, so a first request only finds that.
         let lookup = timer.call()?;
         let mut callee = self.resolve_for(
             timer.trigger(),
@@ -188,6 +191,7 @@ impl CallRunner {
             transaction,
             ThreadKind::Own,
         )?;
+        // If the call is killed, whoever has set the timer or sent the message is to blame.
         callee.user = &timer.id.user;
 
         let mut request = lookup.clone();
@@ -442,7 +446,7 @@ impl CallRunner {
         let function = callee.procedure.function;
         let written_bytes = transaction.write_set_bytes();
         self.metrics
-            .record((library, function), request, outcome, took, written_bytes);
+            .record(library, function, request, outcome, took, written_bytes);
 
         if !request.dry_run {
             self.versions
@@ -560,8 +564,9 @@ fn report_writes(transaction: &Transaction<'_>, since: Savepoint) -> Result<DryR
     Ok(report)
 }
 
-/// Returns whether the same call would fail again in the same way. A failed schema upgrade is
-/// excluded, since that failure must reach the evaluator, which records it.
+/// Whether a failure is the procedure's own, so that the same call would fail again in the same
+/// way. A failed schema upgrade is excluded, since that failure must reach the evaluator, which
+/// records it.
 fn is_of_procedure(failure: &Failure) -> bool {
     failure.advice() == Advice::FixRequest && failure.reason != Reason::SchemaUpgradeFailed
 }

@@ -12,26 +12,27 @@ const VERSIONS_MAX: usize = 256;
 pub(crate) struct VersionCounts(Mutex<Vec<CallCount>>);
 
 impl VersionCounts {
+    /// Counts a call, unless its version is new and there is no room for it.
     pub(crate) fn record(&self, library: &str, version: u64, has_failed: bool) {
         let mut counts = self.0.lock();
-        let failures = u64::from(has_failed);
-        match counts.binary_search_by(|count| {
+        let position = counts.binary_search_by(|count| {
             (count.library.as_str(), count.version).cmp(&(library, version))
-        }) {
+        });
+
+        let failures = u64::from(has_failed);
+        match position {
             Ok(index) => {
                 counts[index].calls += 1;
                 counts[index].failures += failures;
             }
             Err(index) if counts.len() < VERSIONS_MAX => {
-                counts.insert(
-                    index,
-                    CallCount {
-                        library: library.to_owned(),
-                        version,
-                        calls: 1,
-                        failures,
-                    },
-                );
+                let first_call = CallCount {
+                    library: library.to_owned(),
+                    version,
+                    calls: 1,
+                    failures,
+                };
+                counts.insert(index, first_call);
             }
             Err(_) => {}
         }

@@ -54,11 +54,14 @@ impl SqlDatabases for CallDatabases<'_> {
             options,
             transaction,
         );
+
         let upgrade = self.sql.spent().upgrade;
         self.spent.upgrade += upgrade;
-        let calls_time = request.cpu < Duration::from_millis(self.sql.limits().cpu_ms);
+
+        // If the call had less time left than SQL may take, it is the call that has timed out.
+        let is_limited_by_call = request.cpu < Duration::from_millis(self.sql.limits().cpu_ms);
         let results = results.map_err(|failure| match failure.reason {
-            Reason::SqlTimeout if calls_time => Failure {
+            Reason::SqlTimeout if is_limited_by_call => Failure {
                 reason: Reason::CallTimeout,
                 ..failure
             },

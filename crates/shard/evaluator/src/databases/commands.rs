@@ -15,7 +15,8 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Leak;
 use cirrus_replication::WaitLimit;
 use cirrus_sql::{
-    DatabaseId, Databases, Prepared, Removal, Request, Schema, Spent, Staging, blame_upgrade,
+    DatabaseId, Databases, Prepared, Removal, Request, ResultSet, Schema, Spent, Staging,
+    blame_upgrade,
 };
 use prost::Message as _;
 use tokio::time::Instant;
@@ -52,10 +53,12 @@ impl CallUpgrades {
         &mut self,
         databases: &mut Databases,
         id: &DatabaseId,
-        (schema, staging): (&Schema, Staging),
+        schema: &Schema,
+        staging: Staging,
         transaction: &mut Transaction<'_>,
     ) -> Result<(), Failure> {
-        if let Some((_, prepared)) = self.prepared.take_if(|(of, _)| of == id) {
+        let prepared = self.prepared.take_if(|(database, _)| database == id);
+        if let Some((_, prepared)) = prepared {
             databases.begin_call(self.slice, Some(prepared));
             databases.upgrade(transaction, id, schema, staging)?;
         }
@@ -63,6 +66,7 @@ impl CallUpgrades {
         Ok(())
     }
 
+    /// Notes the database if its upgrade has exceeded the slice, and ends the slice.
     fn end_request(&mut self, databases: &mut Databases, id: &DatabaseId) {
         if databases.has_yielded() {
             self.slow.get_or_insert_with(|| id.clone());
@@ -77,6 +81,26 @@ fn open(databases: &mut Option<Databases>, limits: SqlLimits) -> Result<&mut Dat
         Some(databases) => Ok(databases),
         none => Ok(none.insert(Databases::new(limits)?)),
     }
+}
+
+/// Records that a database's upgrade has failed, and runs the request as a query without it: such a
+/// database stays readable. Adds the query's cost to `spent`.
+fn query_old_version(
+    databases: &mut Databases,
+    request: Request<'_>,
+    upgrade_failure: Failure,
+    spent: &mut Spent,
+    transaction: &mut Transaction<'_>,
+) -> Result<Vec<ResultSet>, Failure> {
+    databases.record_upgrade_failure(transaction, request.database, &upgrade_failure)?;
+
+    let without_schema = Request {
+        schema: None,
+        ..request
+    };
+    let outcome = databases.query_within(transaction, without_schema);
+    *spent += databases.spent();
+    outcome.map_err(|failure| blame_upgrade(upgrade_failure, failure))
 }
 
 /// One shard's databases. On a replica that has never led the shard, no database is open.
@@ -151,22 +175,29 @@ impl SqlCommands {
         limit: WaitLimit,
         transaction: &mut Transaction<'_>,
     ) -> Result<(), Failure> {
-        self.gate
-            .as_mut()
-            .map_or(Ok(()), |gate| gate.check_write(id, limit, transaction))
-    }
-
-    /// A batch or a call also changes keys, and so must fit into one entry.
-    fn staging(&self, kind: RequestKind) -> Staging {
-        match (self.gate.as_ref().is_some_and(Gate::allows_staging), kind) {
-            (false, _) => Staging::Nothing,
-            (true, RequestKind::Execute) => Staging::Request,
-            (true, _) => Staging::Upgrade,
+        match &mut self.gate {
+            Some(gate) => gate.check_write(id, limit, transaction),
+            None => Ok(()),
         }
     }
 
-    /// Notes what follows from a request's failure.
-    fn note(
+    /// Returns how much of a request may move to a private copy if it is too large. A batch or a
+    /// call also changes keys, and so must fit into one entry: only its upgrade may move.
+    fn staging(&self, kind: RequestKind) -> Staging {
+        let is_allowed = self.gate.as_ref().is_some_and(Gate::allows_staging);
+        if !is_allowed {
+            Staging::Nothing
+        } else if kind == RequestKind::Execute {
+            Staging::Request
+        } else {
+            Staging::Upgrade
+        }
+    }
+
+    /// Returns the error with which a failed request ends. If it has failed only because it or its
+    /// upgrade needs a private copy, has the gate defer it. Remembers a failed upgrade for
+    /// [`Self::record_upgrade_failure`].
+    fn handle_failure(
         &mut self,
         failure: Failure,
         id: DatabaseId,
@@ -184,6 +215,7 @@ impl SqlCommands {
             (Some(gate), Staging::Request) => return gate.require_private_copy(transaction),
             (None, _) | (_, Staging::Nothing) => {}
         }
+
         if failure.reason == Reason::SchemaUpgradeFailed {
             self.failed_upgrade = Some(id);
         }
@@ -202,19 +234,21 @@ impl SqlCommands {
         let written_before = transaction.write_set_bytes();
         let outcome = evaluate(self, transaction);
         let write_bytes = transaction.write_set_bytes().saturating_sub(written_before);
+
         let Some(meters) = &mut self.meters else {
             return outcome;
         };
-        if !self.databases.as_ref().is_some_and(Databases::has_yielded)
-            && !transaction.is_discarded()
-        {
+        // A request that will run again is counted then.
+        let has_yielded = self.databases.as_ref().is_some_and(Databases::has_yielded);
+        if !has_yielded && !transaction.is_discarded() {
             // If the request was prepared, its statements ran before it began here.
-            let ran = if matches!(kind, RequestKind::Execute | RequestKind::Batch) {
+            let statements_cpu = if matches!(kind, RequestKind::Execute | RequestKind::Batch) {
                 self.spent.cpu
             } else {
                 Duration::ZERO
             };
-            meters.record(kind, began.elapsed().max(ran), &outcome, write_bytes, sizes);
+            let took = began.elapsed().max(statements_cpu);
+            meters.record(kind, took, &outcome, write_bytes, sizes);
         }
         if let Some(databases) = &self.databases {
             meters.follow(databases);
@@ -305,11 +339,11 @@ impl SqlCommands {
             options.kind,
             Sizes::of(database, statements),
             transaction,
-            |this, transaction| this.run_within(database, statements, options, transaction),
+            |this, transaction| this.run_unmeasured(database, statements, options, transaction),
         )
     }
 
-    fn run_within(
+    fn run_unmeasured(
         &mut self,
         database: Option<&SqlDatabase>,
         statements: &[SqlStatement],
@@ -321,6 +355,7 @@ impl SqlCommands {
         if !options.read_only {
             self.check_write(&id, WaitLimit::Deadline, transaction)?;
         }
+
         let statements = messages::statements(statements, options.scripts)?;
         let schema = self.schema(&id.dbname, transaction)?;
         let request = Request::new(&id, &statements);
@@ -334,47 +369,51 @@ impl SqlCommands {
             staging: self.staging(options.kind),
             ..request
         };
+
         let databases = open(&mut self.databases, self.limits)?;
-        let mut call = self.call_upgrades.as_mut().zip(request.schema);
-        let begun = match &mut call {
+        // Only a database with a schema can have an upgrade that makes a call yield.
+        let mut call_upgrades = self.call_upgrades.as_mut().zip(request.schema);
+        let begun = match &mut call_upgrades {
             Some((upgrades, schema)) => {
-                upgrades.begin_request(databases, &id, (schema, request.staging), transaction)
+                upgrades.begin_request(databases, &id, schema, request.staging, transaction)
             }
             None => Ok(()),
         };
-        let outcome = begun.and_then(|()| {
-            let outcome = match options.read_only {
-                true => databases.query_within(transaction, request),
-                false => databases
-                    .execute(transaction, request)
-                    .map(|executed| executed.results),
-            };
-            // Only this counts: a prepared upgrade has taken none of the call's time.
-            self.spent = databases.spent();
-            outcome
-        });
-        // A database whose upgrade fails stays readable.
-        let outcome = outcome.or_else(|upgrade| {
-            if upgrade.reason != Reason::SchemaUpgradeFailed || transaction.is_read_only() {
-                return Err(upgrade);
+
+        let outcome = match begun {
+            Ok(()) => {
+                let outcome = if options.read_only {
+                    databases.query_within(transaction, request)
+                } else {
+                    let executed = databases.execute(transaction, request);
+                    executed.map(|executed| executed.results)
+                };
+                // Only this counts: a prepared upgrade has taken none of the call's time.
+                self.spent = databases.spent();
+                outcome
             }
-            databases.record_upgrade_failure(transaction, &id, &upgrade)?;
-            let read = databases.query_within(
-                transaction,
-                Request {
-                    schema: None,
-                    ..request
-                },
-            );
-            self.spent += databases.spent();
-            read.map_err(|failure| blame_upgrade(upgrade, failure))
-        });
-        if let Some((upgrades, _)) = call {
+            Err(failure) => Err(failure),
+        };
+
+        let outcome = match outcome {
+            Err(failure)
+                if failure.reason == Reason::SchemaUpgradeFailed && !transaction.is_read_only() =>
+            {
+                query_old_version(databases, request, failure, &mut self.spent, transaction)
+            }
+            outcome => outcome,
+        };
+        if let Some((upgrades, _)) = call_upgrades {
             upgrades.end_request(databases, &id);
         }
-        outcome
-            .map(results)
-            .map_err(|failure| self.note(failure, id, false, transaction))
+
+        match outcome {
+            Ok(result_sets) => Ok(results(result_sets)),
+            Err(failure) => {
+                let is_rollout = false;
+                Err(self.handle_failure(failure, id, is_rollout, transaction))
+            }
+        }
     }
 
     /// Returns the resources that the last [`run`](Self::run) used.
@@ -400,9 +439,10 @@ impl SqlCommands {
             |this, transaction| {
                 this.check_write(&id, WaitLimit::Deadline, transaction)?;
                 let databases = this.databases()?;
-                let removal = match command.unfinished_only {
-                    true => databases.remove_unfinished(transaction, &id, command.generation)?,
-                    false => databases.remove(transaction, &id)?,
+                let removal = if command.unfinished_only {
+                    databases.remove_unfinished(transaction, &id, command.generation)?
+                } else {
+                    databases.remove(transaction, &id)?
                 };
                 Ok(reply::Kind::SqlRemove(pb::SqlRemoved {
                     more: removal == Removal::More,
@@ -449,31 +489,34 @@ impl SqlCommands {
             RequestKind::Upgrade,
             sizes,
             transaction,
-            |this, transaction| {
-                let Some(schema) = this.schema(&id.dbname, transaction)? else {
-                    return Ok(false);
-                };
-                let schema = if command.is_rollout {
-                    schema.newest()
-                } else {
-                    schema
-                };
-                let staging = this.staging(RequestKind::Upgrade);
-                let limit = if command.is_rollout {
-                    Gate::rollout_limit()
-                } else {
-                    WaitLimit::Deadline
-                };
-                this.check_write(&id, limit, transaction)?;
-                let upgraded = this
-                    .databases()?
-                    .upgrade(transaction, &id, &schema, staging);
-                upgraded.map_err(|failure| {
-                    this.note(failure, id.clone(), command.is_rollout, transaction)
-                })
-            },
+            |this, transaction| this.upgrade_unmeasured(command, &id, transaction),
         )?;
         Ok(reply::Kind::SqlUpgrade(pb::SqlUpgraded { upgraded }))
+    }
+
+    /// Upgrades a database to its dbname's schema, if it has one. A rollout upgrades to the version
+    /// that is being rolled out. Returns whether the database was upgraded.
+    fn upgrade_unmeasured(
+        &mut self,
+        command: &pb::SqlUpgrade,
+        id: &DatabaseId,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<bool, Failure> {
+        let is_rollout = command.is_rollout;
+        let Some(mut schema) = self.schema(&id.dbname, transaction)? else {
+            return Ok(false);
+        };
+        let mut wait_limit = WaitLimit::Deadline;
+        if is_rollout {
+            schema = schema.newest();
+            wait_limit = Gate::rollout_limit();
+        }
+
+        let staging = self.staging(RequestKind::Upgrade);
+        self.check_write(id, wait_limit, transaction)?;
+
+        let outcome = self.databases()?.upgrade(transaction, id, &schema, staging);
+        outcome.map_err(|failure| self.handle_failure(failure, id.clone(), is_rollout, transaction))
     }
 
     /// Takes a step in storing a private copy. `erasures` is how often its user has been erased by
@@ -485,25 +528,27 @@ impl SqlCommands {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         let id = database_id(named_database(command.database.as_ref())?);
-        match command
-            .step
-            .as_ref()
-            .ok_or_else(|| Failure::invalid_field("step", "one must be set"))?
-        {
-            Step::Stage(_) | Step::Change(_) if erasures != command.erasures => Err(Failure::new(
-                Reason::TransactionAborted,
-                "the user was erased during the transaction",
-            )),
-            // The read waits for a transaction across shards that has locked the user.
-            Step::Begin(_) => transaction
-                .read(pb::Table::Objects, &cirrus_sql::entry_key(&id))
-                .map(drop),
+        let Some(step) = &command.step else {
+            return Err(Failure::invalid_field("step", "one must be set"));
+        };
+
+        let stores_data = matches!(step, Step::Stage(_) | Step::Change(_));
+        if stores_data && erasures != command.erasures {
+            let problem = "the user was erased during the transaction";
+            return Err(Failure::new(Reason::TransactionAborted, problem));
+        }
+
+        match step {
+            Step::Begin(_) => {
+                // The read waits for a transaction across shards that has locked the user.
+                transaction.read(pb::Table::Objects, &cirrus_sql::entry_key(&id))?;
+            }
             Step::Stage(part) => self.databases()?.stage(
                 transaction,
                 (&id, command.page_set),
                 part.first_page,
                 &part.pages,
-            ),
+            )?,
             Step::Change(change) => {
                 let sizes = Sizes {
                     dbname: &id.dbname,
@@ -514,19 +559,21 @@ impl SqlCommands {
                     sizes,
                     transaction,
                     |this, transaction| this.databases()?.commit(transaction, &id, change),
-                )
+                )?;
             }
-            Step::Abort(_) => Ok(()),
-            Step::Discard(_) => cirrus_sql::discard_page_set(transaction, &id, command.page_set),
+            // This step only uses up its request id.
+            Step::Abort(_) => {}
+            Step::Discard(_) => cirrus_sql::discard_page_set(transaction, &id, command.page_set)?,
             Step::UpgradeFailure(failure) => {
+                let failure: Failure = failure.clone().into();
                 self.databases()?
-                    .record_upgrade_failure(transaction, &id, &failure.clone().into())
+                    .record_upgrade_failure(transaction, &id, &failure)?;
             }
-        }?;
-        Ok(pb::Reply::decode(command.reply.clone())
-            .map_err(Failure::internal)?
-            .kind
-            .unwrap_or(reply::Kind::Done(pb::Done {})))
+        }
+
+        // The command brings its client's reply, so that this is stored under the request id.
+        let reply = pb::Reply::decode(command.reply.clone()).map_err(Failure::internal)?;
+        Ok(reply.kind.unwrap_or(reply::Kind::Done(pb::Done {})))
     }
 
     /// If a command ended with a failed upgrade, records the failure in the database's entry; see

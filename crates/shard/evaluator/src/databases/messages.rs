@@ -36,27 +36,30 @@ pub fn statements(statements: &[SqlStatement], scripts: bool) -> Result<Vec<Stat
         .collect()
 }
 
+/// Converts one statement. With `script`, its text may contain several.
 pub(crate) fn statement(statement: &SqlStatement, script: bool) -> Result<Statement, Failure> {
-    let parameters = if statement.named_parameters.is_empty() {
-        Parameters::Positional(
-            statement
-                .parameters
-                .iter()
-                .map(cell)
-                .collect::<Result<_, _>>()?,
-        )
-    } else {
-        let named = statement.named_parameters.iter().map(|parameter| {
-            let value = parameter.value.as_ref().ok_or_else(no_kind)?;
-            Ok((parameter.name.clone(), cell(value)?))
-        });
-        Parameters::Named(named.collect::<Result<_, Failure>>()?)
-    };
     Ok(Statement {
+        parameters: parameters(statement)?,
         sql: statement.sql.clone(),
-        parameters,
         script,
     })
+}
+
+fn parameters(statement: &SqlStatement) -> Result<Parameters, Failure> {
+    if statement.named_parameters.is_empty() {
+        return Ok(Parameters::Positional(cells(&statement.parameters)?));
+    }
+
+    let mut named = Vec::with_capacity(statement.named_parameters.len());
+    for parameter in &statement.named_parameters {
+        let value = parameter.value.as_ref().ok_or_else(no_kind)?;
+        named.push((parameter.name.clone(), cell(value)?));
+    }
+    Ok(Parameters::Named(named))
+}
+
+fn cells(messages: &[SqlCell]) -> Result<Vec<Cell>, Failure> {
+    messages.iter().map(cell).collect()
 }
 
 fn no_kind() -> Failure {
@@ -113,23 +116,26 @@ pub fn results(results: Vec<ResultSet>) -> Vec<SqlResult> {
 /// # Errors
 /// INVALID_FIELD if this version of Cirrus does not know a cell's kind.
 pub fn result_sets(results: Vec<SqlResult>) -> Result<Vec<ResultSet>, Failure> {
-    let result_set = |result: SqlResult| {
-        let column = |column: SqlColumn| Column {
-            name: column.name,
-            declared_type: Some(column.declared_type).filter(|declared| !declared.is_empty()),
-        };
-        Ok(ResultSet {
-            columns: result.columns.into_iter().map(column).collect(),
-            rows: result
-                .rows
-                .into_iter()
-                .map(|row| row.cells.iter().map(cell).collect())
-                .collect::<Result<_, Failure>>()?,
-            affected_rows: result.affected_rows,
-            last_insert_rowid: result.last_insert_rowid,
-        })
-    };
     results.into_iter().map(result_set).collect()
+}
+
+fn result_set(result: SqlResult) -> Result<ResultSet, Failure> {
+    let rows = result.rows.into_iter().map(|row| cells(&row.cells));
+    Ok(ResultSet {
+        columns: result.columns.into_iter().map(column).collect(),
+        rows: rows.collect::<Result<_, Failure>>()?,
+        affected_rows: result.affected_rows,
+        last_insert_rowid: result.last_insert_rowid,
+    })
+}
+
+fn column(message: SqlColumn) -> Column {
+    // In a message, an empty type means that none is declared.
+    let has_type = !message.declared_type.is_empty();
+    Column {
+        name: message.name,
+        declared_type: has_type.then_some(message.declared_type),
+    }
 }
 
 pub(crate) fn info_message(info: DatabaseInfo) -> SqlDatabaseInfo {

@@ -160,7 +160,7 @@ pub(crate) struct SqlMeters {
     open: Gauge,
     open_bytes: Gauge,
     /// The statistics that were last reported.
-    told: Statistics,
+    reported: Statistics,
 }
 
 /// The owner of the databases, for the label `shard`.
@@ -185,7 +185,7 @@ impl SqlMeters {
             failed_upgrades: metrics::counter!("cirrus_sql_upgrades_total", "outcome" => "failed"),
             open: metrics::gauge!("cirrus_sql_open_databases", "shard" => shard.clone()),
             open_bytes: metrics::gauge!("cirrus_sql_open_bytes", "shard" => shard),
-            told: Statistics::default(),
+            reported: Statistics::default(),
         }
     }
 
@@ -211,6 +211,7 @@ impl SqlMeters {
                 metrics::counter!("cirrus_sql_failures_total", &labels).increment(1);
             }
         }
+
         if took >= SLOW {
             let Sizes {
                 dbname,
@@ -234,32 +235,35 @@ impl SqlMeters {
 
     /// Updates the metrics with the changes since the last update.
     pub(crate) fn follow(&mut self, databases: &Databases) {
-        self.tell(databases.statistics());
+        self.report(databases.statistics());
     }
 
     /// Stops counting the databases that were followed so far. New ones count from zero.
     pub(crate) fn forget_databases(&mut self) {
-        self.tell(Statistics {
+        self.report(Statistics {
             open: 0,
             open_bytes: 0,
-            ..self.told
+            ..self.reported
         });
-        self.told = Statistics::default();
+        self.reported = Statistics::default();
     }
 
-    fn tell(&mut self, now: Statistics) {
-        let told = std::mem::replace(&mut self.told, now);
-        self.opened.increment(now.opened - told.opened);
-        self.found_open.increment(now.found_open - told.found_open);
+    /// Adds the changes since the last report to the metrics.
+    fn report(&mut self, now: Statistics) {
+        let before = std::mem::replace(&mut self.reported, now);
+        self.opened.increment(now.opened - before.opened);
+        self.found_open
+            .increment(now.found_open - before.found_open);
         self.pages_written
-            .increment(now.pages_written - told.pages_written);
-        self.upgrades.increment(now.upgrades - told.upgrades);
+            .increment(now.pages_written - before.pages_written);
+        self.upgrades.increment(now.upgrades - before.upgrades);
         self.failed_upgrades
-            .increment(now.failed_upgrades - told.failed_upgrades);
+            .increment(now.failed_upgrades - before.failed_upgrades);
+
         // Add the difference, since all sets of databases for queries share a gauge.
-        self.open.increment(now.open as f64 - told.open as f64);
+        self.open.increment(now.open as f64 - before.open as f64);
         self.open_bytes
-            .increment(now.open_bytes as f64 - told.open_bytes as f64);
+            .increment(now.open_bytes as f64 - before.open_bytes as f64);
     }
 }
 

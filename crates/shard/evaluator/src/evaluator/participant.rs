@@ -1,6 +1,7 @@
 //! Lock and Release, together with what the engine does not know about the locked users: their keys
 //! and their quotas.
 
+use cirrus_encryption::KeyRing;
 use cirrus_kv::transactions::participant;
 use cirrus_kv::{Transaction, effect};
 use cirrus_proto::Failure;
@@ -18,15 +19,19 @@ pub(super) struct Participant<'e> {
 }
 
 impl Participant<'_> {
+    /// Locks users for another shard's transaction. Tells it what each has stored, and how often
+    /// each has been erased.
     pub(super) fn lock(
         &self,
         command: &Lock,
         transaction: &mut Transaction<'_>,
     ) -> Result<Locked, Failure> {
-        // The key ring is taken before the values are read. If a user is erased in between, home
-        // sees an old generation, and begins again.
+        // The key ring is taken before the values are read. If a user is erased in between, the
+        // transaction's own shard sees an old generation, and begins again.
         let ring = self.rights.keys().ring()?;
-        let mut locked = participant::lock(command, rand::random::<u64>().max(1), transaction)?;
+        let token = rand::random::<u64>().max(1);
+        let mut locked = participant::lock(command, token, transaction)?;
+
         for user in &mut locked.users {
             user.stored_bytes = self.stored.of_user(self.shard_id, &user.name);
             user.generation = ring
@@ -36,6 +41,8 @@ impl Participant<'_> {
         Ok(locked)
     }
 
+    /// Releases the locks of another shard's transaction. Applies its writes, if it has committed,
+    /// and counts them towards their users' quotas.
     pub(super) fn release(
         &self,
         command: &Release,
@@ -43,19 +50,9 @@ impl Participant<'_> {
     ) -> Result<Released, Failure> {
         let ring = self.rights.keys().ring()?;
         let before = transaction.savepoint();
-        let open = |write: &Effect| match effect::value_after(write)
-            .filter(|value| is_sealed(value))
-        {
-            None => Ok(Some(write.clone())),
-            Some(sealed) => {
-                let opened =
-                    ring.as_ref()
-                        .ok_or_else(no_cipher)?
-                        .open(write.table(), &write.key, sealed)?;
-                Ok(opened.map(|plain| effect::put(write.table(), write.key.clone(), plain)))
-            }
-        };
+        let open = |write: &Effect| unseal(ring.as_deref(), write);
         participant::release(command, open, transaction)?;
+
         let policy = self.rights.policy();
         if policy.has_byte_quotas() {
             self.stored
@@ -65,4 +62,18 @@ impl Participant<'_> {
             clock_ms: transaction.now_ms(),
         })
     }
+}
+
+/// Returns a write with its plain value, or `None` if its user has been erased.
+fn unseal(ring: Option<&KeyRing>, write: &Effect) -> Result<Option<Effect>, Failure> {
+    let sealed = match effect::value_after(write) {
+        Some(value) if is_sealed(value) => value,
+        _ => return Ok(Some(write.clone())),
+    };
+
+    let ring = ring.ok_or_else(no_cipher)?;
+    let Some(plain) = ring.open(write.table(), &write.key, sealed)? else {
+        return Ok(None);
+    };
+    Ok(Some(effect::put(write.table(), write.key.clone(), plain)))
 }

@@ -12,6 +12,7 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::{SlotRange, SqlDatabase};
 use cirrus_proto::{Failure, Reason};
+use cirrus_sql::DatabaseId;
 
 use super::ShardEvaluator;
 use crate::databases::database_id;
@@ -21,6 +22,8 @@ use cirrus_kv::tables::{self, UserData, may_load};
 /// Maximum number of keys that one command clears.
 const CLEARED_MAX: usize = 1000;
 
+/// Writes a part of a backup into the shard or, if the command says `clear`, deletes a part of what
+/// the shard has.
 pub(super) fn load(
     command: &Load,
     transaction: &mut Transaction<'_>,
@@ -28,6 +31,7 @@ pub(super) fn load(
     if command.clear {
         return clear(command.slots, transaction).map(reply::Kind::Sweep);
     }
+
     for effect in &command.effects {
         if !may_load(effect.table(), &effect.key, command.slots) {
             return Err(Failure::invalid_field(
@@ -40,32 +44,37 @@ pub(super) fn load(
         }
         restoring::load(effect, transaction)?;
     }
+
     restoring::continue_above(command.revision, transaction)?;
     Ok(reply::Kind::Done(Done {}))
 }
 
-/// The reply counts the keys and databases that were deleted. It leaves out the leftovers of a
-/// split, which another shard counts.
+/// Deletes entries of erased users. The reply counts the keys and databases among them. It leaves
+/// out the leftovers of a split, which another shard counts.
 pub(super) fn remove_erased(
     command: &RemoveErased,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
-    let own = transaction
-        .head()
-        .own_slots
-        .map_or(SlotRange::ALL, |own| own.range());
+    let own_slots = match transaction.head().own_slots {
+        Some(own_slots) => own_slots.range(),
+        None => SlotRange::ALL,
+    };
+
     let mut removed = 0;
     for deletion in &command.deletions {
-        let counts = match tables::user_data(deletion.table()) {
+        let is_counted = match tables::user_data(deletion.table()) {
             None => false,
-            Some(UserData::Keys) => own.has_key(&deletion.key),
+            Some(UserData::Keys) => own_slots.has_key(&deletion.key),
             Some(UserData::Databases) => cirrus_sql::database_of_entry(&deletion.key)
-                .is_some_and(|id| own.covers(SlotRange::of_user(&id.user))),
+                .is_some_and(|id| own_slots.covers(SlotRange::of_user(&id.user))),
         };
-        removed += u32::from(
-            restoring::remove_erased(deletion.table(), &deletion.key, transaction)? && counts,
-        );
+        let was_deleted = restoring::remove_erased(deletion.table(), &deletion.key, transaction)?;
+        if was_deleted && is_counted {
+            removed += 1;
+        }
     }
+
+    // A command without deletions only records the erasure, for the shard's archives.
     if command.deletions.is_empty() {
         archiving::note_erasure(transaction)?;
     }
@@ -75,6 +84,7 @@ pub(super) fn remove_erased(
     }))
 }
 
+/// Deletes up to [`CLEARED_MAX`] of the entries that a backup of these slots would replace.
 fn clear(
     slots: Option<SlotRange>,
     transaction: &mut Transaction<'_>,
@@ -85,16 +95,16 @@ fn clear(
             if deletions.len() == CLEARED_MAX {
                 return ControlFlow::Break(());
             }
-            deletions.extend(
-                may_load(table, key, slots)
-                    .then(|| effect::delete(table, Bytes::copy_from_slice(key))),
-            );
+            if may_load(table, key, slots) {
+                deletions.push(effect::delete(table, Bytes::copy_from_slice(key)));
+            }
             ControlFlow::Continue(())
         })?;
     }
-    deletions
-        .iter()
-        .try_for_each(|deletion| restoring::load(deletion, transaction))?;
+
+    for deletion in &deletions {
+        restoring::load(deletion, transaction)?;
+    }
     Ok(SweepOutcome {
         removed: deletions.len() as u32,
         more: deletions.len() == CLEARED_MAX,
@@ -102,8 +112,8 @@ fn clear(
 }
 
 impl ShardEvaluator {
-    /// Drops what the leader has in memory of an erased user. Each erasure ends with a command that
-    /// names nobody.
+    /// Drops what the leader has in memory of an erased user. Each erasure ends with a command
+    /// whose `user` is empty, which drops the caches that all users share.
     pub(super) fn forget_erased(&mut self, user: &[u8]) {
         if !user.is_empty() {
             self.stored.forget(self.shard_id, user);
@@ -117,6 +127,8 @@ impl ShardEvaluator {
         }
     }
 
+    /// Takes one step in restoring a user: its pages are staged under the restore's token, and the
+    /// last step publishes them together with its keys.
     pub(super) fn restore_user(
         &mut self,
         command: &RestoreUser,
@@ -135,21 +147,15 @@ impl ShardEvaluator {
                 "the user was erased during the restore",
             ));
         }
-        let own = |database: &Option<SqlDatabase>| match named_database(database.as_ref())? {
-            database if database.user == user => Ok(database_id(database)),
-            _ => Err(Failure::invalid_field(
-                "database",
-                "must belong to the user",
-            )),
+        let Some(step) = step else {
+            return Err(Failure::invalid_field("step", "one must be set"));
         };
-        match step
-            .as_ref()
-            .ok_or_else(|| Failure::invalid_field("step", "one must be set"))?
-        {
+
+        match step {
             Step::Stage(part) => {
                 self.sql.databases()?.stage(
                     transaction,
-                    (&own(&part.database)?, *token),
+                    (&database_of_user(part.database.as_ref(), user)?, *token),
                     part.first_page,
                     &part.pages,
                 )?;
@@ -165,7 +171,7 @@ impl ShardEvaluator {
                 for database in &restored.databases {
                     self.sql.databases()?.switch(
                         transaction,
-                        (&own(&database.database)?, *token),
+                        (&database_of_user(database.database.as_ref(), user)?, *token),
                         database.entry.as_ref(),
                     )?;
                 }
@@ -173,4 +179,14 @@ impl ShardEvaluator {
         }
         Ok(reply::Kind::Done(Done {}))
     }
+}
+
+/// Returns the database that a step names. Fails unless it belongs to the user who is restored.
+fn database_of_user(database: Option<&SqlDatabase>, user: &[u8]) -> Result<DatabaseId, Failure> {
+    let database = named_database(database)?;
+    if database.user[..] != *user {
+        let problem = "must belong to the user";
+        return Err(Failure::invalid_field("database", problem));
+    }
+    Ok(database_id(database))
 }

@@ -31,6 +31,7 @@ impl ShardEvaluator {
         if thread == ThreadKind::Shared {
             return Err(Deferral::OwnThread.into());
         }
+
         transaction.require_catalog(request.catalog_index);
         let required = transaction.head().catalog_index;
         let slots = self.catalog.slots_of(self.shard_id, transaction.head())?;
@@ -47,36 +48,36 @@ impl ShardEvaluator {
             if forgotten.is_some() {
                 transaction.require_catalog(catalog_index);
             }
-            return Ok(turn(
-                ScheduleTurn {
-                    forgotten,
-                    ..Default::default()
-                },
-                None,
-            ));
+            let outcome = ScheduleTurn {
+                forgotten,
+                ..Default::default()
+            };
+            return Ok(turn(outcome, None));
         };
+
         let progress = schedules::progress_in(transaction, &schedule)?;
         let Next::Run(tick) = schedules::next(&schedule, progress.as_ref(), transaction.now_ms())
         else {
             return Ok(turn(ScheduleTurn::default(), None));
         };
-        if progress.is_none() {
+        let is_first_run = progress.is_none();
+        if is_first_run {
             transaction.require_catalog(catalog_index);
         }
+
         let run = self.run_tick(&schedule, tick, transaction)?;
-        let procedure = run
-            .failure
-            .is_none()
-            .then(|| (schedule.procedure.clone(), run.library_version));
-        let run = schedules::record(transaction, &schedule, progress, tick, run);
-        Ok(turn(
-            ScheduleTurn {
-                run: Some(run),
-                skipped: tick.skipped,
-                ..Default::default()
-            },
-            procedure,
-        ))
+        let procedure = if run.failure.is_none() {
+            Some((schedule.procedure.clone(), run.library_version))
+        } else {
+            None
+        };
+        let recorded = schedules::record(transaction, &schedule, progress, tick, run);
+        let outcome = ScheduleTurn {
+            run: Some(recorded),
+            skipped: tick.skipped,
+            ..Default::default()
+        };
+        Ok(turn(outcome, procedure))
     }
 
     /// Calls the procedure. Returns an error only for problems on this node, so that the tick is
@@ -93,21 +94,22 @@ impl ShardEvaluator {
             principal: Principal::Cluster,
             user: routing_key(&schedule.key),
         };
-        // After an abort nothing can be written, so the tick is retried. It is then refused, which
-        // is its outcome.
+        // If the quarantine aborts the call, nothing can be written, so this fails and the tick is
+        // retried. The check then refuses it, and that refusal is recorded as its outcome.
         let ticked = match self.quarantine.check(&suspect) {
             Ok(()) => self.supervised(&suspect, |this| {
-                this.calls
-                    .tick((schedule, tick), transaction, &mut this.sql)
+                this.calls.tick(schedule, tick, transaction, &mut this.sql)
             })?,
             Err(refusal) => Err(refusal.into()),
         };
 
         let (library_version, outcome) = match ticked {
             Ok(ended) => ended,
+            // The call has not started, so no version has run.
             Err(Stopped::Failed(failure)) if !failure.is_node_fault() => (0, Err(failure)),
             Err(stopped) => return Err(stopped),
         };
+
         let run = ScheduleRun {
             tick: tick.number,
             due_at_ms: tick.due_at_ms,

@@ -6,15 +6,17 @@
 
 use cirrus_kv::timers::Timer;
 use cirrus_kv::{Savepoint, Transaction};
-use cirrus_proto::Principal;
 use cirrus_proto::internal::v1::{Caller, RunTimer, TimerOutcome, TimerTurn, reply};
+use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Suspect};
 use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 use tokio::time::Instant;
 
 use super::{ShardEvaluator, evaluated};
-use crate::quotas::Claim;
+use crate::quotas::{Claim, Running};
 
+/// Runs the timer or message that the request names, if it is still due and its user may run
+/// anything now.
 pub(super) fn run(
     evaluator: &mut ShardEvaluator,
     request: &RunTimer,
@@ -24,42 +26,37 @@ pub(super) fn run(
     if thread == ThreadKind::Shared {
         return Err(Deferral::OwnThread.into());
     }
-    let Some(timer) = request
-        .id
-        .as_ref()
-        .map_or(Ok(None), |id| Timer::due(transaction, id))?
-    else {
+
+    let timer = match &request.id {
+        Some(id) => Timer::due(transaction, id)?,
+        None => None,
+    };
+    let Some(timer) = timer else {
         return Ok(evaluated(reply::Kind::TimerTurn(TimerTurn::default())));
     };
     let began = Instant::now();
     let before = transaction.savepoint();
     let late_ms = transaction.now_ms() - timer.stored.due_at_ms;
+
     // The user who has set the timer or sent the message pays for it, so that nobody can use up
     // another's share.
     let anonymous = Caller::default();
     let user = timer.id.user.clone();
     let shares = evaluator.shares.clone();
     let claim = Claim::of_caller(&anonymous, &user);
+
     // Only the first run of a transaction waits for its turn, since the later ones would wait for
     // the debt of the earlier ones.
-    let enter = || {
-        shares
-            .check_debt(claim)
-            .and_then(|()| shares.enter_now(claim, &evaluator.rights.policy()))
-    };
-    let _running = match transaction.replay().is_none().then(enter).transpose() {
-        Ok(running) => running,
-        Err(refusal) => {
-            let pause_ms = refusal.retry_after.unwrap_or_default().as_millis() as u64 + 1;
-            let turn = TimerTurn {
-                outcome: TimerOutcome::Postponed.into(),
-                late_ms,
-                took_us: 0,
-                pause_ms,
-            };
-            return Ok(evaluated(reply::Kind::TimerTurn(turn)));
+    let is_first_run = transaction.replay().is_none();
+    let _running = if is_first_run {
+        match admit(evaluator, claim) {
+            Ok(running) => Some(running),
+            Err(refusal) => return Ok(postponed(&refusal, late_ms)),
         }
+    } else {
+        None
     };
+
     // If the handler is quarantined, this command fails. The next one brings that failure, and
     // records it.
     let suspect = Suspect {
@@ -67,21 +64,23 @@ pub(super) fn run(
         principal: Principal::Cluster,
         user: &user,
     };
-    let attempt = match &request.failure {
+    let handled = match &request.failure {
         Some(failure) => Err(Stopped::Failed(failure.clone().into())),
         None => {
-            match evaluator.supervised(&suspect, |evaluator| {
-                attempt(evaluator, &timer, claim, transaction, before)
-            })? {
+            let handled = evaluator.supervised(&suspect, |evaluator| {
+                run_handler(evaluator, &timer, claim, transaction, before)
+            })?;
+            match handled {
                 // These are problems of the node, after which nothing can be written.
                 Err(Stopped::Failed(failure)) if failure.is_node_fault() => {
                     return Err(failure.into());
                 }
-                attempt => attempt,
+                handled => handled,
             }
         }
     };
-    let (outcome, procedure) = match attempt {
+
+    let (outcome, procedure) = match handled {
         Ok(version) => (TimerOutcome::Done, Some((timer.stored.procedure, version))),
         Err(Stopped::Failed(failure)) => {
             transaction.rollback_to(before);
@@ -89,6 +88,7 @@ pub(super) fn run(
         }
         Err(stopped) => return Err(stopped),
     };
+
     // A failure writes the record again, with its value.
     shares.charge_bytes(claim, transaction.write_set_bytes(), true);
     let turn = TimerTurn {
@@ -103,8 +103,28 @@ pub(super) fn run(
     })
 }
 
-/// Returns the version of the library that ran.
-fn attempt(
+/// Counts an attempt as a running request, unless its user is in debt or above its quota.
+fn admit(evaluator: &ShardEvaluator, claim: Claim<'_>) -> Result<Running, Failure> {
+    let shares = &evaluator.shares;
+    shares.check_debt(claim)?;
+    shares.enter_now(claim, &evaluator.rights.policy())
+}
+
+/// Returns the reply for an attempt that was not admitted, which says how long to pause.
+fn postponed(refusal: &Failure, late_ms: u64) -> Evaluated {
+    let pause = refusal.retry_after.unwrap_or_default();
+    evaluated(reply::Kind::TimerTurn(TimerTurn {
+        outcome: TimerOutcome::Postponed.into(),
+        late_ms,
+        took_us: 0,
+        // Rounded up, so that the pause is not too short.
+        pause_ms: pause.as_millis() as u64 + 1,
+    }))
+}
+
+/// Deletes the timer's record, runs its handler, and counts what both have written. Returns the
+/// version of the library that ran.
+fn run_handler(
     evaluator: &mut ShardEvaluator,
     timer: &Timer,
     claim: Claim<'_>,
@@ -122,6 +142,7 @@ fn attempt(
     } = evaluator;
     timer.remove(transaction)?;
     let version = shares.measure(claim, || calls.handle(timer, transaction, sql))?;
+
     let policy = rights.policy();
     if policy.has_byte_quotas() && !transaction.is_discarded() {
         stored.count(*shard_id, &policy, transaction, before)?;

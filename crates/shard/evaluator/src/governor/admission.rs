@@ -29,20 +29,21 @@ impl Governor {
         let Ok(procedure) = ProcedureName::parse(&request.procedure) else {
             return Ok(());
         };
-        if !self.suspects(procedure.library, now) {
+        if !self.may_refuse(procedure.library, now) {
             return Ok(());
         }
+
         // The shard's `ShardHead` contains a catalog index that covers every acknowledged
         // activation. This node's catalog must have reached that index.
         let Ok(head) = ShardHead::load(&shard.view()) else {
             return Ok(());
         };
-        match catalog.runnable(&procedure, &request.key, head.catalog_index, Duration::ZERO) {
-            Ok(found) => self.admit(
-                &found.called(procedure.function, principal, &request.key),
-                now,
-            ),
-            Err(_) => Ok(()),
-        }
+        let lookup = catalog.runnable(&procedure, &request.key, head.catalog_index, Duration::ZERO);
+        let Ok(found) = lookup else {
+            return Ok(());
+        };
+
+        let called = found.called(procedure.function, principal, &request.key);
+        self.admit(&called, now)
     }
 }

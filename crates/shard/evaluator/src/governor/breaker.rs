@@ -69,8 +69,8 @@ pub(crate) struct Breaker {
 
 #[derive(Debug)]
 enum State {
-    /// When the latest calls ended, and whether they were killed.
-    Closed(VecDeque<(Instant, bool)>),
+    /// The latest calls, the oldest first.
+    Closed(VecDeque<EndedCall>),
     Open {
         until: Instant,
         pause: Duration,
@@ -80,6 +80,12 @@ enum State {
     Probing {
         pause: Duration,
     },
+}
+
+#[derive(Debug)]
+struct EndedCall {
+    at: Instant,
+    was_killed: bool,
 }
 
 impl Breaker {
@@ -93,29 +99,24 @@ impl Breaker {
 
     /// Whether an arriving call may go on to its shard. After a pause, only one call may.
     pub(crate) fn admit(&mut self, now: Instant) -> Result<(), Suspension> {
-        match &mut self.state {
-            State::Closed(_) => Ok(()),
-            State::Open {
-                until, admitted, ..
-            } if now >= *until => {
-                if admitted.is_some_and(|at| now < at + PROBE_PATIENCE) {
-                    return Err(Suspension {
-                        kills: self.kills,
-                        remaining: PROBE_DELAY,
-                    });
+        let remaining = match &mut self.state {
+            State::Closed(_) => return Ok(()),
+            State::Open { until, .. } if now < *until => *until - now,
+            // The pause is over. This call may become the probe, unless another is on its way.
+            State::Open { admitted, .. } => {
+                let awaits_probe = admitted.is_some_and(|at| now < at + PROBE_PATIENCE);
+                if !awaits_probe {
+                    *admitted = Some(now);
+                    return Ok(());
                 }
-                *admitted = Some(now);
-                Ok(())
+                PROBE_DELAY
             }
-            State::Open { until, .. } => Err(Suspension {
-                kills: self.kills,
-                remaining: *until - now,
-            }),
-            State::Probing { .. } => Err(Suspension {
-                kills: self.kills,
-                remaining: PROBE_DELAY,
-            }),
-        }
+            State::Probing { .. } => PROBE_DELAY,
+        };
+        Err(Suspension {
+            kills: self.kills,
+            remaining,
+        })
     }
 
     /// Whether a call may begin. If so, call [`Breaker::end`] afterwards.
@@ -142,19 +143,20 @@ impl Breaker {
         if ended == Ended::Killed {
             self.kills += 1;
         }
+
         match (&mut self.state, pass, ended) {
             (State::Closed(_), _, Ended::Unknown) => Change::None,
             (State::Closed(latest), _, _) => {
-                let needed = self.settings.suspend_after_kills as usize;
-                latest.push_back((now, ended == Ended::Killed));
-                if latest.len() > 2 * needed {
-                    latest.pop_front();
+                let call = EndedCall {
+                    at: now,
+                    was_killed: ended == Ended::Killed,
+                };
+                remember(latest, call, &self.settings);
+                if has_too_many_kills(latest, &self.settings, now) {
+                    self.open(self.settings.first_pause(), now)
+                } else {
+                    Change::None
                 }
-                let window = self.settings.suspend_window();
-                if needed == 0 || recent_kills(latest, window, now) < needed {
-                    return Change::None;
-                }
-                self.open(self.settings.first_pause(), now)
             }
             (State::Probing { pause }, Pass::Probe, Ended::Killed) => {
                 let pause = *pause * 2;
@@ -164,6 +166,7 @@ impl Breaker {
                 *self = Breaker::new(self.settings);
                 Change::Resumed
             }
+            // The probe has shown nothing, so the next call becomes the probe at once.
             (State::Probing { pause }, Pass::Probe, Ended::Unknown) => {
                 self.state = State::Open {
                     until: now,
@@ -177,6 +180,7 @@ impl Breaker {
         }
     }
 
+    /// Suspends the procedure for this long, but not beyond the longest pause.
     fn open(&mut self, pause: Duration, now: Instant) -> Change {
         let pause = pause.min(self.settings.longest_pause());
         self.state = State::Open {
@@ -213,10 +217,30 @@ impl Breaker {
     }
 }
 
-fn recent_kills(latest: &VecDeque<(Instant, bool)>, window: Duration, now: Instant) -> usize {
+/// Adds a call to the latest ones. They are at most twice as many as the kills that suspend a
+/// procedure, so at least half of them must be killed.
+fn remember(latest: &mut VecDeque<EndedCall>, call: EndedCall, settings: &ProcedureSettings) {
+    latest.push_back(call);
+    if latest.len() > 2 * settings.suspend_after_kills as usize {
+        latest.pop_front();
+    }
+}
+
+/// Whether so many of the latest calls were killed that the procedure must be suspended.
+fn has_too_many_kills(
+    latest: &VecDeque<EndedCall>,
+    settings: &ProcedureSettings,
+    now: Instant,
+) -> bool {
+    // With 0, no procedure is ever suspended.
+    let threshold = settings.suspend_after_kills as usize;
+    threshold > 0 && recent_kills(latest, settings.suspend_window(), now) >= threshold
+}
+
+fn recent_kills(latest: &VecDeque<EndedCall>, window: Duration, now: Instant) -> usize {
     latest
         .iter()
-        .filter(|(at, killed)| *killed && now.saturating_duration_since(*at) < window)
+        .filter(|call| call.was_killed && now.saturating_duration_since(call.at) < window)
         .count()
 }
 

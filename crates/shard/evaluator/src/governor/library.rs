@@ -1,6 +1,7 @@
 //! The governor's state for one library: its limits, what its calls currently use, and its
 //! procedures whose calls were killed.
 
+use std::cmp::Ordering;
 use std::time::Duration;
 
 use cirrus_catalog::{Called, Terms};
@@ -28,7 +29,14 @@ pub(super) struct Library {
 struct Procedure {
     version: u64,
     function: String,
-    breaker: Breakers,
+    breakers: Breakers,
+}
+
+/// A function in one version of the library, whose calls are refused.
+pub(super) struct SuspendedFunction<'l> {
+    pub(super) version: u64,
+    pub(super) function: &'l str,
+    pub(super) suspension: Suspension,
 }
 
 /// The reason why a call may not run.
@@ -47,26 +55,38 @@ pub(super) enum Refusal {
 }
 
 impl Library {
-    /// Updates the limits from the catalog data that a call has read, unless newer limits are
-    /// already known. A new activation resets the procedures' history, since either their code
-    /// changed or somebody wants to try them again.
-    pub(super) fn learn(&mut self, called: &Called<'_>, now: Instant) {
-        let terms = called.terms;
-        let known = self.terms;
-        let activated = terms.activated_at_ms > known.activated_at_ms;
-        let limited = terms.activated_at_ms == known.activated_at_ms
-            && terms.limited_at_ms > known.limited_at_ms;
-        if activated {
-            self.procedures.clear();
-        }
-        if activated || limited {
-            self.terms = terms;
-            let cores = f64::from(terms.cpu_percent) / 100.0;
-            match &mut self.cpu {
-                _ if terms.cpu_percent == 0 => self.cpu = None,
-                Some(bucket) => bucket.set_rate(cores, now),
-                none => *none = Some(TokenBucket::new(cores, now)),
+    /// Adopts the limits that a call has read from the catalog, if they are newer than the known
+    /// ones. Calls may get here in another order than that in which they read the catalog.
+    pub(super) fn update_terms(&mut self, terms: Terms, now: Instant) {
+        match terms.activated_at_ms.cmp(&self.terms.activated_at_ms) {
+            Ordering::Less => return,
+            Ordering::Equal => {
+                let has_newer_limits = terms.limited_at_ms > self.terms.limited_at_ms;
+                if !has_newer_limits {
+                    return;
+                }
             }
+            // A new activation resets the procedures' history, since either their code has changed
+            // or somebody wants to try them again.
+            Ordering::Greater => self.procedures.clear(),
+        }
+
+        self.terms = terms;
+        self.set_cpu_limit(terms.cpu_percent, now);
+    }
+
+    /// Limits the calls to this many percent of one core. 0 removes the limit.
+    fn set_cpu_limit(&mut self, percent: u32, now: Instant) {
+        if percent == 0 {
+            self.cpu = None;
+            return;
+        }
+
+        let cores = f64::from(percent) / 100.0;
+        match &mut self.cpu {
+            // The bucket stays, so that what the calls have used still counts.
+            Some(bucket) => bucket.set_rate(cores, now),
+            None => self.cpu = Some(TokenBucket::new(cores, now)),
         }
     }
 
@@ -74,31 +94,37 @@ impl Library {
     /// only when the call begins.
     pub(super) fn admit(&mut self, called: &Called<'_>, now: Instant) -> Result<(), Refusal> {
         self.check_cpu(now)?;
-        self.procedure(called)
-            .map_or(Ok(()), |one| one.breaker.admit(called, now))
-            .map_err(Refusal::Suspended)
+        match self.breakers_of(called) {
+            Some(breakers) => breakers.admit(called, now).map_err(Refusal::Suspended),
+            None => Ok(()),
+        }
     }
 
     /// Whether a call may begin. If so, call [`Library::end`] afterwards.
     pub(super) fn begin(&mut self, called: &Called<'_>, now: Instant) -> Result<Passes, Refusal> {
         let limit = self.terms.concurrency;
-        if limit > 0 && self.running >= limit {
+        let has_limit = limit > 0;
+        if has_limit && self.running >= limit {
             return Err(Refusal::Busy { limit });
         }
         self.check_cpu(now)?;
-        let pass = self
-            .procedure(called)
-            .map_or(Ok(Passes::ORDINARY), |one| one.breaker.begin(called, now));
-        let pass = pass.map_err(Refusal::Suspended)?;
+
+        // The breakers come last, since they may make the call their probe, which must then run.
+        let passes = match self.breakers_of(called) {
+            Some(breakers) => breakers.begin(called, now).map_err(Refusal::Suspended)?,
+            None => Passes::ORDINARY,
+        };
         self.running += 1;
-        Ok(pass)
+        Ok(passes)
     }
 
+    /// Fails if the library has used up its CPU time.
     fn check_cpu(&mut self, now: Instant) -> Result<(), Refusal> {
-        let wait = self
-            .cpu
-            .as_mut()
-            .map_or(Duration::ZERO, |bucket| bucket.wait(now));
+        let Some(bucket) = &mut self.cpu else {
+            return Ok(());
+        };
+
+        let wait = bucket.wait(now);
         if wait.is_zero() {
             return Ok(());
         }
@@ -125,51 +151,63 @@ impl Library {
     pub(super) fn end(
         &mut self,
         called: &Called<'_>,
-        pass: Passes,
+        passes: Passes,
         ended: Ended,
         settings: ProcedureSettings,
         now: Instant,
     ) -> Change {
-        let place = match self.place(called) {
-            Some(place) => place,
-            None if ended == Ended::Killed && self.procedures.len() < PROCEDURES_MAX => {
-                let function = called.function.to_owned();
-                let breaker = Breakers::new(settings);
-                self.procedures.push(Procedure {
-                    version: called.version,
-                    function,
-                    breaker,
-                });
-                self.procedures.len() - 1
-            }
+        let has_room = self.procedures.len() < PROCEDURES_MAX;
+        let index = match self.index_of(called) {
+            Some(index) => index,
+            None if ended == Ended::Killed && has_room => self.track(called, settings),
             None => return Change::None,
         };
-        let change = self.procedures[place].breaker.end(called, pass, ended, now);
-        if self.procedures[place].breaker.is_idle(now) {
-            self.procedures.swap_remove(place);
+
+        let breakers = &mut self.procedures[index].breakers;
+        let change = breakers.end(called, passes, ended, now);
+        if breakers.is_idle(now) {
+            self.procedures.swap_remove(index);
         }
         change
     }
 
-    fn place(&self, called: &Called<'_>) -> Option<usize> {
-        let is_it =
-            |one: &Procedure| one.version == called.version && one.function == called.function;
-        self.procedures.iter().position(is_it)
+    /// Begins to track the called procedure. Returns its index.
+    fn track(&mut self, called: &Called<'_>, settings: ProcedureSettings) -> usize {
+        self.procedures.push(Procedure {
+            version: called.version,
+            function: called.function.to_owned(),
+            breakers: Breakers::new(settings),
+        });
+        self.procedures.len() - 1
     }
 
-    fn procedure(&mut self, called: &Called<'_>) -> Option<&mut Procedure> {
-        self.place(called).map(|place| &mut self.procedures[place])
+    /// Returns the index of the called procedure, if it is tracked.
+    fn index_of(&self, called: &Called<'_>) -> Option<usize> {
+        self.procedures.iter().position(|procedure| {
+            procedure.version == called.version && procedure.function == called.function
+        })
+    }
+
+    /// Returns the breakers of the called procedure, if it is tracked.
+    fn breakers_of(&mut self, called: &Called<'_>) -> Option<&mut Breakers> {
+        let index = self.index_of(called)?;
+        Some(&mut self.procedures[index].breakers)
     }
 
     /// Returns the number of tracked procedures.
-    pub(super) fn procedures(&self) -> usize {
+    pub(super) fn procedure_count(&self) -> usize {
         self.procedures.len()
     }
 
-    /// Lists suspended functions, with their versions and the remaining time.
-    pub(super) fn suspended(&self, now: Instant) -> impl Iterator<Item = (u64, &str, Suspension)> {
-        self.procedures.iter().filter_map(move |one| {
-            Some((one.version, &*one.function, one.breaker.suspension(now)?))
+    /// Lists the functions that are suspended for anybody.
+    pub(super) fn suspended(&self, now: Instant) -> impl Iterator<Item = SuspendedFunction<'_>> {
+        self.procedures.iter().filter_map(move |procedure| {
+            let suspension = procedure.breakers.suspension(now)?;
+            Some(SuspendedFunction {
+                version: procedure.version,
+                function: &procedure.function,
+                suspension,
+            })
         })
     }
 
@@ -179,15 +217,23 @@ impl Library {
     }
 
     /// Whether the governor can stop tracking the library.
-    pub(super) fn is_carefree(&self) -> bool {
+    pub(super) fn has_nothing_to_track(&self) -> bool {
         !self.terms.is_limited() && self.running == 0 && self.procedures.is_empty()
     }
 
-    /// Whether the library can be dropped without losing information.
-    pub(super) fn is_idle(&mut self, now: Instant) -> bool {
+    /// Stops tracking the procedures whose kills no longer count.
+    pub(super) fn forget_idle_procedures(&mut self, now: Instant) {
         self.procedures
-            .retain(|procedure| !procedure.breaker.is_idle(now));
-        let has_all_its_time = self.cpu.as_mut().is_none_or(|bucket| bucket.is_full(now));
-        self.running == 0 && self.procedures.is_empty() && has_all_its_time
+            .retain(|procedure| !procedure.breakers.is_idle(now));
+    }
+
+    /// Whether the library can be dropped without losing information. It may have limits, since
+    /// its next call brings them again.
+    pub(super) fn is_idle(&mut self, now: Instant) -> bool {
+        let has_full_budget = match &mut self.cpu {
+            Some(bucket) => bucket.is_full(now),
+            None => true,
+        };
+        self.running == 0 && self.procedures.is_empty() && has_full_budget
     }
 }

@@ -51,7 +51,7 @@ pub(crate) struct Governor {
     known: Arc<KnownProcedures>,
     libraries: Mutex<HashMap<String, Library>>,
     /// Number of libraries in `libraries`, readable without the lock.
-    engaged: AtomicUsize,
+    tracked_count: AtomicUsize,
 }
 
 /// Permission to run a call. End it with [`Permit::end`].
@@ -60,7 +60,7 @@ pub(crate) struct Permit<'a> {
     called: Called<'a>,
     /// Whether this is an ordinary call or a probe. `None` if the library was not tracked when the
     /// call began.
-    pass: Option<Passes>,
+    passes: Option<Passes>,
     ended: bool,
 }
 
@@ -70,24 +70,27 @@ impl Governor {
             settings,
             known,
             libraries: Mutex::default(),
-            engaged: AtomicUsize::new(0),
+            tracked_count: AtomicUsize::new(0),
         }
     }
 
     /// Whether a call to the library might be refused on arrival.
-    fn suspects(&self, library: &str, now: Instant) -> bool {
-        self.engaged.load(Ordering::Relaxed) > 0
-            && self
-                .libraries
-                .lock()
-                .get_mut(library)
-                .is_some_and(|library| library.refuses_some(now))
+    fn may_refuse(&self, library: &str, now: Instant) -> bool {
+        if self.tracked_count.load(Ordering::Relaxed) == 0 {
+            return false;
+        }
+
+        let mut libraries = self.libraries.lock();
+        match libraries.get_mut(library) {
+            Some(library) => library.refuses_some(now),
+            None => false,
+        }
     }
 
     /// Whether an arriving call may go on to its shard.
     fn admit(&self, called: &Called<'_>, now: Instant) -> Result<(), Failure> {
-        self.ask(called, now, |library| library.admit(called, now))
-            .map(drop)
+        self.ask(called, now, |library| library.admit(called, now))?;
+        Ok(())
     }
 
     /// Allows a call to run, or refuses it.
@@ -99,92 +102,106 @@ impl Governor {
         called: Called<'a>,
         now: Instant,
     ) -> Result<Permit<'a>, Failure> {
-        let pass = self.ask(&called, now, |library| library.begin(&called, now))?;
+        let passes = self.ask(&called, now, |library| library.begin(&called, now))?;
         Ok(Permit {
             governor: self,
             called,
-            pass,
+            passes,
             ended: false,
         })
     }
 
     /// If the call's library is tracked, updates its limits and calls `question` with its state. A
-    /// library with limits is tracked from its first call on.
+    /// library with limits is tracked from its first call on. Returns `None` for a library that is
+    /// not tracked, whose calls may all run.
     fn ask<T>(
         &self,
         called: &Called<'_>,
         now: Instant,
         question: impl FnOnce(&mut Library) -> Result<T, Refusal>,
     ) -> Result<Option<T>, Failure> {
-        if !called.terms.is_limited() && self.engaged.load(Ordering::Relaxed) == 0 {
+        if !called.terms.is_limited() && self.tracked_count.load(Ordering::Relaxed) == 0 {
             return Ok(None);
         }
+
         let mut libraries = self.libraries.lock();
         let library = match libraries.get_mut(called.library) {
             Some(library) => library,
             None if called.terms.is_limited() => {
                 make_room(&mut libraries, called, now);
-                self.engaged.store(libraries.len() + 1, Ordering::Relaxed);
+                self.tracked_count
+                    .store(libraries.len() + 1, Ordering::Relaxed);
                 libraries.entry(called.library.to_owned()).or_default()
             }
             None => return Ok(None),
         };
-        library.learn(called, now);
+
+        library.update_terms(called.terms, now);
         let answer = question(library);
         drop(libraries);
-        answer.map(Some).map_err(|refusal| {
-            self.known
-                .count_refused(called.library, called.function, refusal.reason());
-            refusal.into_failure(called)
-        })
+
+        match answer {
+            Ok(answer) => Ok(Some(answer)),
+            Err(refusal) => {
+                self.known
+                    .count_refused(called.library, called.function, refusal.reason());
+                Err(refusal.into_failure(called))
+            }
+        }
     }
 
+    /// Records the end of a call. `passes` is `None` if its library was not tracked when it began.
+    /// A kill makes the governor track the library.
     fn end(
         &self,
         called: &Called<'_>,
-        pass: Option<Passes>,
+        passes: Option<Passes>,
         ended: Ended,
         cpu: Duration,
         now: Instant,
     ) {
-        let killed = ended == Ended::Killed && self.settings.suspend_after_kills > 0;
-        if !killed && self.engaged.load(Ordering::Relaxed) == 0 {
+        let is_killed = ended == Ended::Killed;
+        let may_suspend = self.settings.suspend_after_kills > 0;
+        let must_track = is_killed && may_suspend;
+        if !must_track && self.tracked_count.load(Ordering::Relaxed) == 0 {
             return;
         }
+
         let mut libraries = self.libraries.lock();
-        if killed {
+        if must_track {
             make_room(&mut libraries, called, now);
         }
         let has_room = libraries.len() < LIBRARIES_MAX;
         let library = match libraries.get_mut(called.library) {
             Some(library) => library,
-            None if killed && has_room => libraries.entry(called.library.to_owned()).or_default(),
+            None if must_track && has_room => {
+                libraries.entry(called.library.to_owned()).or_default()
+            }
             None => return,
         };
-        library.learn(called, now);
+
+        library.update_terms(called.terms, now);
         library.charge(cpu, now);
-        if pass.is_some() {
+        // Only a call with passes was counted as running.
+        if passes.is_some() {
             library.release();
         }
-        let change = match ended {
-            Ended::Killed if !killed => Change::None,
-            _ => library.end(
-                called,
-                pass.unwrap_or(Passes::ORDINARY),
-                ended,
-                self.settings,
-                now,
-            ),
+        let change = if is_killed && !may_suspend {
+            Change::None
+        } else {
+            let passes = passes.unwrap_or(Passes::ORDINARY);
+            library.end(called, passes, ended, self.settings, now)
         };
-        if library.is_carefree() {
+
+        if library.has_nothing_to_track() {
             libraries.remove(called.library);
         }
-        self.engaged.store(libraries.len(), Ordering::Relaxed);
-        self.tell(called, change, &libraries, now);
+        self.tracked_count.store(libraries.len(), Ordering::Relaxed);
+        self.report_change(called, change, &libraries, now);
     }
 
     /// Logs the start or the end of a suspension, and updates the metrics.
-    fn tell(
+    fn report_change(
         &self,
         called: &Called<'_>,
         change: Change,
@@ -218,22 +235,20 @@ impl Governor {
     /// Returns the suspended procedures, sorted by name.
     pub(crate) fn suspended(&self, node_id: u64, now: Instant) -> Vec<SuspendedProcedure> {
         self.evict_idle(now);
+
         let mut suspended = Vec::new();
         for (name, library) in &*self.libraries.lock() {
-            let procedures =
-                library
-                    .suspended(now)
-                    .map(
-                        |(library_version, function, suspension)| SuspendedProcedure {
-                            node_id,
-                            procedure: format!("{name}.{function}"),
-                            library_version,
-                            kills: suspension.kills,
-                            remaining_ms: suspension.remaining.as_millis() as u64,
-                        },
-                    );
-            suspended.extend(procedures);
+            for entry in library.suspended(now) {
+                suspended.push(SuspendedProcedure {
+                    node_id,
+                    procedure: format!("{name}.{}", entry.function),
+                    library_version: entry.version,
+                    kills: entry.suspension.kills,
+                    remaining_ms: entry.suspension.remaining.as_millis() as u64,
+                });
+            }
         }
+
         suspended.sort_by(|a, b| {
             (&a.procedure, a.library_version).cmp(&(&b.procedure, b.library_version))
         });
@@ -245,7 +260,7 @@ impl Governor {
         let mut libraries = self.libraries.lock();
         forget_idle(&mut libraries, now);
         set_suspended_gauge(&libraries, now);
-        self.engaged.store(libraries.len(), Ordering::Relaxed);
+        self.tracked_count.store(libraries.len(), Ordering::Relaxed);
     }
 }
 
@@ -268,14 +283,19 @@ fn set_suspended_gauge(libraries: &HashMap<String, Library>, now: Instant) {
 /// Drops idle libraries if there is no room for another library, or for another procedure of the
 /// called library.
 fn make_room(libraries: &mut HashMap<String, Library>, called: &Called<'_>, now: Instant) {
-    let procedures = libraries.get(called.library).map_or(0, Library::procedures);
+    let procedures = libraries
+        .get(called.library)
+        .map_or(0, Library::procedure_count);
     if libraries.len() >= LIBRARIES_MAX || procedures >= PROCEDURES_MAX {
         forget_idle(libraries, now);
     }
 }
 
 fn forget_idle(libraries: &mut HashMap<String, Library>, now: Instant) {
-    libraries.retain(|_, library| !library.is_idle(now));
+    libraries.retain(|_, library| {
+        library.forget_idle_procedures(now);
+        !library.is_idle(now)
+    });
 }
 
 impl Permit<'_> {
@@ -283,7 +303,7 @@ impl Permit<'_> {
     pub(crate) fn give_up(mut self, cpu: Duration, now: Instant) {
         self.ended = true;
         self.governor
-            .end(&self.called, self.pass, Ended::Unknown, cpu, now);
+            .end(&self.called, self.passes, Ended::Unknown, cpu, now);
     }
 
     /// Records the call's outcome and its CPU time.
@@ -295,7 +315,7 @@ impl Permit<'_> {
     ) {
         self.ended = true;
         self.governor
-            .end(&self.called, self.pass, how_it_ended(outcome), cpu, now);
+            .end(&self.called, self.passes, how_it_ended(outcome), cpu, now);
     }
 }
 
@@ -304,7 +324,7 @@ impl Drop for Permit<'_> {
         if !self.ended {
             self.governor.end(
                 &self.called,
-                self.pass,
+                self.passes,
                 Ended::Unknown,
                 Duration::ZERO,
                 Instant::now(),

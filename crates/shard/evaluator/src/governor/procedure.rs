@@ -105,6 +105,7 @@ impl Suspects {
             .map_or(Ok(Pass::Ordinary), |breaker| breaker.begin(now))
     }
 
+    /// Records the end of a call of the user or caller `id`. Its first kill makes it a suspect.
     fn end(
         &mut self,
         id: u64,
@@ -113,6 +114,7 @@ impl Suspects {
         settings: ProcedureSettings,
         now: Instant,
     ) -> Recorded {
+        // A suspect is forgotten once its kills count neither here nor for the next breaker.
         self.0
             .retain(|suspect| now < suspect.counts_until || !suspect.breaker.is_idle(now));
 
@@ -133,6 +135,7 @@ impl Suspects {
             Some(breaker) => breaker.end(pass, ended, now),
             None => Change::None,
         };
+        // Only a suspect's first kill counts for the next breaker.
         Recorded {
             change,
             for_next_breaker: if is_repeated { Ended::Unknown } else { ended },
@@ -185,6 +188,7 @@ impl Breakers {
         Ok(passes)
     }
 
+    /// Asks the breakers in turn. If one refuses, `passes` has the answers of those before it.
     fn collect_passes(
         &mut self,
         ids: &SuspectIds,
@@ -210,6 +214,8 @@ impl Breakers {
             .users
             .end(ids.user, passes.user, ended, self.settings, now);
 
+        // One client may act for many users through timers or tokens for one user. Such kills
+        // therefore count only for the user.
         let is_only_for_user = match called.principal {
             Principal::Client(caller) => !caller.only_user.is_empty(),
             Principal::Cluster => true,
@@ -226,32 +232,34 @@ impl Breakers {
             .everybody
             .end(passes.everybody, caller.for_next_breaker, now);
 
-        [everybody, caller.change]
-            .into_iter()
-            .find(|change| *change != Change::None)
-            .unwrap_or(user.change)
+        if everybody != Change::None {
+            everybody
+        } else if caller.change != Change::None {
+            caller.change
+        } else {
+            user.change
+        }
     }
 
     /// Returns the suspension for everybody, or else the longest one.
     pub(super) fn suspension(&self, now: Instant) -> Option<Suspension> {
-        let narrower = self
-            .of_suspects()
-            .filter_map(|breaker| breaker.suspension(now));
-        self.everybody
-            .suspension(now)
-            .or_else(|| narrower.max_by_key(|suspension| suspension.remaining))
+        if let Some(suspension) = self.everybody.suspension(now) {
+            return Some(suspension);
+        }
+        self.suspects_breakers()
+            .filter_map(|breaker| breaker.suspension(now))
+            .max_by_key(|suspension| suspension.remaining)
     }
 
     /// Whether the breakers can be dropped.
     pub(super) fn is_idle(&self, now: Instant) -> bool {
-        self.everybody.is_idle(now) && self.of_suspects().all(|breaker| breaker.is_idle(now))
+        self.everybody.is_idle(now) && self.suspects_breakers().all(|breaker| breaker.is_idle(now))
     }
 
-    fn of_suspects(&self) -> impl Iterator<Item = &Breaker> {
-        self.users
-            .0
-            .iter()
-            .chain(&self.callers.0)
-            .map(|suspect| &suspect.breaker)
+    /// Returns the breakers of all tracked users and callers.
+    fn suspects_breakers(&self) -> impl Iterator<Item = &Breaker> {
+        let Suspects(users) = &self.users;
+        let Suspects(callers) = &self.callers;
+        users.iter().chain(callers).map(|suspect| &suspect.breaker)
     }
 }

@@ -39,7 +39,7 @@ impl Refusal {
                 let failure = Failure::new(reason, problem)
                     .with("version", version)
                     .with("kills", kills);
-                wait(failure, remaining)
+                with_retry_time(failure, remaining)
             }
             Refusal::Busy { limit } => {
                 let problem = format!(
@@ -52,24 +52,23 @@ impl Refusal {
             }
             Refusal::Spent {
                 limit_percent,
-                wait: until,
+                wait,
             } => {
                 let problem = format!(
                     "{library} has used up its {limit_percent} percent of one core on this node; \
                      there is more in {} ms",
-                    until.as_millis()
+                    wait.as_millis()
                 );
-                wait(
-                    Failure::new(reason, problem).with("limit", limit_percent),
-                    until,
-                )
+                let failure = Failure::new(reason, problem).with("limit", limit_percent);
+                with_retry_time(failure, wait)
             }
         };
         failure.with("library", library).with("function", function)
     }
 }
 
-fn wait(failure: Failure, delay: Duration) -> Failure {
+/// Tells the client when to retry: as a delay of at least a millisecond, and as a time.
+fn with_retry_time(failure: Failure, delay: Duration) -> Failure {
     let delay = delay.max(Duration::from_millis(1));
     failure
         .with("until_ms", wall_clock().now_ms + delay.as_millis() as u64)

@@ -101,7 +101,7 @@ fn only_what_was_killed_for_its_limits_is_suspended_and_only_itself() {
             );
         }
         assert_eq!(
-            governor.suspects("lib", now),
+            governor.may_refuse("lib", now),
             suspends,
             "{reason:?}: nothing is kept of what is well"
         );
@@ -290,7 +290,7 @@ fn a_probe_that_never_ended_makes_way_for_the_next() {
     // Dropping the permit allows another probe from the real current time on, which is before
     // `due`.
     assert_eq!(run(&governor, called("lib", 1, "f"), None, due), Ok(()));
-    assert!(!governor.suspects("lib", due));
+    assert!(!governor.may_refuse("lib", due));
 }
 
 #[test]
@@ -373,10 +373,10 @@ fn a_library_gets_its_share_of_cpu_time_whatever_its_calls_end_with() {
         let wait = refused.retry_after.unwrap();
         assert!((200..=202).contains(&wait.as_millis()), "{wait:?}");
     }
-    assert!(governor.suspects("lib", start));
+    assert!(governor.may_refuse("lib", start));
     assert_eq!(run(&governor, called("other", 1, "f"), None, start), Ok(()));
     assert_eq!(run(&governor, limited("f"), None, at(202)), Ok(()));
-    assert!(!governor.suspects("lib", at(202)));
+    assert!(!governor.may_refuse("lib", at(202)));
 }
 
 #[test]
@@ -408,7 +408,7 @@ fn the_newest_limits_hold_and_end_with_the_library() {
     let fourth = governor.begin(called(UNLIMITED, 6), now).unwrap();
     drop((first, third, fourth));
     assert_eq!(
-        governor.engaged.load(Ordering::Relaxed),
+        governor.tracked_count.load(Ordering::Relaxed),
         0,
         "nothing is kept of it"
     );
@@ -439,7 +439,7 @@ fn what_is_kept_in_mind_is_bounded() {
         let libraries = governor.libraries.lock();
         (
             libraries.len(),
-            libraries.get("l0").map_or(0, Library::procedures),
+            libraries.get("l0").map_or(0, Library::procedure_count),
         )
     };
     assert_eq!(sizes(&governor), (LIBRARIES_MAX, PROCEDURES_MAX));

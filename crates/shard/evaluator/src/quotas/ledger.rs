@@ -45,6 +45,8 @@ const RUNNING_SHARED: f64 = 64.0;
 /// Nobody knows yet how slow a new caller's requests are. So it begins with one permit, and gets
 /// another for this many recent requests.
 const REQUESTS_PER_PLACE: f64 = 16.0;
+/// About the number of requests over which the number of busy tenants is averaged.
+const AVERAGED_REQUESTS: f64 = 64.0;
 /// The time over which rates are averaged, in seconds.
 const AVERAGED_S: f64 = 10.0;
 /// The averages of a busy tenant are only updated this often, since that takes as long as the rest
@@ -64,17 +66,40 @@ pub(super) struct Rates {
     load_s: f64,
 }
 
+/// What is left of one of a user's quotas.
+pub(super) struct Allowance {
+    /// The rate with which the bucket was created. It shows whether the quota has changed since.
+    pub(super) per_second: f64,
+    pub(super) bucket: TokenBucket,
+}
+
+/// What a user must wait for its account's debt.
+pub(super) struct UserDebt {
+    pub(super) wait: Duration,
+    /// Whether the user is one of those who have caused the debt.
+    pub(super) is_debtor: bool,
+}
+
+/// A user's recent load.
+#[derive(Clone, Copy)]
+pub(super) struct UserLoad {
+    pub(super) id: u64,
+    pub(super) load_s: f64,
+}
+
+/// A caller or a user, and what it has taken of the node.
 pub(super) struct Tenant {
     pub(super) name: Bytes,
     running: usize,
     /// The requests that wait for their turn, and their order.
     pub(super) waiting: usize,
     pub(super) queue: Option<Arc<tokio::sync::Mutex<()>>>,
-    /// By the kind of quota: the limit, and what is left of it.
-    pub(super) allowances: [Option<(f64, TokenBucket)>; 2],
+    /// By the kind of quota: what is left of it, or `None` if there is no such quota.
+    pub(super) allowances: [Option<Allowance>; 2],
     /// As of `seen`.
     pub(super) sums: Rates,
     seen: Instant,
+    /// The cost of slow requests that has not been turned into debt yet.
     unsettled: Duration,
     /// When the tenant will have paid its debt.
     paid_at: Option<Instant>,
@@ -89,6 +114,7 @@ pub(super) struct Tenant {
 }
 
 impl Tenant {
+    /// Returns the factor by which the sums have faded since they were last updated.
     fn decay(&self, now: Instant) -> f64 {
         (-now.saturating_duration_since(self.seen).as_secs_f64() / AVERAGED_S).exp()
     }
@@ -113,30 +139,51 @@ impl Tenant {
         self.scaled(self.decay(now) / AVERAGED_S)
     }
 
+    /// Returns how long the tenant must wait until its debt is within its credit.
     fn debt(&self, now: Instant) -> Duration {
         beyond_credit(self.paid_at, now)
     }
 
     /// Whether dropping the tenant would let it take more than its share or its quota.
     fn matters(&mut self, now: Instant) -> bool {
-        self.running + self.waiting > 0
-            || self.paid_at.is_some_and(|at| at > now)
-            || self
-                .allowances
-                .iter_mut()
-                .flatten()
-                .any(|(_, left)| !left.is_full(now))
+        let has_requests = self.running + self.waiting > 0;
+        if has_requests || self.owes_at(now) {
+            return true;
+        }
+
+        let mut allowances = self.allowances.iter_mut().flatten();
+        allowances.any(|allowance| !allowance.bucket.is_full(now))
+    }
+
+    /// Whether the tenant has any debt at this time, even one within its credit.
+    fn owes_at(&self, time: Instant) -> bool {
+        self.paid_at.is_some_and(|paid_at| paid_at > time)
+    }
+
+    /// Makes a user a debtor of this account, if it has caused enough of the account's load and the
+    /// list has room.
+    fn consider_debtor(&mut self, user: UserLoad) {
+        let is_heavy = user.load_s >= self.sums.load_s * DEBTOR_PART;
+        let has_room = self.debtors.len() < DEBTORS_MAX;
+        if is_heavy && has_room && !self.debtors.contains(&user.id) {
+            self.debtors.push(user.id);
+        }
     }
 }
 
-fn later(paid_at: Option<Instant>, debt: Duration, now: Instant) -> Instant {
-    (paid_at.map_or(now, |at| at.max(now)) + debt).min(now + DEBT_MAX)
+/// Returns when everything will be paid, if `debt` is added to a debt that is paid at `paid_at`.
+fn add_debt(paid_at: Option<Instant>, debt: Duration, now: Instant) -> Instant {
+    let start = paid_at.map_or(now, |paid_at| paid_at.max(now));
+    (start + debt).min(now + DEBT_MAX)
 }
 
+/// Returns by how much a debt that is paid at `paid_at` exceeds the credit.
 fn beyond_credit(paid_at: Option<Instant>, now: Instant) -> Duration {
-    paid_at.map_or(Duration::ZERO, |at| {
-        at.saturating_duration_since(now).saturating_sub(CREDIT)
-    })
+    let Some(paid_at) = paid_at else {
+        return Duration::ZERO;
+    };
+    let debt = paid_at.saturating_duration_since(now);
+    debt.saturating_sub(CREDIT)
 }
 
 /// The tenants of one kind.
@@ -150,7 +197,8 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Returns a tenant, which has just been active.
+    /// Returns a tenant, marks it as active, and brings its sums up to date. Creates it if it is
+    /// unknown. `name` is only used then.
     pub(super) fn tenant(&mut self, id: u64, name: &[u8], now: Instant) -> &mut Tenant {
         let tenant = self.tenants.entry(id).or_insert_with(|| Tenant {
             name: Bytes::copy_from_slice(name),
@@ -167,6 +215,7 @@ impl Ledger {
             spare_taken: 0,
             is_heavy: false,
         });
+
         if now > tenant.seen + DECAY_STEP {
             tenant.sums = tenant.scaled(tenant.decay(now));
             tenant.seen = now;
@@ -181,14 +230,23 @@ impl Ledger {
             .map_or(Duration::ZERO, |tenant| tenant.debt(now))
     }
 
-    /// Returns how long a user must wait for its account's debt, and whether the user is one of
-    /// those who caused it.
-    pub(super) fn debt_for(&self, id: u64, user: u64, now: Instant) -> (Duration, bool) {
-        match self.tenants.get(&id) {
-            None => (Duration::ZERO, false),
-            Some(account) if account.debtors.contains(&user) => (account.debt(now), true),
-            Some(account) => (beyond_credit(account.rest_paid_at, now), false),
-        }
+    /// Returns what a user must wait for the debt of the account `id`. A debtor waits for all of
+    /// it, and any other user only for the part that the debtors have not caused.
+    pub(super) fn debt_for(&self, id: u64, user: u64, now: Instant) -> UserDebt {
+        let Some(account) = self.tenants.get(&id) else {
+            return UserDebt {
+                wait: Duration::ZERO,
+                is_debtor: false,
+            };
+        };
+
+        let is_debtor = account.debtors.contains(&user);
+        let wait = if is_debtor {
+            account.debt(now)
+        } else {
+            beyond_credit(account.rest_paid_at, now)
+        };
+        UserDebt { wait, is_debtor }
     }
 
     /// Whether an account has a spare permit for a user who has nothing running.
@@ -211,20 +269,19 @@ impl Ledger {
         &mut self,
         id: u64,
         debt: Duration,
-        user: Option<(u64, f64)>,
+        user: Option<UserLoad>,
         now: Instant,
     ) {
         let account = self.tenant(id, b"", now);
-        let is_debtor = user.is_some_and(|(user, load_s)| {
-            let is_heavy = load_s >= account.sums.load_s * DEBTOR_PART;
-            if is_heavy && account.debtors.len() < DEBTORS_MAX && !account.debtors.contains(&user) {
-                account.debtors.push(user);
+        if let Some(user) = user {
+            account.consider_debtor(user);
+            if account.debtors.contains(&user.id) {
+                return;
             }
-            account.debtors.contains(&user)
-        });
-        if !is_debtor {
-            account.rest_paid_at = Some(later(account.rest_paid_at, debt, now));
         }
+
+        // No debtor has caused this part, so all users of the account wait for it.
+        account.rest_paid_at = Some(add_debt(account.rest_paid_at, debt, now));
     }
 
     /// Returns a tenant's recent load, in seconds.
@@ -237,43 +294,65 @@ impl Ledger {
     /// Whether a tenant may start another request. With `permits`, it may take that many, and
     /// otherwise about as many as the others have.
     pub(super) fn has_permit(&self, id: u64, permits: Option<usize>) -> bool {
-        let Some(tenant) = self.tenants.get(&id).filter(|tenant| tenant.running > 0) else {
-            return true;
+        // Everybody may run one request.
+        let tenant = match self.tenants.get(&id) {
+            Some(tenant) if tenant.running > 0 => tenant,
+            _ => return true,
         };
-        let others = self.crowd - 1.0;
-        if others < 0.5 {
+
+        // A tenant that has been alone most of the time keeps nobody waiting.
+        let average_others = self.crowd - 1.0;
+        if average_others < 0.5 {
             return true;
         }
-        let running_of_another =
-            (self.running - tenant.running) as f64 / (self.busy - 1).max(1) as f64;
-        let earned = 1.0 + tenant.sums.requests / REQUESTS_PER_PLACE;
-        let shared = || {
-            (RUNNING_SHARED / others.max(1.0))
-                .max(2.0 * running_of_another)
-                .min(earned) as usize
-        };
-        let is_paying = tenant.is_heavy && tenant.paid_at.is_some_and(|at| at > tenant.seen);
-        !is_paying && tenant.running < permits.unwrap_or_else(shared)
+
+        // A heavy tenant runs one request at a time until it has paid all its debt.
+        if tenant.is_heavy && tenant.owes_at(tenant.seen) {
+            return false;
+        }
+
+        let permits = permits.unwrap_or_else(|| self.fair_permits(tenant, average_others));
+        tenant.running < permits
     }
 
+    /// Returns how many requests a busy tenant may have running: its part of [`RUNNING_SHARED`], or
+    /// twice what another busy tenant has if that is more. A new tenant must earn them first.
+    fn fair_permits(&self, tenant: &Tenant, average_others: f64) -> usize {
+        let equal_part = RUNNING_SHARED / average_others.max(1.0);
+
+        let busy_others = (self.busy - 1).max(1);
+        let running_per_other = (self.running - tenant.running) as f64 / busy_others as f64;
+
+        let earned = 1.0 + tenant.sums.requests / REQUESTS_PER_PLACE;
+        equal_part.max(2.0 * running_per_other).min(earned) as usize
+    }
+
+    /// Counts a request as running.
     pub(super) fn begin(&mut self, id: u64, name: &[u8], now: Instant) {
         let tenant = self.tenant(id, name, now);
         tenant.sums.requests += 1.0;
         tenant.running += 1;
-        self.busy += usize::from(tenant.running == 1);
+        if tenant.running == 1 {
+            self.busy += 1;
+        }
+
         self.running += 1;
-        self.crowd += (self.busy as f64 - self.crowd) / 64.0;
+        self.crowd += (self.busy as f64 - self.crowd) / AVERAGED_REQUESTS;
     }
 
+    /// Counts a request as ended. If the ledger is full, drops its tenant unless that matters.
     pub(super) fn end(&mut self, id: u64, now: Instant) {
         let is_full = self.tenants.len() > KEPT_MAX;
         let tenant = self.tenant(id, b"", now);
         tenant.running -= 1;
         let is_idle = tenant.running == 0;
-        let goes = is_full && !tenant.matters(now);
-        self.busy -= usize::from(is_idle);
+        let should_drop = is_full && !tenant.matters(now);
+
         self.running -= 1;
-        if goes {
+        if is_idle {
+            self.busy -= 1;
+        }
+        if should_drop {
             self.tenants.remove(&id);
         }
     }
@@ -282,31 +361,49 @@ impl Ledger {
     /// adds.
     pub(super) fn charge(
         &mut self,
-        (id, name): (u64, &[u8]),
+        id: u64,
+        name: &[u8],
         cost: Duration,
         began: Instant,
         now: Instant,
     ) -> Duration {
         let tenant = self.tenant(id, name, now);
         tenant.sums.load_s += cost.as_secs_f64();
-        tenant.unsettled += if cost < QUICK { Duration::ZERO } else { cost };
+        if cost >= QUICK {
+            tenant.unsettled += cost;
+        }
         if tenant.unsettled < SETTLED_FROM {
             return Duration::ZERO;
         }
+
+        // The tenant owes the collected cost to each lighter tenant that it may have delayed.
         let unsettled = std::mem::take(&mut tenant.unsettled);
-        let light_s = tenant.sums.load_s * LIGHTER;
-        let is_owed = |other: &&Tenant| {
-            (other.running > 0 || other.seen + ACTIVE >= began) && other.sums.load_s < light_s
-        };
-        let owed_max = TENANTS_MAX.min(cost.div_duration_f64(COST_PER_TENANT) as usize);
-        let owed = self.tenants.values().filter(is_owed).take(owed_max).count() as u32;
+        let load_s = tenant.sums.load_s;
+        let new_debt = unsettled * self.count_creditors(load_s, cost, began);
+
         let tenant = self.tenant(id, name, now);
-        if tenant.paid_at.is_none_or(|at| at <= now) {
+        if !tenant.owes_at(now) {
+            // The earlier debt is paid, so those who caused it are no longer debtors.
             tenant.debtors.clear();
         }
-        tenant.paid_at = Some(later(tenant.paid_at, unsettled * owed, now));
-        tenant.is_heavy |= !tenant.debt(now).is_zero();
-        unsettled * owed
+        tenant.paid_at = Some(add_debt(tenant.paid_at, new_debt, now));
+        if !tenant.debt(now).is_zero() {
+            tenant.is_heavy = true;
+        }
+        new_debt
+    }
+
+    /// Counts the tenants that are lighter than one with `load_s`, and were active while its
+    /// request ran. The request's `cost` limits their number.
+    fn count_creditors(&self, load_s: f64, cost: Duration, began: Instant) -> u32 {
+        let light_below_s = load_s * LIGHTER;
+        let creditors = self.tenants.values().filter(|other| {
+            let was_active = other.running > 0 || other.seen + ACTIVE >= began;
+            was_active && other.sums.load_s < light_below_s
+        });
+
+        let count_max = TENANTS_MAX.min(cost.div_duration_f64(COST_PER_TENANT) as usize);
+        creditors.take(count_max).count() as u32
     }
 
     /// Drops idle tenants.
@@ -343,7 +440,7 @@ mod tests {
         let now = Instant::now();
         for (others, debt_ms) in [(0, 0), (1, 0), (10, 8000), (500, 61_000)] {
             let mut ledger = crowded(others, now);
-            ledger.charge((0, b""), 1000 * MS, now, now);
+            ledger.charge(0, b"", 1000 * MS, now, now);
             assert_eq!(ledger.debt(0, now), debt_ms * MS, "{others} others");
             assert_eq!(ledger.debt(0, now + debt_ms * MS), Duration::ZERO);
         }
@@ -354,12 +451,12 @@ mod tests {
         let now = Instant::now();
         let mut ledger = crowded(64, now);
         for _ in 0..100_000 {
-            ledger.charge((0, b""), MS / 10, now, now);
+            ledger.charge(0, b"", MS / 10, now, now);
         }
         assert_eq!(ledger.debt(0, now), Duration::ZERO);
         let mut ledger = crowded(64, now);
         for request in 0..6400 {
-            ledger.charge((request % 64 + 1, b""), 10 * MS, now, now);
+            ledger.charge(request % 64 + 1, b"", 10 * MS, now, now);
         }
         assert!((1..=64).all(|id| ledger.debt(id, now).is_zero()));
     }
@@ -390,7 +487,7 @@ mod tests {
     fn a_debt_outlasts_eviction_and_idle_tenants_do_not() {
         let now = Instant::now();
         let mut ledger = crowded(63, now);
-        ledger.charge((0, b""), 1000 * MS, now, now);
+        ledger.charge(0, b"", 1000 * MS, now, now);
         (1..=63).for_each(|id| ledger.end(id, now));
         ledger.evict_idle(now + IDLE_MAX);
         assert_eq!(Vec::from_iter(ledger.tenants.keys()), [&0]);

@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use cirrus_auth::Policy;
 use cirrus_proto::internal::v1::{Caller, Command, Query};
-use cirrus_proto::v1::Usage;
+use cirrus_proto::v1::{Quota, Usage};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Code, Suspect};
 use hashbrown::DefaultHashBuilder;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::ledger::Ledger;
+use self::ledger::{Allowance, Ledger, Tenant, UserLoad};
 pub use self::stored::StoredBytes;
 pub use self::turns::Turn;
 use crate::token_bucket::TokenBucket;
@@ -39,8 +39,13 @@ const WAITING_MAX: usize = 256;
 const PERMIT_POLL: Duration = Duration::from_millis(1);
 /// A refusal leaves this long before the deadline, so that it arrives in time.
 const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
+const EVICTION_INTERVAL: Duration = Duration::from_secs(2);
+
+// The indexes of the two ledgers.
 const CALLERS: usize = 0;
 const USERS: usize = 1;
+
+// The indexes of a user's two allowances.
 const REQUESTS: usize = 0;
 const CPU: usize = 1;
 
@@ -129,41 +134,172 @@ pub struct Running {
     is_spare: bool,
 }
 
-/// A request that waits for its turn.
-struct Waiting<'s>(&'s Shares, usize, u64);
-
-fn tenants(ids: Ids) -> impl DoubleEndedIterator<Item = (usize, u64)> {
-    ids.into_iter()
-        .enumerate()
-        .filter_map(|(kind, id)| Some((kind, id?)))
+/// A request that waits for its turn. It counts in a tenant's queue until this is dropped.
+struct Waiting<'s> {
+    shares: &'s Shares,
+    tenant: TenantKey,
 }
 
-/// Returns the tenant in whose queue a request waits for a debt, and for how long.
-fn debt(ledgers: &[Ledger; 2], ids: Ids, now: Instant) -> Option<(usize, u64, Duration)> {
-    let debts = tenants(ids).map(|(kind, id)| match ids[USERS].filter(|_| kind == CALLERS) {
-        Some(user) => match ledgers[CALLERS].debt_for(id, user, now) {
-            // In the account's queue, a debtor would hold up the other users.
-            (debt, true) => (USERS, user, debt),
-            (debt, false) => (CALLERS, id, debt),
-        },
-        None => (kind, id, ledgers[kind].debt(id, now)),
-    });
-    debts
-        .filter(|(_, _, debt)| !debt.is_zero())
-        .max_by_key(|(_, _, debt)| *debt)
+/// Where a tenant is found.
+#[derive(Clone, Copy)]
+struct TenantKey {
+    /// [`CALLERS`] or [`USERS`].
+    ledger: usize,
+    id: u64,
+}
+
+impl TenantKey {
+    fn of_user(id: u64) -> TenantKey {
+        TenantKey { ledger: USERS, id }
+    }
+}
+
+/// What holds a request back.
+struct Obstacle {
+    /// The tenant in whose queue the request must wait.
+    tenant: TenantKey,
+    /// How long it must wait at least.
+    pause: Duration,
+}
+
+/// What a tenant is charged for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CostKind {
+    /// Processor time, which also counts towards a user's quota.
+    Cpu,
+    /// The estimated time that bytes take.
+    Bytes,
+}
+
+/// Returns the tenants for which a request counts, the caller first.
+fn tenants(ids: Ids) -> impl DoubleEndedIterator<Item = TenantKey> {
+    ids.into_iter()
+        .enumerate()
+        .filter_map(|(ledger, id)| Some(TenantKey { ledger, id: id? }))
+}
+
+/// Returns the longest debt that a request must wait for, if there is one.
+fn longest_debt(ledgers: &[Ledger; 2], ids: Ids, now: Instant) -> Option<Obstacle> {
+    tenants(ids)
+        .map(|tenant| debt_of(ledgers, tenant, ids[USERS], now))
+        .filter(|debt| !debt.pause.is_zero())
+        .max_by_key(|debt| debt.pause)
+}
+
+/// Returns where and how long a request for `user` waits for the debt of one of its tenants. The
+/// pause is zero if it need not wait.
+#[inline]
+fn debt_of(ledgers: &[Ledger; 2], tenant: TenantKey, user: Option<u64>, now: Instant) -> Obstacle {
+    if tenant.ledger == CALLERS
+        && let Some(user) = user
+    {
+        let debt = ledgers[CALLERS].debt_for(tenant.id, user, now);
+        // In the account's queue, a debtor would hold up the other users.
+        let waits_at = if debt.is_debtor {
+            TenantKey::of_user(user)
+        } else {
+            tenant
+        };
+        return Obstacle {
+            tenant: waits_at,
+            pause: debt.wait,
+        };
+    }
+
+    let pause = ledgers[tenant.ledger].debt(tenant.id, now);
+    Obstacle { tenant, pause }
 }
 
 /// Returns how many requests wait in a tenant's queue. A token for one user does not queue behind
 /// the strangers in its account.
 #[inline]
-fn waiting_before(ledgers: &[Ledger; 2], claim: Claim<'_>, (kind, id): (usize, u64)) -> usize {
-    if kind == CALLERS && claim.is_confined() {
+fn waiting_before(ledgers: &[Ledger; 2], claim: Claim<'_>, tenant: TenantKey) -> usize {
+    if tenant.ledger == CALLERS && claim.is_confined() {
         return 0;
     }
-    ledgers[kind]
+    ledgers[tenant.ledger]
         .tenants
-        .get(&id)
+        .get(&tenant.id)
         .map_or(0, |tenant| tenant.waiting)
+}
+
+/// Counts a request towards its user's quota, or refuses it if the user has used up its requests or
+/// its processor time.
+fn take_from_quota(
+    tenant: &mut Tenant,
+    user: &[u8],
+    quota: &Quota,
+    now: Instant,
+) -> Result<(), Failure> {
+    let limits = [
+        QuotaLimit {
+            name: "requests_per_second",
+            value: quota.requests_per_second,
+            tokens_per_unit: 1.0,
+        },
+        QuotaLimit {
+            name: "cpu_percent",
+            value: quota.cpu_percent,
+            tokens_per_unit: 0.01,
+        },
+    ];
+    for (allowance, limit) in tenant.allowances.iter_mut().zip(&limits) {
+        limit.update_allowance(allowance, now);
+        let Some(allowance) = allowance else {
+            continue;
+        };
+
+        let wait = allowance.bucket.wait(now);
+        if !wait.is_zero() {
+            tenant.sums.refused += 1.0;
+            return Err(limit.refusal(user).retry_after(wait));
+        }
+    }
+
+    // Processor time is taken later, once it is known.
+    if let Some(requests) = &mut tenant.allowances[REQUESTS] {
+        requests.bucket.take(1.0, now);
+    }
+    Ok(())
+}
+
+/// One of the rates that a user's quota limits.
+struct QuotaLimit {
+    name: &'static str,
+    /// 0: no limit.
+    value: u32,
+    /// Converts `value` to what the bucket gains per second: requests, or seconds of processor
+    /// time.
+    tokens_per_unit: f64,
+}
+
+impl QuotaLimit {
+    /// Makes an allowance agree with this limit. A new or changed limit begins with a full bucket.
+    fn update_allowance(&self, allowance: &mut Option<Allowance>, now: Instant) {
+        if self.value == 0 {
+            *allowance = None;
+            return;
+        }
+
+        let per_second = f64::from(self.value) * self.tokens_per_unit;
+        let is_current = matches!(allowance, Some(known) if known.per_second == per_second);
+        if !is_current {
+            let bucket = TokenBucket::new(per_second, now);
+            *allowance = Some(Allowance { per_second, bucket });
+        }
+    }
+
+    fn refusal(&self, user: &[u8]) -> Failure {
+        let text = format!(
+            "user {} has used up its quota of {} {}",
+            user.escape_ascii(),
+            self.value,
+            self.name
+        );
+        Failure::new(Reason::QuotaExceeded, text)
+            .with("quota", self.name)
+            .with("limit", self.value)
+    }
 }
 
 impl Shares {
@@ -176,6 +312,8 @@ impl Shares {
         }
     }
 
+    /// Returns the tenants of a request. The cluster has none, an anonymous caller is none, and a
+    /// request that concerns many users counts for no user.
     fn ids(&self, claim: Claim<'_>) -> Ids {
         let Principal::Client(caller) = claim.principal else {
             return [None; 2];
@@ -184,30 +322,67 @@ impl Shares {
         [caller.share_id(), user]
     }
 
-    /// Returns the ledger that holds a request back, and for how long at least.
+    /// Returns what holds a request back: a debt, or else the lack of a permit.
     fn obstacle(
         &self,
         ledgers: &[Ledger; 2],
         claim: Claim<'_>,
         ids: Ids,
         now: Instant,
-    ) -> Option<(usize, u64, Duration)> {
+    ) -> Option<Obstacle> {
         if !self.is_fair {
             return None;
         }
-        if let Some((kind, id, debt)) = debt(ledgers, ids, now) {
-            return Some((kind, id, debt.max(PERMIT_POLL)));
+        if let Some(debt) = longest_debt(ledgers, ids, now) {
+            return Some(Obstacle {
+                tenant: debt.tenant,
+                pause: debt.pause.max(PERMIT_POLL),
+            });
         }
-        let (kind, id) = tenants(ids).find_map(|(kind, id)| match ids[USERS] {
-            _ if ledgers[kind].has_permit(id, (kind == USERS).then_some(self.user_permits)) => None,
-            // Another user may have taken all permits of the account.
-            Some(user) if kind == CALLERS && claim.is_confined() => {
-                (!(ledgers[USERS].is_idle(user) && ledgers[CALLERS].has_spare_permit(id)))
-                    .then_some((USERS, user))
+
+        let tenant = self.queue_for_permit(ledgers, claim, ids)?;
+        Some(Obstacle {
+            tenant,
+            pause: PERMIT_POLL,
+        })
+    }
+
+    /// Returns the tenant in whose queue a request must wait for a permit, if it lacks one.
+    #[inline]
+    fn queue_for_permit(
+        &self,
+        ledgers: &[Ledger; 2],
+        claim: Claim<'_>,
+        ids: Ids,
+    ) -> Option<TenantKey> {
+        if let Some(account) = ids[CALLERS]
+            && !ledgers[CALLERS].has_permit(account, None)
+        {
+            match ids[USERS] {
+                // Another user may have taken all permits of the account. So a token for one user
+                // may take a spare one, and otherwise waits in its own user's queue.
+                Some(user) if claim.is_confined() => {
+                    let gets_spare =
+                        ledgers[USERS].is_idle(user) && ledgers[CALLERS].has_spare_permit(account);
+                    if !gets_spare {
+                        return Some(TenantKey::of_user(user));
+                    }
+                }
+                _ => {
+                    return Some(TenantKey {
+                        ledger: CALLERS,
+                        id: account,
+                    });
+                }
             }
-            _ => Some((kind, id)),
-        })?;
-        Some((kind, id, PERMIT_POLL))
+        }
+
+        if let Some(user) = ids[USERS]
+            && !ledgers[USERS].has_permit(user, Some(self.user_permits))
+        {
+            return Some(TenantKey::of_user(user));
+        }
+        None
     }
 
     /// Waits for a request's turn.
@@ -222,75 +397,94 @@ impl Shares {
     ) -> Result<Running, Failure> {
         let ids = self.ids(claim);
         let now = Instant::now();
-        let (kind, id) = {
+
+        let tenant = {
             let mut ledgers = self.ledgers.lock();
-            let has_queue = |tenant: &(usize, u64)| waiting_before(&ledgers, claim, *tenant) > 0;
-            let obstacle = || {
-                self.obstacle(&ledgers, claim, ids, now)
-                    .map(|(kind, id, _)| (kind, id))
-            };
-            match tenants(ids).find(has_queue).or_else(obstacle) {
-                Some(tenant) => tenant,
-                None => return self.begin(&mut ledgers, claim, ids, policy, now),
+            let has_queue = |tenant: &TenantKey| waiting_before(&ledgers, claim, *tenant) > 0;
+            // A request does not overtake those that wait, even if nothing else holds it back.
+            let with_queue = tenants(ids).find(has_queue);
+            if let Some(tenant) = with_queue {
+                tenant
+            } else if let Some(obstacle) = self.obstacle(&ledgers, claim, ids, now) {
+                obstacle.tenant
+            } else {
+                return self.begin(&mut ledgers, claim, ids, policy, now);
             }
         };
-        Box::pin(self.enter_in_turn(claim, (kind, id), policy, deadline)).await
+        Box::pin(self.enter_in_turn(claim, tenant, policy, deadline)).await
     }
 
+    /// Waits in a tenant's queue, and then in that of whichever tenant holds the request back,
+    /// until it may begin.
     async fn enter_in_turn(
         self: &Arc<Self>,
         claim: Claim<'_>,
-        (mut kind, mut id): (usize, u64),
+        mut tenant: TenantKey,
         policy: &Policy,
         deadline: Instant,
     ) -> Result<Running, Failure> {
-        let ids = self.ids(claim);
         loop {
-            let (queue, is_full) = {
-                let mut ledgers = self.ledgers.lock();
-                let tenant = ledgers[kind].tenant(id, claim.user, Instant::now());
-                tenant.waiting += 1;
-                (
-                    tenant.queue.get_or_insert_default().clone(),
-                    tenant.waiting > WAITING_MAX,
-                )
+            let (queue, queue_length) = self.join_queue(claim, tenant);
+            let _waiting = Waiting {
+                shares: self,
+                tenant,
             };
-            let _waiting = Waiting(self, kind, id);
-            let in_turn = async {
-                let _first = queue.lock().await;
-                loop {
-                    let pause = {
-                        let mut ledgers = self.ledgers.lock();
-                        let now = Instant::now();
-                        match self.obstacle(&ledgers, claim, ids, now) {
-                            Some((of, _, pause)) if of == kind => pause,
-                            // A user's debt must not hold up the caller's other users, nor a
-                            // caller's debt the user's other callers.
-                            Some((of, other, _)) => return ControlFlow::Continue((of, other)),
-                            None => {
-                                return ControlFlow::Break(self.begin(
-                                    &mut ledgers,
-                                    claim,
-                                    ids,
-                                    policy,
-                                    now,
-                                ));
-                            }
-                        }
-                    };
-                    tokio::time::sleep(pause).await;
-                }
-            };
-            let until = if is_full {
+
+            let give_up_at = if queue_length > WAITING_MAX {
                 Instant::now()
             } else {
                 deadline - REFUSAL_MARGIN
             };
-            (kind, id) = match tokio::time::timeout_at(until, in_turn).await {
-                Ok(ControlFlow::Continue(tenant)) => tenant,
-                Ok(ControlFlow::Break(entered)) => return entered,
-                Err(_) => return Err(self.refuse(claim, kind, id)),
+            let in_turn = async {
+                let _first = queue.lock().await;
+                self.wait_at_head(claim, tenant, policy).await
             };
+            let outcome = tokio::time::timeout_at(give_up_at, in_turn).await;
+
+            match outcome {
+                Ok(ControlFlow::Continue(next_tenant)) => tenant = next_tenant,
+                Ok(ControlFlow::Break(entered)) => return entered,
+                Err(_) => return Err(self.refuse(claim, tenant)),
+            }
+        }
+    }
+
+    /// Counts a request as waiting in a tenant's queue. The caller must create a [`Waiting`] to
+    /// undo that. Returns the lock that orders the queue, and the queue's new length.
+    fn join_queue(&self, claim: Claim<'_>, key: TenantKey) -> (Arc<tokio::sync::Mutex<()>>, usize) {
+        let mut ledgers = self.ledgers.lock();
+        let tenant = ledgers[key.ledger].tenant(key.id, claim.user, Instant::now());
+        tenant.waiting += 1;
+
+        let queue = tenant.queue.get_or_insert_default().clone();
+        (queue, tenant.waiting)
+    }
+
+    /// Waits at the head of a tenant's queue while that tenant holds the request back. Then either
+    /// begins the request (`Break`), or returns the tenant whose queue comes next (`Continue`).
+    async fn wait_at_head(
+        self: &Arc<Self>,
+        claim: Claim<'_>,
+        tenant: TenantKey,
+        policy: &Policy,
+    ) -> ControlFlow<Result<Running, Failure>, TenantKey> {
+        let ids = self.ids(claim);
+        loop {
+            let obstacle = {
+                let mut ledgers = self.ledgers.lock();
+                let now = Instant::now();
+                let Some(obstacle) = self.obstacle(&ledgers, claim, ids, now) else {
+                    return ControlFlow::Break(self.begin(&mut ledgers, claim, ids, policy, now));
+                };
+                obstacle
+            };
+
+            // A user's debt must not hold up the caller's other users, nor a caller's debt the
+            // user's other callers.
+            if obstacle.tenant.ledger != tenant.ledger {
+                return ControlFlow::Continue(obstacle.tenant);
+            }
+            tokio::time::sleep(obstacle.pause).await;
         }
     }
 
@@ -317,12 +511,17 @@ impl Shares {
     pub fn has_room(&self, caller: &Caller) -> bool {
         let claim = Claim::of_caller(caller, b"");
         let ids = self.ids(claim);
-        ids == [None; 2]
-            || self
-                .obstacle(&self.ledgers.lock(), claim, ids, Instant::now())
-                .is_none()
+        if ids == [None; 2] {
+            // The request counts for nobody, so nothing can hold it back.
+            return true;
+        }
+
+        let ledgers = self.ledgers.lock();
+        let obstacle = self.obstacle(&ledgers, claim, ids, Instant::now());
+        obstacle.is_none()
     }
 
+    /// Counts a request as running, unless its user's quota refuses it.
     fn begin(
         self: &Arc<Self>,
         ledgers: &mut [Ledger; 2],
@@ -331,44 +530,28 @@ impl Shares {
         policy: &Policy,
         now: Instant,
     ) -> Result<Running, Failure> {
-        if let (Some(id), Some(quota)) = (ids[USERS], policy.quota(claim.user)) {
-            let tenant = ledgers[USERS].tenant(id, claim.user, now);
-            let limits = [
-                (quota.requests_per_second, 1.0, "requests_per_second"),
-                (quota.cpu_percent, 0.01, "cpu_percent"),
-            ];
-            for (allowance, (limit, unit, name)) in tenant.allowances.iter_mut().zip(limits) {
-                let rate = f64::from(limit) * unit;
-                if allowance.as_ref().is_none_or(|(known, _)| *known != rate) {
-                    *allowance = (limit > 0).then(|| (rate, TokenBucket::new(rate, now)));
-                }
-                let wait = allowance
-                    .as_mut()
-                    .map_or(Duration::ZERO, |(_, left)| left.wait(now));
-                if !wait.is_zero() {
-                    tenant.sums.refused += 1.0;
-                    let text = format!(
-                        "user {} has used up its quota of {limit} {name}",
-                        claim.user.escape_ascii()
-                    );
-                    return Err(Failure::new(Reason::QuotaExceeded, text)
-                        .with("quota", name)
-                        .with("limit", limit)
-                        .retry_after(wait));
-                }
+        if let Some(user) = ids[USERS]
+            && let Some(quota) = policy.quota(claim.user)
+        {
+            let tenant = ledgers[USERS].tenant(user, claim.user, now);
+            take_from_quota(tenant, claim.user, quota, now)?;
+        }
+
+        // If its account has no permit left, an idle user's own token takes a spare one.
+        let mut is_spare = false;
+        if claim.is_confined()
+            && let [Some(account), Some(user)] = ids
+        {
+            is_spare = ledgers[USERS].is_idle(user) && !ledgers[CALLERS].has_permit(account, None);
+            if is_spare {
+                let account = ledgers[CALLERS].tenant(account, claim.user, now);
+                account.spare_taken += 1;
             }
-            tenant.allowances[REQUESTS]
-                .iter_mut()
-                .for_each(|(_, left)| left.take(1.0, now));
         }
-        let is_spare = claim.is_confined()
-            && matches!(ids, [Some(account), Some(user)] if ledgers[USERS].is_idle(user) && !ledgers[CALLERS].has_permit(account, None));
-        if let (true, Some(account)) = (is_spare, ids[CALLERS]) {
-            ledgers[CALLERS]
-                .tenant(account, claim.user, now)
-                .spare_taken += 1;
+
+        for tenant in tenants(ids) {
+            ledgers[tenant.ledger].begin(tenant.id, claim.user, now);
         }
-        tenants(ids).for_each(|(kind, id)| ledgers[kind].begin(id, claim.user, now));
         Ok(Running {
             shares: self.clone(),
             ids,
@@ -376,33 +559,41 @@ impl Shares {
         })
     }
 
-    fn refuse(&self, claim: Claim<'_>, kind: usize, id: u64) -> Failure {
+    /// Counts the refusal of a request that this tenant holds back, and returns its error.
+    fn refuse(&self, claim: Claim<'_>, key: TenantKey) -> Failure {
         let mut ledgers = self.ledgers.lock();
         let now = Instant::now();
-        ledgers[kind].tenant(id, claim.user, now).sums.refused += 1.0;
+        let tenant = ledgers[key.ledger].tenant(key.id, claim.user, now);
+        tenant.sums.refused += 1.0;
         metrics::counter!("cirrus_share_refusals_total").increment(1);
-        let who = match claim.principal {
-            Principal::Client(caller) if kind == CALLERS => caller.label(),
+
+        let name = match claim.principal {
+            Principal::Client(caller) if key.ledger == CALLERS => caller.label(),
             _ => format!("user {}", claim.user.escape_ascii()),
         };
-        let debt = debt(&ledgers, self.ids(claim), now).map_or(Duration::ZERO, |(_, _, debt)| debt);
-        let why = match debt {
-            Duration::ZERO => "has more requests under way than its share of this node".to_owned(),
-            _ => format!(
+        let debt = longest_debt(&ledgers, self.ids(claim), now);
+        let pause = debt.map_or(Duration::ZERO, |debt| debt.pause);
+        let problem = if pause.is_zero() {
+            "has more requests under way than its share of this node".to_owned()
+        } else {
+            format!(
                 "has kept others waiting with slow requests, and gets its next turn in {} ms",
-                debt.as_millis() + 1
-            ),
+                pause.as_millis() + 1
+            )
         };
-        Failure::new(Reason::ShareExceeded, format!("{who} {why}"))
-            .retry_after(debt.max(REFUSAL_MARGIN))
+        Failure::new(Reason::ShareExceeded, format!("{name} {problem}"))
+            .retry_after(pause.max(REFUSAL_MARGIN))
     }
 
     /// Refuses a request whose tenant has run into debt while the request waited for its shard.
     pub(crate) fn check_debt(&self, claim: Claim<'_>) -> Result<(), Failure> {
         let ids = self.ids(claim);
         let now = Instant::now();
-        let debtor = debt(&self.ledgers.lock(), ids, now).filter(|_| self.is_fair);
-        debtor.map_or(Ok(()), |(kind, id, _)| Err(self.refuse(claim, kind, id)))
+        let debt = longest_debt(&self.ledgers.lock(), ids, now);
+        match debt {
+            Some(debt) if self.is_fair => Err(self.refuse(claim, debt.tenant)),
+            _ => Ok(()),
+        }
     }
 
     /// Waits until a tenant has no debt, without taking a place in its queue.
@@ -410,15 +601,16 @@ impl Shares {
     /// # Errors
     /// SHARE_EXCEEDED if that takes until the deadline.
     pub async fn await_credit(&self, claim: Claim<'_>, deadline: Instant) -> Result<(), Failure> {
-        let debt =
-            debt(&self.ledgers.lock(), self.ids(claim), Instant::now()).filter(|_| self.is_fair);
-        let Some((kind, id, pause)) = debt else {
-            return Ok(());
+        let debt = longest_debt(&self.ledgers.lock(), self.ids(claim), Instant::now());
+        let debt = match debt {
+            Some(debt) if self.is_fair => debt,
+            _ => return Ok(()),
         };
-        if Instant::now() + pause + REFUSAL_MARGIN >= deadline {
-            return Err(self.refuse(claim, kind, id));
+
+        if Instant::now() + debt.pause + REFUSAL_MARGIN >= deadline {
+            return Err(self.refuse(claim, debt.tenant));
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(debt.pause).await;
         Ok(())
     }
 
@@ -429,12 +621,19 @@ impl Shares {
         let now = Instant::now();
         let mut ledgers = self.ledgers.lock();
 
-        let for_share = debt(&ledgers, ids, now)
-            .filter(|_| self.is_fair)
-            .map_or(Duration::ZERO, |(_, _, debt)| debt);
-        let allowance =
-            ids[USERS].and_then(|id| ledgers[USERS].tenants.get_mut(&id)?.allowances[CPU].as_mut());
-        let for_quota = allowance.map_or(Duration::ZERO, |(_, left)| left.wait(now));
+        let for_share = match longest_debt(&ledgers, ids, now) {
+            Some(debt) if self.is_fair => debt.pause,
+            _ => Duration::ZERO,
+        };
+
+        let mut for_quota = Duration::ZERO;
+        if let Some(user) = ids[USERS]
+            && let Some(tenant) = ledgers[USERS].tenants.get_mut(&user)
+            && let Some(cpu) = &mut tenant.allowances[CPU]
+        {
+            for_quota = cpu.bucket.wait(now);
+        }
+
         for_share.max(for_quota)
     }
 
@@ -443,52 +642,56 @@ impl Shares {
         let began = Instant::now();
         let cpu_before = cirrus_platform::threads::cpu_time();
         let outcome = work();
-        self.charge(
-            claim,
-            cirrus_platform::threads::cpu_time().saturating_sub(cpu_before),
-            true,
-            began,
-        );
+
+        let cpu = cirrus_platform::threads::cpu_time().saturating_sub(cpu_before);
+        self.charge(claim, cpu, CostKind::Cpu, began);
         outcome
     }
 
     /// Charges processor time that could not be measured on this thread.
     pub fn charge_time(&self, claim: Claim<'_>, time: Duration) {
-        self.charge(claim, time, true, Instant::now());
+        self.charge(claim, time, CostKind::Cpu, Instant::now());
     }
 
-    /// Charges the bytes that a request writes, or else those of its answer.
+    /// Charges a request's bytes: those that it writes if `is_written`, and otherwise those that it
+    /// reads or answers.
     pub fn charge_bytes(&self, claim: Claim<'_>, bytes: usize, is_written: bool) {
-        if bytes >= CHARGED_FROM_BYTES {
-            let cost = Duration::from_nanos(
-                bytes as u64
-                    * if is_written {
-                        WRITTEN_BYTE_NS
-                    } else {
-                        READ_BYTE_NS
-                    },
-            );
-            self.charge(claim, cost, false, Instant::now());
+        if bytes < CHARGED_FROM_BYTES {
+            return;
         }
+
+        let byte_ns = if is_written {
+            WRITTEN_BYTE_NS
+        } else {
+            READ_BYTE_NS
+        };
+        let cost = Duration::from_nanos(bytes as u64 * byte_ns);
+        self.charge(claim, cost, CostKind::Bytes, Instant::now());
     }
 
-    fn charge(&self, claim: Claim<'_>, cost: Duration, is_cpu: bool, began: Instant) {
+    /// Charges the cost of work that has run since `began` to the request's user and caller.
+    fn charge(&self, claim: Claim<'_>, cost: Duration, kind: CostKind, began: Instant) {
         let ids = self.ids(claim);
         let now = Instant::now();
         let mut ledgers = self.ledgers.lock();
+
         // The user comes first, since the account needs to know its load.
-        for (kind, id) in tenants(ids).rev() {
-            let debt = ledgers[kind].charge((id, claim.user), cost, began, now);
-            if kind == CALLERS && !debt.is_zero() {
-                let user = ids[USERS].map(|user| (user, ledgers[USERS].load_s(user)));
-                ledgers[CALLERS].attribute(id, debt, user, now);
+        for TenantKey { ledger, id } in tenants(ids).rev() {
+            let new_debt = ledgers[ledger].charge(id, claim.user, cost, began, now);
+            if ledger == CALLERS && !new_debt.is_zero() {
+                let user = ids[USERS].map(|user| UserLoad {
+                    id: user,
+                    load_s: ledgers[USERS].load_s(user),
+                });
+                ledgers[CALLERS].attribute(id, new_debt, user, now);
             }
-            if is_cpu {
-                let tenant = ledgers[kind].tenant(id, claim.user, now);
+
+            if kind == CostKind::Cpu {
+                let tenant = ledgers[ledger].tenant(id, claim.user, now);
                 tenant.sums.cpu_s += cost.as_secs_f64();
-                tenant.allowances[CPU]
-                    .iter_mut()
-                    .for_each(|(_, left)| left.take(cost.as_secs_f64(), now));
+                if let Some(cpu) = &mut tenant.allowances[CPU] {
+                    cpu.bucket.take(cost.as_secs_f64(), now);
+                }
             }
         }
     }
@@ -513,11 +716,10 @@ impl Shares {
     /// Drops idle tenants, until the node stops.
     pub(crate) async fn evict_periodically(&self) {
         loop {
-            tokio::time::sleep(Duration::from_secs(2)).await;
-            self.ledgers
-                .lock()
-                .iter_mut()
-                .for_each(|ledger| ledger.evict_idle(Instant::now()));
+            tokio::time::sleep(EVICTION_INTERVAL).await;
+            for ledger in self.ledgers.lock().iter_mut() {
+                ledger.evict_idle(Instant::now());
+            }
         }
     }
 }
@@ -526,13 +728,16 @@ impl Running {
     /// Ends a request without counting it towards its user's quota, because a command that follows
     /// will count.
     pub fn refund(self) {
-        if let Some(id) = self.ids[USERS] {
-            let mut ledgers = self.shares.ledgers.lock();
-            let now = Instant::now();
-            let tenant = ledgers[USERS].tenant(id, b"", now);
-            tenant.allowances[REQUESTS]
-                .iter_mut()
-                .for_each(|(_, left)| left.take(-1.0, now));
+        let Some(user) = self.ids[USERS] else {
+            return;
+        };
+
+        let mut ledgers = self.shares.ledgers.lock();
+        let now = Instant::now();
+        let tenant = ledgers[USERS].tenant(user, b"", now);
+        if let Some(requests) = &mut tenant.allowances[REQUESTS] {
+            // Taking a negative amount gives the request back.
+            requests.bucket.take(-1.0, now);
         }
     }
 }
@@ -541,19 +746,25 @@ impl Drop for Running {
     fn drop(&mut self) {
         let mut ledgers = self.shares.ledgers.lock();
         let now = Instant::now();
-        if let (true, Some(account)) = (self.is_spare, self.ids[CALLERS]) {
+
+        if self.is_spare
+            && let Some(account) = self.ids[CALLERS]
+        {
             ledgers[CALLERS].tenant(account, b"", now).spare_taken -= 1;
         }
-        tenants(self.ids).for_each(|(kind, id)| ledgers[kind].end(id, now));
+        for tenant in tenants(self.ids) {
+            ledgers[tenant.ledger].end(tenant.id, now);
+        }
     }
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.0.ledgers.lock()[self.1]
-            .tenants
-            .entry(self.2)
-            .and_modify(|tenant| tenant.waiting -= 1);
+        let mut ledgers = self.shares.ledgers.lock();
+        let ledger = &mut ledgers[self.tenant.ledger];
+        if let Some(tenant) = ledger.tenants.get_mut(&self.tenant.id) {
+            tenant.waiting -= 1;
+        }
     }
 }
 

@@ -21,11 +21,14 @@ use cirrus_kv::tables::database_keys::{
     UNUSED_SETS, database_of_entry, page_prefix, set_of_record,
 };
 use cirrus_kv::tables::{self, owner_of};
-use cirrus_proto::internal::v1::Table;
+use cirrus_proto::internal::v1::{StoredDatabase, Table};
 
 /// Maximum number of users whose sums are kept for one shard. Above it, the smaller half is
 /// dropped.
 const USERS_MAX: usize = 100_000;
+
+/// The size of the number at the end of a page's key.
+const PAGE_NUMBER_BYTES: usize = 4;
 
 type Sums = HashMap<Bytes, u64>;
 
@@ -33,24 +36,40 @@ type Sums = HashMap<Bytes, u64>;
 #[derive(Default)]
 pub struct StoredBytes(Mutex<HashMap<u32, Sums>>);
 
+/// Adds to a user's sum, which never falls below 0.
 fn add(sums: &mut Sums, user: &[u8], bytes: i64) {
     if let Some(sum) = sums.get_mut(user) {
         *sum = sum.saturating_add_signed(bytes);
         return;
     }
+
     if sums.len() >= USERS_MAX {
-        let mut sizes: Vec<u64> = sums.values().copied().collect();
-        let median = *sizes.select_nth_unstable(USERS_MAX / 2).1;
-        sums.retain(|_, sum| *sum > median);
+        drop_smaller_half(sums);
     }
-    sums.insert(
-        Bytes::copy_from_slice(user),
-        0u64.saturating_add_signed(bytes),
-    );
+    let sum = 0u64.saturating_add_signed(bytes);
+    sums.insert(Bytes::copy_from_slice(user), sum);
+}
+
+/// Makes room in a full map.
+fn drop_smaller_half(sums: &mut Sums) {
+    let mut sizes: Vec<u64> = sums.values().copied().collect();
+    let (_, &mut median, _) = sizes.select_nth_unstable(USERS_MAX / 2);
+    sums.retain(|_, sum| *sum > median);
+}
+
+/// Whether a key is that of a database's page in one of the sets with these prefixes.
+fn is_page_of(prefixes: &HashSet<Vec<u8>>, table: Table, key: &[u8]) -> bool {
+    if table != Table::Objects {
+        return false;
+    }
+    match key.split_last_chunk::<PAGE_NUMBER_BYTES>() {
+        Some((prefix, _page_number)) => prefixes.contains(prefix),
+        None => false,
+    }
 }
 
 impl StoredBytes {
-    /// Reads a whole replica. Blocks the calling thread.
+    /// Replaces a shard's sums, by reading its whole replica. Blocks the calling thread.
     ///
     /// # Errors
     /// INTERNAL if the state is unreadable.
@@ -60,11 +79,14 @@ impl StoredBytes {
         let snapshot = pinned.snapshot();
         let cipher = shard.state().cipher();
         let sealer = cipher.and_then(|cipher| cipher.sealer());
+
         // Pages that are being staged, or that wait for their deletion, must not take a user above
         // its quota.
-        let mut unused = HashSet::new();
-        let mut note_set = |key: &[u8], _: &[u8]| {
-            unused.extend(set_of_record(key).map(|(id, set)| page_prefix(&id, set)));
+        let mut unused_prefixes = HashSet::new();
+        let mut note_unused_set = |key: &[u8], _: &[u8]| {
+            if let Some((id, set)) = set_of_record(key) {
+                unused_prefixes.insert(page_prefix(&id, set));
+            }
             ControlFlow::Continue(())
         };
         snapshot
@@ -72,45 +94,44 @@ impl StoredBytes {
                 Table::Objects,
                 &[UNUSED_SETS],
                 Some(&[UNUSED_SETS + 1]),
-                &mut note_set,
+                &mut note_unused_set,
             )
             .map_err(Failure::internal)?;
-        for table in tables::with_user_data() {
-            // An erasure that was interrupted leaves entries behind, which the name's next holder
-            // can neither see nor delete.
-            let is_erased = |user: &[u8], key: &[u8], stored: &[u8]| {
-                sealer
-                    .as_ref()
-                    .is_some_and(|sealer| is_sealed(stored) && sealer.generation_of(user).is_some())
-                    && cipher
-                        .is_some_and(|cipher| matches!(cipher.open(table, key, stored), Ok(None)))
+
+        // An erasure that was interrupted leaves entries behind, which the name's next holder can
+        // neither see nor delete.
+        let is_erased = |user: &[u8], table: Table, key: &[u8], stored: &[u8]| {
+            let (Some(cipher), Some(sealer)) = (cipher, &sealer) else {
+                return false;
             };
-            let mut visit = |key: &[u8], stored: &[u8]| {
-                let is_unused = table == Table::Objects
-                    && key
-                        .split_last_chunk::<4>()
-                        .is_some_and(|(prefix, _)| unused.contains(prefix));
+            let may_be_erased = is_sealed(stored) && sealer.generation_of(user).is_some();
+            may_be_erased && matches!(cipher.open(table, key, stored), Ok(None))
+        };
+
+        for table in tables::with_user_data() {
+            let mut count_entry = |key: &[u8], stored: &[u8]| {
                 if let Some(user) = owner_of(table, key, true)
-                    .filter(|user| !is_unused && !is_erased(user, key, stored))
+                    && !is_page_of(&unused_prefixes, table, key)
+                    && !is_erased(&user, table, key, stored)
                 {
                     add(&mut sums, &user, (key.len() + plain_bytes(stored)) as i64);
                 }
                 ControlFlow::Continue(())
             };
             snapshot
-                .scan_once(table, &[], &mut visit)
+                .scan_once(table, &[], &mut count_entry)
                 .map_err(Failure::internal)?;
         }
+
         self.0.lock().insert(shard.id(), sums);
         Ok(())
     }
 
     /// Drops the sum of a user who was erased.
     pub(crate) fn forget(&self, shard_id: u32, user: &[u8]) {
-        self.0
-            .lock()
-            .entry(shard_id)
-            .and_modify(|sums| _ = sums.remove(user));
+        if let Some(sums) = self.0.lock().get_mut(&shard_id) {
+            sums.remove(user);
+        }
     }
 
     /// Drops the sums of the shards that this node no longer leads.
@@ -121,8 +142,9 @@ impl StoredBytes {
     /// Visits all sums, with their shards.
     pub fn visit(&self, mut visit: impl FnMut(u32, &Bytes, u64)) {
         for (shard_id, sums) in &*self.0.lock() {
-            sums.iter()
-                .for_each(|(user, bytes)| visit(*shard_id, user, *bytes));
+            for (user, bytes) in sums {
+                visit(*shard_id, user, *bytes);
+            }
         }
     }
 
@@ -160,22 +182,21 @@ impl StoredBytes {
         let changes = changes(policy, transaction, since)?;
         let mut shards = self.0.lock();
         let sums = shards.entry(shard_id).or_default();
-        for (
-            user,
-            Change {
-                limit,
-                growth,
-                stored_elsewhere,
-            },
-        ) in &changes
-        {
-            let stored = stored_elsewhere.or_else(|| sums.get(&user[..]).copied());
-            check_quota(user, stored.unwrap_or(0), *growth, *limit)?;
+
+        // All users are checked first, so that a refused command counts for none of them.
+        for (user, change) in &changes {
+            let stored = match change.stored_elsewhere {
+                Some(stored) => stored,
+                None => sums.get(&user[..]).copied().unwrap_or(0),
+            };
+            check_quota(user, stored, change.growth, change.limit)?;
         }
-        let own = changes
-            .iter()
-            .filter(|(_, change)| change.stored_elsewhere.is_none());
-        own.for_each(|(user, change)| add(sums, user, change.growth));
+
+        for (user, change) in &changes {
+            if change.stored_elsewhere.is_none() {
+                add(sums, user, change.growth);
+            }
+        }
         Ok(())
     }
 
@@ -188,19 +209,19 @@ impl StoredBytes {
         transaction: &Transaction<'_>,
         since: Savepoint,
     ) -> Result<(), Failure> {
-        for (key, _) in transaction
-            .written_after(since, Table::Objects)
-            .filter(|_| policy.has_byte_quotas())
-        {
-            if let (Some((set, Some(_))), Some(page)) = (
-                PageSet::parse(key),
-                transaction.read_before(Table::Objects, key)?,
-            ) {
-                add(
-                    self.0.lock().entry(shard_id).or_default(),
-                    &set.user,
-                    -((key.len() + page.len()) as i64),
-                );
+        if !policy.has_byte_quotas() {
+            return Ok(());
+        }
+
+        for (key, _) in transaction.written_after(since, Table::Objects) {
+            let Some(page) = transaction.read_before(Table::Objects, key)? else {
+                continue;
+            };
+            // A key without a page's number is that of the set's record.
+            if let Some((set, Some(_page_number))) = PageSet::parse(key) {
+                let freed_bytes = (key.len() + page.len()) as i64;
+                let mut shards = self.0.lock();
+                add(shards.entry(shard_id).or_default(), &set.user, -freed_bytes);
             }
         }
         Ok(())
@@ -225,11 +246,13 @@ impl StoredBytes {
     }
 }
 
+/// Fails if a user's data grows, and is then above the limit.
 fn check_quota(user: &[u8], stored: u64, growth: i64, limit: u64) -> Result<(), Failure> {
     let actual = stored.saturating_add_signed(growth);
     if growth <= 0 || actual <= limit {
         return Ok(());
     }
+
     let text = format!(
         "user {} would store {actual} bytes, above its quota of {limit}",
         user.escape_ascii()
@@ -246,6 +269,8 @@ struct Change {
     stored_elsewhere: Option<u64>,
 }
 
+/// Returns by how much the writes since a savepoint change the data of each user who has a quota of
+/// stored bytes.
 fn changes(
     policy: &Policy,
     transaction: &Transaction<'_>,
@@ -255,33 +280,49 @@ fn changes(
     for table in tables::with_user_data() {
         for (key, stored) in transaction.written_after(since, table) {
             // Deleting a collection leaves a record, which must not count as growth.
-            let is_record = table == Table::Objects && key.first() == Some(&RECORDS);
-            let Some(user) = owner_of(table, key, true).filter(|_| !is_record) else {
+            if table == Table::Objects && key.first() == Some(&RECORDS) {
+                continue;
+            }
+            let Some(user) = owner_of(table, key, true) else {
                 continue;
             };
-            let Some(quota) = policy.quota(&user).filter(|quota| quota.stored_bytes > 0) else {
-                continue;
+            let quota = match policy.quota(&user) {
+                // A quota of 0 bytes means no limit.
+                Some(quota) if quota.stored_bytes > 0 => quota,
+                _ => continue,
             };
-            let size = |stored: Option<&Bytes>| {
-                stored.map_or(0, |stored| (key.len() + stored.len()) as i64)
-            };
+
             let before = transaction.read_before(table, key)?;
-            let switched = if table == Table::Objects {
-                growth_by_switch(key, before.as_ref(), stored)?
-            } else {
-                None
-            };
-            let growth = switched.unwrap_or(size(stored) - size(before.as_ref()));
+            let growth = growth_by_write(table, key, before.as_ref(), stored)?;
+
             let stored_elsewhere = transaction.remote_stored_bytes(table, key, &user);
             let unchanged = Change {
                 limit: quota.stored_bytes,
                 growth: 0,
                 stored_elsewhere,
             };
-            changes.entry(user.into_owned()).or_insert(unchanged).growth += growth;
+            let change = changes.entry(user.into_owned()).or_insert(unchanged);
+            change.growth += growth;
         }
     }
     Ok(changes)
+}
+
+/// Returns by how many bytes one write lets its user's data grow.
+fn growth_by_write(
+    table: Table,
+    key: &[u8],
+    before: Option<&Bytes>,
+    after: Option<&Bytes>,
+) -> Result<i64, Failure> {
+    if table == Table::Objects
+        && let Some(growth) = growth_by_switch(key, before, after)?
+    {
+        return Ok(growth);
+    }
+
+    let size = |value: Option<&Bytes>| value.map_or(0, |value| (key.len() + value.len()) as i64);
+    Ok(size(after) - size(before))
 }
 
 /// If a database's entry switches to staged pages, returns by how many bytes the database grows.
@@ -290,15 +331,22 @@ fn growth_by_switch(
     before: Option<&Bytes>,
     after: Option<&Bytes>,
 ) -> Result<Option<i64>, Failure> {
-    let Some(after) = after.filter(|_| database_of_entry(key).is_some()) else {
+    let Some(after) = after else {
         return Ok(None);
     };
-    let entries = [
-        cirrus_sql::decode_entry(before.map_or(&[], |stored| stored))?,
-        cirrus_sql::decode_entry(after)?,
-    ];
-    let [before, after] = entries
-        .each_ref()
-        .map(|entry| entry.stored_bytes as i64 + i64::from(entry.page_count) * key.len() as i64);
-    Ok((entries[0].page_set != entries[1].page_set).then_some(after - before))
+    if database_of_entry(key).is_none() {
+        return Ok(None);
+    }
+
+    // A database that did not exist counts as an empty one.
+    let old_entry = cirrus_sql::decode_entry(before.map_or(&[], |stored| stored))?;
+    let new_entry = cirrus_sql::decode_entry(after)?;
+
+    // The length of the entry's key stands in for that of each page's key.
+    let size = |entry: &StoredDatabase| {
+        entry.stored_bytes as i64 + i64::from(entry.page_count) * key.len() as i64
+    };
+    let growth = size(&new_entry) - size(&old_entry);
+    let has_switched = old_entry.page_set != new_entry.page_set;
+    Ok(has_switched.then_some(growth))
 }

@@ -18,7 +18,7 @@ async fn a_user_in_debt_does_not_hold_up_the_callers_other_users() {
     {
         let mut ledgers = shares.ledgers.lock();
         ledgers[USERS].begin(1, b"other", now);
-        ledgers[USERS].charge((ada, b"ada"), Duration::from_secs(100), now, now);
+        ledgers[USERS].charge(ada, b"ada", Duration::from_secs(100), now, now);
         // An earlier request waits in the caller's queue, so all later ones go there.
         ledgers[CALLERS].tenant(caller, b"", now).waiting = 1;
     }
@@ -57,7 +57,7 @@ fn runs_slowly(shares: &Shares, user: &str) {
     shares.charge(
         Claim::of_caller(&token(user), b""),
         Duration::from_secs(10),
-        true,
+        CostKind::Cpu,
         Instant::now(),
     );
 }

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::Instant;
 
-use super::{Claim, Shares, Waiting, tenants, waiting_before};
+use super::{Claim, Shares, TenantKey, Waiting, tenants, waiting_before};
 
 /// How long the queue waits for a stream to use its turn.
 const TURN_MAX: Duration = Duration::from_millis(10);
@@ -45,6 +45,9 @@ impl Shares {
         Box::pin(async { granted.await.unwrap_or_default() })
     }
 
+    /// Waits for the head of the queue, and sends the turn to `grant`. Then keeps the place until
+    /// the stream drops its turn, or for [`TURN_MAX`]. Leaves the queue if nobody waits for the
+    /// grant any more.
     async fn grant_turn(self: Arc<Self>, caller: Caller, mut grant: oneshot::Sender<Turn>) {
         let _head = tokio::select! {
             biased;
@@ -53,12 +56,10 @@ impl Shares {
         };
 
         let (mut used, in_use) = oneshot::channel();
-        if grant
-            .send(Turn {
-                _in_use: Some(in_use),
-            })
-            .is_ok()
-        {
+        let turn = Turn {
+            _in_use: Some(in_use),
+        };
+        if grant.send(turn).is_ok() {
             // A stream that comes later still starts its one request.
             let _ = tokio::time::timeout(TURN_MAX, used.closed()).await;
         }
@@ -68,33 +69,36 @@ impl Shares {
     /// queue.
     async fn reach_head(&self, claim: Claim<'_>) -> Option<Head<'_>> {
         let ids = self.ids(claim);
-        let (mut kind, id) = tenants(ids).next_back()?;
-        let mut head = self.pass_queue(claim, kind, id).await;
+        // It begins in its user's queue, or in its caller's if it has no user.
+        let mut tenant = tenants(ids).next_back()?;
+        let mut head = self.pass_queue(claim, tenant).await;
+
         loop {
             let obstacle = self.obstacle(&self.ledgers.lock(), claim, ids, Instant::now());
-            match obstacle {
-                None => return Some(head),
-                Some((of, _, pause)) if of == kind => tokio::time::sleep(pause).await,
+            let Some(obstacle) = obstacle else {
+                return Some(head);
+            };
+
+            if obstacle.tenant.ledger == tenant.ledger {
+                tokio::time::sleep(obstacle.pause).await;
+            } else {
                 // Like a single request, it waits in the queue of the tenant that holds it back.
-                Some((of, id, _)) => {
-                    drop(head);
-                    kind = of;
-                    head = self.pass_queue(claim, kind, id).await;
-                }
+                drop(head);
+                tenant = obstacle.tenant;
+                head = self.pass_queue(claim, tenant).await;
             }
         }
     }
 
-    async fn pass_queue(&self, claim: Claim<'_>, kind: usize, id: u64) -> Head<'_> {
-        let queue = {
-            let mut ledgers = self.ledgers.lock();
-            let tenant = ledgers[kind].tenant(id, claim.user, Instant::now());
-            tenant.waiting += 1;
-            tenant.queue.get_or_insert_default().clone()
+    /// Joins a tenant's queue, and waits until all who came earlier have left it.
+    async fn pass_queue(&self, claim: Claim<'_>, tenant: TenantKey) -> Head<'_> {
+        let (queue, _length) = self.join_queue(claim, tenant);
+        let waiting = Waiting {
+            shares: self,
+            tenant,
         };
-        let _waiting = Waiting(self, kind, id);
         Head {
-            _waiting,
+            _waiting: waiting,
             _first: queue.lock_owned().await,
         }
     }

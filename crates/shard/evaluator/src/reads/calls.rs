@@ -4,15 +4,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
+use cirrus_catalog::CatalogHandle;
 use cirrus_kv::transactions::Isolation;
 use cirrus_kv::{Scope, ShardHead, Transaction};
-use cirrus_proto::internal::v1::{CallWithReads, Query, query_result};
-use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::internal::v1::{CallWithReads, Query, ReadSet, query_result};
+use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{CallRequest, ReadConsistency};
-use cirrus_proto::{Failure, Reason};
-use cirrus_quarantine::{Code, Leak};
-use cirrus_replication::{Shard, SnapshotView, Stopped, is_final};
+use cirrus_proto::v1::{CallRequest, CallResponse, ReadConsistency};
+use cirrus_proto::{Failure, OwnedPrincipal, Reason};
+use cirrus_quarantine::{Code, Leak, Quarantine};
+use cirrus_replication::{Shard, ShardClock, SnapshotView, Stopped, is_final};
 use tokio::time::Instant;
 
 use super::outcome::ReadOutcome;
@@ -20,7 +21,7 @@ use super::timed::{ReadTime, Timed};
 use crate::calls::{CallContext, CallControls, CallRunner, RuntimeId};
 use crate::databases::{Owner, Schemas, SqlCommands};
 use crate::pool::ReadPool;
-use crate::quotas::Claim;
+use crate::quotas::{Claim, Shares};
 
 /// Runs this node's read-only calls.
 pub(crate) struct ReadCalls {
@@ -83,86 +84,29 @@ impl ReadCalls {
             query.principal(),
             &request,
         )?;
-        let shard_id = shard.id();
-        let limits = self.context.limits;
-        let clock = shard.clock().clone();
-        let shares = self.context.shares.clone();
+
         let key = request.key.clone();
-        let catalog = self.context.catalog.clone();
-        let principal = query.principal().into_owned();
-        let reports_reads = query.reports_reads;
-        let is_stale = request.consistency() == ReadConsistency::Stale;
-        let quarantine = self.context.quarantine.clone();
-        let read = move |reader: &mut Reader, view: &SnapshotView<'_>| {
-            reader.runner.serve(shard_id);
-            let stored = ShardHead::load(view)?;
-            let mut head = stored;
-            if time == ReadTime::Now {
-                head.advance_to(clock.now());
-            }
-            let boundary = catalog.boundary(shard_id, &head)?;
-            // A stale read ignores locks.
-            let locks = ShardHead {
-                lock_buckets: if is_stale { 0 } else { head.lock_buckets },
-                ..head
-            };
-            let isolation = Isolation::new(
-                view,
-                &locks,
-                boundary,
-                Scope::Keys(&request.key, &request.more_keys),
-            );
-            let mut transaction = Transaction::isolated(&isolation, head, &limits);
-            let principal = principal.as_principal();
-            let claim = Claim::new(principal, routing_key(&request.key));
-            shares.check_debt(claim)?;
-            let call = |Reader { runner, sql }: &mut Reader| {
-                runner.read(principal, &request, reports_reads, &mut transaction, sql)
-            };
-            let suspect = claim.suspect(Code::Call(&request));
-            let answer =
-                match shares.measure(claim, || quarantine.run_with(&suspect, reader, call))? {
-                    Ok((response, None)) => Ok(query_result::Kind::Call(response)),
-                    Ok((response, reads)) => Ok(query_result::Kind::CallWithReads(CallWithReads {
-                        response: Some(response),
-                        reads,
-                    })),
-                    Err(Stopped::Failed(failure)) => Err(failure),
-                    Err(Stopped::Deferred(_)) => {
-                        Err(Failure::internal("a read-only call gave up its own thread"))
-                    }
-                };
-            // A call that was killed must not run again.
-            let is_final = answer
-                .as_ref()
-                .is_err_and(|failure| is_final(failure.reason));
-            let was_killed = answer
-                .as_ref()
-                .is_err_and(|failure| failure.reason == Reason::CallKilled);
-            if transaction.is_discarded() && !was_killed {
-                return Ok(Timed {
-                    answer: Ok(ReadOutcome::Deferred),
-                    relies_on_clock: false,
-                });
-            }
-            let relies_on_clock = !is_final && transaction.expiry().latest_ms() > stored.clock_ms;
-            Ok(Timed {
-                answer: answer.map(ReadOutcome::from),
-                relies_on_clock,
-            })
+        let call = ReadCall {
+            shard_id: shard.id(),
+            request,
+            principal: query.principal().into_owned(),
+            reports_reads: query.reports_reads,
+            time,
+            limits: self.context.limits,
+            clock: shard.clock().clone(),
+            catalog: self.context.catalog.clone(),
+            shares: self.context.shares.clone(),
+            quarantine: self.context.quarantine.clone(),
         };
+        let make = || Ok(self.new_reader());
+        let read = move |reader: &mut Reader, view: &SnapshotView<'_>| call.run(reader, view);
         self.pool
-            .run(
-                shard,
-                routing_key(&key),
-                deadline,
-                || Ok(self.reader()),
-                read,
-            )
+            .run(shard, routing_key(&key), deadline, make, read)
             .await
     }
 
-    fn reader(&self) -> Reader {
+    fn new_reader(&self) -> Reader {
+        // Each call sets the runner's shard anew.
         let runner = CallRunner::new(0, &self.context);
         self.controls.register(
             RuntimeId::Reader(self.made.fetch_add(1, Relaxed)),
@@ -176,5 +120,104 @@ impl ReadCalls {
                 Schemas::Catalog(self.context.catalog.clone()),
             ),
         }
+    }
+}
+
+/// A call, with all that it needs on another thread.
+struct ReadCall {
+    shard_id: u32,
+    request: CallRequest,
+    principal: OwnedPrincipal,
+    reports_reads: bool,
+    time: ReadTime,
+    limits: Limits,
+    clock: Arc<ShardClock>,
+    catalog: Arc<CatalogHandle>,
+    shares: Arc<Shares>,
+    quarantine: Arc<Quarantine>,
+}
+
+impl ReadCall {
+    /// Runs the call on a snapshot.
+    fn run(
+        &self,
+        reader: &mut Reader,
+        view: &SnapshotView<'_>,
+    ) -> Result<Timed<Result<ReadOutcome, Failure>>, Failure> {
+        let request = &self.request;
+        reader.runner.serve(self.shard_id);
+
+        let mut head = ShardHead::load(view)?;
+        let stored_clock_ms = head.clock_ms;
+        if self.time == ReadTime::Now {
+            head.advance_to(self.clock.now());
+        }
+        let boundary = self.catalog.boundary(self.shard_id, &head)?;
+
+        // A stale read ignores locks.
+        let mut head_for_locks = head;
+        if request.consistency() == ReadConsistency::Stale {
+            head_for_locks.lock_buckets = 0;
+        }
+        let scope = Scope::Keys(&request.key, &request.more_keys);
+        let isolation = Isolation::new(view, &head_for_locks, boundary, scope);
+        let mut transaction = Transaction::isolated(&isolation, head, &self.limits);
+
+        let principal = self.principal.as_principal();
+        let claim = Claim::new(principal, routing_key(&request.key));
+        self.shares.check_debt(claim)?;
+
+        let reports_reads = self.reports_reads;
+        let call = |Reader { runner, sql }: &mut Reader| {
+            runner.read(principal, request, reports_reads, &mut transaction, sql)
+        };
+        let suspect = claim.suspect(Code::Call(request));
+        let supervised = || self.quarantine.run_with(&suspect, reader, call);
+        let outcome = self.shares.measure(claim, supervised)?;
+
+        let answer = query_answer(outcome);
+        Ok(conclude(answer, &transaction, stored_clock_ms))
+    }
+}
+
+/// Converts what a runner returns into a query's answer.
+fn query_answer(
+    outcome: Result<(CallResponse, Option<ReadSet>), Stopped>,
+) -> Result<query_result::Kind, Failure> {
+    match outcome {
+        Ok((response, None)) => Ok(query_result::Kind::Call(response)),
+        Ok((response, reads)) => Ok(query_result::Kind::CallWithReads(CallWithReads {
+            response: Some(response),
+            reads,
+        })),
+        Err(Stopped::Failed(failure)) => Err(failure),
+        Err(Stopped::Deferred(_)) => {
+            Err(Failure::internal("a read-only call gave up its own thread"))
+        }
+    }
+}
+
+/// Decides whether a call's answer stands, or the call must run again: on its shard's leader if its
+/// transaction was discarded, or with the stored clock if it has relied on a later time.
+fn conclude(
+    answer: Result<query_result::Kind, Failure>,
+    transaction: &Transaction<'_>,
+    stored_clock_ms: u64,
+) -> Timed<Result<ReadOutcome, Failure>> {
+    let reason = answer.as_ref().err().map(|failure| failure.reason);
+
+    // A call that was killed must not run again.
+    if transaction.is_discarded() && reason != Some(Reason::CallKilled) {
+        return Timed {
+            answer: Ok(ReadOutcome::Deferred),
+            relies_on_clock: false,
+        };
+    }
+
+    // A final failure does not depend on what the call has read.
+    let has_failed_finally = reason.is_some_and(is_final);
+    Timed {
+        answer: answer.map(ReadOutcome::from),
+        relies_on_clock: !has_failed_finally && transaction.expiry().latest_ms() > stored_clock_ms,
     }
 }

@@ -12,7 +12,9 @@ use std::sync::atomic::AtomicBool;
 
 use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::{View, named_database};
-use cirrus_proto::internal::v1::{Query, SqlShardList, SqlShardListResult, query, query_result};
+use cirrus_proto::internal::v1::{
+    Query, SqlShardList, SqlShardListResult, SqlTryUpgrade, query, query_result,
+};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{ReadConsistency, SlotRange, SqlDatabase, SqlQueryResponse};
 use cirrus_proto::{Failure, Reason, feature_level};
@@ -92,46 +94,64 @@ impl SqlReads {
         deadline: Instant,
     ) -> Result<query_result::Kind, Failure> {
         if let Some(query::Kind::SqlTryUpgrade(trial)) = &query.kind {
-            let trial = trial.clone();
-            let limits = self.limits;
-            let state = shard.state().clone();
-            let now_ms = shard.clock().now().now_ms;
-            let quarantine = self.quarantine.clone();
-            let tried = cirrus_platform::threads::spawn_blocking(move || {
-                quarantine.run(&Suspect::definition(&trial.schema), || {
-                    fleet::try_upgrade(&trial, &state, limits, now_ms)
-                })?
-            });
-            return Ok(query_result::Kind::SqlTryUpgrade(Box::new(
-                tried.await.map_err(Failure::internal)??,
-            )));
+            return self.try_upgrade(shard, trial).await;
         }
+
         let mut staging = staging_for_reads(&self.catalog, shard, query.consistency());
         loop {
-            match (
-                self.read(shard, query, staging, deadline).await?,
-                &query.kind,
-            ) {
-                (SqlAttempt::Done(result), _) => return Ok(result),
-                (SqlAttempt::NeedsUpgrade, Some(query::Kind::SqlQuery(request))) => {
-                    let id = database_id(named_database(request.database.as_ref())?);
-                    let upgrade = self.large.upgrade_for_reader(shard.id(), &id);
-                    let late =
-                        |_| Failure::new(Reason::DatabaseBusy, "the database is being upgraded");
-                    if !tokio::time::timeout_at(deadline, upgrade)
-                        .await
-                        .map_err(late)??
-                    {
-                        staging = Staging::Nothing;
-                    }
-                }
-                (SqlAttempt::NeedsUpgrade, _) => {
-                    return Err(Failure::internal("only a query waits for an upgrade"));
-                }
+            if let SqlAttempt::Done(result) = self.read(shard, query, staging, deadline).await? {
+                return Ok(result);
+            }
+
+            // The database's upgrade must be stored first. If that is impossible, the next attempt
+            // does without.
+            let is_stored = self.await_upgrade(shard, query, deadline).await?;
+            if !is_stored {
+                staging = Staging::Nothing;
             }
         }
     }
 
+    /// Tries an upgrade on a private copy, on another thread. Stores nothing.
+    async fn try_upgrade(
+        &self,
+        shard: &Shard,
+        trial: &SqlTryUpgrade,
+    ) -> Result<query_result::Kind, Failure> {
+        let trial = trial.clone();
+        let limits = self.limits;
+        let state = shard.state().clone();
+        let now_ms = shard.clock().now().now_ms;
+        let quarantine = self.quarantine.clone();
+        let task = cirrus_platform::threads::spawn_blocking(move || {
+            quarantine.run(&Suspect::definition(&trial.schema), || {
+                fleet::try_upgrade(&trial, &state, limits, now_ms)
+            })?
+        });
+
+        let report = task.await.map_err(Failure::internal)??;
+        Ok(query_result::Kind::SqlTryUpgrade(Box::new(report)))
+    }
+
+    /// Waits for the upgrade of a query's database. Returns false if it cannot be stored.
+    async fn await_upgrade(
+        &self,
+        shard: &Shard,
+        query: &Query,
+        deadline: Instant,
+    ) -> Result<bool, Failure> {
+        let Some(query::Kind::SqlQuery(request)) = &query.kind else {
+            return Err(Failure::internal("only a query waits for an upgrade"));
+        };
+        let id = database_id(named_database(request.database.as_ref())?);
+
+        let upgrade = self.large.upgrade_for_reader(shard.id(), &id);
+        tokio::time::timeout_at(deadline, upgrade)
+            .await
+            .map_err(|_| Failure::new(Reason::DatabaseBusy, "the database is being upgraded"))?
+    }
+
+    /// Makes one attempt at a query, on a thread of the pool.
     async fn read(
         &self,
         shard: &Shard,
@@ -144,15 +164,18 @@ impl SqlReads {
         let limits = self.limits;
         let shares = self.shares.clone();
         let quarantine = self.quarantine.clone();
+
         // If this future is dropped, the query stops.
         let guard = KillOnDrop::default();
         let killed = guard.flag();
+
         let make = || {
             Ok(Reader {
                 databases: Databases::new(limits)?,
                 meters: SqlMeters::new(Owner::Queries),
             })
         };
+
         let user = Claim::of_query(query).user();
         let query = query.clone();
         let read = move |reader: &mut Reader, view: &SnapshotView<'_>| {
@@ -162,12 +185,15 @@ impl SqlReads {
                 .kind
                 .as_ref()
                 .ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?;
+
             let (kind, sizes) = kind_and_sizes(query);
             let began = Instant::now();
             let run = |reader: &mut Reader| {
                 answer(
                     &mut reader.databases,
-                    (&catalog, &clock, staging),
+                    &catalog,
+                    &clock,
+                    staging,
                     view,
                     query,
                     &killed,
@@ -178,6 +204,8 @@ impl SqlReads {
                 None => run(reader),
             });
             let outcome = SqlAttempt::of(outcome, &mut reader.databases);
+
+            // An attempt that will be repeated is counted then.
             if !matches!(outcome, Ok(SqlAttempt::NeedsUpgrade)) {
                 reader
                     .meters
@@ -190,8 +218,8 @@ impl SqlReads {
     }
 }
 
-/// The leader stores an upgrade, so that not every query repeats it. A stale read must not need a
-/// quorum.
+/// Returns whether a read has its database's upgrade stored first. The leader does that, so that
+/// not every query repeats the upgrade. A stale read does not, since it must not need a quorum.
 pub(super) fn staging_for_reads(
     catalog: &CatalogHandle,
     shard: &Shard,
@@ -230,9 +258,10 @@ pub fn export_database(
 /// # Errors
 /// NO_LEADER.
 pub fn check_user(shard: &Shard, user: &[u8]) -> Result<(), Failure> {
-    shard
-        .own_slots()?
-        .map_or(Ok(()), |own| own.check([SlotRange::of_user(user)]))
+    match shard.own_slots()? {
+        Some(own_slots) => own_slots.check([SlotRange::of_user(user)]),
+        None => Ok(()),
+    }
 }
 
 /// Returns `None` if the query opens no database.
@@ -260,9 +289,12 @@ fn kind_and_sizes(query: &query::Kind) -> (RequestKind, Sizes<'_>) {
     }
 }
 
+/// Answers a query of any kind that reads databases, from this view of the state.
 fn answer(
     databases: &mut Databases,
-    (catalog, clock, staging): (&CatalogHandle, &ShardClock, Staging),
+    catalog: &CatalogHandle,
+    clock: &ShardClock,
+    staging: Staging,
     view: &dyn View,
     query: &query::Kind,
     killed: &AtomicBool,
@@ -332,15 +364,16 @@ fn list(
     list: &SqlShardList,
     limits: &SqlLimits,
 ) -> Result<SqlShardListResult, Failure> {
-    let filter = list
-        .request
-        .as_ref()
-        .map_or_else(ListFilter::default, |request| ListFilter {
+    let filter = match &list.request {
+        Some(request) => ListFilter {
             dbfile: request.dbfile,
             user_prefix: request.user_prefix.clone(),
             dbname: request.dbname.clone(),
             slots: list.slots,
-        });
+        },
+        None => ListFilter::default(),
+    };
+
     let after = list.after.as_ref().map(database_id);
     let page = cirrus_sql::list(
         view,

@@ -26,7 +26,8 @@ const PAGE_DATABASES: usize = 256;
 const PAGE_TIME: Duration = Duration::from_millis(20);
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Runs a statement on the next databases.
+/// Runs a statement on the next databases of a dbname, until the page is full. A database's failure
+/// is part of the answer.
 pub(super) fn query_page(
     page: &SqlShardQuery,
     view: &dyn View,
@@ -40,6 +41,7 @@ pub(super) fn query_page(
     };
     let statements = statements(request.statement.as_slice(), false)?;
     let schema = catalog.schema(&request.dbname, head.catalog_index, CATALOG_WAIT, &limits)?;
+
     let filter = ListFilter {
         dbfile: Some(request.dbfile),
         dbname: Some(request.dbname.clone()),
@@ -53,10 +55,12 @@ pub(super) fn query_page(
         PAGE_DATABASES,
         &limits,
     )?;
+
     let mut answer = SqlShardQueryResult {
         results: Vec::new(),
         next_after: listed.next.as_ref().map(database_message),
     };
+
     // Each database is read once, and must not push those that are in use out of the cache.
     let mut databases = Databases::new(SqlLimits {
         open_databases: 0,
@@ -64,22 +68,20 @@ pub(super) fn query_page(
     })?;
     let began = Instant::now();
     let mut bytes = 0;
-    for id in listed
-        .databases
-        .iter()
-        .filter(|info| !info.busy)
-        .map(|info| &info.id)
-    {
-        let (result, failure) = match databases.query(
-            view,
-            head.clock_ms,
-            Request {
-                schema: schema.as_deref(),
-                killed,
-                ..Request::new(id, &statements)
-            },
-        ) {
-            Ok(found) => (results(found).pop(), None),
+    for info in &listed.databases {
+        if info.busy {
+            continue;
+        }
+
+        let id = &info.id;
+        let query = Request {
+            schema: schema.as_deref(),
+            killed,
+            ..Request::new(id, &statements)
+        };
+        let (result, failure) = match databases.query(view, head.clock_ms, query) {
+            // There is only one statement, and so one result.
+            Ok(result_sets) => (results(result_sets).pop(), None),
             Err(failure) => (None, Some(failure.into())),
         };
         let of_user = SqlUserResult {
@@ -89,6 +91,7 @@ pub(super) fn query_page(
         };
         bytes += of_user.encoded_len();
         answer.results.push(of_user);
+
         if bytes >= PAGE_BYTES || began.elapsed() >= PAGE_TIME {
             answer.next_after = Some(database_message(id));
             break;
@@ -108,14 +111,16 @@ pub(super) fn try_upgrade(
         .map_err(|error| Failure::invalid_field("schema", error))?;
     let id = database_id(named_database(trial.database.as_ref())?);
     let mut copy = PrivateCopy::open(Arc::new(OwnedSnapshot::of(state)), id, limits, now_ms)?;
+
     let size_before_bytes = copy.size_bytes() as u64;
     let began = Instant::now();
-    let failure = copy
-        .upgrade(&Schema::load(schema, &limits)?)
-        .err()
-        .map(Into::into);
+    let failure = match copy.upgrade(&Schema::load(schema, &limits)?) {
+        Ok(_) => None,
+        Err(failure) => Some(failure.into()),
+    };
     let size_after_bytes = copy.size_bytes() as u64;
     let took_ms = began.elapsed().as_millis() as u64;
+
     Ok(SqlUpgradeTrial {
         database: trial.database.clone(),
         size_before_bytes,

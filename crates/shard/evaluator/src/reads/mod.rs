@@ -24,4 +24,4 @@ pub use self::kill_on_drop::KillOnDrop;
 pub use self::outcome::ReadOutcome;
 pub(crate) use self::query::Reader;
 pub use self::query::await_consistency;
-pub(crate) use self::streams::stream_query;
+pub(crate) use self::streams::QueryStream;

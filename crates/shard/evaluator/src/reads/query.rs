@@ -55,7 +55,9 @@ impl Reader {
             .enter(claim, &self.rights.policy(), deadline)
             .await?;
         await_consistency(shard, query.consistency(), deadline).await?;
-        let mut checked = None;
+
+        // A client's rights are checked now, and again for each key that a scan finds.
+        let mut client = None;
         if let Principal::Client(caller) = query.principal() {
             let policy = self
                 .rights
@@ -63,33 +65,40 @@ impl Reader {
                 .await?;
             self.rights
                 .check_quietly(&policy, caller, |check| needs::of_query(query, check))?;
-            checked = Some((caller, policy));
+            client = Some((caller, policy));
         }
+
+        // A transaction across shards that has locked the data may have been acknowledged already.
         if query.consistency() != ReadConsistency::Stale
             && shard.may_have_locks()
             && let Some(footprint) = footprint_of_query(query)
         {
             shard.await_unlocked(footprint, deadline).await?;
         }
+
         let mut answer = self.read_on_time(shard, query, deadline).await;
-        if let (Ok(ReadOutcome::Done(answer)), Some((caller, policy))) = (&mut answer, checked) {
-            self.shares.charge_bytes(claim, answer.encoded_len(), false);
-            if let Some(query_result::Kind::Scan(page)) = &mut answer.kind {
+        if let Ok(ReadOutcome::Done(result)) = &mut answer
+            && let Some((caller, policy)) = client
+        {
+            self.shares.charge_bytes(claim, result.encoded_len(), false);
+            if let Some(query_result::Kind::Scan(page)) = &mut result.kind {
                 page.pairs.retain(|pair| {
-                    policy
-                        .decide(caller, Action::Read, &Resource::Key(&pair.key))
-                        .allowed
+                    let decision = policy.decide(caller, Action::Read, &Resource::Key(&pair.key));
+                    decision.allowed
                 });
             }
         }
+
         // If the shard has been split by now, its data may be outdated or deleted. Then even a
         // failure may be wrong.
-        shard
-            .own_slots()?
-            .map_or(Ok(()), |own| own.check(slots_of_query(query)))
-            .and(answer)
+        if let Some(own_slots) = shard.own_slots()? {
+            own_slots.check(slots_of_query(query))?;
+        }
+        answer
     }
 
+    /// Reads at the current time. If the answer relies on an expiry that the shard's stored clock
+    /// has not reached, makes that time durable first.
     async fn read_on_time(
         &self,
         shard: &Shard,
@@ -104,6 +113,7 @@ impl Reader {
         if !relies_on_clock || query.consistency() == ReadConsistency::Stale {
             return answer;
         }
+
         // Store the clock, and repeat the read with the stored clock. In the meantime, a command
         // may have renewed a value that the first read treated as expired.
         shard.store_clock(deadline).await?;
@@ -112,6 +122,7 @@ impl Reader {
             .answer
     }
 
+    /// Passes a query to the code for its source: a procedure, databases, or the state itself.
     async fn read(
         &self,
         shard: &Shard,
@@ -156,28 +167,32 @@ impl Reader {
             ReadTime::Now => shard.clock().now().now_ms,
             ReadTime::Stored => 0,
         };
-        let read = move |shard_id, view: &dyn View, query: &Query, limits: &Limits| {
+        let read_timed = move |shard_id, view: &dyn View, query: &Query, limits: &Limits| {
             let expiry = ExpiryCheck::at(now_ms);
-            let answer = read(shard_id, view, query, &expiry, limits).map(ReadOutcome::Done);
+            let result = query_state(shard_id, view, query, &expiry, limits);
             Timed {
-                answer,
+                answer: result.map(ReadOutcome::Done),
                 relies_on_clock: expiry.latest_ms() > 0,
             }
         };
+
         {
             let view = MemoryView::new(shard.state());
-            let timed = read(shard.id(), &view, query, &self.limits);
+            let timed = read_timed(shard.id(), &view, query, &self.limits);
             if !view.needs_disk() {
                 return Ok(timed);
             }
         }
+
         let user = Claim::of_query(query).user();
         let shard_id = shard.id();
         let query = query.clone();
         let limits = self.limits;
+
+        // A get needs no snapshot, and taking one slows down the shard's writes.
         if matches!(query.kind, Some(Kind::Get(_))) {
             let get = move |(): &mut (), state: &ShardState| {
-                Ok(read(shard_id, &StateView(state), &query, &limits))
+                Ok(read_timed(shard_id, &StateView(state), &query, &limits))
             };
             return Box::pin(
                 self.disk
@@ -185,16 +200,19 @@ impl Reader {
             )
             .await;
         }
+
         // A scan may read far more than it returns, so the size of its answer does not pay for it.
-        let shares = matches!(query.kind, Some(Kind::Scan(_))).then(|| self.shares.clone());
-        let read = move |(): &mut (), view: &SnapshotView<'_>| {
-            let read = || read(shard_id, view, &query, &limits);
+        // Its processor time is charged, too.
+        let is_scan = matches!(query.kind, Some(Kind::Scan(_)));
+        let shares = is_scan.then(|| self.shares.clone());
+        let on_snapshot = move |(): &mut (), view: &SnapshotView<'_>| {
+            let read = || read_timed(shard_id, view, &query, &limits);
             Ok(match &shares {
                 Some(shares) => shares.measure(Claim::of_query(&query), read),
                 None => read(),
             })
         };
-        Box::pin(self.disk.run(shard, user, deadline, || Ok(()), read)).await
+        Box::pin(self.disk.run(shard, user, deadline, || Ok(()), on_snapshot)).await
     }
 }
 
@@ -216,7 +234,8 @@ pub async fn await_consistency(
     }
 }
 
-fn read(
+/// Answers a query that needs neither a procedure nor a database.
+fn query_state(
     shard_id: u32,
     view: &dyn View,
     query: &Query,
@@ -236,6 +255,7 @@ fn read(
             let reads = Committed(view);
             let name = &request.name;
             let found = match request.version {
+                // The request names no version.
                 0 => libraries::active(&reads, name)?.versioned,
                 version => libraries::version(&reads, name, version)?,
             };
@@ -314,10 +334,8 @@ fn read(
             | Kind::SqlGetSphivedbSettings(_),
         )
         | None => {
-            return Err(Failure::internal(format!(
-                "shard {} does not answer this query",
-                shard_id
-            )));
+            let problem = format!("shard {shard_id} does not answer this query");
+            return Err(Failure::internal(problem));
         }
     };
     Ok(QueryResult { kind: Some(kind) })

@@ -16,12 +16,13 @@ use crate::calls::CallContext;
 use crate::quotas::Claim;
 use crate::redis::{Runner, run};
 
-/// Returns `None` if the executor must run the request: because it writes, fails, meets a lock, or
-/// needs time, the disk or another shard.
+/// Runs a request on the leader's state in memory. Returns `None` if the executor must run it:
+/// because it writes, fails, meets a lock, or needs time, the disk or another shard.
 pub(crate) async fn read(
     context: &CallContext,
     shard: &Shard,
-    (command, request): (&Command, &RedisExecute),
+    command: &Command,
+    request: &RedisExecute,
     limits: &Limits,
     deadline: Instant,
 ) -> Result<Option<RedisExecuteResponse>, Failure> {
@@ -32,6 +33,7 @@ pub(crate) async fn read(
         quarantine,
         ..
     } = context;
+
     shard.read_barrier(deadline).await?;
     let policy = rights
         .for_read(shard, ReadConsistency::Linearizable, deadline)
@@ -39,6 +41,7 @@ pub(crate) async fn read(
     if let Principal::Client(caller) = command.principal() {
         rights.check_quietly(&policy, caller, |check| needs::of_command(command, check))?;
     }
+
     let view = Unchanged {
         shard,
         applied: shard.state().applied_log_id(),
@@ -49,6 +52,7 @@ pub(crate) async fn read(
     split::check_slots(command, &head)?;
     let stored_clock_ms = head.clock_ms;
     head.advance_to(shard.clock().now());
+
     let isolation = Isolation::new(
         &view,
         &head,
@@ -62,14 +66,18 @@ pub(crate) async fn read(
             &mut Runner::default(),
             rights,
             quarantine,
-            (command, request),
+            command,
+            request,
             &mut transaction,
             RunMode::Read,
         )
     });
-    Ok(response.ok().filter(|_| {
-        !transaction.is_discarded() && transaction.expiry().latest_ms() <= stored_clock_ms
-    }))
+
+    // The answer must not rely on an expiry that the shard's stored clock has not reached yet.
+    if transaction.is_discarded() || transaction.expiry().latest_ms() > stored_clock_ms {
+        return Ok(None);
+    }
+    Ok(response.ok())
 }
 
 /// The state after one entry, without the cost of a snapshot: reads fail once another entry is

@@ -10,7 +10,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlQueryStreamRequest, SqlQueryStreamResponse, SqlRow};
 use cirrus_replication::{Shard, SnapshotView};
-use cirrus_sql::{Databases, Part, Request, Staging};
+use cirrus_sql::{DatabaseId, Databases, Part, Request, Staging};
 use prost::Message as _;
 
 use super::databases::{check_user, staging_for_reads};
@@ -23,89 +23,99 @@ use crate::sql_transactions::LargeChanges;
 /// message.
 const ROWS_BYTES: usize = 256 * 1024;
 
-/// Runs a query on this node's current replica, and passes the results to `visit` until it returns
-/// `Break`. Blocks the calling thread. Another thread can stop the query by setting `killed`.
-///
-/// # Errors
-/// The query's own errors, possibly after some parts were visited.
-pub(crate) fn stream_query(
-    (catalog, limits, large): (&CatalogHandle, &SqlLimits, &Arc<LargeChanges>),
-    shard: &Shard,
-    request: &SqlQueryStreamRequest,
-    killed: &AtomicBool,
-    visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
-) -> Result<(), Failure> {
-    let id = database_id(named_database(request.database.as_ref())?);
-    let staging = staging_for_reads(catalog, shard, request.consistency());
-    if let SqlAttempt::Done(()) =
-        stream_once(catalog, limits, shard, request, staging, killed, visit)?
-    {
-        return Ok(());
-    }
-    // A simulation has only one thread, which must not block.
-    if !cirrus_platform::threads::are_simulated() {
-        tokio::runtime::Handle::current().block_on(large.upgrade_for_reader(shard.id(), &id))?;
-    }
-    stream_once(
-        catalog,
-        limits,
-        shard,
-        request,
-        Staging::Nothing,
-        killed,
-        visit,
-    )
-    .map(drop)
+/// A query whose results are streamed, and what it needs to run.
+pub(crate) struct QueryStream<'a> {
+    pub(crate) catalog: &'a CatalogHandle,
+    pub(crate) limits: &'a SqlLimits,
+    pub(crate) large_changes: &'a Arc<LargeChanges>,
+    pub(crate) shard: &'a Shard,
+    pub(crate) request: &'a SqlQueryStreamRequest,
+    /// Another thread can stop the query by setting this.
+    pub(crate) killed: &'a AtomicBool,
 }
 
-fn stream_once(
-    catalog: &CatalogHandle,
-    limits: &SqlLimits,
-    shard: &Shard,
-    request: &SqlQueryStreamRequest,
-    staging: Staging,
-    killed: &AtomicBool,
-    visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
-) -> Result<SqlAttempt<()>, Failure> {
-    let id = database_id(named_database(request.database.as_ref())?);
-    let statements = statements(&request.statements, false)?;
-    let pinned = shard.state().pin();
-    let view = SnapshotView(pinned.snapshot(), shard.state().cipher());
-    check_user(shard, &id.user)?;
-    let head = shard.clock().head_now(&view)?;
-    let schema = catalog.schema(&id.dbname, head.catalog_index, CATALOG_WAIT, limits)?;
-    let sizes = Sizes::of(request.database.as_ref(), &request.statements);
-    let request = Request {
-        schema: schema.as_deref(),
-        staging,
-        killed,
-        ..Request::new(&id, &statements)
-    };
-    let mut messages = Messages {
-        visit,
-        next: SqlQueryStreamResponse::default(),
-        bytes: 0,
-    };
-    // Do not use the pool, since a stream lasts as long as its client wants, and would keep short
-    // queries waiting.
-    let mut databases = Databases::new(*limits)?;
-    let mut meters = SqlMeters::new(Owner::Queries);
-    let outcome = databases.stream(&view, head.clock_ms, request, &mut |part| {
-        messages.take(part)
-    });
-    let outcome = SqlAttempt::of(outcome, &mut databases);
-    if !matches!(outcome, Ok(SqlAttempt::NeedsUpgrade)) {
-        // Count only the query's CPU time, which does not include waiting for its client.
-        meters.record(
-            RequestKind::Stream,
-            databases.spent().cpu,
-            &outcome,
-            0,
-            sizes,
-        );
+impl QueryStream<'_> {
+    /// Runs the query on this node's current replica, and passes the results to `visit` until it
+    /// returns `Break`. Blocks the calling thread.
+    ///
+    /// # Errors
+    /// The query's own errors, possibly after some parts were visited.
+    pub(crate) fn run(
+        &self,
+        visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
+    ) -> Result<(), Failure> {
+        let id = database_id(named_database(self.request.database.as_ref())?);
+        let staging = staging_for_reads(self.catalog, self.shard, self.request.consistency());
+        if let SqlAttempt::Done(()) = self.attempt(&id, staging, visit)? {
+            return Ok(());
+        }
+
+        // The database's upgrade should be stored first. A simulation has only one thread, which
+        // must not block.
+        if !cirrus_platform::threads::are_simulated() {
+            let runtime = tokio::runtime::Handle::current();
+            runtime.block_on(self.large_changes.upgrade_for_reader(self.shard.id(), &id))?;
+        }
+
+        // This attempt does not ask for a stored upgrade again, whether or not there is one now.
+        self.attempt(&id, Staging::Nothing, visit)?;
+        Ok(())
     }
-    meters.follow(&databases);
-    outcome
+
+    /// Runs the query once, on a new snapshot.
+    fn attempt(
+        &self,
+        id: &DatabaseId,
+        staging: Staging,
+        visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
+    ) -> Result<SqlAttempt<()>, Failure> {
+        let QueryStream {
+            catalog,
+            limits,
+            shard,
+            request: message,
+            killed,
+            ..
+        } = *self;
+        let statements = statements(&message.statements, false)?;
+
+        let pinned = shard.state().pin();
+        let view = SnapshotView(pinned.snapshot(), shard.state().cipher());
+        check_user(shard, &id.user)?;
+        let head = shard.clock().head_now(&view)?;
+
+        let schema = catalog.schema(&id.dbname, head.catalog_index, CATALOG_WAIT, limits)?;
+        let request = Request {
+            schema: schema.as_deref(),
+            staging,
+            killed,
+            ..Request::new(id, &statements)
+        };
+        let mut messages = Messages {
+            visit,
+            next: SqlQueryStreamResponse::default(),
+            bytes: 0,
+        };
+
+        // Do not use the pool, since a stream lasts as long as its client wants, and would keep
+        // short queries waiting.
+        let mut databases = Databases::new(*limits)?;
+        let mut meters = SqlMeters::new(Owner::Queries);
+        let streamed = databases.stream(&view, head.clock_ms, request, &mut |part| {
+            messages.take(part)
+        });
+        let outcome = SqlAttempt::of(streamed, &mut databases);
+
+        // An attempt that will be repeated is counted then.
+        if !matches!(outcome, Ok(SqlAttempt::NeedsUpgrade)) {
+            // Count only the query's CPU time, which does not include waiting for its client.
+            let took = databases.spent().cpu;
+            let sizes = Sizes::of(message.database.as_ref(), &message.statements);
+            meters.record(RequestKind::Stream, took, &outcome, 0, sizes);
+        }
+        meters.follow(&databases);
+        outcome
+    }
 }
 
 /// Packs rows into messages.
@@ -117,6 +127,7 @@ struct Messages<'v> {
 }
 
 impl Messages<'_> {
+    /// Adds a part to the next message. Sends that when it is full, or its statement has ended.
     fn take(&mut self, part: Part) -> ControlFlow<()> {
         match part {
             Part::Columns(columns) => {
@@ -137,6 +148,8 @@ impl Messages<'_> {
         }
     }
 
+    /// Sends the next message. `last` says that it ends its statement's results, so the one after
+    /// it belongs to the next statement.
     fn send(&mut self, last: bool) -> ControlFlow<()> {
         let statement = self.next.statement;
         let following = SqlQueryStreamResponse {

@@ -62,7 +62,8 @@ impl Gate {
         }
     }
 
-    /// Checks that the executor may write to a database.
+    /// Checks that the executor may write to a database. If a SQL transaction has locked it, defers
+    /// the command until that ends, or until `limit`.
     pub(crate) fn check_write(
         &mut self,
         id: &DatabaseId,
@@ -70,6 +71,7 @@ impl Gate {
         transaction: &mut Transaction<'_>,
     ) -> Result<(), Failure> {
         let is_locked = transaction.scheduling().is_locked(&entry_key(id));
+        // A database of another shard is checked there, by `check_lock`.
         if is_locked && self.is_in_shard(id, transaction)? {
             let database = id.clone();
             return Err(self.defer(Need::Lock { database, limit }, transaction));
@@ -77,13 +79,15 @@ impl Gate {
         Ok(())
     }
 
-    /// Checks the databases that another shard's transaction asks for.
+    /// Checks the databases that another shard's transaction is about to lock and read. Defers its
+    /// `Lock` if one of them must first be unlocked or upgraded.
     pub(crate) fn check_lock(
         &mut self,
         lock: &Lock,
         transaction: &mut Transaction<'_>,
     ) -> Result<(), Failure> {
         for read in &lock.reads {
+            // Only the read of its entry shows that the transaction uses a database.
             if read.table() != Table::Objects {
                 continue;
             }
@@ -91,10 +95,15 @@ impl Gate {
                 continue;
             };
 
-            if lock.needs_space {
+            // A transaction that may store data waits for the database's SQL transaction, like any
+            // of this shard's own writes.
+            let may_store_data = lock.needs_space;
+            if may_store_data {
                 self.check_write(&id, wait_limit(lock, &id), transaction)?;
             }
 
+            // The other shard cannot store a large upgrade of this shard's database, so it must be
+            // stored here first.
             if self.needs_large_upgrade(&id, &read.key, transaction)? {
                 let upgrade = Upgrade {
                     database: id,
@@ -107,6 +116,8 @@ impl Gate {
     }
 
     /// Makes the command wait for a database's large upgrade. Returns the error that ends its run.
+    /// If the database is in another shard, which alone can store the upgrade, the command fails
+    /// instead.
     pub(crate) fn require_upgrade(
         &mut self,
         id: DatabaseId,
@@ -174,19 +185,27 @@ impl Gate {
         // This thread must not wait for the catalog. If that lags, the transaction finds the
         // database outdated, and is retried.
         let context = &self.large_changes.context;
-        let schema = context
-            .catalog
-            .schema(&id.dbname, 0, Duration::ZERO, &context.limits)?;
-        Ok(schema.is_some_and(|schema| schema.needs_large_upgrade(&entry, transaction.now_ms())))
+        let any_index = 0;
+        let schema =
+            context
+                .catalog
+                .schema(&id.dbname, any_index, Duration::ZERO, &context.limits)?;
+        let Some(schema) = schema else {
+            return Ok(false);
+        };
+        Ok(schema.needs_large_upgrade(&entry, transaction.now_ms()))
     }
 
+    /// Whether the database belongs to this shard. A transaction across shards also uses those of
+    /// others.
     fn is_in_shard(&self, id: &DatabaseId, transaction: &Transaction<'_>) -> Result<bool, Failure> {
         let catalog = &self.large_changes.context.catalog;
         let slots = catalog.slots_of(self.shard_id, transaction.head())?;
         Ok(slots.covers(SlotRange::of_user(&id.user)))
     }
 
-    /// Notes a need, and discards the command's run. Returns the error that ends it.
+    /// Discards the command's run, and notes what it needs, unless an earlier check has done so.
+    /// Returns the error that ends the run.
     fn defer(&mut self, need: Need, transaction: &mut Transaction<'_>) -> Failure {
         if self.need.is_none() {
             self.need = Some(need);
@@ -198,13 +217,13 @@ impl Gate {
 
 /// Returns how long another shard's transaction may wait for a SQL transaction on a database.
 fn wait_limit(lock: &Lock, id: &DatabaseId) -> WaitLimit {
-    // If this Lock does not ask for the user, an earlier one has, and a SQL transaction cannot
-    // commit before its release.
-    let owner = lock_name_of_user(&id.user);
-    let asks_for_user = lock.users.iter().any(|user| user[..] == *owner);
+    let lock_name = lock_name_of_user(&id.user);
+    let asks_for_user = lock.users.iter().any(|user| user[..] == *lock_name);
     if asks_for_user {
-        WaitLimit::Deadline
-    } else {
-        WaitLimit::WouldDeadlock
+        return WaitLimit::Deadline;
     }
+
+    // The transaction has already locked the database's user, with an earlier `Lock`. The SQL
+    // transaction cannot commit until that is released, so each would wait for the other.
+    WaitLimit::WouldDeadlock
 }

@@ -114,11 +114,13 @@ impl LargeChanges {
         outcome.boxed().shared()
     }
 
+    /// Locks a database, upgrades a private copy of it, and stores the change or the upgrade's
+    /// failure.
     async fn run_upgrade(&self, shard_id: u32, upgrade: &Upgrade) -> Result<(), Failure> {
         let target = self.target(shard_id, upgrade.database.clone(), Principal::Cluster)?;
         let _locked = target.lock(&CommitId::default()).await?;
 
-        // Only large databases count towards `UPGRADES_MAX`.
+        // Only large databases count towards `UPGRADES_MAX`. A small one takes 0 permits.
         let size_bytes = target
             .blocking(|target| Ok(target.copy()?.copy.size_bytes()))
             .await?;
@@ -143,6 +145,7 @@ impl LargeChanges {
             Err(failure)
                 if attempt.database_exists && failure.reason == Reason::SchemaUpgradeFailed =>
             {
+                // Requests find the failure in the database's entry. Only a rollout is told.
                 target.record_upgrade_failure(failure.clone()).await?;
                 if upgrade.is_rollout {
                     Err(failure)
@@ -242,7 +245,8 @@ async fn execute_once(
     }
 }
 
-/// The caller must hold the database's lock.
+/// Runs an `Execute` on a private copy, and stores its change with its reply. The caller must hold
+/// the database's lock.
 async fn execute_and_commit(
     target: &Target,
     execute: SqlExecute,

@@ -208,8 +208,9 @@ impl ConnectionRequest<'_> {
 
         // Whoever may no longer write must not keep the others from it, even if it may no longer
         // read either.
-        if has_lock
-            && self.kind != StatementKind::Rollback
+        let keeps_lock = has_lock && self.kind != StatementKind::Rollback;
+        // `may_write` comes first, so that only a denial reaches the audit log.
+        if keeps_lock
             && !self.may_write()
             && let Err(denial) = self.check_may_write()
         {
@@ -471,6 +472,7 @@ impl ConnectionRequest<'_> {
             return Ok(success(self.detached_state()));
         }
 
+        // Before the client is told that nothing was written, no late commit may be possible.
         let may_have_written = self.client_state.transaction() != SqlTransactionMode::Read;
         if may_have_written && let Some(response) = self.use_up_commit_id().await? {
             return Ok(response);

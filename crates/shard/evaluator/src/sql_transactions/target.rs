@@ -73,7 +73,8 @@ impl CopyContext {
     }
 }
 
-/// The others keep three quarters of the configured memory while one user has the largest change.
+/// Returns how much memory all private copies may take. That is the configured amount, or more if
+/// needed, so that other users keep three quarters of it while one user has the largest change.
 fn memory_capacity_bytes(limits: &SqlLimits) -> usize {
     let largest_copy_bytes =
         limits.database_bytes + limits.scaled_to(limits.database_bytes).memory_bytes;
@@ -275,10 +276,12 @@ impl Target {
         commit_id: &CommitId,
         reply: Option<reply::Kind>,
     ) -> Result<Option<reply::Kind>, Failure> {
+        // The set 0 is that of pages that were never staged.
         let page_set = rand::random::<u64>().max(1);
         let write_set_bytes = self.shard.limits().write_set_bytes;
-        let needs_staging = !change.fits(write_set_bytes)
-            || (threads::are_simulated() && page_set.is_multiple_of(SIMULATED_STAGING_INTERVAL));
+        let is_staged_for_test =
+            threads::are_simulated() && page_set.is_multiple_of(SIMULATED_STAGING_INTERVAL);
+        let needs_staging = !change.fits(write_set_bytes) || is_staged_for_test;
         if !needs_staging {
             let step = Step::Change(Box::new(change.into_message(page_set)));
             return self.send(step, commit_id, reply).await;
@@ -301,7 +304,8 @@ impl Target {
     /// them.
     async fn check_quota(&self, change: PendingChange) -> Result<PendingChange, Failure> {
         let limit_bytes = self.quota_bytes();
-        if limit_bytes == 0 || self.is_upgrade() {
+        let has_quota = limit_bytes > 0;
+        if !has_quota || self.is_upgrade() {
             return Ok(change);
         }
 

@@ -195,6 +195,7 @@ impl SqlTransaction {
         let idle_end = match &self.lock {
             None => if_alone,
             Some(lock) if lock.is_contended() => if_contended,
+            // Nobody waits for the lock yet, so the caller must look again soon.
             Some(_) => (Instant::now() + CONTENTION_CHECK).clamp(if_contended, if_alone),
         };
 
