@@ -23,11 +23,16 @@ const PEER_KIB_MAX: u32 = 16 * 1024;
 
 /// Limits the total size of the entries in unanswered requests to one peer.
 #[derive(Clone)]
-pub(crate) struct PeerWindow(Arc<Semaphore>);
+pub(crate) struct PeerWindow {
+    /// One permit for each KiB.
+    kib: Arc<Semaphore>,
+}
 
 impl PeerWindow {
     pub(crate) fn new() -> Self {
-        PeerWindow(Arc::new(Semaphore::new(PEER_KIB_MAX as usize)))
+        PeerWindow {
+            kib: Arc::new(Semaphore::new(PEER_KIB_MAX as usize)),
+        }
     }
 }
 
@@ -36,8 +41,14 @@ impl PeerWindow {
 pub(crate) struct AppendWindow {
     peer: PeerWindow,
     requests: Semaphore,
-    /// The space of each unanswered request, and when it was sent.
-    waiting: Mutex<VecDeque<(OwnedSemaphorePermit, Instant)>>,
+    /// The unanswered requests, the oldest first.
+    waiting: Mutex<VecDeque<Unanswered>>,
+}
+
+struct Unanswered {
+    /// The request's space in the peer's window.
+    _space: OwnedSemaphorePermit,
+    sent: Instant,
 }
 
 impl AppendWindow {
@@ -55,20 +66,27 @@ impl AppendWindow {
         let kib = u32::try_from(bytes.div_ceil(1024))
             .unwrap_or(u32::MAX)
             .clamp(1, PEER_KIB_MAX);
+
         // Neither semaphore is ever closed, so this always succeeds.
-        if let (Ok(place), Ok(taken)) = (
-            self.requests.acquire().await,
-            self.peer.0.clone().acquire_many_owned(kib).await,
-        ) {
-            place.forget();
-            self.waiting.lock().push_back((taken, Instant::now()));
-        }
+        let Ok(place) = self.requests.acquire().await else {
+            return;
+        };
+        let Ok(space) = self.peer.kib.clone().acquire_many_owned(kib).await else {
+            return;
+        };
+
+        // `answered` gives the place back.
+        place.forget();
+        self.waiting.lock().push_back(Unanswered {
+            _space: space,
+            sent: Instant::now(),
+        });
     }
 
     /// Frees the space of the oldest request, which has just been answered. Returns when it was
     /// sent.
     pub(crate) fn answered(&self) -> Option<Instant> {
-        let (_, sent) = self.waiting.lock().pop_front()?;
+        let sent = self.waiting.lock().pop_front()?.sent;
         self.requests.add_permits(1);
         Some(sent)
     }

@@ -25,6 +25,8 @@ impl AppliedIndex {
         self.next.store(next, Ordering::SeqCst);
         // Usually nobody is waiting, so there is no need to take the lock.
         if self.waiting.load(Ordering::SeqCst) > 0 {
+            // A reader holds the lock from its check of the index until it sleeps. Passing through
+            // the lock keeps the notification from falling in between.
             drop(self.lock.lock());
             self.advanced.notify_all();
         }
@@ -35,17 +37,20 @@ impl AppliedIndex {
         if self.next() > index {
             return true;
         }
+
+        // The reader is counted before it checks the index again, so either it sees the new index,
+        // or `set_next` sees the reader.
         self.waiting.fetch_add(1, Ordering::SeqCst);
         let mut guard = self.lock.lock();
-        let mut in_time = true;
-        while in_time && self.next.load(Ordering::SeqCst) <= index {
-            in_time = !self
-                .advanced
-                .wait_until(&mut guard, deadline.into_std())
-                .timed_out();
+        while self.next.load(Ordering::SeqCst) <= index {
+            let wait = self.advanced.wait_until(&mut guard, deadline.into_std());
+            if wait.timed_out() {
+                break;
+            }
         }
         drop(guard);
         self.waiting.fetch_sub(1, Ordering::SeqCst);
+
         self.next() > index
     }
 }

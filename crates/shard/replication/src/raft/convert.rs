@@ -82,18 +82,20 @@ pub(crate) fn checked_log_id(
 type Membership = openraft::Membership<u64, Node>;
 
 pub(crate) fn membership_to_pb(membership: &Membership) -> pb::Membership {
+    let configurations = membership
+        .get_joint_config()
+        .iter()
+        .map(|voters| pb::VoterSet {
+            replica_ids: voters.iter().copied().collect(),
+        })
+        .collect();
+    let nodes = membership
+        .nodes()
+        .map(|(id, node)| (*id, node.clone().into()))
+        .collect();
     pb::Membership {
-        configurations: membership
-            .get_joint_config()
-            .iter()
-            .map(|voters| pb::VoterSet {
-                replica_ids: voters.iter().copied().collect(),
-            })
-            .collect(),
-        nodes: membership
-            .nodes()
-            .map(|(id, node)| (*id, node.clone().into()))
-            .collect(),
+        configurations,
+        nodes,
     }
 }
 
@@ -108,6 +110,8 @@ pub(crate) fn membership_from_pb(membership: pb::Membership) -> Result<Membershi
         .into_iter()
         .map(|(id, node)| (id, Node::member(node)))
         .collect();
+
+    // A replica that has not joined a group yet has no members.
     if configurations.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
@@ -124,15 +128,12 @@ pub(crate) fn stored_membership_to_pb(stored: &StoredMembership) -> pb::StoredMe
 pub(crate) fn stored_membership_from_pb(
     stored: pb::StoredMembership,
 ) -> Result<StoredMembership, Malformed> {
-    let membership = stored
-        .membership
-        .map(membership_from_pb)
-        .transpose()?
-        .unwrap_or_default();
-    Ok(StoredMembership::new(
-        stored.log_id.as_ref().map(log_id_from_pb),
-        membership,
-    ))
+    let membership = match stored.membership {
+        Some(membership) => membership_from_pb(membership)?,
+        None => Membership::default(),
+    };
+    let log_id = stored.log_id.as_ref().map(log_id_from_pb);
+    Ok(StoredMembership::new(log_id, membership))
 }
 
 pub(crate) fn entry_to_pb(entry: Entry) -> pb::Entry {
@@ -153,14 +154,14 @@ pub(crate) fn entry_to_pb(entry: Entry) -> pb::Entry {
 }
 
 pub(crate) fn entry_from_pb(entry: pb::Entry) -> Result<Entry, Malformed> {
-    let log_id = entry
-        .log_id
-        .as_ref()
-        .ok_or_else(|| Malformed::new("Entry", "log_id is missing"))?;
-    let payload = match entry
-        .payload
-        .ok_or_else(|| Malformed::new("Entry", "payload is missing"))?
-    {
+    let Some(log_id) = &entry.log_id else {
+        return Err(Malformed::new("Entry", "log_id is missing"));
+    };
+    let Some(stored_payload) = entry.payload else {
+        return Err(Malformed::new("Entry", "payload is missing"));
+    };
+
+    let payload = match stored_payload {
         pb::entry::Payload::Blank(_) => Payload::Blank,
         pb::entry::Payload::Proposal(proposal) => Payload::Normal(ProposalBytes::Loaded(proposal)),
         pb::entry::Payload::Membership(membership) => {
@@ -174,7 +175,8 @@ pub(crate) fn entry_from_pb(entry: pb::Entry) -> Result<Entry, Malformed> {
 }
 
 pub(crate) fn entry_from_bytes(bytes: Bytes) -> Result<Entry, Malformed> {
-    entry_from_pb(pb::Entry::decode(bytes).map_err(|error| Malformed::new("Entry", error))?)
+    let entry = pb::Entry::decode(bytes).map_err(|error| Malformed::new("Entry", error))?;
+    entry_from_pb(entry)
 }
 
 pub(crate) fn append_to_pb(request: AppendRequest) -> pb::AppendRequest {
@@ -190,8 +192,11 @@ pub(crate) fn append_to_pb(request: AppendRequest) -> pb::AppendRequest {
 pub(crate) fn append_from_pb(request: pb::AppendRequest) -> Result<AppendRequest, Malformed> {
     let vote = required_vote(&request.vote, "AppendRequest")?;
     let term = vote.leader_id().term;
-    let last = request.entries.last().and_then(|entry| entry.log_id);
-    checked_log_id(&last, term, "AppendRequest")?;
+
+    // Terms and indexes never decrease along a log, so the last entry stands for all of them.
+    let last_log_id = request.entries.last().and_then(|entry| entry.log_id);
+    checked_log_id(&last_log_id, term, "AppendRequest")?;
+
     Ok(AppendRequest {
         vote,
         prev_log_id: checked_log_id(&request.previous, term, "AppendRequest")?,
@@ -221,7 +226,8 @@ pub(crate) fn append_result_to_pb(result: AppendResult) -> pb::AppendResponse {
 }
 
 /// Converts the result of an append request. Returns `Err` with a description if the follower
-/// reported a problem, or if the response is malformed.
+/// reported a problem, or if the response is malformed. The inner `Err` is a refusal by Raft's
+/// rules.
 pub(crate) fn append_result_from_pb(response: pb::AppendResponse) -> Result<AppendResult, String> {
     use openraft::raft::AppendError;
     use pb::append_response::Outcome;

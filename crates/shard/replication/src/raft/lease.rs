@@ -72,10 +72,10 @@ impl Lease {
         let mut accepted = self.accepted.lock();
         // Drop old records, so that removed replicas do not pile up.
         accepted.retain(|_, earlier| *earlier + LENGTH > sent);
-        accepted
-            .entry(replica_id)
-            .and_modify(|latest| *latest = sent.max(*latest))
-            .or_insert(sent);
+
+        // Heartbeats and appends travel separately, so their answers may come in any order.
+        let latest = accepted.entry(replica_id).or_insert(sent);
+        *latest = sent.max(*latest);
     }
 
     /// Whether a quorum, including the leader `own_id`, still holds back its votes.
@@ -107,21 +107,21 @@ impl Lease {
                     RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => {
                         no_quorum(shard_id)
                     }
-                    RaftError::Fatal(_) => Failure::new(
-                        Reason::NotLeader,
-                        format!("the replica of shard {shard_id} has stopped"),
-                    ),
+                    RaftError::Fatal(_) => replica_stopped(shard_id),
                 })?;
-        if applied.next() > linearizer.read_log_id().index() {
+
+        let is_applied = applied.next() > linearizer.read_log_id().index();
+        if is_applied {
             return Ok(());
         }
-        let stopped = |_| {
-            Failure::new(
-                Reason::NotLeader,
-                format!("the replica of shard {shard_id} has stopped"),
-            )
-        };
-        linearizer.await_ready(group).await.map_err(stopped)?;
-        Ok(())
+        match linearizer.await_ready(group).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(replica_stopped(shard_id)),
+        }
     }
+}
+
+fn replica_stopped(shard_id: u32) -> Failure {
+    let text = format!("the replica of shard {shard_id} has stopped");
+    Failure::new(Reason::NotLeader, text)
 }

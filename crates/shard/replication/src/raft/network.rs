@@ -60,16 +60,16 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = Network;
 
     async fn new_client(&mut self, target: u64, node: &Node) -> Network {
-        self.client(target, node, false)
+        self.client(target, node, ClientKind::General)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Node) -> Network {
-        self.client(target, node, true)
+        self.client(target, node, ClientKind::Heartbeats)
     }
 }
 
 impl NetworkFactory {
-    fn client(&self, target: u64, node: &Node, single: bool) -> Network {
+    fn client(&self, target: u64, node: &Node, kind: ClientKind) -> Network {
         let target = Target {
             shard_id: self.shard_id,
             replica_id: target,
@@ -84,7 +84,7 @@ impl NetworkFactory {
             term: followers.term(),
             followers,
             lease: self.lease.clone(),
-            single,
+            kind,
         }
     }
 }
@@ -99,33 +99,49 @@ pub(crate) struct Network {
     lease: Arc<Lease>,
     /// The replica's term when this client was created.
     term: u64,
-    /// Whether this client only sends heartbeats. If so, each of its streams has a single request,
-    /// which is sent as one call with one answer.
-    single: bool,
+    kind: ClientKind,
+}
+
+/// What openraft uses a client for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClientKind {
+    General,
+    /// Only for heartbeats. Each of its streams has a single request, which is sent as one call
+    /// with one answer.
+    Heartbeats,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum VoteKind {
+    /// Only asks whether the peer would vote for this replica.
+    PreVote,
+    Binding,
 }
 
 fn unreachable(error: LinkDown) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
-fn unexpected(what: &str) -> RPCError<TypeConfig> {
+fn unexpected(request: &str) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::from_string(format!(
-        "unexpected answer to {what}"
+        "unexpected answer to {request}"
     )))
 }
 
+/// Notes that a replica has lost its data, and returns the error for openraft.
+fn report_lost_replica(links: &Links, target: Target) -> RPCError<TypeConfig> {
+    links.set_gone(target);
+    RPCError::Unreachable(Unreachable::from_string("the replica lost its data"))
+}
+
+/// Converts the answer to an append, and notes whether the replica answers or has lost its data.
 fn append_result(
     links: &Links,
     target: Target,
     body: Body,
 ) -> Result<AppendResult, RPCError<TypeConfig>> {
     match body {
-        Body::Gone(_) => {
-            links.set_gone(target);
-            Err(RPCError::Unreachable(Unreachable::from_string(
-                "the replica lost its data",
-            )))
-        }
+        Body::Gone(_) => Err(report_lost_replica(links, target)),
         Body::AppendResponse(response) | Body::HeartbeatResponse(response) => {
             links.set_answering(target);
             append_result_from_pb(response)
@@ -137,6 +153,16 @@ fn append_result(
 }
 
 impl Network {
+    /// Waits until the link is connected, but for [`LINK_WAIT_MAX`] at most.
+    async fn wait_for_link(&self) {
+        let gives_up_at = Instant::now() + LINK_WAIT_MAX;
+        while !self.link.is_connected() && Instant::now() < gives_up_at {
+            tokio::time::sleep(LINK_WAIT_PAUSE).await;
+        }
+    }
+
+    /// Sends a heartbeat, and waits for its answer. If the follower accepts it, that renews the
+    /// lease.
     async fn append_once(
         &self,
         request: AppendRequest,
@@ -149,20 +175,29 @@ impl Network {
             .ask(self.target, body, bound)
             .await
             .map_err(unreachable)?;
+
         let result = append_result(&self.links, self.target, answer)?;
-        Ok(result.inspect(|_| self.lease.note_accepted(self.target.replica_id, sent)))
+        if result.is_ok() {
+            self.lease.note_accepted(self.target.replica_id, sent);
+        }
+        Ok(result)
     }
 
     async fn ask_vote(
         &self,
         request: VoteRequest<TypeConfig>,
-        pre_vote: bool,
+        kind: VoteKind,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let pre_vote = kind == VoteKind::PreVote;
         let is_transfer = request.leadership_transfer_from.is_some();
+
+        // A replica holds back its vote for itself while the last leader may still read under its
+        // lease. A leader that hands over has stopped reading.
         if !pre_vote && !is_transfer {
             self.lease.until_expired().await;
         }
+
         metrics::counter!("cirrus_vote_requests_total").increment(1);
         let body = Body::Vote(pb::VoteRequest {
             vote: Some(vote_to_pb(&request.vote)),
@@ -170,26 +205,19 @@ impl Network {
             pre_vote,
             leader_transfer: is_transfer,
         });
-        match self
+        let answer = self
             .link
             .ask(self.target, body, option.hard_ttl())
             .await
-            .map_err(unreachable)?
-        {
-            Body::Gone(_) => {
-                self.links.set_gone(self.target);
-                Err(RPCError::Unreachable(Unreachable::from_string(
-                    "the replica lost its data",
-                )))
-            }
+            .map_err(unreachable)?;
+
+        match answer {
+            Body::Gone(_) => Err(report_lost_replica(&self.links, self.target)),
             Body::VoteResponse(response) => {
                 let vote = required_vote(&response.vote, "VoteResponse")
                     .map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
-                Ok(VoteResponse::new(
-                    vote,
-                    response.last_log_id.as_ref().map(log_id_from_pb),
-                    response.granted,
-                ))
+                let last_log_id = response.last_log_id.as_ref().map(log_id_from_pb);
+                Ok(VoteResponse::new(vote, last_log_id, response.granted))
             }
             _ => Err(unexpected("a vote")),
         }
@@ -215,59 +243,53 @@ impl NetStreamAppend<TypeConfig> for Network {
         let mut input = input.inspect(move |request| followers.note_request(request));
 
         Box::pin(async move {
-            if self.single {
+            if self.kind == ClientKind::Heartbeats {
                 let Some(request) = input.next().await else {
                     return Ok(futures::stream::empty().boxed());
                 };
                 let result = self.append_once(request, option.hard_ttl()).await?;
                 return Ok(futures::stream::iter([Ok(result)]).boxed());
             }
+
             // openraft builds a request before it checks that it still leads. If the next leader
             // has shortened the log, this fails one of its debug assertions.
             let followers = self.followers.clone();
             let term = self.term;
-            let mut input =
-                futures::stream::poll_fn(move |context| match followers.term() == term {
-                    true => input.poll_next_unpin(context),
-                    false => Poll::Ready(None),
-                });
-            let gives_up = Instant::now() + LINK_WAIT_MAX;
-            while !self.link.is_connected() && Instant::now() < gives_up {
-                tokio::time::sleep(LINK_WAIT_PAUSE).await;
-            }
+            let mut requests_in_term = futures::stream::poll_fn(move |context| {
+                if followers.term() == term {
+                    input.poll_next_unpin(context)
+                } else {
+                    Poll::Ready(None)
+                }
+            });
+
+            self.wait_for_link().await;
             // This comes before the first request, for which openraft reads up to a megabyte from
             // the log.
             let (call, answers) = self.link.open_appends().map_err(unreachable)?;
 
             // A follower learns of a stream by its first request. It would never answer the end of
             // an empty one.
-            let Some(first) = input.next().await else {
+            let Some(first) = requests_in_term.next().await else {
                 return Ok(futures::stream::empty().boxed());
             };
-            let input = futures::stream::iter([first]).chain(input);
+            let requests = futures::stream::iter([first]).chain(requests_in_term);
 
             let call = Arc::new(call);
             self.followers.streams_to(self.target.replica_id, &call);
             let window = Arc::new(AppendWindow::new(self.link.appends()));
             let budget = self.links.budget().clone();
-            let pump = AbortOnDrop(tokio::spawn(pump(
-                self.target,
-                call.clone(),
-                window.clone(),
-                budget,
-                input,
-            )));
-            let links = self.links.clone();
-            let lease = self.lease.clone();
-            let target = self.target;
+            let pumping = pump(self.target, call.clone(), window.clone(), budget, requests);
+            let pump_task = AbortOnDrop(tokio::spawn(pumping));
+
             let stream = AppendStream {
                 answers,
                 call,
                 window,
-                links,
-                lease,
-                target,
-                _pump: pump,
+                links: self.links.clone(),
+                lease: self.lease.clone(),
+                target: self.target,
+                _pump: pump_task,
             };
             Ok(futures::stream::unfold(Some(stream), next_append_result).boxed())
         })
@@ -300,10 +322,11 @@ async fn pump<S>(
 {
     // The first request on a stream determines the follower's position, so it needs an answer even
     // if it has no entries.
-    let mut probed = false;
+    let mut has_sent_first = false;
     let mut input = input.fuse();
     let mut activity = StreamActivity::default();
     while let Some(mut request) = input.next().await {
+        // While entries are expected soon, a later request replaces one that has none.
         while request.entries.is_empty()
             && let Some(until) = activity.next_entries_by()
             && let Ok(Some(later)) = tokio::time::timeout_at(until, input.next()).await
@@ -313,19 +336,22 @@ async fn pump<S>(
         if !request.entries.is_empty() {
             activity.note_entries();
         }
-        let silent = request.entries.is_empty() && probed;
+        let silent = request.entries.is_empty() && has_sent_first;
+
         // Only entries that are older than the replica count as a copy of the shard's data. New
         // writes must never wait for the budget.
-        if request
+        let is_copy = request
             .entries
             .first()
-            .is_some_and(|entry| entry.log_id.index < added_at(target.replica_id))
-        {
+            .is_some_and(|entry| entry.log_id.index < added_at(target.replica_id));
+        if is_copy {
             budget.spend(entry_bytes(&request)).await;
         }
+        // A silent request gets no answer that would free its room in the window.
         if !silent {
             window.enter(entry_bytes(&request)).await;
         }
+
         let body = Body::Append(pb::AppendRequest {
             silent,
             ..append_to_pb(request)
@@ -333,8 +359,9 @@ async fn pump<S>(
         if call.send(target, body).await.is_err() {
             return;
         }
-        probed = true;
+        has_sent_first = true;
     }
+
     // If the link has broken, the stream has ended anyway.
     let _ = call.send(target, Body::AppendEnd(pb::Blank {})).await;
 }
@@ -351,15 +378,18 @@ impl StreamActivity {
         let now = Instant::now();
         self.is_busy = self
             .last_entries
-            .replace(now)
             .is_some_and(|last| now - last < BUSY_INTERVAL);
+        self.last_entries = Some(now);
     }
 
+    /// Returns the time by which the next entries are expected; `None` if the stream is not busy,
+    /// or that time has passed.
     fn next_entries_by(&self) -> Option<Instant> {
-        self.last_entries
-            .filter(|_| self.is_busy)
-            .map(|last| last + BUSY_INTERVAL)
-            .filter(|by| *by > Instant::now())
+        if !self.is_busy {
+            return None;
+        }
+        let expected_by = self.last_entries? + BUSY_INTERVAL;
+        (expected_by > Instant::now()).then_some(expected_by)
     }
 }
 
@@ -374,6 +404,8 @@ struct AppendStream {
     _pump: AbortOnDrop,
 }
 
+/// One step of [`futures::stream::unfold`]: returns the next result, and the stream to go on with.
+/// After an error, there is no such stream, so the error is the last result.
 async fn next_append_result(
     stream: Option<AppendStream>,
 ) -> Option<(
@@ -381,19 +413,24 @@ async fn next_append_result(
     Option<AppendStream>,
 )> {
     let mut stream = stream?;
-    match stream.answers.recv().await {
-        Some(Body::AppendEnd(_)) => None,
-        Some(body) => match append_result(&stream.links, stream.target, body) {
-            Ok(result) => {
-                if let Some(sent) = stream.window.answered().filter(|_| result.is_ok()) {
-                    stream.lease.note_accepted(stream.target.replica_id, sent);
-                }
-                Some((Ok(result), Some(stream)))
-            }
-            Err(error) => Some((Err(error), None)),
-        },
-        None => Some((Err(unreachable(stream.call.down())), None)),
+    let body = match stream.answers.recv().await {
+        Some(Body::AppendEnd(_)) => return None,
+        Some(body) => body,
+        None => return Some((Err(unreachable(stream.call.down())), None)),
+    };
+    let result = match append_result(&stream.links, stream.target, body) {
+        Ok(result) => result,
+        Err(error) => return Some((Err(error), None)),
+    };
+
+    // Any answer frees its request's room, but only an acceptance renews the lease.
+    let sent = stream.window.answered();
+    if result.is_ok()
+        && let Some(sent) = sent
+    {
+        stream.lease.note_accepted(stream.target.replica_id, sent);
     }
+    Some((Ok(result), Some(stream)))
 }
 
 impl NetVote<TypeConfig> for Network {
@@ -402,7 +439,7 @@ impl NetVote<TypeConfig> for Network {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_vote(request, false, option).await
+        self.ask_vote(request, VoteKind::Binding, option).await
     }
 
     async fn pre_vote(
@@ -410,7 +447,7 @@ impl NetVote<TypeConfig> for Network {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_vote(request, true, option).await
+        self.ask_vote(request, VoteKind::PreVote, option).await
     }
 }
 
@@ -445,12 +482,13 @@ impl NetTransferLeader<TypeConfig> for Network {
             to_replica_id: *request.to_node_id(),
             last_log_id: request.last_log_id().map(log_id_to_pb),
         });
-        match self
+        let answer = self
             .link
             .ask(self.target, body, option.hard_ttl())
             .await
-            .map_err(unreachable)?
-        {
+            .map_err(unreachable)?;
+
+        match answer {
             Body::TransferLeaderResponse(response) if response.refused.is_empty() => Ok(Ok(())),
             Body::TransferLeaderResponse(response) => Err(RPCError::Network(
                 NetworkError::from_string(response.refused),

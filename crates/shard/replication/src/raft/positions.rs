@@ -29,7 +29,9 @@ pub(crate) struct AppliedBatch {
 }
 
 #[derive(Default)]
-pub(crate) struct Positions(Mutex<Known>);
+pub(crate) struct Positions {
+    known: Mutex<Known>,
+}
 
 #[derive(Default)]
 struct Known {
@@ -43,7 +45,7 @@ struct Known {
 impl Positions {
     /// Records the position of a state that was opened or installed.
     pub(crate) fn reset(&self, applied: LogCursor) {
-        *self.0.lock() = Known {
+        *self.known.lock() = Known {
             applied,
             earlier: VecDeque::from([applied]),
             ..Known::default()
@@ -54,69 +56,83 @@ impl Positions {
     /// earlier subscriber.
     pub(crate) fn subscribe(&self) -> (u64, mpsc::Receiver<AppliedBatch>) {
         let (sender, batches) = mpsc::channel(BATCHES_MAX);
-        let mut known = self.0.lock();
+        let mut known = self.known.lock();
         known.subscriber = Some(sender);
         (known.applied.index, batches)
     }
 
     pub(crate) fn has_subscriber(&self) -> bool {
-        self.0.lock().subscriber.is_some()
+        self.known.lock().subscriber.is_some()
     }
 
-    /// `proposals` are those since the last call; `None` if they were not collected, since there
-    /// was no subscriber. `bytes` is their size in either case.
+    /// Records the position after a write, and passes its proposals to the subscriber. `proposals`
+    /// are those since the last call; `None` if they were not collected, since there was no
+    /// subscriber. `bytes` is their size in either case.
     pub(crate) fn advance(
         &self,
         applied: LogCursor,
         bytes: usize,
         proposals: Option<Vec<LoggedProposal>>,
     ) {
-        let mut known = self.0.lock();
-        let before = std::mem::replace(&mut known.applied, applied);
-        known.subscriber.take_if(|subscriber| {
-            let after_index = if proposals.is_some() {
-                before.index
-            } else {
-                applied.index
+        let mut known = self.known.lock();
+        let previous = std::mem::replace(&mut known.applied, applied);
+
+        if let Some(subscriber) = &known.subscriber {
+            // Without the proposals, the batch covers no entries, and the subscriber reads them
+            // from the log.
+            let after_index = match proposals {
+                Some(_) => previous.index,
+                None => applied.index,
             };
-            subscriber
-                .try_send(AppliedBatch {
-                    after_index,
-                    proposals: proposals.unwrap_or_default(),
-                    end: applied,
-                })
-                .is_err()
-        });
+            let batch = AppliedBatch {
+                after_index,
+                proposals: proposals.unwrap_or_default(),
+                end: applied,
+            };
+            // This fails if the subscriber is too slow, or has left.
+            if subscriber.try_send(batch).is_err() {
+                known.subscriber = None;
+            }
+        }
+
         known.later_bytes += bytes;
-        if known.later_bytes >= STEP_BYTES
-            || known
-                .earlier
-                .back()
-                .is_none_or(|last| last.index + STEP <= applied.index)
-        {
+        if known.has_advanced_a_step() {
             known.remember();
         }
     }
 
     /// Returns the position after the last applied entry.
     pub(crate) fn applied(&self) -> LogCursor {
-        self.0.lock().applied
+        self.known.lock().applied
     }
 
     /// Returns the first known position at or after an index.
     pub(crate) fn first_from(&self, index: u64) -> LogCursor {
-        let mut known = self.0.lock();
+        let mut known = self.known.lock();
         let found = known
             .earlier
             .iter()
             .find(|position| position.index >= index)
             .copied();
-        // Otherwise the log's beginning would move on with each entry.
-        found.unwrap_or_else(|| known.remember())
+        match found {
+            Some(position) => position,
+            // Only the present position is late enough. It is remembered, since otherwise the log's
+            // beginning would move on with each entry.
+            None => known.remember(),
+        }
     }
 }
 
 impl Known {
+    /// Whether the present position is far enough from the last remembered one to be remembered.
+    #[inline]
+    fn has_advanced_a_step(&self) -> bool {
+        let Some(last) = self.earlier.back() else {
+            return true;
+        };
+        self.later_bytes >= STEP_BYTES || last.index + STEP <= self.applied.index
+    }
+
     /// Adds the present position to the earlier ones, and returns it.
     fn remember(&mut self) -> LogCursor {
         if self.earlier.len() == EARLIER_MAX {

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 /// Whether more than half of every set of voters agrees.
 pub(crate) fn is_quorum(voters: &[BTreeSet<u64>], agrees: impl Fn(&u64) -> bool) -> bool {
-    !voters.is_empty()
-        && voters
-            .iter()
-            .all(|set| set.iter().filter(|id| agrees(id)).count() > set.len() / 2)
+    let has_majority = |set: &BTreeSet<u64>| {
+        let agreeing = set.iter().filter(|id| agrees(id)).count();
+        agreeing > set.len() / 2
+    };
+    !voters.is_empty() && voters.iter().all(has_majority)
 }
 
 #[cfg(test)]

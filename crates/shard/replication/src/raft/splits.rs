@@ -18,6 +18,8 @@ use crate::state_view::StateView;
 
 /// The key in TABLE_META of the last entry that split the shard.
 const LAST_SPLIT_KEY: Bytes = Bytes::from_static(b"split");
+/// No leader has this term.
+const NO_TERM: u64 = 0;
 
 /// A new shard, which begins with the state of its parent plus a batch.
 pub(crate) struct Child {
@@ -30,13 +32,20 @@ pub(crate) struct Child {
 pub(crate) type BeginChild =
     Box<dyn Fn(Child) -> BoxFuture<'static, Result<(), Failure>> + Send + Sync>;
 
+#[derive(Clone, Copy)]
+enum CachedSlots {
+    /// Only the state knows, such as while a snapshot replaces it.
+    Unknown,
+    /// `None` if the shard has never taken part in a split.
+    Known(Option<OwnSlots>),
+}
+
 pub(crate) struct Splits {
     begin_child: BeginChild,
-    /// A copy of the applied head's field, which every read needs. `None` if only the state knows,
-    /// such as while a snapshot replaces it.
-    own_slots: Mutex<Option<Option<OwnSlots>>>,
+    /// A copy of the applied head's field, which every read needs.
+    own_slots: Mutex<CachedSlots>,
     /// The term in which this replica has proposed a split whose outcome it does not know yet;
-    /// otherwise 0.
+    /// otherwise [`NO_TERM`].
     proposed_in: AtomicU64,
 }
 
@@ -44,39 +53,47 @@ impl Splits {
     pub(crate) fn new(begin_child: BeginChild) -> Arc<Splits> {
         Arc::new(Splits {
             begin_child,
-            own_slots: Mutex::default(),
-            proposed_in: AtomicU64::new(0),
+            own_slots: Mutex::new(CachedSlots::Unknown),
+            proposed_in: AtomicU64::new(NO_TERM),
         })
     }
 
+    /// Returns the shard's slots, if it has taken part in a split. Reads `state` only if they are
+    /// not cached.
     pub(crate) fn own_slots(&self, state: &ShardState) -> Result<Option<OwnSlots>, Failure> {
-        let known = *self.own_slots.lock();
-        known.map_or_else(|| Ok(ShardHead::load(&StateView(state))?.own_slots), Ok)
+        let cached = *self.own_slots.lock();
+        match cached {
+            CachedSlots::Known(own_slots) => Ok(own_slots),
+            CachedSlots::Unknown => Ok(ShardHead::load(&StateView(state))?.own_slots),
+        }
     }
 
+    /// Caches the slots that the state has.
     pub(crate) fn load(&self, state: &ShardState) -> io::Result<()> {
-        self.set(
-            ShardHead::load(&StateView(state))
-                .map_err(io::Error::other)?
-                .own_slots,
-        );
+        let head = ShardHead::load(&StateView(state)).map_err(io::Error::other)?;
+        self.set(head.own_slots);
         Ok(())
     }
 
     pub(crate) fn set(&self, own_slots: Option<OwnSlots>) {
-        *self.own_slots.lock() = Some(own_slots);
+        *self.own_slots.lock() = CachedSlots::Known(own_slots);
     }
 
     pub(crate) fn forget(&self) {
-        *self.own_slots.lock() = None;
+        *self.own_slots.lock() = CachedSlots::Unknown;
     }
 
+    /// Returns the term in which this replica has proposed a split whose outcome is still open.
     pub(crate) fn proposed_in(&self) -> Option<u64> {
-        Some(self.proposed_in.load(Ordering::Acquire)).filter(|term| *term != 0)
+        match self.proposed_in.load(Ordering::Acquire) {
+            NO_TERM => None,
+            term => Some(term),
+        }
     }
 
     pub(crate) fn set_proposed_in(&self, term: Option<u64>) {
-        self.proposed_in.store(term.unwrap_or(0), Ordering::Release);
+        self.proposed_in
+            .store(term.unwrap_or(NO_TERM), Ordering::Release);
     }
 
     /// Begins the new shard of a batch that ends with a split, and notes the split in the batch.
@@ -88,28 +105,25 @@ impl Splits {
         shard_id: u32,
         head: Effect,
     ) -> io::Result<()> {
-        batch.effects.push(effect::put(
-            Table::Meta,
-            LAST_SPLIT_KEY,
-            batch.applied.encode_to_vec().into(),
-        ));
-        let mut batch = batch.clone();
-        batch.effects.push(head);
-        (self.begin_child)(Child {
+        let split_entry = batch.applied.encode_to_vec().into();
+        let note = effect::put(Table::Meta, LAST_SPLIT_KEY, split_entry);
+        batch.effects.push(note);
+
+        // The new shard applies the same batch, and then its own head over the parent's.
+        let mut child = Child {
             shard_id,
             parent: parent.clone(),
-            batch,
-        })
-        .await
-        .map_err(io::Error::other)
+            batch: batch.clone(),
+        };
+        child.batch.effects.push(head);
+        (self.begin_child)(child).await.map_err(io::Error::other)
     }
 }
 
 /// Returns the last entry that split the shard. This may wait for the disk.
 pub(crate) fn last_split(state: &ShardState) -> io::Result<Option<LogId>> {
-    Ok(state
-        .get(Table::Meta, &LAST_SPLIT_KEY)
-        .map_err(into_io)?
-        .map(LogId::decode)
-        .transpose()?)
+    let Some(bytes) = state.get(Table::Meta, &LAST_SPLIT_KEY).map_err(into_io)? else {
+        return Ok(None);
+    };
+    Ok(Some(LogId::decode(bytes)?))
 }

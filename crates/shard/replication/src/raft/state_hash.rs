@@ -41,7 +41,7 @@ pub(crate) struct ApplyStops {
 
 /// A pause of the state machine at a registered index. Dropping this ends the pause.
 pub(crate) struct Pause {
-    _go_on: oneshot::Sender<()>,
+    _resume: oneshot::Sender<()>,
 }
 
 impl Default for ApplyStops {
@@ -54,11 +54,12 @@ impl Default for ApplyStops {
 }
 
 impl ApplyStops {
+    /// Registers an index. The receiver gets the pause once the state machine has reached it.
     fn ask(&self, index: u64) -> oneshot::Receiver<Pause> {
         let (sender, stopped) = oneshot::channel();
         let mut waiting = self.waiting.lock();
         waiting.entry(index).or_default().push(sender);
-        self.update(&waiting);
+        self.update_next(&waiting);
         stopped
     }
 
@@ -69,14 +70,13 @@ impl ApplyStops {
             senders.retain(|sender| !sender.is_closed());
             !senders.is_empty()
         });
-        self.update(&waiting);
+        self.update_next(&waiting);
     }
 
-    fn update(&self, waiting: &BTreeMap<u64, Vec<oneshot::Sender<Pause>>>) {
-        self.next.store(
-            waiting.keys().next().copied().unwrap_or(NONE),
-            Ordering::Release,
-        );
+    /// Sets `next` to the lowest registered index.
+    fn update_next(&self, waiting: &BTreeMap<u64, Vec<oneshot::Sender<Pause>>>) {
+        let lowest = waiting.keys().next().copied().unwrap_or(NONE);
+        self.next.store(lowest, Ordering::Release);
     }
 
     /// Returns once the entry is applied. If the state machine could be paused there in time, it
@@ -95,6 +95,7 @@ impl ApplyStops {
             self.remove_cancelled();
             return Ok(None);
         }
+
         let outcome = tokio::select! {
             biased;
             stopped = stopped => Ok(stopped.ok()),
@@ -103,13 +104,15 @@ impl ApplyStops {
             applied = applied => applied.map(|()| None),
         };
         self.remove_cancelled();
+
         match outcome {
-            Err(failure) if applied_index.next() <= index => Err(Failure {
+            Ok(pause) => Ok(pause),
+            // The wait has failed, but the entry was applied after all.
+            Err(_) if applied_index.next() > index => Ok(None),
+            Err(failure) => Err(Failure {
                 reason: Reason::DeadlineExceeded,
                 ..failure
             }),
-            Err(_) => Ok(None),
-            stopped => stopped,
         }
     }
 
@@ -121,25 +124,34 @@ impl ApplyStops {
     /// Pauses until the callers for this index have their snapshots, or a time limit has passed.
     /// Callers that asked for an earlier index are too late, so their requests are dropped.
     pub(crate) async fn stop_at(&self, index: u64) {
-        let reached = {
-            let mut waiting = self.waiting.lock();
-            let later = waiting.split_off(&(index + 1));
-            let reached = std::mem::replace(&mut *waiting, later).remove(&index);
-            self.update(&waiting);
-            reached.unwrap_or_default()
-        };
-        let stopped = reached.into_iter().filter_map(|sender| {
-            let (go_on, told) = oneshot::channel();
-            sender.send(Pause { _go_on: go_on }).ok().map(|()| told)
-        });
+        let mut resumptions = Vec::new();
+        for caller in self.take_callers_at(index) {
+            let (resume, resumed) = oneshot::channel();
+            // This fails if the caller has given up.
+            if caller.send(Pause { _resume: resume }).is_ok() {
+                resumptions.push(resumed);
+            }
+        }
+
         // If a sender is dropped, its receiver returns an error, which also ends the wait.
-        let all = futures::future::join_all(stopped.collect::<Vec<_>>());
-        if tokio::time::timeout(STOP_BOUND, all).await.is_err() {
+        let all_resumed = futures::future::join_all(resumptions);
+        if tokio::time::timeout(STOP_BOUND, all_resumed).await.is_err() {
             tracing::warn!(
                 index,
                 "a snapshot for a hash was not taken in time; apply goes on"
             );
         }
+    }
+
+    /// Removes all callers up to an index, and returns those that asked for exactly that one.
+    fn take_callers_at(&self, index: u64) -> Vec<oneshot::Sender<Pause>> {
+        let mut waiting = self.waiting.lock();
+        let later = waiting.split_off(&(index + 1));
+        let callers = waiting.remove(&index).unwrap_or_default();
+
+        *waiting = later;
+        self.update_next(&waiting);
+        callers
     }
 }
 
@@ -147,54 +159,67 @@ impl ApplyStops {
 /// future stops the hashing.
 pub(crate) async fn hash_paused(
     state: Arc<ShardState>,
-    stopped: Option<Pause>,
+    pause: Option<Pause>,
     bytes_per_second: u64,
 ) -> Result<StateHash, Failure> {
-    let given_up = CancelOnDrop::default();
-    let watched = given_up.0.clone();
-    let hashed = threads::spawn_blocking(move || hash(&state, stopped, bytes_per_second, &watched));
-    let hashed = hashed
-        .await
-        .map_err(|error| Failure::internal(format!("hashing a state: {error}")))?;
-    hashed
-        .map_err(Failure::internal)?
-        .ok_or_else(|| Failure::internal("hashing a state was given up"))
+    let cancel_on_drop = CancelOnDrop::default();
+    let given_up = cancel_on_drop.given_up.clone();
+    let hashing = threads::spawn_blocking(move || hash(&state, pause, bytes_per_second, &given_up));
+
+    match hashing.await {
+        Ok(Ok(Some(state_hash))) => Ok(state_hash),
+        Ok(Ok(None)) => Err(Failure::internal("hashing a state was given up")),
+        Ok(Err(error)) => Err(Failure::internal(error)),
+        Err(error) => Err(Failure::internal(format!("hashing a state: {error}"))),
+    }
 }
 
 /// Sets a flag when it is dropped. If the caller gives up, this ends the hashing.
 #[derive(Default)]
-struct CancelOnDrop(Arc<AtomicBool>);
+struct CancelOnDrop {
+    given_up: Arc<AtomicBool>,
+}
 
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
+        self.given_up.store(true, Ordering::Relaxed);
     }
 }
 
+/// Takes a snapshot, ends the pause, and hashes the snapshot at a limited rate. Returns `None` if
+/// the caller has given up.
 fn hash(
     state: &ShardState,
-    stopped: Option<Pause>,
+    pause: Option<Pause>,
     bytes_per_second: u64,
     given_up: &AtomicBool,
 ) -> Result<Option<StateHash>, StorageError> {
     let pinned = state.pin();
     let snapshot = pinned.snapshot();
-    drop(stopped);
+    drop(pause);
+
     let started = Instant::now();
-    snapshot.hash(&mut |bytes| {
-        let due = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64);
-        let mut remaining = due.saturating_sub(started.elapsed());
-        while !remaining.is_zero() && !given_up.load(Ordering::Relaxed) {
-            let part = remaining.min(SLEEP_MAX);
-            threads::sleep(part);
-            remaining -= part;
-        }
+    snapshot.hash(&mut |bytes_hashed| {
+        // Sleep for as long as the hashing is ahead of its rate.
+        let seconds_at_rate = bytes_hashed as f64 / bytes_per_second.max(1) as f64;
+        let ahead_by = Duration::from_secs_f64(seconds_at_rate).saturating_sub(started.elapsed());
+        sleep_unless_given_up(ahead_by, given_up);
+
         if given_up.load(Ordering::Relaxed) {
             ControlFlow::Break(())
         } else {
             ControlFlow::Continue(())
         }
     })
+}
+
+fn sleep_unless_given_up(duration: Duration, given_up: &AtomicBool) {
+    let mut remaining = duration;
+    while !remaining.is_zero() && !given_up.load(Ordering::Relaxed) {
+        let part = remaining.min(SLEEP_MAX);
+        threads::sleep(part);
+        remaining -= part;
+    }
 }
 
 #[cfg(test)]

@@ -120,7 +120,10 @@ impl StateMachine {
             splits,
             write_back: None,
             skipped: metrics::counter!("cirrus_proposals_skipped_total", "shard" => shard.clone()),
-            applied_proposals: metrics::counter!("cirrus_proposals_applied_total", "shard" => shard),
+            applied_proposals: metrics::counter!(
+                "cirrus_proposals_applied_total",
+                "shard" => shard
+            ),
         })
     }
 
