@@ -323,8 +323,7 @@ impl Batcher {
         }
     }
 
-    /// Evaluates one command. Whatever it has concluded from a read that failed for want of the
-    /// disk or the new key ring is void.
+    /// Evaluates one command against the applied state and the overlay, without changing either.
     fn evaluate(
         &mut self,
         leading: &Leadership,
@@ -372,6 +371,8 @@ impl Batcher {
             batch,
         );
 
+        // A read may have failed for want of the disk or the new key ring. Whatever the command has
+        // concluded from that is void, so it is evaluated again.
         if scheduling.needs_own_thread() {
             assert_eq!(
                 thread,
@@ -408,8 +409,9 @@ impl Batcher {
         let command = &*envelope.command;
         let sealer = leading.sealer.as_deref();
 
-        let writes = !effects.is_empty() || !remote_effects.is_empty();
-        let mut record = if writes {
+        // The history only lists commands that write.
+        let has_writes = !effects.is_empty() || !remote_effects.is_empty();
+        let mut record = if has_writes {
             Some(command_record(command, evaluated.procedure))
         } else {
             None
@@ -421,9 +423,12 @@ impl Batcher {
             && let Some(record) = &mut record
         {
             let sealed = self.seal(sealer, command, &remote_effects)?;
-            let remote_effects = sealed.map_or(remote_effects, |sealed| sealed.effects);
-            let commit_record = run.commit(remote_effects, record, &mut head);
-            effects.extend(commit_record);
+            let remote_writes = match sealed {
+                Some(sealed) => sealed.effects,
+                None => remote_effects,
+            };
+            let commit_effects = run.commit(remote_writes, record, &mut head);
+            effects.extend(commit_effects);
         }
         let sealed = self.seal(sealer, command, &effects)?;
 
@@ -453,7 +458,7 @@ impl Batcher {
         Ok(evaluated.reply)
     }
 
-    /// Returns `None` unless the cluster encrypts.
+    /// Returns the effects with users' data sealed; `None` unless the cluster encrypts.
     fn seal(
         &self,
         sealer: Option<&dyn Sealer>,
@@ -532,10 +537,13 @@ fn run_command(
     if let Some(preparation) = envelope.preparation.take() {
         preparation.deliver();
     }
+
+    // Only the runs of a transaction across shards report their processor time.
     let cpu_before = envelope.run.as_ref().map(|_| threads::cpu_time());
     let outcome = evaluator.evaluate(command, &mut transaction, attempt);
 
-    // A call that an operator has killed must not run again.
+    // A command that has met a lock or missed another shard's data runs again later, whatever its
+    // outcome. But a call that an operator has killed must not run again.
     let was_killed =
         matches!(&outcome, Err(Stopped::Failed(failure)) if failure.reason == Reason::CallKilled);
     if !was_killed
@@ -601,6 +609,7 @@ fn stopped_by(interruption: Interruption, boundary: Boundary, cpu: Duration) -> 
 #[inline]
 fn needs_isolation(command: &pb::Command, head: &ShardHead) -> bool {
     match command.kind {
+        // These use a single key, so only a lock can be in their way.
         Some(Kind::Put(_) | Kind::Delete(_) | Kind::Increment(_)) => head.lock_buckets != 0,
         _ => describe(command).properties().isolated,
     }
@@ -649,6 +658,8 @@ impl Batch {
         });
     }
 
+    /// Ends the batch with an effect that stores the shard's head, if the batch has effects.
+    ///
     /// Later leaders need to know which catalog index the shard requires, so a new index must be
     /// stored even if there are no other effects. They also need the clock if a reply treats a
     /// value as expired that has not expired according to the stored clock. In all other cases, a

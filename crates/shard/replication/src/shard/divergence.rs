@@ -33,11 +33,10 @@ impl Divergence {
         term: impl Fn() -> u64,
         request: &AppendRequest,
     ) -> Result<(), String> {
-        let mut sent = request
-            .prev_log_id
-            .iter()
-            .chain(request.entries.iter().map(|entry| &entry.log_id));
-        let Some(other) = sent.find(|id| contradicts(log_id_to_pb(id), committed)) else {
+        let entry_ids = request.entries.iter().map(|entry| &entry.log_id);
+        let mut sent_ids = request.prev_log_id.iter().chain(entry_ids);
+        let contradiction = sent_ids.find(|id| contradicts(log_id_to_pb(id), committed));
+        let Some(contradiction) = contradiction else {
             return Ok(());
         };
         // A deposed leader may have other entries. The group refuses it anyway.
@@ -45,12 +44,13 @@ impl Divergence {
             return Ok(());
         }
 
-        let first_lost = other.index.min(committed.index);
+        let first_lost = contradiction.index.min(committed.index);
         let problem = format!(
             "the leader lacks entries {first_lost} to {}, which were committed",
             committed.index
         );
-        if !self.is_found.swap(true, Ordering::Relaxed) {
+        let was_found_before = self.is_found.swap(true, Ordering::Relaxed);
+        if !was_found_before {
             tracing::error!(
                 shard = shard_id,
                 problem,

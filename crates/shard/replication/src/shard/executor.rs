@@ -107,7 +107,10 @@ impl ExecutorMetrics {
         let shard = shard_id.to_string();
         ExecutorMetrics {
             batch_commands: metrics::histogram!("cirrus_batch_commands", "shard" => shard.clone()),
-            evaluate_seconds: metrics::histogram!("cirrus_evaluate_seconds", "shard" => shard.clone()),
+            evaluate_seconds: metrics::histogram!(
+                "cirrus_evaluate_seconds",
+                "shard" => shard.clone()
+            ),
             commit_seconds: metrics::histogram!("cirrus_commit_seconds", "shard" => shard),
         }
     }
@@ -203,7 +206,12 @@ impl Executor {
                 Some(leading)
             }
             Err(failure) => {
-                tracing::error!(shard = self.shard_id, term, %failure, "cannot lead: the state is unreadable");
+                tracing::error!(
+                    shard = self.shard_id,
+                    term,
+                    %failure,
+                    "cannot lead: the state is unreadable"
+                );
                 None
             }
         }

@@ -46,36 +46,38 @@ impl History {
     /// [`Self::position`].
     pub(super) async fn first_position(&self) -> Result<LogCursor, Failure> {
         let log = self.log.clone();
-        let now = self.position();
+        let applied = self.position();
         let Some(purged) = log.state().last_purged else {
             return Ok(LogCursor {
                 index: 0,
                 fence: None,
                 clock_ms: 0,
-                ..now
+                ..applied
             });
         };
-        let known = LogCursor {
-            slots: now.slots,
+
+        // A reader needs the fence at its first entry, which only remembered positions have.
+        let remembered = LogCursor {
+            slots: applied.slots,
             ..self.positions.first_from(purged.index)
         };
-        let next = threads::spawn_blocking(move || log.entry_id(purged.index + 1))
-            .await
-            .map_err(Failure::internal)?;
-        // The fence of an earlier term says nothing about a later one. This is how the log of a
-        // shard that was split off begins.
-        let begins_term = next
-            .map_err(Failure::internal)?
-            .is_some_and(|next| next.term > purged.term);
-        Ok(if begins_term && known.index > purged.index {
-            LogCursor {
+
+        let reading = threads::spawn_blocking(move || log.entry_id(purged.index + 1));
+        let read_result = reading.await.map_err(Failure::internal)?;
+        let first_entry = read_result.map_err(Failure::internal)?;
+
+        // If the first entry begins a term, it can be read without a fence, since that of an
+        // earlier term says nothing about a later one. This is how the log of a shard that was
+        // split off begins.
+        let begins_term = first_entry.is_some_and(|first| first.term > purged.term);
+        if begins_term && remembered.index > purged.index {
+            return Ok(LogCursor {
                 index: purged.index,
                 fence: None,
-                ..known
-            }
-        } else {
-            known
-        })
+                ..remembered
+            });
+        }
+        Ok(remembered)
     }
 
     pub(super) fn tail(&self) -> LogTail {
@@ -94,10 +96,15 @@ impl History {
         if applied < cursor.index {
             return Ok(LogSegment::empty_at(&cursor));
         }
-        let reading = move || match fits(&log, &cursor)? {
-            false => Err(cursor.misfit()),
-            true if applied == cursor.index => Ok(LogSegment::empty_at(&cursor)),
-            true => read(&log, &cursor, applied),
+
+        let reading = move || {
+            if !fits(&log, &cursor)? {
+                return Err(cursor.misfit());
+            }
+            if applied == cursor.index {
+                return Ok(LogSegment::empty_at(&cursor));
+            }
+            read(&log, &cursor, applied)
         };
         threads::spawn_blocking(reading)
             .await
@@ -123,32 +130,35 @@ impl LogTail {
     /// Like [`Shard::read_log`](crate::Shard::read_log).
     pub async fn next(&mut self, cursor: &LogCursor) -> Result<Option<LogSegment>, Failure> {
         while cursor.index >= self.after_index {
-            let Some(AppliedBatch {
-                after_index,
-                proposals,
-                end,
-            }) = self.batches.recv().await
-            else {
+            let Some(batch) = self.batches.recv().await else {
                 return Ok(None);
             };
-            self.after_index = after_index;
-            if (after_index..end.index).contains(&cursor.index) {
-                let mut segment = LogSegment {
-                    last_index: end.index,
-                    fence: end.fence,
-                    ..LogSegment::empty_at(cursor)
-                };
-                for LoggedProposal { index, proposal } in proposals
-                    .into_iter()
-                    .filter(|entry| entry.index > cursor.index)
-                {
-                    add(&mut segment, index, proposal.unwrap_or_default())?;
-                }
-                return Ok(Some(segment));
+            self.after_index = batch.after_index;
+
+            let has_next_entry = (batch.after_index..batch.end.index).contains(&cursor.index);
+            if has_next_entry {
+                return segment_after(cursor, batch).map(Some);
             }
         }
+
+        // The cursor is before the entries that the batches have.
         self.history.read(*cursor).await.map(Some)
     }
+}
+
+/// Returns the part of a batch that follows a cursor.
+fn segment_after(cursor: &LogCursor, batch: AppliedBatch) -> Result<LogSegment, Failure> {
+    let mut segment = LogSegment {
+        last_index: batch.end.index,
+        fence: batch.end.fence,
+        ..LogSegment::empty_at(cursor)
+    };
+    for LoggedProposal { index, proposal } in batch.proposals {
+        if index > cursor.index {
+            add(&mut segment, index, proposal.unwrap_or_default())?;
+        }
+    }
+    Ok(segment)
 }
 
 /// Whether the entries up to a cursor are those that its reader has passed. Entries that were
@@ -157,33 +167,53 @@ impl LogTail {
 /// Nodes that are started from old copies of their directories use the same indexes again, and
 /// often the same terms and sequence numbers. But their changes have later times.
 fn fits(log: &ShardLog, cursor: &LogCursor) -> Result<bool, Failure> {
+    // Walk back from the cursor, and look for the proposal that the fence names.
     let mut fence = cursor.fence.unwrap_or_default();
     let mut skipped = 0;
     for index in (0..=cursor.index).rev().take(COMPARED_MAX) {
         let entries = log.read(index..index + 1, 0).map_err(Failure::internal)?;
-        let Some(encoded) = entries
-            .first()
-            .filter(|first| first.index == index && fence.sequence > 0)
-        else {
+        let Some(encoded) = entries.first() else {
             break;
         };
+        let is_purged = encoded.index != index;
+        // Sequence numbers begin at 1.
+        let names_no_proposal = fence.sequence == 0;
+        if is_purged || names_no_proposal {
+            break;
+        }
+
+        // The proposal should have come up by now.
         if encoded.term < fence.term || skipped == SKIPPED_MAX {
             return Ok(false);
         }
-        let Some(proposal) = proposal_in(encoded)?.filter(|proposal| proposal.term == encoded.term)
-        else {
+
+        let Some(proposal) = proposal_in(encoded)? else {
             continue;
         };
+        // A proposal from another term than its entry's has had no effect.
+        if proposal.term != encoded.term {
+            continue;
+        }
+
+        // A reader that had passed this proposal would have moved its fence on.
         if admits(&fence, encoded.term, &proposal) {
             return Ok(false);
-        } else if (proposal.term, proposal.sequence) != (fence.term, fence.sequence) {
-            skipped += 1;
-        } else if is_history(&proposal) {
-            return Ok(cursor.clock_ms == 0 || proposal.clock_ms <= cursor.clock_ms);
-        } else {
-            fence.sequence -= 1;
-            skipped = 0;
         }
+
+        let is_at_fence = proposal.term == fence.term && proposal.sequence == fence.sequence;
+        if !is_at_fence {
+            skipped += 1;
+            continue;
+        }
+        if is_history(&proposal) {
+            // The cursors of earlier versions have no time.
+            let has_no_time = cursor.clock_ms == 0;
+            return Ok(has_no_time || proposal.clock_ms <= cursor.clock_ms);
+        }
+
+        // Readers do not see this proposal, so the cursor has the time of an earlier one.
+        fence.sequence -= 1;
+        skipped = 0;
     }
     Ok(true)
 }
@@ -197,30 +227,29 @@ fn proposal_in(encoded: &EncodedEntry) -> Result<Option<Proposal>, Failure> {
     }
 }
 
-/// Whether readers get to see a proposal.
+/// Whether readers get to see a proposal: it splits the shard, or does more than maintenance.
 fn is_history(proposal: &Proposal) -> bool {
-    proposal.new_shard_head.is_some()
-        || proposal
-            .commands
-            .iter()
-            .any(|command| command.cause() != Cause::Maintenance)
+    let is_split = proposal.new_shard_head.is_some();
+    let mut commands = proposal.commands.iter();
+    is_split || commands.any(|command| command.cause() != Cause::Maintenance)
 }
 
+/// Reads the proposals that have taken effect after a cursor, up to the index `applied` at most.
 fn read(log: &ShardLog, cursor: &LogCursor, applied: u64) -> Result<LogSegment, Failure> {
+    let first_index = cursor.index + 1;
     let entries = log
-        .read(cursor.index + 1..applied + 1, READ_BYTES)
+        .read(first_index..applied + 1, READ_BYTES)
         .map_err(Failure::internal)?;
-    if entries
+
+    let is_purged = entries
         .first()
-        .is_none_or(|first| first.index != cursor.index + 1)
-    {
-        let text = format!(
-            "the log of shard {} no longer has entry {}",
-            cursor.shard_id,
-            cursor.index + 1
-        );
+        .is_none_or(|first| first.index != first_index);
+    if is_purged {
+        let shard_id = cursor.shard_id;
+        let text = format!("the log of shard {shard_id} no longer has entry {first_index}");
         return Err(Failure::new(Reason::HistoryPurged, text));
     }
+
     let mut segment = LogSegment::empty_at(cursor);
     let mut fence = cursor.fence.unwrap_or_default();
     for encoded in entries {
@@ -228,7 +257,8 @@ fn read(log: &ShardLog, cursor: &LogCursor, applied: u64) -> Result<LogSegment, 
         let Some(proposal) = proposal_in(&encoded)? else {
             continue;
         };
-        // An empty entry has term 0, so the test leaves it out, too.
+        // Skip what the state machine has skipped. An empty entry decodes as a proposal of term 0,
+        // so it is left out, too.
         if !admits(&fence, encoded.term, &proposal) {
             continue;
         }
@@ -244,16 +274,19 @@ fn read(log: &ShardLog, cursor: &LogCursor, applied: u64) -> Result<LogSegment, 
 
 /// Adds a proposal that has taken effect, as far as readers get to see it.
 fn add(segment: &mut LogSegment, index: u64, mut proposal: Proposal) -> Result<(), Failure> {
+    // Only the proposals of version 0.1 have no time.
     if proposal.clock_ms == 0 {
         describe_as_one_command(&mut proposal)?;
     }
-    for secret in proposal
-        .effects
-        .iter_mut()
-        .filter(|effect| SecurityRecord::is_secret(effect.table(), &effect.key))
-    {
-        secret.change = Some(effect::Change::Delete(true));
+
+    // Secrets must stay out of backups. A deletion takes their place, so that the commands' counts
+    // of effects remain right.
+    for effect in &mut proposal.effects {
+        if SecurityRecord::is_secret(effect.table(), &effect.key) {
+            effect.change = Some(effect::Change::Delete(true));
+        }
     }
+
     if is_history(&proposal) {
         segment.clock_ms = segment.clock_ms.max(proposal.clock_ms);
         segment.entries.push(LoggedProposal {
@@ -267,13 +300,17 @@ fn add(segment: &mut LogSegment, index: u64, mut proposal: Proposal) -> Result<(
 /// Completes a proposal of version 0.1, which did not say which effects belong to which command.
 fn describe_as_one_command(proposal: &mut Proposal) -> Result<(), Failure> {
     proposal.commands.clear();
-    if let Some((head, effects)) = proposal.effects.split_last() {
-        proposal.clock_ms = ShardHead::stored_by(head)?.unwrap_or_default().clock_ms;
-        proposal.commands.push(CommandRecord {
-            effect_count: effects.len() as u32,
-            ..CommandRecord::default()
-        });
-    }
+
+    // The last effect stores the shard's head, which has the time.
+    let Some((head_effect, command_effects)) = proposal.effects.split_last() else {
+        return Ok(());
+    };
+    let head = ShardHead::stored_by(head_effect)?.unwrap_or_default();
+    proposal.clock_ms = head.clock_ms;
+    proposal.commands.push(CommandRecord {
+        effect_count: command_effects.len() as u32,
+        ..CommandRecord::default()
+    });
     Ok(())
 }
 

@@ -34,55 +34,69 @@ pub(crate) async fn announce(
     let mut unacknowledged_since = None;
     loop {
         let view = known.borrow_and_update().clone();
-        let silence = match &view.leader {
-            None => None,
-            Some(_) if view.is_here => Some(silence_of_quorum(
-                replica_id,
-                &group,
-                &mut unacknowledged_since,
-            )),
-            // The silence is `None` if this replica has not heard from the leader since it started.
-            Some(_) => match silence_of_leader(&group).await {
-                Ok(silence) => silence,
-                Err(_) => return,
-            },
+        let measuring =
+            measure_silence(replica_id, &group, &sleep, &view, &mut unacknowledged_since);
+        let Ok(silence) = measuring.await else {
+            return;
         };
-        let silence = silence
-            .into_iter()
-            .chain(view.leader.as_ref().and_then(|_| sleep.silence()))
-            .min();
-        let (view, look_again) = match silence.filter(|silence| *silence < limits.silence_max) {
-            Some(silence) => {
+
+        let (announcement, next_check_in) = match silence {
+            Some(silence) if silence < limits.silence_max => {
                 leaderless_since = None;
                 (view, limits.silence_max - silence)
             }
-            None => {
-                let since = leaderless_since.get_or_insert_with(|| {
-                    let now = Instant::now();
-                    now.checked_sub(silence.unwrap_or_default()).unwrap_or(now)
-                });
-                let is_overdue = since.elapsed() >= limits.silence_max;
-                (
-                    LeaderView {
-                        leader: None,
-                        is_here: false,
-                        is_overdue,
-                        ..view
-                    },
-                    limits.listen_interval,
-                )
+            _ => {
+                let since = leaderless_since.get_or_insert_with(|| start_of_silence(silence));
+                let leaderless = LeaderView {
+                    leader: None,
+                    is_here: false,
+                    is_overdue: since.elapsed() >= limits.silence_max,
+                    ..view
+                };
+                (leaderless, limits.listen_interval)
             }
         };
-        announced.send_if_modified(|current| {
-            let changed = *current != view;
-            *current = view;
-            changed
-        });
+        announcement.send_if_changed(&announced);
+
         tokio::select! {
             changed = known.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(look_again) => {}
+            () = tokio::time::sleep(next_check_in) => {}
         }
     }
+}
+
+/// Returns when a silence of this length began; the present time if its length is unknown.
+fn start_of_silence(silence: Option<Duration>) -> Instant {
+    let now = Instant::now();
+    now.checked_sub(silence.unwrap_or_default()).unwrap_or(now)
+}
+
+/// Returns how long the leader in `view` has been out of touch: with this follower or, if it is
+/// this replica, with a quorum. Returns `None` if there is no leader, or this replica has not heard
+/// from it since it started. Fails if the group has stopped.
+async fn measure_silence(
+    replica_id: u64,
+    group: &Group,
+    sleep: &Sleep,
+    view: &LeaderView,
+    unacknowledged_since: &mut Option<Instant>,
+) -> Result<Option<Duration>, Fatal<TypeConfig>> {
+    if view.leader.is_none() {
+        return Ok(None);
+    }
+
+    let in_group = if view.is_here {
+        Some(silence_of_quorum(replica_id, group, unacknowledged_since))
+    } else {
+        silence_of_leader(group).await?
+    };
+
+    // A sleeping group stays in touch through shared heartbeats, which openraft does not see.
+    let shortest = match (in_group, sleep.silence()) {
+        (Some(in_group), Some(shared)) => Some(in_group.min(shared)),
+        (in_group, shared) => in_group.or(shared),
+    };
+    Ok(shortest)
 }
 
 /// Returns how long ago this follower last heard from its leader.
@@ -93,13 +107,14 @@ async fn silence_of_leader(group: &Group) -> Result<Option<Duration>, Fatal<Type
         .await
 }
 
-/// Returns how long ago this leader last heard from a quorum.
+/// Returns how long ago this leader last heard from a quorum. If it never has, the time counts from
+/// `unacknowledged_since`, which this function maintains between its calls.
 fn silence_of_quorum(
     replica_id: u64,
     group: &Group,
     unacknowledged_since: &mut Option<Instant>,
 ) -> Duration {
-    let alone = {
+    let is_only_voter = {
         let server = group.server_metrics();
         let membership = server.borrow_watched().membership_config.clone();
         membership
@@ -107,10 +122,11 @@ fn silence_of_quorum(
             .voter_ids()
             .all(|id| id == replica_id)
     };
-    if alone {
+    if is_only_voter {
         *unacknowledged_since = None;
         return Duration::ZERO;
     }
+
     match group.data_metrics().borrow_watched().last_quorum_acked {
         Some(acknowledged) => {
             *unacknowledged_since = None;

@@ -3,8 +3,12 @@
 use std::time::Duration;
 
 use cirrus_proto::{Failure, Reason};
+use tokio::sync::watch;
 
 use crate::node::Node;
+
+/// How long a client should wait if the shard has no leader.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A shard's leader, from this replica's point of view.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,7 +43,16 @@ impl LeaderView {
                 Reason::NoLeader,
                 format!("shard {shard_id} has no leader at the moment"),
             )
-            .retry_after(Duration::from_millis(50)),
+            .retry_after(RETRY_DELAY),
         }
+    }
+
+    /// Stores this view in a channel. Its receivers are only woken if it differs from the last one.
+    pub(super) fn send_if_changed(self, sender: &watch::Sender<LeaderView>) {
+        sender.send_if_modified(|current| {
+            let has_changed = *current != self;
+            *current = self;
+            has_changed
+        });
     }
 }

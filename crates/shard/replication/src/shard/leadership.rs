@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::metrics::RaftServerMetrics;
 use tokio::sync::watch;
 
 use super::LeaderView;
 use crate::raft::group::Group;
+use crate::raft::types::TypeConfig;
 use crate::shard::mailbox::{Mailbox, Message};
 use crate::transport::links::Links;
 
@@ -22,89 +24,91 @@ pub(super) async fn follow_leadership(
 ) {
     let mut server = group.server_metrics();
     let mut data = group.data_metrics();
-    let mut leading: Option<u64> = None;
-    let mut told = false;
+    let mut leading_term: Option<u64> = None;
+    // Whether the executor has been told to lead in that term.
+    let mut executor_leads = false;
+
     loop {
-        let (now_leading, view) = {
+        let mut view = {
             let metrics = server.borrow_watched();
-            // Open a follower's links in advance. If an election first had to wait for connections,
-            // it would fail, and the next one would only begin after another timeout.
-            let own = links.peers().own().node_id;
-            for (_, node) in metrics
-                .membership_config
-                .membership()
-                .nodes()
-                .filter(|(_, node)| node.node_id != own)
-            {
-                links.to(node);
-            }
-            let term = metrics.vote.leader_id().term;
-            let leads =
-                metrics.state == ServerState::Leader && metrics.current_leader == Some(replica_id);
-            // If the leader is an earlier replica on this node, whose data was lost, it no longer
-            // leads.
-            let leader = metrics
-                .current_leader
-                .and_then(|id| {
-                    metrics
-                        .membership_config
-                        .membership()
-                        .get_node(&id)
-                        .cloned()
-                })
-                .filter(|node| leads || node.node_id != own);
-            (
-                leads.then_some(term),
-                LeaderView {
-                    term,
-                    leader,
-                    is_here: leads,
-                    is_overdue: false,
-                },
-            )
+            open_links(&metrics, &links);
+            view_of(&metrics, replica_id, links.peers().own().node_id)
         };
-        if now_leading != leading {
-            if let Some(term) = leading {
+
+        let new_leading_term = view.is_here.then_some(view.term);
+        if new_leading_term != leading_term {
+            if let Some(term) = leading_term {
                 mailbox.tell(Message::Follow { term });
             }
-            leading = now_leading;
-            told = false;
+            leading_term = new_leading_term;
+            executor_leads = false;
         }
+
         // A new leader may evaluate only once it has applied everything up to the first entry of
         // its term. Otherwise it could miss effects that earlier leaders acknowledged.
-        if let Some(term) = leading
-            && !told
-            && data
-                .borrow_watched()
-                .last_applied
-                .is_some_and(|applied| applied.leader_id.term == term)
-        {
-            mailbox.tell(Message::Lead { term });
-            told = true;
-        }
-        // Announce this leader only once its executor accepts commands.
-        let announced = if leading.is_some() && !told {
-            LeaderView {
-                leader: None,
-                is_here: false,
-                ..view
+        if !executor_leads && let Some(term) = leading_term {
+            let last_applied = data.borrow_watched().last_applied;
+            if last_applied.is_some_and(|applied| applied.leader_id.term == term) {
+                mailbox.tell(Message::Lead { term });
+                executor_leads = true;
             }
-        } else {
-            view
-        };
-        leader.send_if_modified(|current| {
-            let changed = *current != announced;
-            *current = announced;
-            changed
-        });
-        let stopped = if leading.is_some() && !told {
-            tokio::select! { changed = server.changed() => changed.is_err(), changed = data.changed() => changed.is_err() }
+        }
+
+        // Announce this leader only once its executor accepts commands.
+        let is_catching_up = leading_term.is_some() && !executor_leads;
+        if is_catching_up {
+            view.leader = None;
+            view.is_here = false;
+        }
+        view.send_if_changed(&leader);
+
+        // The data metrics change with each entry, so they are only watched while they matter.
+        let has_stopped = if is_catching_up {
+            tokio::select! {
+                changed = server.changed() => changed.is_err(),
+                changed = data.changed() => changed.is_err(),
+            }
         } else {
             server.changed().await.is_err()
         };
-        if stopped {
+        if has_stopped {
             return;
         }
+    }
+}
+
+/// Opens the links to the other members in advance. If an election first had to wait for
+/// connections, it would fail, and the next one would only begin after another timeout.
+fn open_links(metrics: &RaftServerMetrics<TypeConfig>, links: &Links) {
+    let own_node_id = links.peers().own().node_id;
+    for (_, node) in metrics.membership_config.membership().nodes() {
+        if node.node_id != own_node_id {
+            links.to(node);
+        }
+    }
+}
+
+/// Returns who leads according to openraft, as seen by the replica `replica_id` on this node.
+fn view_of(
+    metrics: &RaftServerMetrics<TypeConfig>,
+    replica_id: u64,
+    own_node_id: u64,
+) -> LeaderView {
+    let is_here =
+        metrics.state == ServerState::Leader && metrics.current_leader == Some(replica_id);
+
+    let membership = metrics.membership_config.membership();
+    let elected = metrics
+        .current_leader
+        .and_then(|id| membership.get_node(&id));
+    // If the leader is an earlier replica on this node, whose data was lost, it no longer leads.
+    let leader = elected.filter(|node| is_here || node.node_id != own_node_id);
+
+    LeaderView {
+        term: metrics.vote.leader_id().term,
+        leader: leader.cloned(),
+        is_here,
+        is_overdue: false,
     }
 }
 

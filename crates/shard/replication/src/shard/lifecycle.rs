@@ -45,16 +45,19 @@ impl Lifecycle {
         // The channel closes when openraft's core ends, even if the core panics.
         let core_ended = async { while server.changed().await.is_ok() {} };
         let executor_ended = self.mailbox.closed();
-        let executor_alone = tokio::select! {
+        let only_executor_ended = tokio::select! {
             () = core_ended => false,
             () = executor_ended => true,
         };
+
         if self.is_stopping() {
             return None;
         }
-        if executor_alone {
+        if only_executor_ended {
             return Some("its executor ended".to_owned());
         }
+
+        // Any request to a core that has ended returns the reason why.
         match self.group.with_raft_state(|_| ()).await {
             Err(Fatal::Stopped) if self.is_stopping() => None,
             // After a panic in the state machine, openraft stops as if it had been asked to.
@@ -81,12 +84,14 @@ impl Lifecycle {
     pub(super) async fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
         self.mailbox.tell(Message::Stop);
+
         let executor = self.executor.lock().take();
         if let Some(executor) = executor
             && let Err(error) = executor.await
         {
             tracing::error!(shard = self.shard_id, %error, "the executor had panicked");
         }
+
         if let Err(error) = self.group.try_shutdown().await {
             tracing::error!(shard = self.shard_id, %error, "the group did not stop cleanly");
         }

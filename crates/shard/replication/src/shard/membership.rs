@@ -6,6 +6,7 @@
 //! lost its data, the node gets a second replica as a learner. Once the learner has caught up, a
 //! single membership change puts it in the lost replica's place.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -20,21 +21,36 @@ use tokio::time::Instant;
 use crate::node::Node;
 use crate::raft::replica_ids::{LATER_REPLICAS_FROM, founding_replica};
 use crate::raft::types::{Completion, ProposalBytes, TypeConfig, WriteResult};
-use crate::shard::Shard;
+use crate::shard::{Shard, ShardReport};
 use crate::transport::link::Target;
 
 /// Maximum number of entries by which the target of a leadership transfer may lag behind.
 const TRANSFER_LAG_MAX: u64 = 100;
 /// How often a leader that hands over looks at the other nodes' reports.
 const SUCCESSOR_POLL: Duration = Duration::from_millis(50);
+
 /// A replica of a group.
 struct Member {
     replica_id: u64,
     node: Node,
     votes: bool,
-    is_gone: bool,
+    has_lost_data: bool,
     /// Whether the replica has answered this leader.
     has_answered: bool,
+}
+
+impl Member {
+    fn is_on(&self, node_id: u64) -> bool {
+        self.node.node_id == node_id
+    }
+
+    fn is_intact_voter(&self) -> bool {
+        self.votes && !self.has_lost_data
+    }
+
+    fn is_intact_learner(&self) -> bool {
+        !self.votes && !self.has_lost_data
+    }
 }
 
 impl Shard {
@@ -45,15 +61,14 @@ impl Shard {
     /// # Errors
     /// INTERNAL if the group failed.
     pub async fn initialize(&self, nodes: &[Node]) -> Result<(), Failure> {
-        let voters = nodes
+        let voters: BTreeMap<u64, Node> = nodes
             .iter()
             .enumerate()
-            .map(|(nth, node)| (founding_replica(nth), node.clone()));
-        match self
-            .group()
-            .initialize(voters.collect::<BTreeMap<_, _>>())
-            .await
-        {
+            .map(|(nth, node)| (founding_replica(nth), node.clone()))
+            .collect();
+
+        match self.group().initialize(voters).await {
+            // `NotAllowed` means that the group exists already.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(Failure::internal(format!("shard {}: {error}", self.id()))),
         }
@@ -79,9 +94,11 @@ impl Shard {
     /// index, so it can serve as the unique id of a new replica.
     async fn commit_empty_entry(&self) -> Result<u64, Failure> {
         let (sender, committed) = oneshot::channel();
-        // If the receiver is gone, nobody is waiting for the result.
-        let completion =
-            Completion::new(move |result: Option<WriteResult>| drop(sender.send(result)));
+        let completion = Completion::new(move |result: Option<WriteResult>| {
+            // If the receiver is gone, nobody is waiting for the result.
+            let _ = sender.send(result);
+        });
+
         let term = self.term();
         let write = self
             .group()
@@ -90,14 +107,17 @@ impl Shard {
             .responder(completion);
         // If the group has stopped, it drops the completion, which ends the wait below.
         let _ = write.await;
-        match committed.await.ok().flatten() {
-            Some(Ok(response)) => Ok(response.log_id.index),
-            Some(Err(ClientWriteError::ForwardToLeader(_))) => Err(self.elsewhere()),
-            Some(Err(error)) => Err(Failure::new(
+
+        let Ok(Some(result)) = committed.await else {
+            return Err(self.elsewhere());
+        };
+        match result {
+            Ok(response) => Ok(response.log_id.index),
+            Err(ClientWriteError::ForwardToLeader(_)) => Err(self.elsewhere()),
+            Err(error) => Err(Failure::new(
                 Reason::OutcomeUnknown,
                 format!("shard {}: {error}", self.id()),
             )),
-            None => Err(self.elsewhere()),
         }
     }
 
@@ -124,32 +144,33 @@ impl Shard {
         bound: Duration,
     ) -> Result<(), Failure> {
         let members = self.members();
-        let promoted = successor
-            .map(|successor| self.learner_on(&members, successor))
-            .transpose()?;
-        self.change_members(voters_after(&members, node_id, promoted), bound)
-            .await
+        let promoted = match successor {
+            Some(successor) => Some(self.learner_on(&members, successor)?),
+            None => None,
+        };
+
+        let voters = voters_after(&members, node_id, promoted);
+        self.change_members(voters, bound).await
     }
 
-    /// Returns a node's learner, if it may become a voter.
+    /// Returns the replica id of a node's newest learner, if it may become a voter. It may not if
+    /// the node has a voter that still has its data.
     fn learner_on(&self, members: &[Member], node_id: u64) -> Result<u64, Failure> {
-        let on_node = |member: &&Member| member.node.node_id == node_id;
-        let learner = members
+        let newest_learner = members
             .iter()
-            .filter(on_node)
-            .rfind(|member| !member.votes && !member.is_gone);
-        let keeps_place = members
+            .rfind(|member| member.is_on(node_id) && member.is_intact_learner());
+        let has_voter = members
             .iter()
-            .filter(on_node)
-            .any(|member| member.votes && !member.is_gone);
-        let Some(learner) = learner.filter(|_| !keeps_place) else {
-            let text = format!(
-                "node {node_id} has no learner of shard {} that may vote",
-                self.id()
-            );
-            return Err(Failure::invalid_field("node_id", text));
-        };
-        Ok(learner.replica_id)
+            .any(|member| member.is_on(node_id) && member.is_intact_voter());
+        if !has_voter && let Some(learner) = newest_learner {
+            return Ok(learner.replica_id);
+        }
+
+        let text = format!(
+            "node {node_id} has no learner of shard {} that may vote",
+            self.id()
+        );
+        Err(Failure::invalid_field("node_id", text))
     }
 
     /// Removes a node's learners from the shard. Only the leader can do this.
@@ -157,15 +178,14 @@ impl Shard {
     /// # Errors
     /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
     pub async fn remove_learner(&self, node_id: u64, bound: Duration) -> Result<(), Failure> {
-        let learners = self
+        let learners: BTreeSet<u64> = self
             .members()
             .into_iter()
-            .filter(|member| member.node.node_id == node_id && !member.votes);
-        self.change_members(
-            ChangeMembers::RemoveNodes(learners.map(|member| member.replica_id).collect()),
-            bound,
-        )
-        .await
+            .filter(|member| member.is_on(node_id) && !member.votes)
+            .map(|member| member.replica_id)
+            .collect();
+        self.change_members(ChangeMembers::RemoveNodes(learners), bound)
+            .await
     }
 
     /// Completes an interrupted change of voters, for example after the leader died. Until the
@@ -175,6 +195,7 @@ impl Shard {
     /// # Errors
     /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
     pub async fn complete_change(&self, bound: Duration) -> Result<(), Failure> {
+        // Any change completes the interrupted one, so this one adds nobody.
         self.change_members(ChangeMembers::AddVoterIds(BTreeSet::new()), bound)
             .await
     }
@@ -186,16 +207,17 @@ impl Shard {
     /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
     pub async fn remove_idle_learners(&self, bound: Duration) -> Result<(), Failure> {
         let members = self.members();
-        let votes_well = |member: &Member| member.votes && !member.is_gone && member.has_answered;
-        let votes_on = |node_id| {
-            members
-                .iter()
-                .any(|member| member.node.node_id == node_id && votes_well(member))
+        let has_working_voter = |node_id| {
+            let mut on_node = members.iter().filter(|member| member.is_on(node_id));
+            on_node.any(|member| member.is_intact_voter() && member.has_answered)
         };
-        let idle = members
+
+        let idle: BTreeSet<u64> = members
             .iter()
-            .filter(|member| !member.votes && (member.is_gone || votes_on(member.node.node_id)));
-        let idle: BTreeSet<u64> = idle.map(|member| member.replica_id).collect();
+            .filter(|member| !member.votes)
+            .filter(|learner| learner.has_lost_data || has_working_voter(learner.node.node_id))
+            .map(|learner| learner.replica_id)
+            .collect();
         if idle.is_empty() {
             return Ok(());
         }
@@ -208,13 +230,13 @@ impl Shard {
     /// # Errors
     /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
     pub async fn update_node(&self, node: Node, bound: Duration) -> Result<(), Failure> {
-        let is_it = |member: &Member| {
-            (member.node.node_id, member.node.incarnation) == (node.node_id, node.incarnation)
+        let is_on_node = |member: &Member| {
+            member.is_on(node.node_id) && member.node.incarnation == node.incarnation
         };
         let nodes = self
             .members()
             .into_iter()
-            .filter(is_it)
+            .filter(is_on_node)
             .map(|member| (member.replica_id, node.clone()))
             .collect();
         self.change_members(ChangeMembers::SetNodes(nodes), bound)
@@ -227,20 +249,22 @@ impl Shard {
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
         let matched = metrics.replication.unwrap_or_default();
-        let member = |(replica_id, node): (&u64, &Node)| Member {
-            replica_id: *replica_id,
-            votes: voters.contains(replica_id),
-            is_gone: self.links().is_gone(
-                Target {
-                    shard_id: self.id(),
-                    replica_id: *replica_id,
-                },
-                node,
-            ),
-            has_answered: matched.get(replica_id).is_some_and(Option::is_some),
-            node: node.clone(),
-        };
-        membership.nodes().map(member).collect()
+
+        let mut members = Vec::new();
+        for (&replica_id, node) in membership.nodes() {
+            let target = Target {
+                shard_id: self.id(),
+                replica_id,
+            };
+            members.push(Member {
+                replica_id,
+                votes: voters.contains(&replica_id),
+                has_lost_data: self.links().is_gone(target, node),
+                has_answered: matches!(matched.get(&replica_id), Some(Some(_))),
+                node: node.clone(),
+            });
+        }
+        members
     }
 
     async fn change_members(
@@ -250,9 +274,10 @@ impl Shard {
     ) -> Result<(), Failure> {
         // A voter that loses its vote stays as a learner, so that it hears of the change, whichever
         // leader completes it.
-        let change = self.group().change_membership(change, true);
+        let keeps_as_learner = true;
+        let changing = self.group().change_membership(change, keeps_as_learner);
         self.bounded(bound, async {
-            change.await.map_err(|error| self.change_failure(error))
+            changing.await.map_err(|error| self.change_failure(error))
         })
         .await
     }
@@ -279,16 +304,18 @@ impl Shard {
         }
     }
 
+    /// Wakes the group and makes a membership change. Fails with OUTCOME_UNKNOWN if that takes
+    /// longer than `bound`.
     async fn bounded<T>(
         &self,
         bound: Duration,
         change: impl Future<Output = Result<T, Failure>>,
     ) -> Result<(), Failure> {
-        let change = async {
+        let wake_and_change = async {
             self.sleep().wake().await;
             change.await
         };
-        match tokio::time::timeout(bound, change).await {
+        match tokio::time::timeout(bound, wake_and_change).await {
             Ok(changed) => changed.map(drop),
             Err(_) => Err(Failure::new(
                 Reason::OutcomeUnknown,
@@ -309,60 +336,69 @@ impl Shard {
     /// did not take over in time.
     pub async fn transfer_leader(&self, to: u64, bound: Duration) -> Result<(), Failure> {
         let report = self.report();
-        if report.leader == Some(to) || !report.voters.contains(&to) {
-            return Err(Failure::invalid_field(
-                "to",
-                format!("node {to} is no other voter of shard {}", self.id()),
-            ));
-        }
-        let matched = report.matched.get(&to).copied().unwrap_or(0);
-        if matched + TRANSFER_LAG_MAX < report.last_log_index {
-            let lag = report.last_log_index - matched;
-            return Err(Failure::new(
-                Reason::NoLeader,
-                format!(
-                    "node {to} lags {lag} entries behind on shard {}, above {TRANSFER_LAG_MAX}",
-                    self.id()
-                ),
-            ));
-        }
-        let stopped = |error| Failure::internal(format!("shard {}: {error}", self.id()));
+        self.check_transfer_target(&report, to)?;
         let Some(replica_id) = self.replica_of(to) else {
             return Err(self.elsewhere());
         };
+
         self.sleep().hand_over(report.term);
         self.group()
             .trigger()
             .transfer_leader(replica_id)
             .await
-            .map_err(stopped)?;
-        let deadline = Instant::now() + bound;
+            .map_err(|error| Failure::internal(format!("shard {}: {error}", self.id())))?;
+
+        if self.wait_for_takeover(to, Instant::now() + bound).await {
+            return Ok(());
+        }
+        let text = format!(
+            "node {to} did not take over shard {} in {} ms",
+            self.id(),
+            bound.as_millis()
+        );
+        Err(Failure::new(Reason::NoLeader, text))
+    }
+
+    /// Checks that the node `to` has another voter, and that this one has nearly caught up.
+    fn check_transfer_target(&self, report: &ShardReport, to: u64) -> Result<(), Failure> {
+        if report.leader == Some(to) || !report.voters.contains(&to) {
+            let text = format!("node {to} is no other voter of shard {}", self.id());
+            return Err(Failure::invalid_field("to", text));
+        }
+
+        let lag = report.lag(to);
+        if lag > TRANSFER_LAG_MAX {
+            let text = format!(
+                "node {to} lags {lag} entries behind on shard {}, above {TRANSFER_LAG_MAX}",
+                self.id()
+            );
+            return Err(Failure::new(Reason::NoLeader, text));
+        }
+        Ok(())
+    }
+
+    /// Waits until the node `to` leads. Returns false if the deadline passes or the group stops
+    /// first.
+    async fn wait_for_takeover(&self, to: u64, deadline: Instant) -> bool {
         let mut leader = self.leader();
-        let took_over =
+        let is_announced =
             leader.wait_for(|view| view.leader.as_ref().is_some_and(|node| node.node_id == to));
+
         // A new leader that cannot connect to this node only shows in its answers to pings.
         let is_reported = async {
             while self.successor() != Some(to) {
                 tokio::time::sleep(SUCCESSOR_POLL).await;
             }
         };
+
         let has_taken_over = async {
             tokio::select! {
-                seen = took_over => seen.is_ok(),
+                seen = is_announced => seen.is_ok(),
                 () = is_reported => true,
             }
         };
-        match tokio::time::timeout_at(deadline, has_taken_over).await {
-            Ok(true) => Ok(()),
-            _ => Err(Failure::new(
-                Reason::NoLeader,
-                format!(
-                    "node {to} did not take over shard {} in {} ms",
-                    self.id(),
-                    bound.as_millis()
-                ),
-            )),
-        }
+        let outcome = tokio::time::timeout_at(deadline, has_taken_over).await;
+        outcome.unwrap_or(false)
     }
 
     /// Returns the other node that says that it leads the shard, in this replica's term or a later
@@ -374,11 +410,9 @@ impl Shard {
 
     /// Returns the voting replica on a node.
     fn replica_of(&self, node_id: u64) -> Option<u64> {
-        let is_it =
-            |member: &Member| member.node.node_id == node_id && member.votes && !member.is_gone;
         self.members()
             .into_iter()
-            .find(is_it)
+            .find(|member| member.is_on(node_id) && member.is_intact_voter())
             .map(|member| member.replica_id)
     }
 
@@ -388,34 +422,26 @@ impl Shard {
     /// change, or a later leader removed it. A voter, or one of the shard's first replicas, is
     /// never replaced, since its acknowledgements may have counted towards a commit.
     pub(crate) fn gives_way_to(&self, replica_id: u64) -> bool {
-        let membership = self
-            .group()
-            .server_metrics()
-            .borrow_watched()
-            .membership_config
-            .clone();
-        let own = self.replica_id();
-        let votes = membership
-            .membership()
-            .voter_ids()
-            .any(|voter| voter == own);
-        own < replica_id && own >= LATER_REPLICAS_FROM && !votes
+        let members = self.stored_membership();
+        let own_id = self.replica_id();
+
+        let is_older = own_id < replica_id;
+        let was_added_later = own_id >= LATER_REPLICAS_FROM;
+        let votes = members.membership().voter_ids().any(|id| id == own_id);
+        is_older && was_added_later && !votes
     }
 
     /// Whether this replica is a voter, and the change that made it one is complete. Until then,
     /// the shard may still need the votes of the replica that this one replaces. An empty replica
     /// does not count: it knows the members before it has installed their snapshot.
     pub fn is_established(&self) -> bool {
-        let server = self.group().server_metrics();
-        self.applied_next() > 0
-            && votes_in_all(
-                server
-                    .borrow_watched()
-                    .membership_config
-                    .membership()
-                    .get_joint_config(),
-                self.replica_id(),
-            )
+        let is_empty = self.applied_next() == 0;
+        if is_empty {
+            return false;
+        }
+
+        let members = self.stored_membership();
+        votes_in_all(members.membership().get_joint_config(), self.replica_id())
     }
 
     pub(crate) fn has_no_other_voter(&self) -> bool {
@@ -426,30 +452,31 @@ impl Shard {
     /// complete.
     pub fn transfer_targets(&self) -> Vec<u64> {
         let report = self.report();
-        let mut targets: Vec<(u64, u64)> = report
-            .matched
-            .iter()
-            .filter(|(id, matched)| {
-                Some(**id) != report.leader
-                    && report.voters.contains(id)
-                    && **matched + TRANSFER_LAG_MAX >= report.last_log_index
-            })
-            .map(|(id, matched)| (*matched, *id))
-            .collect();
-        targets.sort_by(|a, b| b.cmp(a));
-        targets.into_iter().map(|(_, id)| id).collect()
+
+        let mut targets = Vec::new();
+        for (&node_id, &matched) in &report.matched {
+            let is_other_voter = report.leader != Some(node_id) && report.voters.contains(&node_id);
+            if is_other_voter && matched + TRANSFER_LAG_MAX >= report.last_log_index {
+                targets.push(node_id);
+            }
+        }
+
+        targets.sort_by_key(|node_id| Reverse((report.matched[node_id], *node_id)));
+        targets
     }
 }
 
 /// Returns the voters without those on the node `leaving`, and with the replica `promoted`.
 fn voters_after(members: &[Member], leaving: u64, promoted: Option<u64>) -> BTreeSet<u64> {
-    let staying = members
+    let mut voters: BTreeSet<u64> = members
         .iter()
-        .filter(|member| member.votes && member.node.node_id != leaving);
-    staying
+        .filter(|member| member.votes && !member.is_on(leaving))
         .map(|member| member.replica_id)
-        .chain(promoted)
-        .collect()
+        .collect();
+    if let Some(promoted) = promoted {
+        voters.insert(promoted);
+    }
+    voters
 }
 
 /// Whether the replica is a voter in all configurations of a membership. While a membership

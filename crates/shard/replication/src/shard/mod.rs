@@ -53,7 +53,7 @@ use crate::raft::network::NetworkFactory;
 use crate::raft::splits::Splits;
 use crate::raft::state_hash::ApplyStops;
 use crate::raft::state_machine::StateMachine;
-use crate::raft::types::AppendRequest;
+use crate::raft::types::{AppendRequest, StoredMembership};
 use crate::shard::batcher::EvaluatorFactory;
 use crate::shard::divergence::Divergence;
 use crate::shard::evaluation::Evaluation;
@@ -125,6 +125,44 @@ pub(crate) struct ShardContext {
     pub(crate) handovers: mpsc::UnboundedSender<Handover>,
 }
 
+/// Starts the tasks that follow a shard's leadership, and returns the leader that they announce.
+fn track_leader(
+    context: &ShardContext,
+    shard_id: u32,
+    replica_id: u64,
+    group: &Group,
+    mailbox: &Mailbox,
+    sleep: &Arc<Sleep>,
+) -> watch::Receiver<LeaderView> {
+    // The leader according to openraft.
+    let (elected_sender, elected) = watch::channel(LeaderView::default());
+    tokio::spawn(leadership::follow_leadership(
+        replica_id,
+        group.clone(),
+        mailbox.clone(),
+        context.links.clone(),
+        elected_sender,
+    ));
+
+    // The same, unless that leader has become silent.
+    let (announced_sender, announced) = watch::channel(LeaderView::default());
+    tokio::spawn(announce(
+        replica_id,
+        group.clone(),
+        sleep.clone(),
+        context.timing.silence_limits(),
+        elected,
+        announced_sender,
+    ));
+
+    tokio::spawn(leadership::publish(
+        shard_id,
+        announced.clone(),
+        context.links.clone(),
+    ));
+    announced
+}
+
 impl Shard {
     /// Starts a replica with its state, which is already open.
     pub(crate) async fn start(
@@ -137,6 +175,8 @@ impl Shard {
         splits: Arc<Splits>,
     ) -> Result<Arc<Shard>, Failure> {
         create_directory(&**state.disk(), &snapshots).map_err(Failure::internal)?;
+
+        // The storage, in the form that openraft uses.
         let applied = Arc::new(AppliedIndex::default());
         let apply_stops = Arc::new(ApplyStops::default());
         let log = context.log.shard(shard_id);
@@ -157,6 +197,8 @@ impl Shard {
         )
         .map_err(|error| Failure::internal(format!("shard {shard_id}: {error}")))?;
         let positions = state_machine.positions();
+
+        // The Raft group.
         let replica_id = log.replica_id();
         let config = context
             .timing
@@ -174,6 +216,8 @@ impl Shard {
             .map_err(|fatal| {
                 Failure::internal(format!("shard {shard_id} does not start: {fatal}"))
             })?;
+
+        // The executor, and what it shares with the rest of the replica.
         let (mailbox, inbox) = Mailbox::new(context.limits.get().mailbox_commands);
         let clock = ShardClock::new(context.links.peers().clock().clone());
         let sleep = Sleep::new(group.clone(), context.timing.clone());
@@ -209,38 +253,15 @@ impl Shard {
             timer_notice: context.timer_notice.clone(),
             metrics: ExecutorMetrics::new(shard_id),
         };
-        let (known_sender, known) = watch::channel(LeaderView::default());
-        let links = context.links.clone();
-        tokio::spawn(leadership::follow_leadership(
-            replica_id,
-            group.clone(),
-            mailbox.clone(),
-            links,
-            known_sender,
-        ));
-        let (leader_sender, leader) = watch::channel(LeaderView::default());
-        tokio::spawn(announce(
-            replica_id,
-            group.clone(),
-            sleep.clone(),
-            context.timing.silence_limits(),
-            known,
-            leader_sender,
-        ));
-        tokio::spawn(leadership::publish(
-            shard_id,
-            leader.clone(),
-            context.links.clone(),
-        ));
+
+        let leader = track_leader(context, shard_id, replica_id, &group, &mailbox, &sleep);
+
         // An alert on an increase needs the value before the first failure.
         metrics::counter!("cirrus_group_failures_total", "shard" => shard_id.to_string())
             .increment(0);
-        let lifecycle = Lifecycle::new(
-            shard_id,
-            group.clone(),
-            mailbox.clone(),
-            tokio::spawn(executor.run(scheduler)),
-        );
+        let executor_task = tokio::spawn(executor.run(scheduler));
+        let lifecycle = Lifecycle::new(shard_id, group.clone(), mailbox.clone(), executor_task);
+
         Ok(Arc::new(Shard {
             id: shard_id,
             replica_id,
@@ -395,17 +416,17 @@ impl Shard {
             let view = self.leader.borrow();
             view.is_here.then_some(view.term)?
         };
-        let members = self
-            .group
-            .server_metrics()
-            .borrow_watched()
-            .membership_config
-            .clone();
         Some(LedShard {
             term,
             replica_id: self.replica_id,
-            members,
+            members: self.stored_membership(),
         })
+    }
+
+    /// Returns the newest membership that this replica knows. It may not be committed yet.
+    fn stored_membership(&self) -> Arc<StoredMembership> {
+        let server = self.group.server_metrics();
+        server.borrow_watched().membership_config.clone()
     }
 
     /// Whether this replica's newest vote is for `replica_id` in `term`. A vote counts even while
@@ -419,11 +440,13 @@ impl Shard {
     /// Whether this replica runs, accepts that leader, and has applied a log that ends where the
     /// leader's does.
     pub(crate) fn rests_at(&self, claim: &Leadership) -> bool {
-        self.takes_part()
-            && self.holds_to(claim.replica_id, claim.term)
-            && self.log.state().last.is_some_and(|last| {
-                last.index == claim.last_index && last.index < self.applied_next()
-            })
+        if !self.takes_part() || !self.holds_to(claim.replica_id, claim.term) {
+            return false;
+        }
+        let Some(last) = self.log.state().last else {
+            return false;
+        };
+        last.index == claim.last_index && last.index < self.applied_next()
     }
 
     /// Returns the error that redirects a caller: NOT_LEADER with the leader's address, or
@@ -431,6 +454,7 @@ impl Shard {
     pub fn elsewhere(&self) -> Failure {
         let view = self.leader.borrow().clone();
         view.redirect(self.id, |node| {
+            // The first address is the most likely one.
             self.links.peers().addresses(node).swap_remove(0)
         })
     }
@@ -472,9 +496,14 @@ impl Shard {
         let Some(committed) = self.log.committed() else {
             return Ok(());
         };
-        self.divergence
-            .check(self.id, committed, || self.term(), request)
-            .inspect_err(|_| self.resign())
+
+        let verdict = self
+            .divergence
+            .check(self.id, committed, || self.term(), request);
+        if verdict.is_err() {
+            self.resign();
+        }
+        verdict
     }
 
     /// Whether the replica accepts messages from its peers.

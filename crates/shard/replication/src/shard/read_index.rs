@@ -37,6 +37,9 @@ use tokio::sync::{Notify, oneshot};
 use crate::node::Node;
 use crate::raft::types::StoredMembership;
 
+/// How long the client of a refused read should wait.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
 /// What a waiting read is told.
 pub(crate) type Answer = Result<(), Failure>;
 
@@ -94,14 +97,16 @@ impl ReadIndex {
                 );
                 return Err(Failure::new(Reason::MailboxFull, text)
                     .with("limit", self.bound)
-                    .retry_after(Duration::from_millis(20)));
+                    .retry_after(RETRY_DELAY));
             }
             reads.push(sender);
         }
         self.arrived.notify_one();
-        receiver
-            .await
-            .map_err(|_| Failure::new(Reason::ShuttingDown, "the node is stopping"))?
+
+        match receiver.await {
+            Ok(answer) => answer,
+            Err(_closed) => Err(Failure::new(Reason::ShuttingDown, "the node is stopping")),
+        }
     }
 
     /// Waits until a read has arrived since the last wait.

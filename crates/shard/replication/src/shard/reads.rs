@@ -8,7 +8,6 @@ use cirrus_proto::internal::v1::{Command, LogCursor, LogId, LogSegment, SweepExp
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::StateHash;
 use futures::future::BoxFuture;
-use openraft::async_runtime::watch::WatchReceiver as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -93,6 +92,7 @@ impl Shard {
                 self.lease
                     .confirm(self.id, &self.group, &self.applied)
                     .await?;
+                // openraft's word is not enough: without our own lease, a quorum must confirm.
                 if self.holds_lease() {
                     Ok(())
                 } else {
@@ -104,14 +104,9 @@ impl Shard {
     }
 
     fn holds_lease(&self) -> bool {
-        let members = self
-            .group
-            .server_metrics()
-            .borrow_watched()
-            .membership_config
-            .clone();
-        self.lease
-            .is_held(self.replica_id, members.membership().get_joint_config())
+        let members = self.stored_membership();
+        let voters = members.membership().get_joint_config();
+        self.lease.is_held(self.replica_id, voters)
     }
 
     /// Stores the shard's clock, so that later leaders agree about which values have expired. This

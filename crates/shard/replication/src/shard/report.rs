@@ -45,11 +45,51 @@ pub struct ShardReport {
     pub matched: BTreeMap<u64, u64>,
 }
 
+/// What is known about one of a group's replicas.
+struct ReplicaStatus<'a> {
+    node: &'a Node,
+    votes: bool,
+    has_lost_data: bool,
+    /// On the leader: the index of the last entry that the replica is known to have.
+    matched_index: Option<u64>,
+}
+
 impl ShardReport {
+    /// Lists a replica under its node. Of several intact replicas on one node, only the first is
+    /// listed.
+    fn add_replica(&mut self, replica: ReplicaStatus<'_>) {
+        let node_id = replica.node.node_id;
+        if replica.votes && replica.has_lost_data {
+            self.lost_voters.insert(node_id);
+            return;
+        }
+
+        let node_has_working_replica = self.matched.contains_key(&node_id);
+        if replica.has_lost_data || node_has_working_replica {
+            self.has_idle_learners = true;
+            return;
+        }
+        if self.nodes.contains_key(&node_id) {
+            // The group has two replicas on that node. The node runs only one of them, but this
+            // leader does not yet know which one.
+            return;
+        }
+
+        if replica.votes {
+            self.voters.insert(node_id);
+        } else {
+            self.learners.insert(node_id);
+        }
+        self.nodes.insert(node_id, replica.node.clone());
+        if let Some(index) = replica.matched_index {
+            self.matched.insert(node_id, index);
+        }
+    }
+
     /// On the leader: returns the number of entries that a node's replica lacks.
     pub fn lag(&self, node_id: u64) -> u64 {
-        self.last_log_index
-            .saturating_sub(self.matched.get(&node_id).copied().unwrap_or(0))
+        let matched = self.matched.get(&node_id).copied().unwrap_or(0);
+        self.last_log_index.saturating_sub(matched)
     }
 }
 
@@ -57,27 +97,16 @@ impl Shard {
     /// Whether a replica may be on a node. One that this replica does not know may have been added
     /// by entries that it still lacks.
     pub(crate) fn may_be_on(&self, replica_id: u64, node_id: u64) -> bool {
-        let members = self
-            .group
-            .server_metrics()
-            .borrow_watched()
-            .membership_config
-            .clone();
-        members
-            .membership()
-            .get_node(&replica_id)
-            .is_none_or(|node| node.node_id == node_id)
+        let members = self.stored_membership();
+        match members.membership().get_node(&replica_id) {
+            Some(node) => node.node_id == node_id,
+            None => true,
+        }
     }
 
     /// Describes this replica for a recovery.
     pub fn survivor(&self) -> Survivor {
-        let membership = membership_to_pb(
-            self.group
-                .server_metrics()
-                .borrow_watched()
-                .membership_config
-                .membership(),
-        );
+        let membership = membership_to_pb(self.stored_membership().membership());
         let bounds = self.log.state();
         let clock_ms = self.position().clock_ms;
         let last_log_id = bounds.last.or(bounds.last_purged);
@@ -85,6 +114,7 @@ impl Shard {
             .log
             .vote()
             .is_some_and(|vote| vote.committed && vote.replica_id == self.replica_id);
+
         // A replica with an unreadable state cannot lead, so the recovery fails in a later step.
         let head = ShardHead::load(&self.view()).unwrap_or_default();
         Survivor {
@@ -106,6 +136,7 @@ impl Shard {
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
         let matched = metrics.replication.unwrap_or_default();
+
         let mut report = ShardReport {
             role: match metrics.state {
                 ServerState::Leader => "leader",
@@ -120,46 +151,30 @@ impl Shard {
                 .map_or(0, |changed| changed.index),
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied_index: metrics.last_applied.map_or(0, |applied| applied.index),
+            is_changing: membership.get_joint_config().len() > 1,
             ..ShardReport::default()
         };
-        report.is_changing = membership.get_joint_config().len() > 1;
-        let is_lost = |replica_id: &u64, node: &Node| {
-            self.links.is_gone(
-                Target {
-                    shard_id: self.id,
-                    replica_id: *replica_id,
-                },
-                node,
-            )
-        };
+
         // Look at voters first, since a node with a voter needs no learner.
         let mut members: Vec<(&u64, &Node)> = membership.nodes().collect();
         members.sort_by_key(|(replica_id, _)| !voters.contains(replica_id));
-        for (replica_id, node) in members {
-            let node_id = node.node_id;
-            let votes = voters.contains(replica_id);
-            if metrics.current_leader == Some(*replica_id) {
-                report.leader = Some(node_id);
+
+        for (&replica_id, node) in members {
+            if metrics.current_leader == Some(replica_id) {
+                report.leader = Some(node.node_id);
             }
-            if votes && is_lost(replica_id, node) {
-                report.lost_voters.insert(node_id);
-            } else if is_lost(replica_id, node) || report.matched.contains_key(&node_id) {
-                report.has_idle_learners = true;
-            } else if report.nodes.contains_key(&node_id) {
-                // The group has two replicas on that node. The node runs only one of them, but this
-                // leader does not yet know which one.
-            } else {
-                if votes {
-                    &mut report.voters
-                } else {
-                    &mut report.learners
-                }
-                .insert(node_id);
-                report.nodes.insert(node_id, node.clone());
-                if let Some(matched) = matched.get(replica_id).cloned().flatten() {
-                    report.matched.insert(node_id, matched.index);
-                }
-            }
+
+            let target = Target {
+                shard_id: self.id,
+                replica_id,
+            };
+            let last_matched = matched.get(&replica_id).cloned().flatten();
+            report.add_replica(ReplicaStatus {
+                node,
+                votes: voters.contains(&replica_id),
+                has_lost_data: self.links.is_gone(target, node),
+                matched_index: last_matched.map(|log_id| log_id.index),
+            });
         }
         report
     }

@@ -26,45 +26,55 @@ pub(crate) fn seal(
     command: &Command,
     effects: &[Effect],
 ) -> Result<Sealed, Failure> {
-    let waits = || {
-        Failure::new(
-            Reason::NotReady,
-            "this node does not have the cluster's key ring yet",
-        )
-    };
     let mut sealed = Sealed::default();
     let mut last_owner = None;
     for effect in effects {
         let user = evaluator.sealed_for(command, effect);
-        sealed.effects.push(match (&effect.change, &user) {
-            // A restore loads replies as they were sealed.
-            (Some(Change::Put(plain)), Some(user)) if !is_sealed(plain) => {
-                let value =
-                    sealer
-                        .ok_or_else(waits)?
-                        .seal(user, effect.table(), &effect.key, plain)?;
-                effect::put(effect.table(), effect.key.clone(), value)
-            }
-            _ => effect.clone(),
-        });
+        let sealed_effect = seal_effect(sealer, user.as_deref(), effect)?;
+        sealed.effects.push(sealed_effect);
+
+        // Consecutive effects on one user's data need only one look at the generation.
         if user != last_owner && tables::user_data(effect.table()).is_some() {
-            let holder = sealer
-                .zip(user.as_ref())
-                .and_then(|(sealer, user)| sealer.generation_of(user));
-            sealed.generations.extend(holder);
+            if let Some(sealer) = sealer
+                && let Some(user) = &user
+                && let Some(holder) = sealer.generation_of(user)
+            {
+                sealed.generations.push(holder);
+            }
             last_owner = user;
         }
     }
-    sealed
-        .generations
-        .sort_unstable_by_key(|holder| holder.leaf);
-    sealed.generations.dedup();
+
+    let generations = &mut sealed.generations;
+    generations.sort_unstable_by_key(|holder| holder.leaf);
+    generations.dedup();
     if matches!(command.kind, Some(Kind::RemoveErased(_))) {
         // These are the last changes to the former holder's data.
-        sealed
-            .generations
-            .iter_mut()
-            .for_each(|holder| holder.generation -= 1);
+        for holder in generations {
+            holder.generation -= 1;
+        }
     }
     Ok(sealed)
+}
+
+/// Returns the effect with its value sealed for `user`, or unchanged if it stores no user's value.
+fn seal_effect(
+    sealer: Option<&dyn Sealer>,
+    user: Option<&[u8]>,
+    effect: &Effect,
+) -> Result<Effect, Failure> {
+    let (Some(Change::Put(plain)), Some(user)) = (&effect.change, user) else {
+        return Ok(effect.clone());
+    };
+    // A restore loads replies as they were sealed.
+    if is_sealed(plain) {
+        return Ok(effect.clone());
+    }
+
+    let Some(sealer) = sealer else {
+        let text = "this node does not have the cluster's key ring yet";
+        return Err(Failure::new(Reason::NotReady, text));
+    };
+    let value = sealer.seal(user, effect.table(), &effect.key, plain)?;
+    Ok(effect::put(effect.table(), effect.key.clone(), value))
 }

@@ -141,18 +141,22 @@ impl Sleep {
     /// write.
     pub(crate) async fn wake(&self) {
         self.stay_awake();
-        if self.state.lock().has_slept {
-            metrics::counter!("cirrus_group_wakes_total").increment(1);
-            let recent = LinearizerOption::new(
-                Some(Duration::from_millis(self.timing.election_max_ms / 2)),
-                true,
-            );
-            if let Err(error) = Box::pin(self.group.get_read_linearizer(recent)).await {
-                tracing::debug!(%error, "a leader has woken without a quorum");
-            }
-            let mut state = self.state.lock();
-            state.has_slept = state.is_asleep;
+        if !self.state.lock().has_slept {
+            return;
         }
+        metrics::counter!("cirrus_group_wakes_total").increment(1);
+
+        // openraft only accepts writes from a leader that has recently heard from a quorum. Asking
+        // it for a linearizable read makes it contact one.
+        let contact_age_max = Duration::from_millis(self.timing.election_max_ms / 2);
+        let recent = LinearizerOption::new(Some(contact_age_max), true);
+        if let Err(error) = Box::pin(self.group.get_read_linearizer(recent)).await {
+            tracing::debug!(%error, "a leader has woken without a quorum");
+        }
+
+        // If the replica has fallen asleep again in the meantime, the next write must wait, too.
+        let mut state = self.state.lock();
+        state.has_slept = state.is_asleep;
     }
 
     /// Ends the shared heartbeats for the rest of the term. If the hand-over fails, the replicas
@@ -183,9 +187,9 @@ impl Sleep {
             election_max_ms,
             ..
         } = self.timing;
-        let timeout = Duration::from_millis(
-            election_max_ms + rand::random_range(election_min_ms..election_max_ms),
-        );
+        let random_part_ms = rand::random_range(election_min_ms..election_max_ms);
+        let timeout = Duration::from_millis(election_max_ms + random_part_ms);
+
         let mut state = self.state.lock();
         let now = Instant::now();
         state.mode = Mode::Following {
@@ -196,57 +200,83 @@ impl Sleep {
         self.set_asleep(&mut state, true);
     }
 
+    /// Records that a follower has confirmed the shared heartbeat that was `sent` at that time.
     pub(crate) fn note_confirmed(&self, replica_id: u64, sent: Instant) {
-        if let Mode::Idle(idle) = &mut self.state.lock().mode
-            && sent >= idle.since
-            && let Some(follower) = idle
-                .followers
-                .iter_mut()
-                .find(|follower| follower.replica_id == replica_id)
-        {
+        let mut state = self.state.lock();
+        let Mode::Idle(idle) = &mut state.mode else {
+            return;
+        };
+        // A heartbeat from an earlier idle period says nothing about the present claim.
+        if sent < idle.since {
+            return;
+        }
+
+        let mut followers = idle.followers.iter_mut();
+        if let Some(follower) = followers.find(|follower| follower.replica_id == replica_id) {
             follower.confirmed = follower.confirmed.max(Some(sent));
         }
     }
 
     /// Advances by one heartbeat. Adds the shard to the round if it is idle.
     pub(crate) fn step(&self, shard: &Shard, now: Instant, round: &mut Round) {
-        let patience = Duration::from_millis(self.timing.election_min_ms);
         let mut state = self.state.lock();
-        state.mode = match std::mem::take(&mut state.mode) {
-            Mode::Following { term, until } if now < until && shard.term() == term => {
-                Mode::Following { term, until }
+        let previous = std::mem::take(&mut state.mode);
+        state.mode = self.next_mode(previous, state.handed_over_in, shard, now);
+
+        let is_asleep = match &state.mode {
+            Mode::Awake | Mode::Counting(_) => false,
+            Mode::Following { .. } => true,
+            Mode::Idle(idle) => {
+                idle.add_heartbeats(round);
+
+                // The leader sleeps only once all followers have confirmed a shared heartbeat.
+                let confirmed = idle.confirmed(now);
+                state.contact = confirmed.or(state.contact);
+                confirmed.is_some()
             }
-            _ if !shard.leads() || state.handed_over_in == Some(shard.term()) => Mode::Awake,
-            Mode::Idle(idle)
-                if shard.rests_at(&idle.claim)
-                    && now < idle.confirmed(now).unwrap_or(idle.since) + patience =>
-            {
-                Mode::Idle(idle)
-            }
+        };
+        self.set_asleep(&mut state, is_asleep);
+    }
+
+    /// Returns the mode that follows `mode` after one heartbeat.
+    fn next_mode(
+        &self,
+        mode: Mode,
+        handed_over_in: Option<u64>,
+        shard: &Shard,
+        now: Instant,
+    ) -> Mode {
+        // A follower sleeps until its time runs out or the term changes.
+        if let Mode::Following { term, until } = mode
+            && now < until
+            && shard.term() == term
+        {
+            return mode;
+        }
+
+        // All other modes are those of a leader that stays.
+        if !shard.leads() || handed_over_in == Some(shard.term()) {
+            return Mode::Awake;
+        }
+
+        let patience = Duration::from_millis(self.timing.election_min_ms);
+        match mode {
+            Mode::Idle(idle) if idle.lasts(shard, now, patience) => Mode::Idle(idle),
             Mode::Counting(count) if count < self.timing.idle_heartbeats => {
                 Mode::Counting(count + 1)
             }
-            Mode::Counting(_) => Idle::begin(shard, now, patience).map_or(Mode::Awake, Mode::Idle),
-            _ => Mode::Counting(1),
-        };
-        let mut is_asleep = matches!(state.mode, Mode::Following { .. });
-        if let Mode::Idle(idle) = &state.mode {
-            for follower in &idle.followers {
-                round
-                    .entry(follower.node_id)
-                    .or_insert_with(|| (follower.link.clone(), Vec::new()))
-                    .1
-                    .push(idle.claim);
-            }
-            let confirmed = idle.confirmed(now);
-            is_asleep = confirmed.is_some();
-            state.contact = confirmed.or(state.contact);
+            Mode::Counting(_) => match Idle::begin(shard, now, patience) {
+                Some(idle) => Mode::Idle(idle),
+                None => Mode::Awake,
+            },
+            Mode::Awake | Mode::Idle(_) | Mode::Following { .. } => Mode::Counting(1),
         }
-        self.set_asleep(&mut state, is_asleep);
     }
 }
 
 impl Idle {
+    /// Begins a leader's idle period. Returns `None` unless it has applied its whole log, has heard
+    /// from a quorum within `patience`, and is connected to all followers.
     fn begin(shard: &Shard, now: Instant, patience: Duration) -> Option<Idle> {
         let last_index = shard.applied_next().checked_sub(1)?;
         let claim = pb::Leadership {
@@ -255,24 +285,21 @@ impl Idle {
             replica_id: shard.replica_id(),
             last_index,
         };
-        let members = shard
-            .group()
-            .server_metrics()
-            .borrow_watched()
-            .membership_config
-            .clone();
-        let others = members
-            .membership()
-            .nodes()
-            .filter(|(id, _)| **id != claim.replica_id);
-        let followers: Vec<Follower> = others
-            .map(|(id, node)| Follower {
-                replica_id: *id,
+
+        let members = shard.stored_membership();
+        let mut followers = Vec::new();
+        for (&replica_id, node) in members.membership().nodes() {
+            if replica_id == claim.replica_id {
+                continue;
+            }
+            followers.push(Follower {
+                replica_id,
                 node_id: node.node_id,
                 link: shard.links().to(node),
                 confirmed: None,
-            })
-            .collect();
+            });
+        }
+
         let acknowledged = shard
             .group()
             .data_metrics()
@@ -280,24 +307,45 @@ impl Idle {
             .last_quorum_acked;
         let is_in_touch =
             followers.is_empty() || acknowledged.is_some_and(|at| at.elapsed() < patience);
-        let may_rest = is_in_touch
-            && shard.rests_at(&claim)
-            && followers
-                .iter()
-                .all(|follower| follower.link.is_connected());
-        may_rest.then_some(Idle {
+        if !is_in_touch || !shard.rests_at(&claim) {
+            return None;
+        }
+
+        let all_are_connected = followers
+            .iter()
+            .all(|follower| follower.link.is_connected());
+        all_are_connected.then_some(Idle {
             claim,
             since: now,
             followers,
         })
     }
 
-    /// Returns when the last heartbeat that all followers have confirmed was sent.
+    /// Whether the leader stays idle: its log has not grown, and no follower has been silent for
+    /// `patience`.
+    fn lasts(&self, shard: &Shard, now: Instant, patience: Duration) -> bool {
+        if !shard.rests_at(&self.claim) {
+            return false;
+        }
+        let last_contact = self.confirmed(now).unwrap_or(self.since);
+        now < last_contact + patience
+    }
+
+    /// Adds the leader's claim to the shared heartbeat for each follower's node.
+    fn add_heartbeats(&self, round: &mut Round) {
+        for follower in &self.followers {
+            let (_link, claims) = round
+                .entry(follower.node_id)
+                .or_insert_with(|| (follower.link.clone(), Vec::new()));
+            claims.push(self.claim);
+        }
+    }
+
+    /// Returns when the last heartbeat that all followers have confirmed was sent: `now` if there
+    /// are no followers, and `None` if one of them has confirmed nothing yet.
     fn confirmed(&self, now: Instant) -> Option<Instant> {
-        self.followers
-            .iter()
-            .map(|follower| follower.confirmed)
-            .min()
-            .unwrap_or(Some(now))
+        // `None` is less than any time.
+        let confirmations = self.followers.iter().map(|follower| follower.confirmed);
+        confirmations.min().unwrap_or(Some(now))
     }
 }

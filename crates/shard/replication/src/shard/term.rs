@@ -31,12 +31,9 @@ pub(crate) struct Leadership {
 impl Leadership {
     /// Whether the node has another key ring by now.
     pub(crate) fn has_old_keys(&self, state: &ShardState) -> bool {
+        // The node returns the same `Arc` until its keys change, so the addresses tell.
         let address = |sealer: &Arc<dyn Sealer>| Arc::as_ptr(sealer).cast::<()>();
-        state
-            .cipher()
-            .and_then(Cipher::sealer)
-            .as_ref()
-            .map(address)
-            != self.sealer.as_ref().map(address)
+        let current = state.cipher().and_then(Cipher::sealer);
+        current.as_ref().map(address) != self.sealer.as_ref().map(address)
     }
 }

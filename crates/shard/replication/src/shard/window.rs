@@ -88,10 +88,13 @@ impl Window {
         if in_flight == 0 {
             return Departure::Now;
         }
+        // An entry costs the replicas as much as several commands, so the second proposal waits
+        // until it is as large as the first.
         if in_flight < IN_FLIGHT_MIN && waiting >= self.last_commands {
             return Departure::Now;
         }
 
+        // Further proposals leave only between distant nodes, at even intervals.
         let now = Instant::now();
         let round_trip = self.recent_round_trip(now);
         let Some(interval) = interval(round_trip, in_flight) else {

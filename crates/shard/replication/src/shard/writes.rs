@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_kv::{ShardHead, Space, Transaction, describe};
+use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, ForgetCommit, Release};
 use cirrus_proto::{Failure, Reason};
 use tokio::time::Instant;
 
@@ -129,13 +129,12 @@ impl Shard {
         }
         self.check_space(&envelope.command)?;
 
-        // A batch has one time, so the clock must move before the command can become part of one.
-        if let Some(
-            Kind::Release(Release { clock_ms, .. })
-            | Kind::ForgetCommit(ForgetCommit { clock_ms, .. }),
-        ) = envelope.command.kind
-        {
-            self.clock.catch_up(clock_ms);
+        // These commands bring another shard's time, which this shard's clock must reach. A batch
+        // has one time, so the clock must move before the command can become part of one.
+        match &envelope.command.kind {
+            Some(Kind::Release(release)) => self.clock.catch_up(release.clock_ms),
+            Some(Kind::ForgetCommit(forget)) => self.clock.catch_up(forget.clock_ms),
+            _ => {}
         }
 
         let queued = if continues_transaction(&envelope) {

@@ -10,7 +10,7 @@ use cirrus_proto::{Failure, Reason};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc::error::SendError;
 
-use super::locking::lock_holders_deadline;
+use super::locking::holds_user_locks;
 use super::waiters::{TaskState, Wait};
 use super::{Arrival, Event, Place, Prepared, Scheduler};
 use crate::shard::evaluator::{Deferral, Preparation};
@@ -22,6 +22,8 @@ const PREPARATIONS_MAX: usize = 4;
 /// The client of an offloaded command that still runs is answered this long before its deadline, so
 /// that it learns why.
 const ANSWER_MARGIN: Duration = Duration::from_millis(20);
+/// The applied index in an answer that belongs to no single entry of the log.
+const NO_ENTRY: u64 = 0;
 
 /// A preparation that the executor must run. It ends with [`Event::Prepared`].
 pub(crate) struct PreparationJob {
@@ -74,6 +76,7 @@ impl Scheduler {
         }
     }
 
+    /// Queues a command's preparation, and parks the command until that has ended.
     fn begin_preparation(
         &mut self,
         mut envelope: Box<Envelope>,
@@ -83,17 +86,21 @@ impl Scheduler {
             .increment(1);
         envelope.yields += 1;
 
+        // The user's other commands must wait, since they would make the result outdated. An empty
+        // name means that the command has no user.
         let place = self.waiters.enlist(&mut envelope);
         let user = &self.waiters.get(place).user;
         if !user.is_empty() {
             self.slow_users.insert(user.clone(), place);
         }
 
-        let remote = envelope.run.as_ref().zip(envelope.boundary);
-        let remote = remote.map(|(run, boundary)| RemoteView {
-            data: run.remote.clone(),
-            boundary,
-        });
+        let remote = match (&envelope.run, envelope.boundary) {
+            (Some(run), Some(boundary)) => Some(RemoteView {
+                data: run.remote.clone(),
+                boundary,
+            }),
+            _ => None,
+        };
         self.preparations.push_back(PreparationJob {
             place,
             command: envelope.command.clone(),
@@ -107,12 +114,15 @@ impl Scheduler {
     pub(crate) fn take_preparation(&mut self) -> Option<PreparationJob> {
         while self.preparing < PREPARATIONS_MAX {
             let job = self.preparations.pop_front()?;
-            if self.waiters.contains(job.place) && !self.waiters.get(job.place).is_abandoned() {
+            let is_wanted =
+                self.waiters.contains(job.place) && !self.waiters.get(job.place).is_abandoned();
+            if is_wanted {
                 self.preparing += 1;
                 return Some(job);
             }
-            // As an event, this also makes the executor look at those who have waited for the
-            // command.
+
+            // Nobody waits for the answer, so the command gives up its place. As an event, this
+            // also makes the executor look at those who have waited for the command.
             self.mailbox.notify(Event::Answered(job.place));
         }
         None
@@ -121,8 +131,10 @@ impl Scheduler {
     pub(super) fn end_preparation(&mut self, place: Place, prepared: Prepared) {
         self.preparing -= 1;
         if !self.waiters.contains(place) {
+            // The command was rejected while its preparation ran.
             return;
         }
+
         let waiter = self.waiters.get_mut(place);
         let mut envelope = waiter
             .envelope
@@ -168,7 +180,7 @@ impl Scheduler {
     fn wait_for_task(&mut self, envelope: Box<Envelope>) {
         // A task may take minutes, so a transaction releases its locks first. Its next attempt
         // waits without them.
-        if lock_holders_deadline(&envelope).is_some() {
+        if holds_user_locks(&envelope) {
             return self.return_to_coordinator(envelope, RunOutcome::Conflict);
         }
         let deadline = envelope.deadline;
@@ -185,7 +197,10 @@ impl Scheduler {
             return;
         }
         let waiter = self.waiters.get_mut(place);
-        waiter.task = result.err().map(TaskState::Failed);
+        waiter.task = match result {
+            Ok(()) => None,
+            Err(failure) => Some(TaskState::Failed(failure)),
+        };
         if waiter.wait == Wait::Task {
             self.waiters.wake(place);
         }
@@ -194,10 +209,10 @@ impl Scheduler {
     /// Returns the command, unless its task still runs, or has failed.
     #[inline]
     pub(super) fn check_task(&mut self, envelope: Box<Envelope>) -> Option<Box<Envelope>> {
-        match envelope
-            .place
-            .and_then(|place| self.waiters.get(place).task.as_ref())
-        {
+        let Some(place) = envelope.place else {
+            return Some(envelope);
+        };
+        match &self.waiters.get(place).task {
             None => return Some(envelope),
             Some(TaskState::Running) => self.wait_for_task(envelope),
             Some(TaskState::Failed(failure)) => self.fail(envelope, failure.clone()),
@@ -205,6 +220,7 @@ impl Scheduler {
         None
     }
 
+    /// Notes that a command leaves the executor. It keeps its place until the guard is dropped.
     fn send_elsewhere(&mut self, envelope: &mut Envelope) -> PlaceGuard {
         let place = self.waiters.enlist(envelope);
         self.waiters.send_elsewhere(place);
@@ -214,6 +230,7 @@ impl Scheduler {
         }
     }
 
+    /// Passes a command that needs other shards to the coordinator.
     fn hand_over(&mut self, envelope: Box<Envelope>, needs: Needs, home_slot: u32) {
         let Some(mut envelope) = self.leave_mailbox(envelope) else {
             return;
@@ -228,10 +245,8 @@ impl Scheduler {
             guard,
         };
         if let Err(SendError(handover)) = self.handovers.send(handover) {
-            handover.answer(Err(Failure::new(
-                Reason::ShuttingDown,
-                "the node is stopping",
-            )));
+            let failure = Failure::new(Reason::ShuttingDown, "the node is stopping");
+            handover.answer(Err(failure));
         }
     }
 
@@ -241,11 +256,12 @@ impl Scheduler {
         match &envelope.run {
             Some(run) => {
                 run.discard(outcome);
-                self.waiters
-                    .send_elsewhere(envelope.place.expect("a run has the place of its command"));
+                let place = envelope.place.expect("a run has the place of its command");
+                self.waiters.send_elsewhere(place);
             }
             None => self.finish(&envelope),
         }
+
         // Only a Lock's coordinator reads this reply. That of a run reads the outcome.
         let reply = Reply {
             kind: Some(reply::Kind::Locked(Locked {
@@ -255,10 +271,11 @@ impl Scheduler {
         };
         envelope.answer(Ok(Executed {
             reply,
-            applied_index: 0,
+            applied_index: NO_ENTRY,
         }));
     }
 
+    /// Has a task do a command's work instead of the executor, and answer its client.
     fn offload(
         &mut self,
         envelope: Box<Envelope>,
@@ -272,19 +289,20 @@ impl Scheduler {
         self.waiters.cancel_reservation(guard.place);
 
         self.tasks.push(Box::pin(async move {
+            // As a task of its own, the work goes on after the wait for it has timed out.
             let running = tokio::spawn(work);
-            let result =
-                match tokio::time::timeout_at(envelope.deadline - ANSWER_MARGIN, running).await {
-                    Ok(Ok(result)) => result.map(|reply| Executed {
-                        reply,
-                        applied_index: 0,
-                    }),
-                    Ok(Err(error)) => Err(Failure::internal(error)),
-                    Err(_) => {
-                        let text = "the change is large, and goes on after the request's deadline";
-                        Err(Failure::new(Reason::OutcomeUnknown, text))
-                    }
-                };
+            let answers_at = envelope.deadline - ANSWER_MARGIN;
+            let result = match tokio::time::timeout_at(answers_at, running).await {
+                Ok(Ok(result)) => result.map(|reply| Executed {
+                    reply,
+                    applied_index: NO_ENTRY,
+                }),
+                Ok(Err(join_error)) => Err(Failure::internal(join_error)),
+                Err(_elapsed) => {
+                    let text = "the change is large, and goes on after the request's deadline";
+                    Err(Failure::new(Reason::OutcomeUnknown, text))
+                }
+            };
             envelope.answer(result);
             drop(guard);
         }));

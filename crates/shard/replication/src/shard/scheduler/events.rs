@@ -68,6 +68,7 @@ pub(crate) struct LockRequest {
 }
 
 impl LockRequest {
+    /// Tells the lock's holder that a command waits for the lock until `gives_up_at`.
     pub(super) fn note_waiter(&self, gives_up_at: Instant) {
         let mut wanted_until = self.wanted_until.lock();
         *wanted_until = wanted_until.max(Some(gives_up_at));

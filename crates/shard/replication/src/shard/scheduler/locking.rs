@@ -39,15 +39,21 @@ const USER_LOCKS_RECHECK: Duration = Duration::from_secs(1);
 const RESERVATION_RECHECK: Duration = Duration::from_millis(50);
 
 /// If the command's transaction holds users' locks, returns until when it may wait for further
-/// ones.
+/// ones. Returns `None` if it holds none, so that its wait cannot block anybody.
 pub(super) fn lock_holders_deadline(envelope: &Envelope) -> Option<Instant> {
     if let Some(run) = &envelope.run {
         return run.parks_until;
     }
     match &envelope.command.kind {
+        // `may_wait` is set if the transaction holds no other lock, and asks for no other one.
         Some(Kind::Lock(lock)) if !lock.may_wait => Some(envelope.deadline),
         _ => None,
     }
+}
+
+/// Whether the command's transaction holds users' locks, or is taking them in other shards.
+pub(super) fn holds_user_locks(envelope: &Envelope) -> bool {
+    lock_holders_deadline(envelope).is_some()
 }
 
 /// Whether none of the transactions in a command's way is older than the command.
@@ -61,7 +67,7 @@ fn is_oldest(place: Place, holders: &BTreeMap<u64, Age>) -> bool {
 
 impl Scheduler {
     /// Returns the command, unless it is known without evaluating it that a lock or a reservation
-    /// is in its way.
+    /// is in its way. In that case, the command waits, or goes back to its coordinator.
     #[inline]
     pub(super) fn check_locks(&mut self, envelope: Box<Envelope>) -> Option<Box<Envelope>> {
         if let Some(key) = self.find_held_local_lock(&envelope) {
@@ -82,11 +88,14 @@ impl Scheduler {
             return is_held(&request.key).then(|| request.key.clone());
         }
 
-        let waiter = self.waiters.get(envelope.place?);
-        let reserved_keys = &waiter.reservation.local_locks;
+        // A command without a place has never waited, so it has met no lock.
+        let place = envelope.place?;
+        let reserved_keys = &self.waiters.get(place).reservation.local_locks;
         reserved_keys.iter().find(|key| is_held(key)).cloned()
     }
 
+    /// Returns an older waiter that has reserved a lock which the command would take.
+    ///
     /// Only a command that takes a lock respects reservations. Any other is over before it could be
     /// in somebody's way.
     fn find_older_reserver(&self, envelope: &Envelope) -> Option<Place> {
@@ -106,10 +115,12 @@ impl Scheduler {
         })
     }
 
+    /// Parks a command behind the older waiter at `reserver`. The command reserves the locks that
+    /// it wants, too, so that younger ones stay behind it.
     fn wait_for_reservation(&mut self, mut envelope: Box<Envelope>, reserver: Place) {
         let place = self.waiters.enlist(&mut envelope);
         if let Some(request) = &envelope.acquires {
-            self.reservation_of(place)
+            self.open_reservation(place)
                 .local_locks
                 .insert(request.key.clone());
         }
@@ -118,7 +129,7 @@ impl Scheduler {
         }
 
         // The reserver is older, and whoever holds locks does not wait for an older one.
-        if lock_holders_deadline(&envelope).is_some() {
+        if holds_user_locks(&envelope) {
             return self.return_to_coordinator(envelope, RunOutcome::Conflict);
         }
 
@@ -128,8 +139,8 @@ impl Scheduler {
         self.block(envelope, Wait::Reservation, due_at);
     }
 
-    /// Wait-die: whoever holds locks waits only for younger transactions, so no transactions wait
-    /// for each other in a circle.
+    /// Reserves the users whose locks are in a command's way, and parks the command until their
+    /// holders have released them. A transaction that may not wait is told to begin again.
     pub(super) fn wait_for_user_locks(&mut self, mut envelope: Box<Envelope>, blocked: Blocked) {
         let now = Instant::now();
         let place = self.waiters.enlist(&mut envelope);
@@ -137,7 +148,10 @@ impl Scheduler {
 
         let mut due_at = now + USER_LOCKS_RECHECK;
         if let Some(until) = lock_holders_deadline(&envelope) {
-            if !is_oldest(place, &blocked.holders) || until <= now {
+            // Wait-die: whoever holds locks waits only for younger transactions, so no transactions
+            // wait for each other in a circle.
+            let may_wait = is_oldest(place, &blocked.holders) && now < until;
+            if !may_wait {
                 return self.return_to_coordinator(envelope, RunOutcome::Conflict);
             }
             due_at = due_at.min(until);
@@ -160,14 +174,20 @@ impl Scheduler {
             .holder(&key)
             .expect("no lock is released during a batch")
             .clone();
+
+        // The grace period counts from the lock's grant, so a holder that stays for long does not
+        // keep the reservation in force.
         let place = self.waiters.enlist(&mut envelope);
-        self.reservation_of(place).local_locks.insert(key);
+        self.open_reservation(place).local_locks.insert(key);
         self.waiters.begin_grace(place, holder.granted_at);
 
+        // This is noted even if the command will not be parked. A run that goes back to its
+        // coordinator then gets a new grace period: see `Waiters::send_elsewhere`.
         let waiter = self.waiters.get_mut(place);
         waiter.wait = Wait::LocalLock {
             holder: holder.request.id,
         };
+
         match limit {
             WaitLimit::Deadline => {}
             WaitLimit::Timeout { after, failure } => {
@@ -182,7 +202,8 @@ impl Scheduler {
         self.park_behind(envelope, place, &holder, now);
     }
 
-    /// Parks a command behind the holder of a local lock, unless it may not wait any longer.
+    /// Parks a command behind the holder of a local lock. If it may not wait any longer, it fails
+    /// with its timeout's error, or its transaction is told to begin again.
     fn park_behind(
         &mut self,
         envelope: Box<Envelope>,
@@ -201,10 +222,14 @@ impl Scheduler {
         }
 
         if let Some(until) = lock_holders_deadline(&envelope) {
+            // The holder may in turn be waiting for this transaction's users. The end of the grace
+            // period ends such a deadlock.
             gives_up_at = until.min(waiter.grace_until);
+
             // In its home shard, a transaction keeps its reservation between attempts, so it need
             // not keep others waiting at all.
-            if envelope.run.is_some() || gives_up_at <= now {
+            let is_in_home_shard = envelope.run.is_some();
+            if is_in_home_shard || gives_up_at <= now {
                 return self.return_to_coordinator(envelope, RunOutcome::Conflict);
             }
         }
@@ -216,17 +241,19 @@ impl Scheduler {
         self.block(envelope, wait, gives_up_at);
     }
 
+    /// Adds users to a waiter's reservation. The contention meter counts only its first wait.
     fn reserve_users(&mut self, place: Place, footprint: Footprint) {
         let is_first_wait = self.waiters.get(place).reservation.since.is_none();
         if is_first_wait && let Some(user) = footprint.users.first() {
             self.contention.note_wait(user);
         }
 
-        self.reservation_of(place).user_locks.add(footprint);
+        self.open_reservation(place).user_locks.add(footprint);
     }
 
-    /// Returns the reservation of a waiter that has just met a lock.
-    fn reservation_of(&mut self, place: Place) -> &mut Reservation {
+    /// Returns the reservation of a waiter that has just met a lock. Notes the time if that lock is
+    /// its first.
+    fn open_reservation(&mut self, place: Place) -> &mut Reservation {
         let reservation = &mut self.waiters.get_mut(place).reservation;
         reservation.since.get_or_insert_with(Instant::now);
         reservation
@@ -238,8 +265,8 @@ impl Scheduler {
             return;
         };
 
-        // Only preparations that were outdated count. Otherwise a few locks would earn a command
-        // the right to hold its shard up.
+        // A command that has yielded too often may hold its shard up. Only preparations that were
+        // outdated count towards that. Otherwise a few locks would earn a command that right.
         envelope.yields = 0;
         envelope.preparation = None;
 

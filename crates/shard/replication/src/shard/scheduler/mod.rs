@@ -154,8 +154,9 @@ impl Scheduler {
         }
     }
 
-    /// Does what only had to wait for time. Call this once all messages in the mailbox have been
-    /// handled.
+    /// Wakes the waiters whose time has come, and queues a new time slice for all who have used up
+    /// theirs. Call this once all messages in the mailbox have been handled, so that the new slices
+    /// begin behind the commands that have arrived by now.
     pub(crate) fn advance(&mut self) {
         self.waiters.wake_due();
         while let Some(user) = self.slices.take_newly_exhausted() {
@@ -232,6 +233,8 @@ impl Scheduler {
         }
     }
 
+    /// Takes the oldest waiter that may run, or else the next command among the arrivals. Handles
+    /// the other arrivals that are queued before it.
     fn next_candidate(&mut self) -> Option<Box<Envelope>> {
         loop {
             if self.waiters_slice.is_running()
@@ -239,17 +242,19 @@ impl Scheduler {
             {
                 return Some(envelope);
             }
+
             match self.arrivals.pop_front()? {
-                // The coordinator has sent a run of a command that was handed over before this
-                // replica lost its leadership.
-                Arrival::Command(envelope)
-                    if envelope
+                Arrival::Command(envelope) => {
+                    let has_lost_place = envelope
                         .place
-                        .is_some_and(|place| !self.waiters.contains(place)) =>
-                {
+                        .is_some_and(|place| !self.waiters.contains(place));
+                    if !has_lost_place {
+                        return Some(envelope);
+                    }
+                    // The coordinator has sent a run of a command that was handed over before this
+                    // replica lost its leadership.
                     envelope.answer(Err(not_leader(self.shard_id)));
                 }
-                Arrival::Command(envelope) => return Some(envelope),
                 Arrival::Prepared(place) => self.waiters.wake(place),
                 Arrival::WaitersNextSlice => self.waiters_slice = WaitersSlice::FRESH,
                 Arrival::NextSlice(user) => {
@@ -260,39 +265,51 @@ impl Scheduler {
         }
     }
 
-    /// Returns the command, unless it must stay behind another one of its pipeline or its user.
-    fn check_order(&mut self, mut envelope: Box<Envelope>) -> Option<Box<Envelope>> {
-        if envelope.place.is_none()
-            && envelope
-                .pipeline
-                .is_some_and(|id| self.waiters.has_pipeline(id))
+    /// Returns the command if it is its turn. Parks it if it must stay behind another command of
+    /// its pipeline or its user, or wait for its user's next time slice.
+    fn check_order(&mut self, envelope: Box<Envelope>) -> Option<Box<Envelope>> {
+        // A command that has a place took up its position in the pipeline when it got that place.
+        let is_new = envelope.place.is_none();
+        if is_new
+            && let Some(pipeline) = envelope.pipeline
+            && self.waiters.has_pipeline(pipeline)
         {
-            // Keeping its order is no reason to refuse a command. If there is no other room, it
-            // stays in the mailbox.
-            if let Ok(permit) = self.blocked.try_acquire(Self::tenant_of(&envelope)) {
-                let place = self.waiters.enlist(&mut envelope);
-                self.waiters.get_mut(place).permit = Some(permit);
-                envelope.permit = None;
-            }
-            self.waiters.park(envelope, Wait::Pipeline, None);
+            self.wait_for_pipeline(envelope);
             return None;
         }
+
+        // Usually no user is held back, which saves finding out whose command this is.
         if self.slow_users.is_empty() && !self.slices.is_any_exhausted() {
             return Some(envelope);
         }
 
         let user = envelope.user();
-        match self.slow_users.get(user).copied() {
-            Some(slow) if envelope.place == Some(slow) => self.resume_user(user),
-            None if !self.slices.is_exhausted(user) => {}
-            _ => {
-                self.waiters.park(envelope, Wait::User, None);
-                return None;
-            }
+        let slow_command = self.slow_users.get(user).copied();
+        if slow_command.is_some() && slow_command == envelope.place {
+            // This is the slow command itself, back from its preparation.
+            self.resume_user(user);
+            return Some(envelope);
+        }
+        if slow_command.is_some() || self.slices.is_exhausted(user) {
+            self.waiters.park(envelope, Wait::User, None);
+            return None;
         }
         Some(envelope)
     }
 
+    /// Parks a command behind the last waiter of its pipeline.
+    fn wait_for_pipeline(&mut self, mut envelope: Box<Envelope>) {
+        // Keeping its order is no reason to refuse a command. If there is no room among the blocked
+        // commands, it keeps its room in the mailbox.
+        if let Ok(permit) = self.blocked.try_acquire(Self::tenant_of(&envelope)) {
+            let place = self.waiters.enlist(&mut envelope);
+            self.waiters.get_mut(place).permit = Some(permit);
+            envelope.permit = None;
+        }
+        self.waiters.park(envelope, Wait::Pipeline, None);
+    }
+
+    /// Wakes the commands that have waited for their user's slow command.
     fn resume_user(&mut self, user: &[u8]) {
         self.slow_users.remove(user);
         self.waiters.wake_user(user);
@@ -302,13 +319,14 @@ impl Scheduler {
     /// commands. Answers it if there is none.
     fn leave_mailbox(&mut self, mut envelope: Box<Envelope>) -> Option<Box<Envelope>> {
         envelope.permit = None;
-        if envelope
+        let has_left_before = envelope
             .place
-            .is_some_and(|place| self.waiters.get(place).permit.is_some())
-        {
+            .is_some_and(|place| self.waiters.get(place).permit.is_some());
+        if has_left_before {
             return Some(envelope);
         }
 
+        // The blocked commands may be waiting for the end of this very transaction.
         let permit = if envelope.continues_sql_transaction() {
             Ok(self.blocked.acquire_beyond_limit())
         } else {
@@ -321,10 +339,8 @@ impl Scheduler {
                 Some(envelope)
             }
             Err(refusal) => {
-                self.fail(
-                    envelope,
-                    mailbox_full(refusal, "wait for locks or for other shards"),
-                );
+                let failure = mailbox_full(refusal, "wait for locks or for other shards");
+                self.fail(envelope, failure);
                 None
             }
         }
@@ -332,10 +348,14 @@ impl Scheduler {
 
     /// Returns whose share of the blocked commands a command takes.
     fn tenant_of(envelope: &Envelope) -> Tenant {
-        let user = match &envelope.command.kind {
-            Some(Kind::Lock(lock)) => lock.users.first().map_or(&[][..], |user| user),
+        let user: &[u8] = match &envelope.command.kind {
+            Some(Kind::Lock(lock)) => match lock.users.first() {
+                Some(first_user) => first_user,
+                None => &[],
+            },
             _ => envelope.user(),
         };
+
         match envelope.command.principal() {
             principal @ Principal::Client(caller) if !caller.is_anonymous() => {
                 Tenant::of_principal_for_user(principal, user)
@@ -350,11 +370,13 @@ impl Scheduler {
         if !TimeSlices::counts(took) {
             return;
         }
+
         let user = envelope.user();
         self.slices.charge(user, took);
-        if let WaitersSlice::Running { used } = &mut self.waiters_slice
-            && envelope.place.is_some()
-        {
+
+        // A command that has had to wait also uses up the slice that all waiters share.
+        let is_waiter = envelope.place.is_some();
+        if is_waiter && let WaitersSlice::Running { used } = &mut self.waiters_slice {
             *used += took;
             if *used >= TIME_SLICE {
                 self.waiters_slice = WaitersSlice::Exhausted;
@@ -367,7 +389,8 @@ impl Scheduler {
         }
     }
 
-    /// Does what follows from a command that is done.
+    /// Finishes a command that is done. Grants the lock that it takes, wakes the waiters for the
+    /// locks that it releases, and reports how long it has waited for locks itself.
     #[inline]
     pub(crate) fn complete(&mut self, envelope: &Envelope, reply: &mut Reply) {
         if let Some(request) = &envelope.acquires {
@@ -376,38 +399,43 @@ impl Scheduler {
         if let Some(Kind::Release(release)) = &envelope.command.kind {
             self.waiters.release_user_locks(release.transaction_id);
         }
-        if let Some(since) = envelope
-            .place
-            .and_then(|place| self.waiters.get(place).reservation.since)
+
+        if let Some(place) = envelope.place
+            && let Some(since) = self.waiters.get(place).reservation.since
         {
             self.report_lock_wait(&envelope.command, since.elapsed(), reply);
         }
         self.finish(envelope);
     }
 
+    /// Records a wait for locks in the metrics and, if the command is a traced call, in its steps.
     fn report_lock_wait(&self, command: &Command, waited: Duration, reply: &mut Reply) {
         metrics::histogram!("cirrus_lock_wait_seconds", "shard" => self.shard_id.to_string())
             .record(waited);
 
-        if let (Some(Kind::Call(request)), Some(reply::Kind::Call(response))) =
-            (&command.kind, &mut reply.kind)
-            && (request.trace || request.dry_run)
-        {
-            let took_us = waited.as_micros() as u64;
-            for step in &mut response.steps {
-                step.at_us += took_us;
-            }
-            let text = format!("for another transaction's lock in shard {}", self.shard_id);
-            response.steps.insert(
-                0,
-                CallStep {
-                    operation: "wait".to_owned(),
-                    took_us,
-                    text,
-                    ..CallStep::default()
-                },
-            );
+        let is_traced = match &command.kind {
+            Some(Kind::Call(request)) => request.trace || request.dry_run,
+            _ => false,
+        };
+        if !is_traced {
+            return;
         }
+        let Some(reply::Kind::Call(response)) = &mut reply.kind else {
+            return;
+        };
+
+        // The wait becomes the first step, so all others begin that much later.
+        let took_us = waited.as_micros() as u64;
+        for step in &mut response.steps {
+            step.at_us += took_us;
+        }
+        let wait_step = CallStep {
+            operation: "wait".to_owned(),
+            took_us,
+            text: format!("for another transaction's lock in shard {}", self.shard_id),
+            ..CallStep::default()
+        };
+        response.steps.insert(0, wait_step);
     }
 
     /// Answers a command that has had no effect, without waiting for a commit.

@@ -27,6 +27,7 @@ impl TimeSlices {
         took >= COUNTED_FROM
     }
 
+    /// Adds to the time that a user has used of its slice, and notes if that exhausts the slice.
     pub(super) fn charge(&mut self, user: &[u8], took: Duration) {
         // Commands without a user are the cluster's own, such as the release of locks.
         if user.is_empty() || self.is_exhausted(user) {
@@ -36,9 +37,11 @@ impl TimeSlices {
             self.used.clear();
         }
 
-        let known = self.used.remove_entry(user);
-        let (user, used_before) =
-            known.unwrap_or_else(|| (Bytes::copy_from_slice(user), Duration::ZERO));
+        // Taking the entry out reuses its key, so a user's name is copied only once for each slice.
+        let (user, used_before) = match self.used.remove_entry(user) {
+            Some(entry) => entry,
+            None => (Bytes::copy_from_slice(user), Duration::ZERO),
+        };
         let used = used_before + took;
         if used < TIME_SLICE {
             self.used.insert(user, used);

@@ -116,16 +116,9 @@ impl Waiters {
         if let Some(place) = envelope.place {
             return place;
         }
+
         self.last_serial += 1;
-        let age = match &envelope.command.kind {
-            Some(Kind::Lock(lock)) => lock.age.unwrap_or_default(),
-            // The upper half keeps the order within this shard, and the lower one tells apart the
-            // transactions of different shards.
-            _ => Age {
-                began_at_ms: self.now_ms,
-                tie_breaker: self.last_serial << 32 | u64::from(rand::random::<u32>()),
-            },
-        };
+        let age = self.age_of_newcomer(envelope);
         let place = Place {
             serial: self.last_serial,
             ..Place::first_of(age)
@@ -138,6 +131,7 @@ impl Waiters {
                 self.get_mut(predecessor).successor = Some(place);
             }
         }
+
         let waiter = Waiter {
             envelope: None,
             user: Bytes::copy_from_slice(envelope.user()),
@@ -154,6 +148,23 @@ impl Waiters {
         };
         self.all.insert(place, Box::new(waiter));
         place
+    }
+
+    /// Returns the age of the command that has just got `last_serial`.
+    fn age_of_newcomer(&self, envelope: &Envelope) -> Age {
+        // A transaction across shards has the same age in all of them.
+        if let Some(Kind::Lock(lock)) = &envelope.command.kind {
+            return lock.age.unwrap_or_default();
+        }
+
+        // The upper half keeps the order within this shard, and the lower one tells apart the
+        // transactions of different shards.
+        let upper_half = self.last_serial << 32;
+        let lower_half = u64::from(rand::random::<u32>());
+        Age {
+            began_at_ms: self.now_ms,
+            tie_breaker: upper_half | lower_half,
+        }
     }
 
     pub(super) fn contains(&self, place: Place) -> bool {
@@ -184,10 +195,15 @@ impl Waiters {
         due_at: Option<Instant>,
     ) {
         let place = self.enlist(&mut envelope);
-        // Behind a local lock, the period counts from its grant. Behind the same transactions as
-        // before, it goes on.
-        let is_stuck = matches!(wait, Wait::UserLocks { .. }) && self.get(place).wait == wait;
-        if !is_stuck && !matches!(wait, Wait::LocalLock { .. }) {
+
+        let begins_grace = match wait {
+            // This period has begun already, and counts from the lock's grant.
+            Wait::LocalLock { .. } => false,
+            // Behind the same transactions as before, the period goes on.
+            Wait::UserLocks { .. } => self.get(place).wait != wait,
+            _ => true,
+        };
+        if begins_grace {
             self.begin_grace(place, Instant::now());
         }
         self.set_due(place, due_at);
@@ -196,7 +212,9 @@ impl Waiters {
         assert!(waiter.envelope.is_none(), "two commands have one place");
         waiter.envelope = Some(envelope);
         waiter.wait = wait;
-        if waiter.permit.is_some() {
+
+        let has_left_mailbox = waiter.permit.is_some();
+        if has_left_mailbox {
             waiter.ticket.mark_blocked();
         }
     }
@@ -207,7 +225,8 @@ impl Waiters {
     pub(super) fn begin_grace(&mut self, place: Place, start: Instant) {
         let age = Duration::from_millis(self.now_ms.saturating_sub(place.began_at_ms));
         let age_at_start = age.saturating_sub(start.elapsed());
-        self.get_mut(place).grace_until = start + GRACE_MIN.max(age_at_start / 2);
+        let period = GRACE_MIN.max(age_at_start / 2);
+        self.get_mut(place).grace_until = start + period;
     }
 
     /// Notes that a command has left the executor. If it stays away beyond its grace period, it
@@ -226,6 +245,7 @@ impl Waiters {
         self.get_mut(place).reservation.local_locks = local_locks;
     }
 
+    /// Replaces the time at which a waiter is woken at the latest. `None` sets no limit.
     fn set_due(&mut self, place: Place, due_at: Option<Instant>) {
         let earlier = std::mem::replace(&mut self.get_mut(place).due_at, due_at);
         if let Some(earlier) = earlier {
@@ -236,8 +256,8 @@ impl Waiters {
         }
     }
 
-    /// Returns the youngest waiter that is older than `age` and has such a reservation in force.
-    /// Without an age, all waiters are older.
+    /// Returns the youngest waiter that is older than `age`, and whose reservation `conflicts` and
+    /// is in force. Without an age, all waiters are older.
     pub(super) fn find_reserver(
         &self,
         age: Option<Age>,
@@ -248,33 +268,37 @@ impl Waiters {
             Some(age) => self.all.range(..Place::first_of(age)),
             None => self.all.range(..),
         };
-        let mut conflicting = older
-            .rev()
-            .filter(|(_, waiter)| conflicts(&waiter.reservation) && !waiter.is_abandoned());
-        let in_force = conflicting
-            .find(|(place, waiter)| now < waiter.grace_until || self.woken.contains(place));
-        in_force.map(|(place, _)| *place)
+
+        for (place, waiter) in older.rev() {
+            if !conflicts(&waiter.reservation) || waiter.is_abandoned() {
+                continue;
+            }
+            // A woken waiter is about to run, so its reservation counts beyond its grace period.
+            let is_in_force = now < waiter.grace_until || self.woken.contains(place);
+            if is_in_force {
+                return Some(*place);
+            }
+        }
+        None
     }
 
+    /// Drops a waiter's reservation, and wakes those who have waited for it.
     pub(super) fn cancel_reservation(&mut self, place: Place) {
         let reservation = std::mem::take(&mut self.get_mut(place).reservation);
         for follower in reservation.followers {
-            if self
-                .all
-                .get(&follower)
-                .is_some_and(|waiter| waiter.wait == Wait::Reservation)
+            // A follower may have left since, or be waiting for something else.
+            if let Some(waiter) = self.all.get(&follower)
+                && waiter.wait == Wait::Reservation
             {
                 self.wake(follower);
             }
         }
     }
 
-    /// Lets a waiter run again. Does nothing if it has left.
+    /// Lets a waiter run again. Does nothing if it has left, or its command is not parked here.
     pub(super) fn wake(&mut self, place: Place) {
-        if self
-            .all
-            .get(&place)
-            .is_some_and(|waiter| waiter.envelope.is_some())
+        if let Some(waiter) = self.all.get(&place)
+            && waiter.envelope.is_some()
         {
             self.set_due(place, None);
             self.woken.insert(place);
@@ -293,7 +317,8 @@ impl Waiters {
         self.wake_all(|waiter| waiter.wait == Wait::User && waiter.user == user);
     }
 
-    /// Wakes the waiters that wait for nobody once this transaction has released its locks.
+    /// Notes that a transaction has released its locks, and wakes the waiters that have no other
+    /// holder in their way.
     pub(super) fn release_user_locks(&mut self, transaction_id: u64) {
         for waiter in self.all.values_mut() {
             if let Wait::UserLocks { holders } = &mut waiter.wait {
@@ -309,18 +334,19 @@ impl Waiters {
         self.due.first().map(|(due_at, _)| *due_at)
     }
 
+    /// Wakes the waiters whose time has come.
     pub(super) fn wake_due(&mut self) {
         while let Some(&(due_at, place)) = self.due.first()
             && due_at <= Instant::now()
         {
             self.set_due(place, None);
-            match self.get(place) {
-                Waiter {
-                    wait: Wait::Elsewhere,
-                    ticket,
-                    ..
-                } => ticket.mark_blocked(),
-                _ => self.wake(place),
+
+            let waiter = self.get(place);
+            if waiter.wait == Wait::Elsewhere {
+                // There is no command to wake. It has stayed away beyond its grace period.
+                waiter.ticket.mark_blocked();
+            } else {
+                self.wake(place);
             }
         }
     }
@@ -338,12 +364,8 @@ impl Waiters {
     /// Takes the command of the oldest waiter that may run. The waiter keeps its place.
     pub(super) fn take_woken(&mut self) -> Option<Box<Envelope>> {
         let place = self.woken.pop_first()?;
-        Some(
-            self.get_mut(place)
-                .envelope
-                .take()
-                .expect("only a waiter that has its command is woken"),
-        )
+        let envelope = self.get_mut(place).envelope.take();
+        Some(envelope.expect("only a waiter that has its command is woken"))
     }
 
     /// Removes a waiter, and wakes those who have waited for it. Returns `None` if it has been
