@@ -23,12 +23,13 @@ impl Incarnation {
     /// # Errors
     /// If there are not exactly 16 bytes, or all are zero.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Malformed> {
-        let found = <[u8; 16]>::try_from(bytes)
-            .ok()
-            .filter(|bytes| *bytes != [0; 16]);
-        found
-            .map(Incarnation)
-            .ok_or_else(|| Malformed::new("incarnation", format!("{} bytes", bytes.len())))
+        match <[u8; 16]>::try_from(bytes) {
+            Ok(array) if array != [0; 16] => Ok(Incarnation(array)),
+            _ => Err(Malformed::new(
+                "incarnation",
+                format!("{} bytes", bytes.len()),
+            )),
+        }
     }
 
     /// Returns the form in which an incarnation is stored and sent.

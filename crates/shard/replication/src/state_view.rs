@@ -20,6 +20,7 @@ fn view_error(error: StorageError) -> ViewError {
     ViewError(error.to_string())
 }
 
+/// Decrypts a sealed value. Returns `None` if its user was erased.
 fn open(
     cipher: Option<&dyn Cipher>,
     table: Table,
@@ -32,7 +33,8 @@ fn open(
     opened.map_err(|failure| ViewError(failure.message))
 }
 
-fn opened(
+/// Passes a plain or missing value on as it is, and opens a sealed one.
+fn open_if_sealed(
     cipher: Option<&dyn Cipher>,
     table: Table,
     key: &[u8],
@@ -51,28 +53,34 @@ fn scan_opened(
     visit: Visit<'_>,
     scan: impl FnOnce(Visit<'_>) -> Result<(), StorageError>,
 ) -> Result<(), ViewError> {
-    let mut failed = None;
-    let scanned = scan(&mut |key, stored| match is_sealed(stored)
-        .then(|| open(cipher, table, key, stored))
-    {
-        None => visit(key, stored),
-        Some(Ok(plain)) => plain.map_or(ControlFlow::Continue(()), |plain| visit(key, &plain)),
-        Some(Err(error)) => {
-            failed = Some(error);
-            ControlFlow::Break(())
+    // A visitor cannot return an error, so it stores the error here and stops the scan.
+    let mut open_error = None;
+    let scanned = scan(&mut |key, stored| {
+        if !is_sealed(stored) {
+            return visit(key, stored);
+        }
+        match open(cipher, table, key, stored) {
+            Ok(Some(plain)) => visit(key, &plain),
+            // The value's user was erased.
+            Ok(None) => ControlFlow::Continue(()),
+            Err(error) => {
+                open_error = Some(error);
+                ControlFlow::Break(())
+            }
         }
     });
-    failed.map_or(scanned.map_err(view_error), Err)
+
+    match open_error {
+        Some(error) => Err(error),
+        None => scanned.map_err(view_error),
+    }
 }
 
 impl View for StateView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        opened(
-            self.0.cipher(),
-            table,
-            key,
-            self.0.get(table, key).map_err(view_error)?,
-        )
+        let cipher = self.0.cipher();
+        let stored = self.0.get(table, key).map_err(view_error)?;
+        open_if_sealed(cipher, table, key, stored)
     }
 
     fn scan(
@@ -119,7 +127,7 @@ impl<'a> MemoryView<'a> {
         self.needs_disk.get()
     }
 
-    fn unknown<T>(&self) -> Result<T, ViewError> {
+    fn fail_for_disk<T>(&self) -> Result<T, ViewError> {
         self.needs_disk.set(true);
         Err(ViewError("not in memory".to_owned()))
     }
@@ -128,8 +136,8 @@ impl<'a> MemoryView<'a> {
 impl View for MemoryView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         match self.state.get_in_memory(table, key).map_err(view_error)? {
-            InMemory::Found(value) => opened(self.state.cipher(), table, key, value),
-            InMemory::Unknown => self.unknown(),
+            InMemory::Found(value) => open_if_sealed(self.state.cipher(), table, key, value),
+            InMemory::Unknown => self.fail_for_disk(),
         }
     }
 
@@ -140,7 +148,7 @@ impl View for MemoryView<'_> {
         _: Option<&[u8]>,
         _: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<(), ViewError> {
-        self.unknown()
+        self.fail_for_disk()
     }
 }
 
@@ -149,12 +157,9 @@ pub struct SnapshotView<'a>(pub StateSnapshot<'a>, pub Option<&'a dyn Cipher>);
 
 impl View for SnapshotView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        opened(
-            self.1,
-            table,
-            key,
-            self.0.get(table, key).map_err(view_error)?,
-        )
+        let SnapshotView(snapshot, cipher) = self;
+        let stored = snapshot.get(table, key).map_err(view_error)?;
+        open_if_sealed(*cipher, table, key, stored)
     }
 
     fn scan(
@@ -164,8 +169,9 @@ impl View for SnapshotView<'_> {
         end: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<(), ViewError> {
-        scan_opened(self.1, table, visit, |visit| {
-            self.0.scan(table, start, end, visit)
+        let SnapshotView(snapshot, cipher) = self;
+        scan_opened(*cipher, table, visit, |visit| {
+            snapshot.scan(table, start, end, visit)
         })
     }
 }

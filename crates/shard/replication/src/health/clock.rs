@@ -27,6 +27,8 @@ use tokio::time::Instant;
 
 /// How far a node's clock may be from the median of all nodes' clocks, in milliseconds.
 const SKEW_MAX_MS: u64 = 500;
+/// Two clocks that are both close enough to the median differ by at most this, in milliseconds.
+const DIFFERENCE_MAX_MS: u64 = 2 * SKEW_MAX_MS;
 /// How often to compare the clocks.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 /// Readings that are older than this come from nodes that are down or unreachable.
@@ -143,14 +145,13 @@ impl NodeClock {
         if unix_ms == 0 || round_trip > round_trip_max {
             return;
         }
-        let unix_ms = unix_ms.saturating_add(round_trip.as_millis() as u64 / 2);
-        self.peers.lock().insert(
-            node_id,
-            Reading {
-                at: Instant::now(),
-                unix_ms,
-            },
-        );
+
+        // The other clock has moved on while the answer was on its way.
+        let reading = Reading {
+            at: Instant::now(),
+            unix_ms: unix_ms.saturating_add(round_trip.as_millis() as u64 / 2),
+        };
+        self.peers.lock().insert(node_id, reading);
         self.correct();
     }
 
@@ -168,38 +169,46 @@ impl NodeClock {
         }
     }
 
+    /// Sets this node's time to that of the system clock, or to the nearest time that is within
+    /// [`SKEW_MAX_MS`] of the median of all clocks.
     fn correct(&self) {
         let system_ms = self.system_ms();
-        let own_ms = self.now().now_ms;
-        // A node's clock may have been wrong when the node failed, so its last reading only counts
-        // if it agrees with this node's time.
-        let counts = |reading: &&Reading| {
-            reading.at.elapsed() <= FRESH_MAX
-                || reading.now_ms().abs_diff(own_ms) <= 2 * SKEW_MAX_MS
-        };
-        let peers: Vec<u64> = self
-            .peers
-            .lock()
-            .values()
-            .filter(counts)
-            .map(|reading| reading.now_ms())
-            .collect();
-        let median_ms = median(system_ms, &peers, self.committed_ms.load(Ordering::Relaxed));
-        let unix_ms = system_ms.clamp(
+        let peers_ms = self.trusted_peers_ms();
+        let committed_ms = self.committed_ms.load(Ordering::Relaxed);
+        let median_ms = median(system_ms, &peers_ms, committed_ms);
+
+        let corrected_ms = system_ms.clamp(
             median_ms.saturating_sub(SKEW_MAX_MS),
             median_ms.saturating_add(SKEW_MAX_MS),
         );
         *self.own.lock() = Reading {
             at: Instant::now(),
-            unix_ms,
+            unix_ms: corrected_ms,
         };
+
         let skew_ms = difference(system_ms, median_ms);
         self.skew.set(skew_ms as f64 / 1000.0);
-        if unix_ms != system_ms {
+        if corrected_ms != system_ms {
             self.warn(skew_ms);
         }
     }
 
+    /// Returns what the other nodes' clocks show now. A node's clock may have been wrong when the
+    /// node failed, so an old reading only counts if it agrees with this node's time.
+    fn trusted_peers_ms(&self) -> Vec<u64> {
+        let own_ms = self.now().now_ms;
+        let mut peers_ms = Vec::new();
+        for reading in self.peers.lock().values() {
+            let peer_ms = reading.now_ms();
+            let is_fresh = reading.at.elapsed() <= FRESH_MAX;
+            if is_fresh || peer_ms.abs_diff(own_ms) <= DIFFERENCE_MAX_MS {
+                peers_ms.push(peer_ms);
+            }
+        }
+        peers_ms
+    }
+
+    /// Logs that the system clock is wrong, at most once in [`WARN_INTERVAL`].
     fn warn(&self, skew_ms: i64) {
         let mut warned_at = self.warned_at.lock();
         if warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
@@ -259,7 +268,9 @@ impl ShardClock {
     pub fn catch_up(&self, other_ms: u64) {
         let node_ms = self.node.now().now_ms;
         let mut reading = self.stored.lock();
-        if other_ms > reading.slowed_ms() && other_ms <= node_ms.saturating_add(4 * SKEW_MAX_MS) {
+        let is_ahead = other_ms > reading.slowed_ms();
+        let is_plausible = other_ms <= node_ms.saturating_add(2 * DIFFERENCE_MAX_MS);
+        if is_ahead && is_plausible {
             *reading = Reading {
                 at: Instant::now(),
                 unix_ms: other_ms,
@@ -297,11 +308,12 @@ fn median(own_ms: u64, peers_ms: &[u64], committed_ms: u64) -> u64 {
     let mut all = [&[own_ms], peers_ms].concat();
     all.sort_unstable();
     match all[..] {
-        [earlier, later] if earlier.saturating_add(2 * SKEW_MAX_MS) < committed_ms => later,
+        [earlier, later] if earlier.saturating_add(DIFFERENCE_MAX_MS) < committed_ms => later,
         _ => all[(all.len() - 1) / 2],
     }
 }
 
+/// Returns how far one clock is ahead of the other, or `i64::MAX` if that does not fit.
 fn difference(one_ms: u64, other_ms: u64) -> i64 {
     i64::try_from(i128::from(one_ms) - i128::from(other_ms)).unwrap_or(i64::MAX)
 }

@@ -22,14 +22,14 @@ impl Connectivity {
         other_ends(&self.broken, node_id).collect()
     }
 
-    /// The same, including the links that were repaired only recently.
+    /// Like [`Self::cut_off_from`], but includes the links that were repaired only recently.
     pub fn recently_cut_off_from(&self, node_id: u64) -> BTreeSet<u64> {
         other_ends(&self.broken, node_id)
             .chain(other_ends(&self.repaired, node_id))
             .collect()
     }
 
-    /// The same, including the links that may be broken.
+    /// Like [`Self::cut_off_from`], but includes the node's own links that may be broken.
     pub fn possibly_cut_off_from(&self, node_id: u64) -> BTreeSet<u64> {
         let unproven = self
             .unproven
@@ -49,10 +49,15 @@ impl Connectivity {
     }
 }
 
+/// Returns the node at the other end of each link that begins or ends at `node_id`.
 fn other_ends(links: &BTreeSet<(u64, u64)>, node_id: u64) -> impl Iterator<Item = u64> {
     links.iter().filter_map(move |&(from, to)| {
-        (from == node_id)
-            .then_some(to)
-            .or((to == node_id).then_some(from))
+        if from == node_id {
+            Some(to)
+        } else if to == node_id {
+            Some(from)
+        } else {
+            None
+        }
     })
 }

@@ -66,8 +66,31 @@ struct Contact {
     /// Silence before this moment does not count, since the node itself was away.
     expected_from: Option<Instant>,
     probation: Cooldown,
-    /// The node's latest report, and when it arrived. Earlier versions send none.
-    report: Option<(Instant, Vec<pb::Contact>)>,
+    /// The node's latest report. Earlier versions send none.
+    report: Option<Report>,
+}
+
+/// What a node has reported about its links to the others.
+struct Report {
+    arrived: Instant,
+    contacts: Vec<pb::Contact>,
+}
+
+/// When one node last heard from another, on the link that it has opened, and on the other one.
+#[derive(Clone, Copy, Default)]
+struct LastHeard {
+    outgoing: Option<Instant>,
+    incoming: Option<Instant>,
+}
+
+impl LastHeard {
+    /// Turns the ages in a report into moments.
+    fn reported(contact: &pb::Contact, arrived: Instant) -> LastHeard {
+        LastHeard {
+            outgoing: before(arrived, contact.outgoing_silent_ms),
+            incoming: before(arrived, contact.incoming_silent_ms),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -76,15 +99,32 @@ struct LinkState {
     is_broken: bool,
 }
 
+impl LinkState {
+    /// Returns the time since the last message, if there was one and the time fits into a report.
+    fn silent_ms(&self, now: Instant) -> Option<u32> {
+        let silence = now.duration_since(self.heard?);
+        u32::try_from(silence.as_millis()).ok()
+    }
+}
+
+/// Whether there is such a moment, and it is less than `age_max` ago.
 fn is_within(moment: Option<Instant>, age_max: Duration, now: Instant) -> bool {
     moment.is_some_and(|moment| now < moment + age_max)
 }
 
-/// Whether a link has worked after another fell silent, and recently.
+/// Whether a link that was last `heard` then has worked recently, and also after another link fell
+/// silent. It must be later by more than the normal gap between two pings.
 fn has_outlasted(heard: Option<Instant>, silent_since: Option<Instant>, now: Instant) -> bool {
-    is_within(heard, REPORT_AGE_MAX, now) && heard > silent_since.map(|since| since + PING_GAP_MAX)
+    if !is_within(heard, REPORT_AGE_MAX, now) {
+        return false;
+    }
+    match silent_since {
+        Some(since) => heard > Some(since + PING_GAP_MAX),
+        None => true,
+    }
 }
 
+/// Returns the moment that lies `age_ms` before another, if an age was reported.
 fn before(moment: Instant, age_ms: Option<u32>) -> Option<Instant> {
     moment.checked_sub(Duration::from_millis(age_ms?.into()))
 }
@@ -94,42 +134,54 @@ impl Contact {
         is_within(self.ran, SILENCE_MAX, now)
     }
 
+    /// Records that somebody has heard the node at that time. Marks each of its links as broken if
+    /// it had been silent for too long by then.
     fn note_running(&mut self, at: Instant) {
-        if self.ran >= Some(at) {
+        if self.ran.is_some_and(|ran| ran >= at) {
             return;
         }
+
+        // A node that was down gets a fresh start.
         if !self.runs(at) {
             self.outgoing.is_broken = false;
             self.incoming.is_broken = false;
         }
-        if !is_within(self.ran, PING_GAP_MAX, at) {
+        let was_silent_everywhere = !is_within(self.ran, PING_GAP_MAX, at);
+        if was_silent_everywhere {
             self.expected_from = Some(at + RETURN_GRACE);
         }
         self.ran = Some(at);
+
         for link in [&mut self.outgoing, &mut self.incoming] {
-            link.is_broken |= !is_within(link.heard.max(self.expected_from), BROKEN_AFTER, at);
+            let silent_since = link.heard.max(self.expected_from);
+            if !is_within(silent_since, BROKEN_AFTER, at) {
+                link.is_broken = true;
+            }
         }
     }
 
-    fn recent_report(&self, now: Instant) -> Option<&(Instant, Vec<pb::Contact>)> {
-        self.report
-            .as_ref()
-            .filter(|(arrived, _)| now < *arrived + SILENCE_MAX)
+    /// Whether the node has just been heard on the link that was opened to it.
+    fn answers(&self, now: Instant) -> bool {
+        is_within(self.outgoing.heard, PING_GAP_MAX, now)
     }
 
-    /// Returns when this node last heard from a third one, on its outgoing and on its incoming
-    /// link.
-    fn heard_from(&self, node_id: u64) -> (Option<Instant>, Option<Instant>) {
-        let Some((arrived, report)) = &self.report else {
-            return (None, None);
+    /// Returns the entries of the node's report; none if the report is too old.
+    fn recent_report(&self, now: Instant) -> &[pb::Contact] {
+        match &self.report {
+            Some(report) if now < report.arrived + SILENCE_MAX => &report.contacts,
+            _ => &[],
+        }
+    }
+
+    /// Returns when the node last heard from a third one, according to its report.
+    fn heard_from(&self, node_id: u64) -> LastHeard {
+        let Some(Report { arrived, contacts }) = &self.report else {
+            return LastHeard::default();
         };
-        let Some(third) = report.iter().find(|third| third.node_id == node_id) else {
-            return (None, None);
-        };
-        (
-            before(*arrived, third.outgoing_silent_ms),
-            before(*arrived, third.incoming_silent_ms),
-        )
+        match contacts.iter().find(|third| third.node_id == node_id) {
+            Some(third) => LastHeard::reported(third, *arrived),
+            None => LastHeard::default(),
+        }
     }
 }
 
@@ -153,8 +205,12 @@ impl Contacts {
             Direction::Outgoing => &mut contact.outgoing,
             Direction::Incoming => &mut contact.incoming,
         };
+        let was_broken = link.is_broken;
+        link.is_broken = false;
         link.heard = Some(now);
-        if std::mem::take(&mut link.is_broken) && has_run {
+
+        // A repaired link is not trusted at once, unless its node was down in the meantime.
+        if was_broken && has_run {
             contact.probation.fail(now, PROBATION_FIRST);
         }
         contact.note_running(now);
@@ -174,18 +230,24 @@ impl Contacts {
 
     /// Stores what a node reports about its links.
     pub(crate) fn note_report(&mut self, node_id: u64, report: Vec<pb::Contact>, now: Instant) {
+        // A third node ran when the reporting one last heard it, on whichever link.
         for third in report.iter().filter(|third| third.node_id != self.own_id) {
-            if let Some(heard) =
-                before(now, third.outgoing_silent_ms).max(before(now, third.incoming_silent_ms))
-            {
-                self.nodes
-                    .entry(third.node_id)
-                    .or_default()
-                    .note_running(heard);
+            let heard = LastHeard::reported(third, now);
+            if let Some(latest) = heard.outgoing.max(heard.incoming) {
+                let contact = self.nodes.entry(third.node_id).or_default();
+                contact.note_running(latest);
             }
         }
-        self.nodes.entry(node_id).or_default().report =
-            (!report.is_empty()).then_some((now, report));
+
+        let reporter = self.nodes.entry(node_id).or_default();
+        reporter.report = if report.is_empty() {
+            None
+        } else {
+            Some(Report {
+                arrived: now,
+                contacts: report,
+            })
+        };
     }
 
     /// Returns this node's report for another. `leads` returns the shards that a node leads.
@@ -195,40 +257,49 @@ impl Contacts {
         leads: impl Fn(u64) -> BTreeMap<u32, u64>,
         now: Instant,
     ) -> Vec<pb::Contact> {
-        let silent_ms =
-            |link: &LinkState| u32::try_from(now.duration_since(link.heard?).as_millis()).ok();
-        let misses = |node_id| {
-            let heard = self
-                .nodes
-                .get(&to)
-                .and_then(|receiver| receiver.heard_from(node_id).0);
-            node_id != to && !is_within(heard, REPORT_AGE_MAX, now)
-        };
-        let running = self.nodes.iter().filter(|(_, contact)| contact.runs(now));
-        running
-            .map(|(&node_id, contact)| pb::Contact {
+        let mut report = Vec::new();
+        for (node_id, contact) in self.running_contacts(now) {
+            // Pass on what a node leads only if the receiver cannot learn it from that node.
+            let passes_on = contact.answers(now) && !self.hears(to, node_id, now);
+            report.push(pb::Contact {
                 node_id,
-                outgoing_silent_ms: silent_ms(&contact.outgoing),
-                incoming_silent_ms: silent_ms(&contact.incoming),
+                outgoing_silent_ms: contact.outgoing.silent_ms(now),
+                incoming_silent_ms: contact.incoming.silent_ms(now),
                 outgoing_broken: contact.outgoing.is_broken,
                 incoming_broken: contact.incoming.is_broken,
                 repaired: contact.probation.is_pausing(now),
-                leads: match self.reachability_of(node_id, now) == Reachability::Direct
-                    && misses(node_id)
-                {
-                    true => leads(node_id),
-                    false => BTreeMap::new(),
+                leads: if passes_on {
+                    leads(node_id)
+                } else {
+                    BTreeMap::new()
                 },
-            })
-            .collect()
+            });
+        }
+        report
+    }
+
+    /// Whether one node has recently reported that its link to another works, or is that node.
+    fn hears(&self, listener_id: u64, node_id: u64, now: Instant) -> bool {
+        if listener_id == node_id {
+            return true;
+        }
+        let Some(listener) = self.nodes.get(&listener_id) else {
+            return false;
+        };
+        is_within(listener.heard_from(node_id).outgoing, REPORT_AGE_MAX, now)
+    }
+
+    fn running_contacts(&self, now: Instant) -> impl Iterator<Item = (u64, &Contact)> {
+        self.nodes
+            .iter()
+            .filter(move |(_, contact)| contact.runs(now))
+            .map(|(node_id, contact)| (*node_id, contact))
     }
 
     /// Returns the other nodes that somebody has heard in the last seconds.
     pub(crate) fn running(&self, now: Instant) -> BTreeSet<u64> {
-        self.nodes
-            .iter()
-            .filter(|(_, contact)| contact.runs(now))
-            .map(|(node_id, _)| *node_id)
+        self.running_contacts(now)
+            .map(|(node_id, _)| node_id)
             .collect()
     }
 
@@ -239,80 +310,102 @@ impl Contacts {
             .is_some_and(|contact| is_within(contact.incoming.heard, BROKEN_AFTER, now))
     }
 
+    /// Returns how a call gets to a node.
     pub(crate) fn reachability_of(&self, node_id: u64, now: Instant) -> Reachability {
         let Some(contact) = self.nodes.get(&node_id) else {
             return Reachability::Unknown;
         };
-        let answers = |contact: &Contact| is_within(contact.outgoing.heard, PING_GAP_MAX, now);
-        if answers(contact) {
+        if contact.answers(now) {
             return Reachability::Direct;
         }
-        let reaches_it = |other: &Contact| {
-            has_outlasted(other.heard_from(node_id).0, contact.outgoing.heard, now)
-        };
-        match self
-            .nodes
-            .iter()
-            .find(|(_, other)| answers(other) && reaches_it(other))
-        {
-            Some((other_id, _)) => Reachability::Through(*other_id),
-            None if contact.outgoing.is_broken && contact.runs(now) => Reachability::Blocked,
-            None => Reachability::Unknown,
+
+        // Look for a third node whose link to it has kept working after this node's fell silent.
+        let silent_since = contact.outgoing.heard;
+        for (third_id, third) in &self.nodes {
+            let heard_by_third = third.heard_from(node_id).outgoing;
+            if third.answers(now) && has_outlasted(heard_by_third, silent_since, now) {
+                return Reachability::Through(*third_id);
+            }
+        }
+
+        if contact.outgoing.is_broken && contact.runs(now) {
+            Reachability::Blocked
+        } else {
+            Reachability::Unknown
         }
     }
 
+    /// Returns which links between running nodes are broken, were just repaired, or may be broken.
     pub(crate) fn connectivity(&self, now: Instant) -> Connectivity {
-        let mut found = Connectivity::default();
-        let mut add =
-            |one: u64, other: u64, (outgoing, incoming): (bool, bool), is_repaired: bool| {
-                found.broken.extend(outgoing.then_some((one, other)));
-                found.broken.extend(incoming.then_some((other, one)));
-                found.repaired.extend(is_repaired.then_some((one, other)));
-            };
-        let running = || self.nodes.iter().filter(|(_, contact)| contact.runs(now));
-        for (&node_id, contact) in running() {
-            let broken = (contact.outgoing.is_broken, contact.incoming.is_broken);
-            add(
-                self.own_id,
-                node_id,
-                broken,
-                contact.probation.is_pausing(now),
-            );
-            for third in contact
-                .recent_report(now)
-                .iter()
-                .flat_map(|(_, report)| report)
-            {
-                add(
-                    node_id,
-                    third.node_id,
-                    (third.outgoing_broken, third.incoming_broken),
-                    third.repaired,
-                );
+        let mut connectivity = Connectivity::default();
+        self.add_own_links(&mut connectivity, now);
+        self.add_reported_links(&mut connectivity, now);
+        for cut_off_id in connectivity.cut_off_from(self.own_id) {
+            self.add_unproven_links(&mut connectivity, cut_off_id, now);
+        }
+        connectivity
+    }
+
+    /// Adds the broken and repaired links between this node and the others.
+    fn add_own_links(&self, connectivity: &mut Connectivity, now: Instant) {
+        for (node_id, contact) in self.running_contacts(now) {
+            if contact.outgoing.is_broken {
+                connectivity.broken.insert((self.own_id, node_id));
+            }
+            if contact.incoming.is_broken {
+                connectivity.broken.insert((node_id, self.own_id));
+            }
+            if contact.probation.is_pausing(now) {
+                connectivity.repaired.insert((self.own_id, node_id));
             }
         }
-        for cut_off_id in found.cut_off_from(self.own_id) {
-            let Some(cut_off) = self.nodes.get(&cut_off_id) else {
+    }
+
+    /// Adds the broken and repaired links that the other nodes have reported.
+    fn add_reported_links(&self, connectivity: &mut Connectivity, now: Instant) {
+        for (node_id, contact) in self.running_contacts(now) {
+            for third in contact.recent_report(now) {
+                if third.outgoing_broken {
+                    connectivity.broken.insert((node_id, third.node_id));
+                }
+                if third.incoming_broken {
+                    connectivity.broken.insert((third.node_id, node_id));
+                }
+                if third.repaired {
+                    connectivity.repaired.insert((node_id, third.node_id));
+                }
+            }
+        }
+    }
+
+    /// Adds the other nodes' links to a node from which this one is cut off, unless a report proves
+    /// that they have worked in both directions since.
+    fn add_unproven_links(&self, connectivity: &mut Connectivity, cut_off_id: u64, now: Instant) {
+        let Some(cut_off) = self.nodes.get(&cut_off_id) else {
+            return;
+        };
+        let silent_since = cut_off.outgoing.heard.min(cut_off.incoming.heard);
+        let both_work =
+            |heard: LastHeard| has_outlasted(heard.outgoing.min(heard.incoming), silent_since, now);
+
+        for (other_id, other) in self.running_contacts(now) {
+            if other_id == cut_off_id {
                 continue;
+            }
+            let is_proven = if other.report.is_some() {
+                both_work(other.heard_from(cut_off_id))
+            } else if cut_off.report.is_some() {
+                both_work(cut_off.heard_from(other_id))
+            } else {
+                // Earlier versions prove nothing. But no node is worse off than one to which nobody
+                // can connect.
+                self.running_contacts(now)
+                    .all(|(_, contact)| contact.incoming.is_broken)
             };
-            let since = cut_off.outgoing.heard.min(cut_off.incoming.heard);
-            let works = |(outgoing, incoming): (Option<Instant>, _)| {
-                has_outlasted(outgoing.min(incoming), since, now)
-            };
-            for (&other_id, other) in running().filter(|(other_id, _)| **other_id != cut_off_id) {
-                let is_proven = match (&other.report, &cut_off.report) {
-                    (Some(_), _) => works(other.heard_from(cut_off_id)),
-                    (None, Some(_)) => works(cut_off.heard_from(other_id)),
-                    // Earlier versions prove nothing. But no node is worse off than one to which
-                    // nobody can connect.
-                    (None, None) => running().all(|(_, contact)| contact.incoming.is_broken),
-                };
-                found
-                    .unproven
-                    .extend((!is_proven).then_some((other_id, cut_off_id)));
+            if !is_proven {
+                connectivity.unproven.insert((other_id, cut_off_id));
             }
         }
-        found
     }
 }
 

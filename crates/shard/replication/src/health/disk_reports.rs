@@ -16,11 +16,12 @@ pub(crate) fn disks(log: &NodeLog, peers: &Peers) -> BTreeMap<u64, DiskHealth> {
 
 /// Returns the nodes whose disks hang, have failed or are nearly full.
 pub(crate) fn unfit_to_lead(log: &NodeLog, peers: &Peers) -> BTreeSet<u64> {
-    let broken = disks(log, peers)
-        .into_iter()
-        .filter(|(_, disk)| disk.hangs() || disk.has_failed);
-    broken
-        .map(|(node_id, _)| node_id)
-        .chain(peers.space().low_nodes(peers.own().node_id))
-        .collect()
+    let mut unfit = BTreeSet::new();
+    for (node_id, disk) in disks(log, peers) {
+        if disk.hangs() || disk.has_failed {
+            unfit.insert(node_id);
+        }
+    }
+    unfit.extend(peers.space().low_nodes(peers.own().node_id));
+    unfit
 }

@@ -28,6 +28,14 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// Reads the usage of the disk that holds the node's data. Returns `None` if it is unknown.
 pub type ReadDiskUsage = Arc<dyn Fn() -> Option<DiskUsage> + Send + Sync>;
 
+/// The levels of free space in the table above. Each value is what the reserve is divided by.
+#[derive(Clone, Copy)]
+enum Level {
+    Reserve = 1,
+    Half = 2,
+    Quarter = 4,
+}
+
 /// The free space on the node's disk.
 pub(crate) struct DiskSpace {
     read: ReadDiskUsage,
@@ -72,29 +80,29 @@ impl DiskSpace {
         DiskSpace::new(Arc::new(|| None), 0)
     }
 
+    /// Reads the free space, updates the limits that depend on it, and logs if the disk has become
+    /// nearly full or has space again.
     fn look(&self) {
         let Some(DiskUsage { total, free }) = (self.read)() else {
             return;
         };
         let was_low = self.is_low();
-        let had_quarter = !self.is_below(4);
+        let was_below_quarter = self.is_below(Level::Quarter);
+
         // The configured reserve could be most of a small disk, so limit it.
         let reserve = self.reserve.min(total / 8);
         // Require a little more free space before the node stores data again, so that it does not
         // have to stop again immediately.
-        self.reserved.store(
-            if was_low {
-                reserve + reserve / 4
-            } else {
-                reserve
-            },
-            Ordering::Relaxed,
-        );
+        let margin = if was_low { reserve / 4 } else { 0 };
+        self.reserved.store(reserve + margin, Ordering::Relaxed);
         self.free.store(free, Ordering::Relaxed);
         self.free_gauge.set(free as f64);
-        if had_quarter && self.is_below(4) {
+
+        // From now on, entries may use half of what is left. The log itself needs the other half.
+        if !was_below_quarter && self.is_below(Level::Quarter) {
             self.last_bytes.store(free / 2, Ordering::Relaxed);
         }
+
         match (was_low, self.is_low()) {
             (false, true) => tracing::error!(
                 free,
@@ -117,11 +125,12 @@ impl DiskSpace {
 
     /// Whether this node has too little free space to store new data.
     pub(crate) fn is_low(&self) -> bool {
-        self.is_below(1)
+        self.is_below(Level::Reserve)
     }
 
-    /// Whether less than the reserve divided by `divisor` is free.
-    fn is_below(&self, divisor: u64) -> bool {
+    /// Whether less than this part of the reserve is free.
+    fn is_below(&self, level: Level) -> bool {
+        let divisor = level as u64;
         self.free.load(Ordering::Relaxed) < self.reserved.load(Ordering::Relaxed) / divisor
     }
 
@@ -129,10 +138,10 @@ impl DiskSpace {
     pub(crate) fn note_peer(&self, node_id: u64, is_low: bool) {
         let mut low = self.low_peers.lock();
         if is_low {
-            low.insert(node_id)
+            low.insert(node_id);
         } else {
-            low.remove(&node_id)
-        };
+            low.remove(&node_id);
+        }
     }
 
     /// Returns the nodes whose disks are nearly full.
@@ -150,17 +159,26 @@ impl DiskSpace {
     }
 
     /// Whether this node must refuse entries of this size for one of its follower replicas, so that
-    /// its disk does not fill up.
+    /// its disk does not fill up. `is_needed` says whether the shard has no majority without this
+    /// node. Accepted entries may use up some of `last_bytes`.
     pub(crate) fn refuses_entries(&self, bytes: u64, is_needed: impl FnOnce() -> bool) -> bool {
-        let take_last = || {
-            let left = |last: u64| last.checked_sub(bytes);
-            self.last_bytes
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, left)
-                .is_ok()
-        };
         // Always accept a request without data: it only begins a leader's term, changes the
         // membership or reports a commit.
-        bytes > 0 && self.is_below(2) && (!is_needed() || (self.is_below(4) && !take_last()))
+        if bytes == 0 || !self.is_below(Level::Half) {
+            return false;
+        }
+        if !is_needed() {
+            return true;
+        }
+        if !self.is_below(Level::Quarter) {
+            return false;
+        }
+
+        let take_bytes = |left: u64| left.checked_sub(bytes);
+        let taken = self
+            .last_bytes
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take_bytes);
+        taken.is_err()
     }
 
     /// Promises space for a snapshot, unless there is too little. The node's reserve must stay free
@@ -169,22 +187,24 @@ impl DiskSpace {
     /// than the snapshot needs.
     pub(crate) fn promise(&self, bytes: u64, replaced_bytes: u64) -> Option<PromisedSpace<'_>> {
         let reserved = self.reserved.load(Ordering::Relaxed);
-        let kept = if bytes < replaced_bytes {
+        let free_min = if bytes < replaced_bytes {
             reserved / 4
         } else {
             reserved
         };
-        let take = |promised: u64| {
-            let promised = promised.checked_add(bytes)?;
-            (self.free.load(Ordering::Relaxed).checked_sub(promised)? >= kept).then_some(promised)
+
+        let add_if_it_fits = |promised: u64| {
+            let total = promised.checked_add(bytes)?;
+            let free_afterwards = self.free.load(Ordering::Relaxed).checked_sub(total)?;
+            (free_afterwards >= free_min).then_some(total)
         };
         self.promised
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_if_it_fits)
             .ok()?;
         Some(PromisedSpace {
             space: self,
             bytes,
-            kept,
+            free_min,
         })
     }
 }
@@ -195,13 +215,13 @@ pub(crate) struct PromisedSpace<'a> {
     space: &'a DiskSpace,
     bytes: u64,
     /// How many bytes should stay free.
-    kept: u64,
+    free_min: u64,
 }
 
 impl PromisedSpace<'_> {
     /// Whether something else has used so much space that the transfer must stop.
     pub(crate) fn is_lost(&self) -> bool {
-        self.space.free.load(Ordering::Relaxed) < self.kept / 2
+        self.space.free.load(Ordering::Relaxed) < self.free_min / 2
     }
 }
 

@@ -1,9 +1,9 @@
 //! Starts replicas on this node, either from the data on disk or, if a leader asks for a new one,
 //! empty.
 
-use cirrus_platform::threads;
 use std::sync::Arc;
 
+use cirrus_platform::threads;
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::{ShardState, StorageError};
 use futures::FutureExt as _;
@@ -36,24 +36,27 @@ impl Replication {
         if self.outdated().is_some() {
             return Ok(None);
         }
+
         let replica_id = self.context.log.replica_id(shard_id);
         if replica_id == 0 {
+            // This node has never had a replica of the shard.
             return Ok(None);
         }
         if self.context.log.is_removed(shard_id) {
             // A crash may have interrupted the removal.
-            return self.files.remove_state(shard_id).await.map(|()| None);
+            self.files.remove_state(shard_id).await?;
+            return Ok(None);
         }
-        match self
-            .open_state(Target {
-                shard_id,
-                replica_id,
-            })
-            .await?
-        {
-            Some(state) => self.run_shard(shard_id, state).await.map(Some),
-            None => Ok(None),
-        }
+
+        let target = Target {
+            shard_id,
+            replica_id,
+        };
+        let Some(state) = self.open_state(target).await? else {
+            return Ok(None);
+        };
+        let shard = self.run_shard(shard_id, state).await?;
+        Ok(Some(shard))
     }
 
     /// Begins a new, empty replica of a shard. Removes what is left of an earlier replica, and
@@ -67,16 +70,16 @@ impl Replication {
         self: &Arc<Self>,
         wanted: WantedReplica,
     ) -> Result<Arc<Shard>, Failure> {
-        let WantedReplica(
-            target @ Target {
-                shard_id,
-                replica_id,
-            },
-        ) = wanted;
+        let WantedReplica(target) = wanted;
+        let Target {
+            shard_id,
+            replica_id,
+        } = target;
         let _one_at_a_time = self.files.lock_replica(shard_id).await;
         if let Some(why) = self.outdated() {
             return Err(Failure::new(Reason::NodeConflict, why));
         }
+
         if let Some(shard) = self.shard(shard_id) {
             if !shard.gives_way_to(replica_id) {
                 return Ok(shard);
@@ -84,8 +87,9 @@ impl Replication {
             self.retire(shard).await;
         }
         self.files.close_retired(shard_id).await?;
+
         let log = self.context.log.shard(shard_id);
-        // The log refuses to begin a removed replica again.
+        // A removed replica also takes this branch, in which the log refuses to begin it again.
         if log.replica_id() != replica_id || self.context.log.is_removed(shard_id) {
             let begun = until_durable(|done| log.begin_replica(replica_id, done)).await;
             begun.map_err(|error| Failure::internal(format!("shard {shard_id}: {error}")))?;
@@ -95,6 +99,7 @@ impl Replication {
                 "a new replica begins"
             );
         }
+
         match self.open_state(target).await? {
             Some(state) => self.run_shard(shard_id, state).await,
             None => Err(Failure::internal(format!(
@@ -136,38 +141,52 @@ impl Replication {
             replica_id,
         } = target;
         let bounds = self.context.log.shard(shard_id).state();
-        let begins = bounds.last.is_none();
+        let is_log_empty = bounds.last.is_none();
         let directory = self.files.state_of(shard_id);
         let resources = self.files.resources().clone();
         let opening = threads::spawn_blocking(move || {
-            let opened = ShardState::open_replica(&directory, replica_id, begins, &resources);
-            opened.map_err(|error| (format!("{}: {error}", directory.display()), error))
+            ShardState::open_replica(&directory, replica_id, is_log_empty, &resources)
         });
-        let problem = match opening
+        let opened = opening
             .await
-            .map_err(|error| Failure::internal(error.to_string()))?
-        {
-            Ok(state) => {
-                let applied = state.applied().log_id;
-                // The state must contain all entries that were purged from the log.
-                match bounds.last_purged {
-                    Some(purged) if applied.is_none_or(|applied| applied.index < purged.index) => {
-                        format!(
-                            "entries up to {} are in neither the log nor the state",
-                            purged.index
-                        )
-                    }
-                    _ => return Ok(Some(Arc::new(state))),
+            .map_err(|error| Failure::internal(error.to_string()))?;
+
+        let state = match opened {
+            Ok(state) => state,
+            Err(error) => {
+                let problem = format!("{}: {error}", self.files.state_of(shard_id).display());
+                if !matches!(error, StorageError::Damaged(_)) {
+                    return Err(Failure::internal(problem));
                 }
+                self.report_lost(target, problem);
+                return Ok(None);
             }
-            Err((problem, StorageError::Damaged(_))) => problem,
-            Err((problem, _)) => return Err(Failure::internal(problem)),
         };
+
+        // The state must contain all entries that were purged from the log.
+        let applied = state.applied().log_id;
+        if let Some(purged) = bounds.last_purged
+            && applied.is_none_or(|applied| applied.index < purged.index)
+        {
+            // Close the files before peers learn of the loss and ask for a new replica.
+            drop(state);
+            let problem = format!(
+                "entries up to {} are in neither the log nor the state",
+                purged.index
+            );
+            self.report_lost(target, problem);
+            return Ok(None);
+        }
+        Ok(Some(Arc::new(state)))
+    }
+
+    /// Logs, counts and records that a replica's data is unusable.
+    fn report_lost(&self, target: Target, problem: String) {
+        let shard_id = target.shard_id;
         tracing::error!(shard = shard_id, problem, "a replica's data cannot be used");
         metrics::counter!("cirrus_replicas_lost_total", "shard" => shard_id.to_string())
             .increment(1);
         self.groups.set_lost(target, problem);
-        Ok(None)
     }
 
     /// Starts a failed group again. openraft treats everything that it finds in the log as durable,
@@ -179,12 +198,13 @@ impl Replication {
         state: Arc<ShardState>,
     ) -> Result<(), Failure> {
         let _one_at_a_time = self.files.lock_replica(shard_id).await;
-        if !self
+        let is_same_replica = self
             .shard(shard_id)
-            .is_some_and(|failed| Arc::ptr_eq(failed.state(), &state))
-        {
+            .is_some_and(|failed| Arc::ptr_eq(failed.state(), &state));
+        if !is_same_replica {
             return Ok(());
         }
+
         let log = self.context.log.shard(shard_id);
         // Saving a vote waits for all earlier operations. A replica without a vote has received
         // nothing from a leader.
@@ -193,6 +213,7 @@ impl Replication {
                 .await
                 .map_err(Failure::internal)?;
         }
+
         self.run_shard(shard_id, state).await?;
         tracing::warn!(shard = shard_id, "the group runs again");
         Ok(())
@@ -211,6 +232,7 @@ impl Replication {
             if let Some(error) = self.context.log.failure() {
                 return Err(Failure::internal(error));
             }
+
             let make = self.make_evaluator.clone();
             let make_evaluator = Arc::new(move || make(shard_id));
             let snapshots = self.files.snapshots_of(shard_id);
@@ -229,8 +251,10 @@ impl Replication {
                 splits,
             )
             .await?;
+
             self.groups.insert(shard.clone());
             tokio::spawn(supervise(self.clone(), shard.clone()));
+
             // If the node was found to be outdated while this replica was opened, all other groups
             // are already stopped. Stop this one, too.
             if self.outdated().is_some() {

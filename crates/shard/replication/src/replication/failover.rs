@@ -27,6 +27,8 @@ use crate::transport::peers::Peers;
 const ELECTION_INTERVAL: Duration = Duration::from_millis(50);
 /// How many turns each follower gets. After that, openraft's timeouts take over.
 const ROUNDS: u32 = 4;
+/// An id that no replica has.
+const NO_REPLICA: u64 = 0;
 
 /// Starts elections in the shards whose leader's process has ended, until the groups are gone.
 pub(crate) async fn replace_ended_leaders(groups: Weak<Groups>, peers: Arc<Peers>) {
@@ -50,6 +52,8 @@ pub(crate) async fn replace_ended_leaders(groups: Weak<Groups>, peers: Arc<Peers
     }
 }
 
+/// If the ended node led the shard and this replica votes, gives up the lease, and stands for
+/// election whenever it is this replica's turn.
 async fn stand_for_election(
     shard: Arc<Shard>,
     ended_node_id: u64,
@@ -66,26 +70,31 @@ async fn stand_for_election(
     let Some(position) = candidates.iter().position(|id| *id == own_id) else {
         return Ok(());
     };
+
     let vote = group.server_metrics().borrow_watched().vote;
-    if report.leader != Some(ended_node_id) || vote.leader_id().term != report.term {
+    let is_same_term = vote.leader_id().term == report.term;
+    if report.leader != Some(ended_node_id) || !is_same_term {
         return Ok(());
     }
+
     shard.sleep().forget_leader();
-    // No replica has the id 0, so this transfer only ends the lease. openraft refuses only
-    // transfers to this replica.
-    let _ = group
-        .handle_transfer_leader(TransferLeaderRequest::new(vote, 0, None))
-        .await?;
+    // A transfer to no replica only ends openraft's lease. Its result does not matter, since
+    // openraft refuses only transfers to this replica.
+    let transfer = TransferLeaderRequest::new(vote, NO_REPLICA, None);
+    let _ = group.handle_transfer_leader(transfer).await?;
     shard.lease().until_expired().await;
+
     let round_trip = candidates
         .iter()
         .filter_map(|id| links.peers().round_trip(*id))
         .max()
         .unwrap_or_default();
-    let interval = ELECTION_INTERVAL + 2 * round_trip;
+    // An election takes one round trip for the pre-vote, and one for the vote.
+    let turn_length = ELECTION_INTERVAL + 2 * round_trip;
     // The order depends on the shard, which spreads the new leaders over the nodes.
-    tokio::time::sleep(interval * ((position + shard.id() as usize) % candidates.len()) as u32)
-        .await;
+    let turns_before = (position + shard.id() as usize) % candidates.len();
+    tokio::time::sleep(turn_length * turns_before as u32).await;
+
     for _ in 0..ROUNDS {
         if shard.term() != report.term || shard.has_resigned() {
             break;
@@ -93,7 +102,7 @@ async fn stand_for_election(
         metrics::counter!("cirrus_early_elections_total").increment(1);
         let with_pre_vote = true;
         group.trigger().elect(with_pre_vote).await?;
-        tokio::time::sleep(interval * candidates.len() as u32).await;
+        tokio::time::sleep(turn_length * candidates.len() as u32).await;
     }
     Ok(())
 }

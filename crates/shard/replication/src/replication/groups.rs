@@ -1,5 +1,6 @@
 //! Finds the replicas that run on this node, for requests from peers and for `read_index`.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
@@ -121,60 +122,75 @@ impl Groups {
             .collect()
     }
 
-    /// Finds the replica that a peer addresses. If it is not running but may be started, passes it
-    /// to `wanted`.
+    /// Finds the replica that a peer addresses. If it is not running, and `may_begin` is set, asks
+    /// the node to start it where that is allowed.
     pub(crate) fn find(&self, asked: Target, may_begin: bool) -> Found {
         if self.has_log_failed() {
             return Found::NotHere("the node's log has failed".to_owned());
         }
+        let Some(shard) = self.get(asked.shard_id) else {
+            return self.find_not_running(asked, may_begin);
+        };
+
+        // A shard's later replicas have higher ids.
+        match asked.replica_id.cmp(&shard.replica_id()) {
+            Ordering::Equal if shard.takes_part() => Found::Here(shard),
+            Ordering::Equal => Found::NotHere("the replica has stopped".to_owned()),
+            Ordering::Less => Found::Gone,
+            Ordering::Greater => {
+                if may_begin && shard.gives_way_to(asked.replica_id) {
+                    self.request_start(asked);
+                }
+                Found::NotHere(format!(
+                    "replica {} of shard {} is here, and well",
+                    shard.replica_id(),
+                    asked.shard_id
+                ))
+            }
+        }
+    }
+
+    /// Does the work of [`Self::find`] if no replica of the shard runs on this node.
+    fn find_not_running(&self, asked: Target, may_begin: bool) -> Found {
         let Target {
             shard_id,
             replica_id,
         } = asked;
-        if let Some(shard) = self.get(shard_id) {
-            return match shard.replica_id().cmp(&replica_id) {
-                std::cmp::Ordering::Equal if !shard.takes_part() => {
-                    Found::NotHere("the replica has stopped".to_owned())
-                }
-                std::cmp::Ordering::Equal => Found::Here(shard),
-                std::cmp::Ordering::Greater => Found::Gone,
-                std::cmp::Ordering::Less => {
-                    if may_begin && shard.gives_way_to(replica_id) {
-                        // If the channel is full, the peer will ask again.
-                        let _ = self.wanted.try_send(WantedReplica(asked));
-                    }
-                    Found::NotHere(format!(
-                        "replica {} of shard {shard_id} is here, and well",
-                        shard.replica_id()
-                    ))
-                }
-            };
-        }
-        let lost = self.lost.lock().get(&shard_id).map(|lost| lost.replica_id);
-        let last = self.log.replica_id(shard_id);
+        let mut lost_id = self.lost.lock().get(&shard_id).map(|lost| lost.replica_id);
+        let last_id = self.log.replica_id(shard_id);
         // A removed replica is as gone as a lost one.
-        let lost = if self.log.is_removed(shard_id) {
-            Some(last)
-        } else {
-            lost
-        };
-        if lost.is_some_and(|lost| replica_id <= lost) || replica_id < last {
+        if self.log.is_removed(shard_id) {
+            lost_id = Some(last_id);
+        }
+
+        let is_lost = lost_id.is_some_and(|lost_id| replica_id <= lost_id);
+        let is_replaced = replica_id < last_id;
+        if is_lost || is_replaced {
             return Found::Gone;
         }
+
+        let has_no_usable_replica = last_id == 0 || lost_id.is_some();
         // If the replica already exists on this node, it may have failed to start. Let it try
         // again.
-        if may_begin && (lost.is_some() || last == 0 || last == replica_id) {
-            // If the channel is full, the peer will ask again.
-            let _ = self.wanted.try_send(WantedReplica(asked));
+        let exists = last_id == replica_id;
+        if may_begin && (has_no_usable_replica || exists) {
+            self.request_start(asked);
         }
         Found::NotHere(format!(
             "replica {replica_id} of shard {shard_id} does not run here"
         ))
     }
 
+    fn request_start(&self, replica: Target) {
+        // If the channel is full, the peer will ask again.
+        let _ = self.wanted.try_send(WantedReplica(replica));
+    }
+
     /// Whether starting this replica would replace no other.
     pub(crate) fn has_room_for(&self, replica: Target) -> bool {
-        [0, replica.replica_id].contains(&self.log.replica_id(replica.shard_id))
+        let last_id = self.log.replica_id(replica.shard_id);
+        let never_had_replica = last_id == 0;
+        never_had_replica || last_id == replica.replica_id
     }
 
     pub(crate) fn has_log_failed(&self) -> bool {
@@ -188,32 +204,37 @@ impl Groups {
     /// Returns the claimed leaderships that this node's replicas still support.
     pub(crate) fn confirmed(&self, claimed: &pb::ConfirmLeader) -> Vec<pb::ConfirmedLeadership> {
         let running = self.running.read();
-        let confirm = |claim: &pb::Leadership| {
-            let shard = running.get(&claim.shard_id)?;
-            let confirmed = pb::ConfirmedLeadership {
-                shard_id: claim.shard_id,
-                replica_id: shard.replica_id(),
-            };
-            shard
-                .holds_to(claim.replica_id, claim.term)
-                .then_some(confirmed)
-        };
-        claimed.leaderships.iter().filter_map(confirm).collect()
+        let mut confirmed = Vec::new();
+        for claim in &claimed.leaderships {
+            if let Some(shard) = running.get(&claim.shard_id)
+                && shard.holds_to(claim.replica_id, claim.term)
+            {
+                confirmed.push(pb::ConfirmedLeadership {
+                    shard_id: claim.shard_id,
+                    replica_id: shard.replica_id(),
+                });
+            }
+        }
+        confirmed
     }
 
     /// Answers a shared heartbeat, and lets the replicas that confirm it sleep.
     pub(crate) fn follow_idle(&self, claimed: &pb::ConfirmLeader) -> Vec<pb::ConfirmedLeadership> {
-        let confirm = |claim: &pb::Leadership| {
-            let shard = self
-                .get(claim.shard_id)
-                .filter(|shard| shard.replica_id() != claim.replica_id && shard.rests_at(claim))?;
-            shard.sleep().follow(claim.term);
-            Some(pb::ConfirmedLeadership {
-                shard_id: claim.shard_id,
-                replica_id: shard.replica_id(),
-            })
-        };
-        claimed.leaderships.iter().filter_map(confirm).collect()
+        let mut confirmed = Vec::new();
+        for claim in &claimed.leaderships {
+            let Some(shard) = self.get(claim.shard_id) else {
+                continue;
+            };
+            let is_follower = shard.replica_id() != claim.replica_id;
+            if is_follower && shard.rests_at(claim) {
+                shard.sleep().follow(claim.term);
+                confirmed.push(pb::ConfirmedLeadership {
+                    shard_id: claim.shard_id,
+                    replica_id: shard.replica_id(),
+                });
+            }
+        }
+        confirmed
     }
 
     /// Whether this node's replicas may vote. A restarted replica has forgotten which leader it

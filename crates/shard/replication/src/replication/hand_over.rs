@@ -11,6 +11,7 @@ use cirrus_storage::NodeLog;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{Instant, timeout_at};
 
+use crate::health::connectivity::Connectivity;
 use crate::health::disk_reports::unfit_to_lead;
 use crate::raft::quorum::is_quorum;
 use crate::shard::{LeaderView, Shard};
@@ -45,10 +46,8 @@ impl<'a> HandOver<'a> {
             shard.resign();
             let preferred = preferred(shard.id(), &shard.report().voters);
             async move {
-                if timeout_at(deadline, self.hand_over_shard(shard, preferred))
-                    .await
-                    .is_err()
-                {
+                let handing_over = self.hand_over_shard(shard, preferred);
+                if timeout_at(deadline, handing_over).await.is_err() {
                     tracing::warn!(shard = shard.id(), "leadership was not handed over in time");
                 }
             }
@@ -65,33 +64,21 @@ impl<'a> HandOver<'a> {
             && !shard.has_no_other_voter()
             && self.reaches_quorum(shard)
         {
-            let links = self.links.peers().contacts().connectivity(Instant::now());
+            let connectivity = self.links.peers().contacts().connectivity(Instant::now());
             // A leader that cannot connect to this node never announces itself here.
-            if shard.successor().is_some_and(|leader| {
-                links
-                    .broken
-                    .contains(&(leader, self.links.peers().own().node_id))
-            }) {
+            let own_id = self.links.peers().own().node_id;
+            if let Some(successor) = shard.successor()
+                && connectivity.broken.contains(&(successor, own_id))
+            {
                 return;
             }
-            let targets = shard.transfer_targets();
-            let reached = targets
-                .into_iter()
-                .filter(|target| self.links.is_connected(*target));
-            let unfit = unfit_to_lead(self.log, self.links.peers());
-            // Use the preferred target if possible, since a hand-over to it may already be running,
-            // and another target might compete with it.
-            let target = reached.min_by_key(|target| {
-                (
-                    unfit.contains(target),
-                    links.cut_off_from(*target).len(),
-                    Some(*target) != preferred,
-                )
-            });
+
+            let target = self.best_target(shard, &connectivity, preferred);
             let attempt = async {
                 // Without a target, no reachable voter has caught up yet, or an election is
                 // running.
-                if let Some(target) = target.filter(|_| shard.believes_to_lead())
+                if let Some(target) = target
+                    && shard.believes_to_lead()
                     && let Err(failure) = shard.transfer_leader(target, TRANSFER_BOUND).await
                 {
                     tracing::warn!(shard = shard.id(), %failure, "leadership was not taken over");
@@ -103,6 +90,30 @@ impl<'a> HandOver<'a> {
                 _ = leader.wait_for(is_led_elsewhere) => return,
             }
         }
+    }
+
+    /// Chooses the next leader among the reachable voters that have caught up. A healthy disk
+    /// counts most, and then few broken links.
+    fn best_target(
+        &self,
+        shard: &Shard,
+        connectivity: &Connectivity,
+        preferred: Option<u64>,
+    ) -> Option<u64> {
+        let targets = shard.transfer_targets();
+        let unfit = unfit_to_lead(self.log, self.links.peers());
+        let drawbacks = |target: &u64| {
+            let is_unfit = unfit.contains(target);
+            let broken_links = connectivity.cut_off_from(*target).len();
+            // Use the preferred target if possible, since a hand-over to it may already be running,
+            // and another target might compete with it.
+            let is_not_preferred = Some(*target) != preferred;
+            (is_unfit, broken_links, is_not_preferred)
+        };
+        targets
+            .into_iter()
+            .filter(|target| self.links.is_connected(*target))
+            .min_by_key(drawbacks)
     }
 
     /// Stops those of the groups that this node leads without a quorum.
@@ -121,11 +132,10 @@ impl<'a> HandOver<'a> {
             .membership_config
             .membership()
             .clone();
-        let is_reached = |id: &u64| {
-            let node_id = membership.get_node(id).map(|node| node.node_id);
-            node_id.is_some_and(|node_id| {
-                node_id == self.links.peers().own().node_id || self.links.is_connected(node_id)
-            })
+        let own_id = self.links.peers().own().node_id;
+        let is_reached = |replica_id: &u64| match membership.get_node(replica_id) {
+            Some(node) => node.node_id == own_id || self.links.is_connected(node.node_id),
+            None => false,
         };
         is_quorum(membership.get_joint_config(), is_reached)
     }

@@ -10,10 +10,9 @@ use cirrus_proto::internal::v1::link_frame::Body;
 use tokio::time::Instant;
 
 use crate::replication::groups::Groups;
-use crate::shard::Shard;
 use crate::shard::sleep::Round;
 use crate::timing::Timing;
-use crate::transport::link::Target;
+use crate::transport::link::{PeerLink, Target};
 use crate::transport::links::Links;
 
 /// Sends the shared heartbeats, and puts groups to sleep or wakes them, until the groups are gone.
@@ -26,27 +25,31 @@ pub(crate) async fn share_heartbeats(groups: Weak<Groups>, links: Arc<Links>, ti
         "cirrus_replicas_asleep",
         "Replicas whose groups sleep because they are idle"
     );
-    let asleep = metrics::gauge!("cirrus_replicas_asleep");
+    let asleep_gauge = metrics::gauge!("cirrus_replicas_asleep");
     let bound = Duration::from_millis(timing.election_min_ms);
     // A sleeping leader wakes after `bound` without a confirmation, so two heartbeats in that time
     // are enough.
     let sleeping_steps = (timing.election_min_ms / 2 / timing.heartbeat_ms.max(1)).max(1);
+
     for step in 0..u64::MAX {
         tokio::time::sleep(Duration::from_millis(timing.heartbeat_ms)).await;
         let Some(groups) = groups.upgrade() else {
             return;
         };
+
         let shards = groups.all();
         let now = Instant::now();
         let mut round = Round::new();
-        let is_due = |shard: &&Arc<Shard>| {
-            step.is_multiple_of(sleeping_steps) || !(shard.is_asleep() && shard.leads())
-        };
-        shards
-            .values()
-            .filter(is_due)
-            .for_each(|shard| shard.sleep().step(shard, now, &mut round));
-        asleep.set(shards.values().filter(|shard| shard.is_asleep()).count() as f64);
+        let includes_sleeping_leaders = step.is_multiple_of(sleeping_steps);
+        for shard in shards.values() {
+            let is_skipped = !includes_sleeping_leaders && shard.is_asleep() && shard.leads();
+            if !is_skipped {
+                shard.sleep().step(shard, now, &mut round);
+            }
+        }
+        let asleep_count = shards.values().filter(|shard| shard.is_asleep()).count();
+        asleep_gauge.set(asleep_count as f64);
+
         // Version 0.1 does not know shared heartbeats. Without confirmations, the groups stay
         // awake.
         if links.peers().feature_level() < feature_level::LAYOUT {
@@ -54,30 +57,32 @@ pub(crate) async fn share_heartbeats(groups: Weak<Groups>, links: Arc<Links>, ti
         }
         for (link, leaderships) in round.into_values() {
             let groups = Arc::downgrade(&groups);
-            tokio::spawn(async move {
-                let answer = link
-                    .ask(
-                        Target::default(),
-                        Body::SharedHeartbeat(pb::ConfirmLeader { leaderships }),
-                        bound,
-                    )
-                    .await;
-                // Without an answer, the next steps wake the groups.
-                let (Ok(Body::ConfirmLeaderResponse(answer)), Some(groups)) =
-                    (answer, groups.upgrade())
-                else {
-                    return;
-                };
-                for pb::ConfirmedLeadership {
-                    shard_id,
-                    replica_id,
-                } in answer.confirmed
-                {
-                    groups
-                        .get(shard_id)
-                        .inspect(|shard| shard.sleep().note_confirmed(replica_id, now));
-                }
-            });
+            tokio::spawn(send_heartbeat(groups, link, leaderships, now, bound));
+        }
+    }
+}
+
+/// Sends one node its shared heartbeat, and tells each shard that the node confirms within `bound`.
+async fn send_heartbeat(
+    groups: Weak<Groups>,
+    link: Arc<PeerLink>,
+    leaderships: Vec<pb::Leadership>,
+    sent_at: Instant,
+    bound: Duration,
+) {
+    let heartbeat = Body::SharedHeartbeat(pb::ConfirmLeader { leaderships });
+    let answer = link.ask(Target::default(), heartbeat, bound).await;
+    let Ok(Body::ConfirmLeaderResponse(response)) = answer else {
+        // Without an answer, the next steps wake the groups.
+        return;
+    };
+    let Some(groups) = groups.upgrade() else {
+        return;
+    };
+
+    for confirmed in response.confirmed {
+        if let Some(shard) = groups.get(confirmed.shard_id) {
+            shard.sleep().note_confirmed(confirmed.replica_id, sent_at);
         }
     }
 }

@@ -32,7 +32,9 @@ pub(super) async fn receive_snapshot(
     incoming: Streaming<pb::SnapshotChunk>,
     certified_id: Option<u64>,
 ) -> Result<pb::InstallSnapshotResponse, Status> {
-    let find = |target: Target| match groups.find(target, false) {
+    // A snapshot never starts a replica.
+    let may_begin = false;
+    let find = |target: Target| match groups.find(target, may_begin) {
         Found::Here(shard) => Ok(Recipient {
             folder: files.snapshots_of(target.shard_id),
             state_bytes: shard.state().statistics().disk_bytes,
@@ -43,73 +45,82 @@ pub(super) async fn receive_snapshot(
     let received = receive(incoming, files.disk(), find, space)
         .await
         .map_err(Status::invalid_argument)?;
-    let arrived = received.directory.clone();
-    let resources = files.resources().clone();
-    let checkpoint = threads::spawn_blocking(move || Checkpoint::open(arrived.path(), &resources))
-        .await
-        .map_err(|error| Status::internal(error.to_string()))?
-        .map_err(|error| Status::invalid_argument(format!("the snapshot is not sound: {error}")))?;
-    if checkpoint.applied.log_id != received.meta.last_log_id.as_ref().map(log_id_to_pb) {
-        let says = received.meta.last_log_id;
-        let holds = checkpoint.applied.log_id;
-        return Err(Status::invalid_argument(format!(
-            "the snapshot says it ends at {says:?}, its files at {holds:?}"
-        )));
-    }
-    let Found::Here(shard) = groups.find(received.target, false) else {
+    check_files(files, &received).await?;
+
+    // The transfer may have taken long, so look for the replica again.
+    let Found::Here(shard) = groups.find(received.target, may_begin) else {
         return Err(Status::unavailable("the replica stopped"));
     };
-    if certified_id
-        .is_some_and(|node_id| !shard.may_be_on(vote_to_pb(&received.vote).replica_id, node_id))
+    let sender_replica_id = vote_to_pb(&received.vote).replica_id;
+    if let Some(node_id) = certified_id
+        && !shard.may_be_on(sender_replica_id, node_id)
     {
         return Err(Status::permission_denied(
             "the snapshot is sent in the name of another node's replica",
         ));
     }
+
     let vote = install(&shard, received).await?;
     Ok(pb::InstallSnapshotResponse {
         vote: Some(vote_to_pb(&vote)),
     })
 }
 
+/// Checks that the received files are a sound state, which ends where the sender says.
+async fn check_files(files: &ReplicaFiles, received: &Received) -> Result<(), Status> {
+    let directory = received.directory.clone();
+    let resources = files.resources().clone();
+    let opening = threads::spawn_blocking(move || Checkpoint::open(directory.path(), &resources));
+    let checkpoint = opening
+        .await
+        .map_err(|error| Status::internal(error.to_string()))?
+        .map_err(|error| Status::invalid_argument(format!("the snapshot is not sound: {error}")))?;
+
+    let stated_end = received.meta.last_log_id;
+    let actual_end = checkpoint.applied.log_id;
+    if actual_end != stated_end.as_ref().map(log_id_to_pb) {
+        return Err(Status::invalid_argument(format!(
+            "the snapshot says it ends at {stated_end:?}, its files at {actual_end:?}"
+        )));
+    }
+    Ok(())
+}
+
 /// Brings a replica up to the snapshot's last entry. Returns the replica's vote.
-async fn install(
-    shard: &Shard,
-    Received {
+async fn install(shard: &Shard, received: Received) -> Result<Vote, Status> {
+    let Received {
         vote,
         meta,
         last_split,
         directory,
         ..
-    }: Received,
-) -> Result<Vote, Status> {
+    } = received;
     let group = shard.group();
-    let last = meta.last_log_id;
+
+    // A snapshot is a message from a leader. Applying a split can take long, so renew twice.
     shard.lease().renew();
     if let Some(split) = last_split {
         apply_split(shard, vote, split).await?;
         shard.lease().renew();
     }
+
+    let last = meta.last_log_id;
     let last_index = last.map_or(0, |last| last.index);
-    let in_log = group
-        .with_raft_state(move |state| state.log_ids.get(last_index))
-        .await
-        .map_err(stopped)?;
+    let in_log = log_id_at(shard, last_index).await?;
     let applied_next = shard.applied_next();
     if in_log.is_some() && in_log == last {
         // The entries have arrived after all. If openraft installed the snapshot now, it would not
         // apply the entries after it until the leader appends another one. The snapshot proves that
         // its entries are committed, and once openraft knows that, it skips the files.
         metrics::counter!("cirrus_snapshots_skipped_total").increment(1);
-        let commit = AppendRequest {
-            vote,
-            prev_log_id: last,
-            entries: Vec::new(),
-            leader_commit: last,
-        };
+        let commit = commit_notice(vote, last);
         if let Err(refusal) = group.append_entries(commit).await.map_err(stopped)? {
             // The answer to the snapshot tells the sender if it no longer leads.
-            tracing::debug!(shard = shard.id(), %refusal, "the commit of a snapshot's entries was refused");
+            tracing::debug!(
+                shard = shard.id(),
+                %refusal,
+                "the commit of a snapshot's entries was refused"
+            );
         }
     } else if last_index + 1 < applied_next {
         // The snapshot is older than this replica's state, and not part of its log: a majority has
@@ -125,15 +136,13 @@ async fn install(
         );
         return Err(Status::failed_precondition(problem));
     }
+
     let snapshot = Snapshot {
         meta,
         snapshot: SnapshotSource::Received(directory),
     };
-    Ok(group
-        .install_full_snapshot(vote, snapshot)
-        .await
-        .map_err(stopped)?
-        .vote)
+    let installed = group.install_full_snapshot(vote, snapshot).await;
+    Ok(installed.map_err(stopped)?.vote)
 }
 
 /// Applies a committed split if this replica has it in its log. The snapshot would skip the entry.
@@ -141,33 +150,43 @@ async fn install(
 /// would be left on a minority. Only the last split matters, since a split begins only after a
 /// majority has the data of the one before.
 async fn apply_split(shard: &Shard, vote: Vote, split: LogId) -> Result<(), Status> {
-    let in_log = shard
-        .group()
-        .with_raft_state(move |state| state.log_ids.get(split.index))
+    let is_in_log = log_id_at(shard, split.index).await? == Some(split);
+    if !is_in_log || shard.applied_next() > split.index {
+        return Ok(());
+    }
+
+    let commit = commit_notice(vote, Some(split));
+    let appended = shard.group().append_entries(commit).await;
+    if appended.map_err(stopped)?.is_err() {
+        // If the group refuses this leader, it refuses the snapshot as well.
+        return Ok(());
+    }
+
+    shard
+        .wait_applied(split.index, Instant::now() + SPLIT_BOUND)
         .await
         .map_err(stopped)?;
-    if in_log == Some(split) && shard.applied_next() <= split.index {
-        let commit = AppendRequest {
-            vote,
-            prev_log_id: in_log,
-            entries: Vec::new(),
-            leader_commit: in_log,
-        };
-        // If the group refuses this leader, it refuses the snapshot as well.
-        if shard
-            .group()
-            .append_entries(commit)
-            .await
-            .map_err(stopped)?
-            .is_ok()
-        {
-            shard
-                .wait_applied(split.index, Instant::now() + SPLIT_BOUND)
-                .await
-                .map_err(stopped)?;
-        }
-    }
     Ok(())
+}
+
+/// Returns the id of the entry that the replica's log has at `index`.
+async fn log_id_at(shard: &Shard, index: u64) -> Result<Option<LogId>, Status> {
+    shard
+        .group()
+        .with_raft_state(move |state| state.log_ids.get(index))
+        .await
+        .map_err(stopped)
+}
+
+/// Returns a leader's request without entries, which only says that the log is committed up to an
+/// entry.
+fn commit_notice(vote: Vote, committed: Option<LogId>) -> AppendRequest {
+    AppendRequest {
+        vote,
+        prev_log_id: committed,
+        entries: Vec::new(),
+        leader_commit: committed,
+    }
 }
 
 fn stopped(error: impl std::fmt::Display) -> Status {

@@ -48,7 +48,7 @@ use crate::replication::groups::Groups;
 use crate::replication::hand_over::HandOver;
 use crate::replication::heartbeats::share_heartbeats;
 use crate::replication::install::receive_snapshot;
-use crate::replication::ownership::claim_log;
+use crate::replication::ownership::{ClaimedLog, claim_log};
 use crate::replication::read_rounds::run_read_rounds;
 use crate::replication::replica_files::ReplicaFiles;
 use crate::replication::serve::serve;
@@ -65,6 +65,9 @@ use crate::transport::peer_records::{PeerRecordsFile, keep_peer_records};
 use crate::transport::peers::Peers;
 
 pub use self::groups::WantedReplica;
+
+/// Maximum number of requests to start a replica that can wait. A peer repeats one that is dropped.
+const WANTED_REPLICAS_MAX: usize = 64;
 
 /// Settings of a node's replication.
 #[derive(Clone)]
@@ -127,45 +130,24 @@ impl Replication {
         make_evaluator: MakeEvaluator,
     ) -> Result<(Arc<Replication>, mpsc::Receiver<WantedReplica>), Failure> {
         describe_metrics();
-        let problem = |error| Failure::internal(format!("{}: {error}", config.data_dir.display()));
-        let resources = SharedResources::on(config.machine.disk.clone(), config.storage.clone())
-            .map_err(|error| problem(error.to_string()))?
+        let disk = &config.machine.disk;
+        let resources = SharedResources::on(disk.clone(), config.storage.clone())
+            .map_err(|error| data_dir_failure(&config, error))?
             .with_cipher(config.cipher.clone());
-        let log_dir = config.data_dir.join("log");
-        let (log, owner, owner_record) = claim_log(&log_dir, &config)?;
-        let restarted = owner.starts > 1;
-        let own = Node {
-            node_id: config.node_id,
-            incarnation: Incarnation::from_bytes(&owner.incarnation)
-                .map_err(|error| problem(error.to_string()))?,
-            starts: owner.starts,
-            address: config.address.clone(),
-            http_address: config.http_address.clone(),
-        };
-        let clock = NodeClock::new(config.machine.clock.clone());
-        tokio::spawn(keep_correct(Arc::downgrade(&clock)));
-        let space = DiskSpace::new(config.disk_usage.clone(), config.storage.disk_reserve_bytes);
-        tokio::spawn(disk_space::watch(Arc::downgrade(&space)));
-        let peers = Arc::new(Peers::new(
-            own,
-            owner_record,
-            config.start_id,
-            Arc::downgrade(&log),
-            clock,
-            space,
-        ));
-        let (peer_records, records) =
-            PeerRecordsFile::open(config.machine.disk.clone(), &config.data_dir);
-        let peer_records = Arc::new(peer_records);
+        let claimed = claim_log(&config.data_dir.join("log"), &config)?;
+
+        let peers = start_peers(&config, &claimed)?;
+        let (peer_records, records) = PeerRecordsFile::open(disk.clone(), &config.data_dir);
         peers.recall(records);
+
         // Remove snapshots that are left over from an earlier run of the node.
-        remove_directory(&*config.machine.disk, &config.data_dir.join("snapshots"))
-            .map_err(Failure::internal)?;
+        remove_directory(&**disk, &config.data_dir.join("snapshots")).map_err(Failure::internal)?;
+
         let (handover_sender, handovers) = mpsc::unbounded_channel();
         let context = ShardContext {
             handovers: handover_sender,
-            log: log.clone(),
-            links: Arc::new(Links::new(peers.clone(), config.machine.connector.clone())),
+            log: claimed.log.clone(),
+            links: Arc::new(Links::new(peers, config.machine.connector.clone())),
             timing: config.timing.clone(),
             limits: config.limits.clone(),
             reads: ReadIndex::new(config.limits.get().mailbox_commands),
@@ -173,54 +155,56 @@ impl Replication {
             transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)),
             timer_notice: Arc::default(),
         };
-        let silence = Duration::from_millis(config.timing.election_max_ms);
-        let (wanted, wanted_receiver) = mpsc::channel(64);
-        let groups = Arc::new(Groups::new(
-            log,
-            restarted.then(|| Instant::now() + silence),
-            wanted,
-        ));
-        let rounds = run_read_rounds(
-            context.reads.clone(),
-            Arc::downgrade(&groups),
-            context.links.clone(),
-            silence,
-        );
-        tokio::spawn(rounds);
-        tokio::spawn(replace_ended_leaders(
-            Arc::downgrade(&groups),
-            peers.clone(),
-        ));
-        tokio::spawn(share_heartbeats(
-            Arc::downgrade(&groups),
-            context.links.clone(),
-            config.timing.clone(),
-        ));
-        tokio::spawn(stop_outdated(Arc::downgrade(&groups), peers.clone()));
-        tokio::spawn(stop_groups_if_log_fails(Arc::downgrade(&groups)));
-        tokio::spawn(keep_peer_records(Arc::downgrade(&peer_records), peers));
-        tokio::spawn(keep_logs_short(
-            Arc::downgrade(&groups),
-            Arc::downgrade(&context.log),
-            context.links.clone(),
-            config.timing.clone(),
-        ));
+
+        // A restarted node does not vote at first; see `Groups::may_vote`.
+        let has_restarted = claimed.owner.starts > 1;
+        let election_max = Duration::from_millis(config.timing.election_max_ms);
+        let silent_until = has_restarted.then(|| Instant::now() + election_max);
+        let (wanted, wanted_receiver) = mpsc::channel(WANTED_REPLICAS_MAX);
+        let groups = Arc::new(Groups::new(claimed.log, silent_until, wanted));
+
+        let files = ReplicaFiles::new(config.data_dir.clone(), disk.clone(), resources);
         let replication = Arc::new(Replication {
             handovers: Some(handovers).into(),
             context,
-            files: ReplicaFiles::new(
-                config.data_dir.clone(),
-                config.machine.disk.clone(),
-                resources,
-            ),
+            files,
             groups,
-            peer_records,
+            peer_records: Arc::new(peer_records),
             make_evaluator,
             restarts: Restarts::default(),
             opened: Instant::now(),
             config,
         });
+        replication.spawn_tasks();
         Ok((replication, wanted_receiver))
+    }
+
+    /// Starts the tasks that work for all groups. They refer to the groups only weakly, so that
+    /// they do not keep them alive.
+    fn spawn_tasks(&self) {
+        let groups = || Arc::downgrade(&self.groups);
+        let links = &self.context.links;
+        let peers = links.peers();
+        let timing = &self.config.timing;
+
+        let reads = self.context.reads.clone();
+        let round_max = Duration::from_millis(timing.election_max_ms);
+        tokio::spawn(run_read_rounds(reads, groups(), links.clone(), round_max));
+        tokio::spawn(replace_ended_leaders(groups(), peers.clone()));
+        tokio::spawn(share_heartbeats(groups(), links.clone(), timing.clone()));
+        tokio::spawn(stop_outdated(groups(), peers.clone()));
+        tokio::spawn(stop_groups_if_log_fails(groups()));
+
+        let peer_records = Arc::downgrade(&self.peer_records);
+        tokio::spawn(keep_peer_records(peer_records, peers.clone()));
+
+        let log = Arc::downgrade(&self.context.log);
+        tokio::spawn(keep_logs_short(
+            groups(),
+            log,
+            links.clone(),
+            timing.clone(),
+        ));
     }
 
     /// Returns the commands that need other shards, as the executors find them. Only the first call
@@ -310,13 +294,11 @@ impl Replication {
 
     /// Returns the reason why the node cannot continue, if it failed.
     pub fn failed(&self) -> Option<String> {
-        let of_log = || {
-            self.context
-                .log
-                .failure()
-                .map(|failure| format!("the log failed: {failure}"))
-        };
-        self.restarts.failure().or_else(of_log)
+        if let Some(failure) = self.restarts.failure() {
+            return Some(failure);
+        }
+        let failure = self.context.log.failure()?;
+        Some(format!("the log failed: {failure}"))
     }
 
     /// Serves a peer's link, a connection that begins with
@@ -378,6 +360,7 @@ impl Replication {
         self.groups.clear();
         self.peer_records.store(self.context.links.peers()).await;
         self.context.links.close();
+
         let flushed = shards.into_iter().map(async |(shard_id, shard)| {
             let state = shard.state().clone();
             match threads::spawn_blocking(move || state.flush()).await {
@@ -393,6 +376,37 @@ impl Replication {
         // Flush all states at the same time, since each flush mostly waits for the disk.
         futures::future::join_all(flushed).await;
     }
+}
+
+/// Creates this node's view of itself and its peers, and starts to watch its clock and its disk.
+fn start_peers(config: &ReplicationConfig, claimed: &ClaimedLog) -> Result<Arc<Peers>, Failure> {
+    let incarnation = Incarnation::from_bytes(&claimed.owner.incarnation)
+        .map_err(|error| data_dir_failure(config, error))?;
+    let own = Node {
+        node_id: config.node_id,
+        incarnation,
+        starts: claimed.owner.starts,
+        address: config.address.clone(),
+        http_address: config.http_address.clone(),
+    };
+
+    let clock = NodeClock::new(config.machine.clock.clone());
+    tokio::spawn(keep_correct(Arc::downgrade(&clock)));
+    let space = DiskSpace::new(config.disk_usage.clone(), config.storage.disk_reserve_bytes);
+    tokio::spawn(disk_space::watch(Arc::downgrade(&space)));
+
+    Ok(Arc::new(Peers::new(
+        own,
+        claimed.start_record,
+        config.start_id,
+        Arc::downgrade(&claimed.log),
+        clock,
+        space,
+    )))
+}
+
+fn data_dir_failure(config: &ReplicationConfig, error: impl std::fmt::Display) -> Failure {
+    Failure::internal(format!("{}: {error}", config.data_dir.display()))
 }
 
 fn describe_metrics() {

@@ -11,71 +11,74 @@ use cirrus_storage::{NodeLog, StorageError};
 
 use crate::replication::ReplicationConfig;
 
-/// Opens the node's log and records one more start in it. Returns the log, its owner, and the
-/// number of the record that marks this start.
+/// The node's log, in which this start has been recorded.
+pub(crate) struct ClaimedLog {
+    pub(crate) log: Arc<NodeLog>,
+    pub(crate) owner: LogOwner,
+    /// The number of the record that marks this start.
+    pub(crate) start_record: u64,
+}
+
+/// Opens the node's log and records one more start in it.
 pub(crate) fn claim_log(
     directory: &Path,
     config: &ReplicationConfig,
-) -> Result<(Arc<NodeLog>, LogOwner, u64), Failure> {
-    if config.owner.is_some() && !config.machine.disk.is_directory(directory) {
+) -> Result<ClaimedLog, Failure> {
+    let disk = &config.machine.disk;
+    if config.owner.is_some() && !disk.is_directory(directory) {
         return Err(refused(
             directory,
             "is missing, and with it all that this node acknowledged",
         ));
     }
-    let problem = |error| match error {
+
+    let to_failure = |error| match error {
         StorageError::Damaged(problem) => refused(directory, &format!("is damaged: {problem}")),
         StorageError::Refused(problem) => Failure::new(Reason::NodeConflict, problem),
         _ => Failure::internal(format!("{}: {error}", directory.display())),
     };
-    let log = NodeLog::open_on(
-        config.machine.disk.clone(),
-        directory,
-        config.storage.log.clone(),
-    )
-    .map_err(problem)?;
-    let found = log.owner();
-    let owner = match (&config.owner, found) {
-        (None, found) => {
-            if !log.shard_ids().is_empty() {
-                return Err(refused(
-                    directory,
-                    "holds a node's log, but the file IDENTITY beside it is missing",
-                ));
-            }
-            let new = LogOwner {
-                incarnation: config.new_incarnation.to_vec().into(),
-                starts: 0,
-            };
-            found.unwrap_or(new)
+    let log = NodeLog::open_on(disk.clone(), directory, config.storage.log.clone())
+        .map_err(to_failure)?;
+
+    let mut owner = checked_owner(&log, config).map_err(|problem| refused(directory, problem))?;
+    owner.starts += 1;
+    log.set_owner(owner.clone()).map_err(to_failure)?;
+
+    let start_record = log.last_record();
+    Ok(ClaimedLog {
+        log: Arc::new(log),
+        owner,
+        start_record,
+    })
+}
+
+/// Returns the log's owner before this start, or what is wrong with the log.
+fn checked_owner(log: &NodeLog, config: &ReplicationConfig) -> Result<LogOwner, &'static str> {
+    let recorded_owner = log.owner();
+    let Some(expected) = &config.owner else {
+        if !log.shard_ids().is_empty() {
+            return Err("holds a node's log, but the file IDENTITY beside it is missing");
         }
-        (Some(_), None) => {
-            return Err(refused(
-                directory,
-                "is empty: what this node acknowledged is not there",
-            ));
-        }
-        (Some(expected), Some(found)) if expected.incarnation != found.incarnation => {
-            return Err(refused(
-                directory,
-                "holds the log of another node, or of this one before it was filled anew",
-            ));
-        }
-        (Some(expected), Some(found)) if expected.starts > found.starts => {
-            return Err(refused(
-                directory,
-                "holds an older copy of this node's log, which lacks what it acknowledged later",
-            ));
-        }
-        (Some(_), Some(found)) => found,
+        // An earlier start may have claimed the log, and ended before it wrote that file.
+        let new_owner = LogOwner {
+            incarnation: config.new_incarnation.to_vec().into(),
+            starts: 0,
+        };
+        return Ok(recorded_owner.unwrap_or(new_owner));
     };
-    let owner = LogOwner {
-        starts: owner.starts + 1,
-        ..owner
+
+    let Some(found) = recorded_owner else {
+        return Err("is empty: what this node acknowledged is not there");
     };
-    log.set_owner(owner.clone()).map_err(problem)?;
-    let record = log.last_record();
-    Ok((Arc::new(log), owner, record))
+    if found.incarnation != expected.incarnation {
+        return Err("holds the log of another node, or of this one before it was filled anew");
+    }
+    if found.starts < expected.starts {
+        return Err(
+            "holds an older copy of this node's log, which lacks what it acknowledged later",
+        );
+    }
+    Ok(found)
 }
 
 fn refused(directory: &Path, problem: &str) -> Failure {

@@ -92,15 +92,11 @@ impl Replication {
     /// Whether no other node has claimed to lead the shard for longer than an election takes.
     /// Version 0.1 makes no such claims.
     pub fn is_long_unclaimed(&self, shard_id: u32) -> bool {
-        let since = self
-            .context
-            .links
-            .peers()
-            .leaders()
-            .last_claimed(shard_id)
-            .unwrap_or(self.opened);
-        self.feature_level() >= feature_level::LAYOUT
-            && since.elapsed() > self.config.timing.silence_limits().silence_max
+        let leaders = self.context.links.peers().leaders();
+        // Without any claim, count from the start of this node.
+        let unclaimed_since = leaders.last_claimed(shard_id).unwrap_or(self.opened);
+        let silence_max = self.config.timing.silence_limits().silence_max;
+        self.feature_level() >= feature_level::LAYOUT && unclaimed_since.elapsed() > silence_max
     }
 
     /// Returns how long the last ping to a running node took.

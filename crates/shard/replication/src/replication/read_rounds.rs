@@ -1,6 +1,7 @@
 //! Asks the other nodes to confirm that this node still leads the shards with waiting reads.
 //! `shard/read_index.rs` explains why that works.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,6 +13,7 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::errors::{no_quorum, not_leader};
+use crate::node::{Incarnation, Node};
 use crate::raft::quorum::is_quorum;
 use crate::replication::groups::Groups;
 use crate::shard::read_index::{Answer, LedShard, ReadIndex};
@@ -41,32 +43,38 @@ pub(crate) async fn run_read_rounds(
         let Some(groups) = groups.upgrade() else {
             return;
         };
+
         let waiting = reads.take_waiting();
         served.record(waiting.values().map(Vec::len).sum::<usize>() as f64);
         let round = Round::begin(&groups, links.peers().own().node_id, waiting);
+
         let links = links.clone();
-        let round = tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             round.run(&links, bound).await;
             drop(permit);
         });
         // A round that takes longer continues in the background.
-        let _ = tokio::time::timeout(ROUND_HOLDS_UP_MAX, round).await;
+        let _ = tokio::time::timeout(ROUND_HOLDS_UP_MAX, task).await;
     }
 }
 
 /// The reads that one round serves, by shard.
 struct Round {
     node_id: u64,
-    open: BTreeMap<u32, Open>,
+    /// The shards whose reads have not been answered yet.
+    open: BTreeMap<u32, OpenShard>,
 }
 
-struct Open {
+struct OpenShard {
     led: LedShard,
+    /// The replicas that have confirmed the leader so far.
     confirmed: BTreeSet<u64>,
     reads: Vec<oneshot::Sender<Answer>>,
 }
 
 impl Round {
+    /// Refuses the reads of the shards that this node does not lead. For the others, counts the
+    /// confirmations of its own replicas, which may already be a quorum.
     fn begin(
         groups: &Groups,
         node_id: u64,
@@ -77,30 +85,30 @@ impl Round {
             open: BTreeMap::new(),
         };
         for (shard_id, reads) in waiting {
-            match groups.led(shard_id) {
-                Some(led) => {
-                    round.open.insert(
-                        shard_id,
-                        Open {
-                            led,
-                            confirmed: BTreeSet::new(),
-                            reads,
-                        },
-                    );
-                }
-                None => answer(reads, &Err(not_leader(shard_id))),
-            }
+            let Some(led) = groups.led(shard_id) else {
+                answer(reads, &Err(not_leader(shard_id)));
+                continue;
+            };
+            let open = OpenShard {
+                led,
+                confirmed: BTreeSet::new(),
+                reads,
+            };
+            round.open.insert(shard_id, open);
         }
-        let own = groups.confirmed(&round.question());
-        round.confirm(&own);
+
+        let own_confirmations = groups.confirmed(&round.question());
+        round.confirm(&own_confirmations);
         round
     }
 
+    /// Returns the request to confirm this node's leadership of all open shards.
     fn question(&self) -> pb::ConfirmLeader {
         let leaderships = self.open.iter().map(|(shard_id, open)| pb::Leadership {
             shard_id: *shard_id,
             term: open.led.term,
             replica_id: open.led.replica_id,
+            // Only shared heartbeats use this.
             last_index: 0,
         });
         pb::ConfirmLeader {
@@ -110,23 +118,15 @@ impl Round {
 
     /// Asks every voter. Answers a shard's reads as soon as a quorum has confirmed its leader.
     async fn run(mut self, links: &Links, bound: Duration) {
-        let nodes = self.open.values().flat_map(|open| open.led.nodes());
-        // A node that lost its data may be a member of a shard twice, with its old and its new
-        // incarnation. Ask both incarnations.
-        let nodes: BTreeMap<_, _> = nodes
-            .map(|node| ((node.node_id, node.incarnation), node))
-            .collect();
         let question = self.question();
-        let mut answers: FuturesUnordered<_> = nodes
-            .into_values()
-            .filter(|node| node.node_id != self.node_id)
-            .map(|node| {
-                let link = links.to(node);
-                let body = Body::ConfirmLeader(question.clone());
-                let node = node.node_id;
-                async move { (node, link.ask(Target::default(), body, bound).await) }
-            })
-            .collect();
+        let mut answers = FuturesUnordered::new();
+        for node in self.other_nodes().into_values() {
+            let link = links.to(node);
+            let body = Body::ConfirmLeader(question.clone());
+            let node_id = node.node_id;
+            answers.push(async move { (node_id, link.ask(Target::default(), body, bound).await) });
+        }
+
         while !self.open.is_empty()
             && let Some((node, answered)) = answers.next().await
         {
@@ -136,24 +136,35 @@ impl Round {
                 Err(down) => tracing::debug!(node, %down, "no answer to a round of read index"),
             }
         }
+
+        // No more answers will come for the shards that are still open.
         for (shard_id, open) in self.open {
             answer(open.reads, &Err(no_quorum(shard_id)));
         }
     }
 
-    fn confirm(&mut self, confirmed: &[pb::ConfirmedLeadership]) {
-        for pb::ConfirmedLeadership {
-            shard_id,
-            replica_id,
-        } in confirmed
-        {
-            if let Some(open) = self.open.get_mut(shard_id) {
-                open.confirmed.insert(*replica_id);
-                if is_quorum(open.led.voters(), |id| open.confirmed.contains(id))
-                    && let Some(open) = self.open.remove(shard_id)
-                {
-                    answer(open.reads, &Ok(()));
-                }
+    /// Returns the other nodes with voters of the open shards. A node that lost its data may be a
+    /// member of a shard twice, with its old and its new incarnation. Both are returned.
+    fn other_nodes(&self) -> BTreeMap<(u64, Incarnation), &Node> {
+        let mut nodes = BTreeMap::new();
+        for node in self.open.values().flat_map(|open| open.led.nodes()) {
+            if node.node_id != self.node_id {
+                nodes.insert((node.node_id, node.incarnation), node);
+            }
+        }
+        nodes
+    }
+
+    /// Counts confirmations, and answers the reads of each shard that now has a quorum.
+    fn confirm(&mut self, confirmations: &[pb::ConfirmedLeadership]) {
+        for confirmation in confirmations {
+            let Entry::Occupied(mut entry) = self.open.entry(confirmation.shard_id) else {
+                continue;
+            };
+            let open = entry.get_mut();
+            open.confirmed.insert(confirmation.replica_id);
+            if is_quorum(open.led.voters(), |id| open.confirmed.contains(id)) {
+                answer(entry.remove().reads, &Ok(()));
             }
         }
     }

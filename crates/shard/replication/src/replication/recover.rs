@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use cirrus_kv::{ShardHead, revisions};
 use cirrus_proto::internal::v1 as pb;
+use cirrus_proto::internal::v1::entry::Payload;
 use cirrus_proto::{Failure, Reason};
-use cirrus_storage::EncodedEntry;
+use cirrus_storage::{EncodedEntry, ShardLog};
 use prost::Message as _;
 
 use super::Replication;
@@ -42,69 +43,87 @@ impl Replication {
         let shard = self
             .shard(shard_id)
             .ok_or_else(|| refused("its replica does not run"))?;
+
         let mut leader = shard.leader();
-        if !tokio::time::timeout(LEADER_BOUND, leader.wait_for(|view| view.is_overdue))
-            .await
-            .is_ok_and(|seen| seen.is_ok())
-        {
+        let overdue = leader.wait_for(|view| view.is_overdue);
+        let is_leaderless = matches!(tokio::time::timeout(LEADER_BOUND, overdue).await, Ok(Ok(_)));
+        if !is_leaderless {
             return Err(refused("it has a leader"));
         }
-        let present = shard.survivor().membership.unwrap_or_default();
-        let votes = matches!(&members.configurations[..], [voters] if voters.replica_ids.contains(&shard.replica_id()));
-        if !votes
-            || members
-                .nodes
-                .iter()
-                .any(|(id, node)| present.nodes.get(id) != Some(node))
-        {
+        if !are_valid_survivors(&shard, &members) {
             return Err(refused("the new members must be some of the present ones"));
         }
         membership_from_pb(members.clone()).map_err(|error| refused(&error.to_string()))?;
         let leap = leap_over_lost_versions(&shard)?;
+
         shard.stop_to_restart().await;
-        let log = shard.log();
         let last = shard.survivor().last_log_id.unwrap_or_default();
-        let term = log.vote().map_or(0, |vote| vote.term).max(last.term) + 1;
-        let vote = pb::Vote {
-            term,
-            replica_id: log.replica_id(),
-            committed: false,
-        };
-        until_durable(|done| log.save_vote(vote, done))
-            .await
-            .map_err(Failure::internal)?;
-        let leap =
-            pb::entry::Payload::Proposal(pb::Proposal { term, ..leap }.encode_to_vec().into());
-        let encode = |(payload, index)| {
-            let entry = pb::Entry {
-                log_id: Some(pb::LogId { term, index }),
-                payload: Some(payload),
-            };
-            EncodedEntry::encode(&entry)
-                .map(Arc::new)
-                .map_err(Failure::internal)
-        };
-        let payloads = [leap, pb::entry::Payload::Membership(members)];
-        let entries: Vec<_> = payloads
-            .into_iter()
-            .zip(last.index + 1..)
-            .map(encode)
-            .collect::<Result<_, _>>()?;
-        until_durable(|done| log.append(entries, done))
-            .await
-            .map_err(Failure::internal)?;
+        append_in_new_term(shard.log(), last, leap, members).await?;
         tracing::warn!(
             shard = shard_id,
             last_index = last.index,
             "goes on without the lost replicas"
         );
-        self.run_shard(shard_id, shard.state().clone())
-            .await
-            .map(drop)
+
+        self.run_shard(shard_id, shard.state().clone()).await?;
+        Ok(())
     }
 }
 
-/// Returns the first proposal for a term in which nobody will lead.
+/// Whether all new members are present members, and have one set of voters, which includes this
+/// replica.
+fn are_valid_survivors(shard: &Shard, members: &pb::Membership) -> bool {
+    let present = shard.survivor().membership.unwrap_or_default();
+    let [voters] = &members.configurations[..] else {
+        return false;
+    };
+    let are_all_present = members
+        .nodes
+        .iter()
+        .all(|(replica_id, node)| present.nodes.get(replica_id) == Some(node));
+    voters.replica_ids.contains(&shard.replica_id()) && are_all_present
+}
+
+/// Lets a stopped replica vote for itself in a new term, and appends the proposal and the
+/// membership in that term, after the entry `last`.
+async fn append_in_new_term(
+    log: &ShardLog,
+    last: pb::LogId,
+    leap: pb::Proposal,
+    members: pb::Membership,
+) -> Result<(), Failure> {
+    let voted_term = log.vote().map_or(0, |vote| vote.term);
+    let term = voted_term.max(last.term) + 1;
+    let vote = pb::Vote {
+        term,
+        replica_id: log.replica_id(),
+        committed: false,
+    };
+    until_durable(|done| log.save_vote(vote, done))
+        .await
+        .map_err(Failure::internal)?;
+
+    let proposal = pb::Proposal { term, ..leap }.encode_to_vec();
+    let entries = vec![
+        encode_entry(term, last.index + 1, Payload::Proposal(proposal.into()))?,
+        encode_entry(term, last.index + 2, Payload::Membership(members))?,
+    ];
+    until_durable(|done| log.append(entries, done))
+        .await
+        .map_err(Failure::internal)
+}
+
+fn encode_entry(term: u64, index: u64, payload: Payload) -> Result<Arc<EncodedEntry>, Failure> {
+    let entry = pb::Entry {
+        log_id: Some(pb::LogId { term, index }),
+        payload: Some(payload),
+    };
+    let encoded = EncodedEntry::encode(&entry).map_err(Failure::internal)?;
+    Ok(Arc::new(encoded))
+}
+
+/// Returns a proposal that raises the shard's versions above any that lost writes can have had. It
+/// is the first proposal of a term in which nobody will lead; the caller fills in that term.
 fn leap_over_lost_versions(shard: &Shard) -> Result<pb::Proposal, Failure> {
     let head = ShardHead::load(&shard.view())?;
     let floor = revisions::above_lost_writes(head.revision, shard.clock().now().now_ms);

@@ -15,8 +15,8 @@ impl Replication {
     /// Whether this node has a replica of the shard on its disk, whether or not it runs.
     pub fn stores_replica(&self, shard_id: u32) -> bool {
         let log = &self.context.log;
-        log.replica_id(shard_id) > 0
-            && (!log.is_removed(shard_id) || self.files.is_undeleted(shard_id))
+        let has_had_replica = log.replica_id(shard_id) > 0;
+        has_had_replica && (!log.is_removed(shard_id) || self.files.is_undeleted(shard_id))
     }
 
     /// Deletes this node's replica if the description of another replica proves that it was removed
@@ -35,16 +35,25 @@ impl Replication {
             return Ok(());
         }
         if self.context.log.is_removed(shard_id) {
+            // An earlier attempt has recorded the removal, but failed to delete the files.
             return self.files.remove_state(shard_id).await;
         }
+
         let log = self.context.log.shard(shard_id);
-        let is_abandoned = self
-            .shard(shard_id)
-            .is_none_or(|shard| shard.leader().borrow().is_overdue);
-        let last_term = is_abandoned.then(|| log.vote().map_or(0, |vote| vote.term));
+        let is_abandoned = match self.shard(shard_id) {
+            Some(shard) => shard.leader().borrow().is_overdue,
+            None => true,
+        };
+        // A later term elsewhere proves nothing while a leader still talks to this replica.
+        let last_term = if is_abandoned {
+            Some(log.vote().map_or(0, |vote| vote.term))
+        } else {
+            None
+        };
         if !excludes(other, log.replica_id(), last_term) {
             return Ok(());
         }
+
         if let Some(shard) = self.shard(shard_id) {
             self.retire(shard).await;
         }
@@ -52,6 +61,7 @@ impl Replication {
         until_durable(|done| log.remove_replica(done))
             .await
             .map_err(Failure::internal)?;
+
         self.groups.forget(shard_id);
         metrics::counter!("cirrus_replicas_removed_total").increment(1);
         tracing::info!(
@@ -76,11 +86,16 @@ fn excludes(other: &pb::DescribeReplicaResponse, replica_id: u64, last_term: Opt
     else {
         return false;
     };
-    let has_later_term = last_term
-        .zip(other.applied)
-        .is_some_and(|(term, applied)| applied.term > term);
-    !members.nodes.contains_key(&replica_id)
-        && (changed.index > added_at(replica_id) || has_later_term)
+    if members.nodes.contains_key(&replica_id) {
+        return false;
+    }
+
+    let has_later_membership = changed.index > added_at(replica_id);
+    let has_later_term = match (last_term, other.applied) {
+        (Some(last_term), Some(applied)) => applied.term > last_term,
+        _ => false,
+    };
+    has_later_membership || has_later_term
 }
 
 #[cfg(test)]

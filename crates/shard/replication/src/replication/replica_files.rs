@@ -85,8 +85,10 @@ impl ReplicaFiles {
                         .await
                         .map_err(Failure::internal);
                 }
-                Err(shared) => self.retired.lock().insert(shard_id, shared),
-            };
+                // A reader still has the state, so put it back.
+                Err(shared) => self.retire(shard_id, shared),
+            }
+
             if Instant::now() > deadline {
                 return Err(Failure::internal(format!(
                     "shard {shard_id}: the stopped replica is still being read"
@@ -96,6 +98,7 @@ impl ReplicaFiles {
         }
     }
 
+    /// Deletes a shard's state. Until that has succeeded, the shard counts as undeleted.
     pub(super) async fn remove_state(&self, shard_id: u32) -> Result<(), Failure> {
         let disk = self.disk.clone();
         let directory = self.state_of(shard_id);

@@ -58,21 +58,27 @@ pub(crate) async fn serve<S>(
         Ok(Err(error)) => return peers.log_refusal(error.to_string()),
         Err(_) => return tracing::warn!("a link was not opened in time"),
     };
+
     tracing::debug!(peer = %peer.node, "serving a link");
     let (reader, writer) = tokio::io::split(stream);
     let (outbox, answers) = outbox();
+    let incoming = MessageReader::new(reader);
     let problem = tokio::select! {
         written = wire::write_messages(writer, answers) => written.err(),
         () = report_leadership(&peers, peer.node.node_id, outbox.clone()) => None,
-        read = read(&peers, groups, (&peer, certified_id), MessageReader::new(reader), outbox) => read.err(),
+        read = serve_frames(&peers, groups, &peer, certified_id, incoming, outbox) => read.err(),
     };
-    tracing::debug!(peer = %peer.node, problem = problem.map(tracing::field::display), "a link that was served ended");
+    tracing::debug!(
+        peer = %peer.node,
+        problem = problem.map(tracing::field::display),
+        "a link that was served ended"
+    );
 }
 
 /// Sends a ping whenever this node gains or loses a leadership, until the link breaks.
 async fn report_leadership(peers: &Peers, to: u64, outbox: Outbox) {
-    let mut own = peers.leaders().own();
-    while own.changed().await.is_ok() {
+    let mut leaderships = peers.leaders().own();
+    while leaderships.changed().await.is_ok() {
         let frame = pb::LinkFrame {
             call_id: UNASKED_CALL_ID,
             body: Some(Body::Ping(peers.ping_to(to))),
@@ -93,12 +99,15 @@ fn admit(
     let own = peers.own();
     let greeting = opening.from.unwrap_or_default();
     let stated_id = greeting.node.as_ref().map_or(0, |node| node.node_id);
-    if let Some(certified_id) = certified_id.filter(|certified_id| *certified_id != stated_id) {
+    if let Some(certified_id) = certified_id
+        && certified_id != stated_id
+    {
         return Err(format!(
             "the caller says that it is node {stated_id}, but has the certificate of node \
              {certified_id}"
         ));
     }
+
     peers.note_if_foreign(&greeting);
     if opening.to_node_id != own.node_id {
         return Err(format!("this is {own}, not node {}", opening.to_node_id));
@@ -111,16 +120,19 @@ fn admit(
     peers.admit(&greeting)
 }
 
-async fn read<R: AsyncRead + Unpin>(
+/// Reads a peer's frames, and answers them or passes them on, until the link ends.
+async fn serve_frames<R: AsyncRead + Unpin>(
     peers: &Peers,
     groups: Arc<Groups>,
-    (peer, certified_id): (&Caller, Option<u64>),
+    peer: &Caller,
+    certified_id: Option<u64>,
     mut incoming: MessageReader<R>,
     outbox: Outbox,
 ) -> io::Result<()> {
     // The open append streams, by the ids of their calls. Removing one from the map ends it.
     let mut appends: HashMap<u64, AppendStream> = HashMap::new();
     let mut listener = peers.listen_to(peer.node.node_id, Direction::Incoming);
+
     // If no message arrives in time, the peer is gone, since a running peer sends pings.
     while let Some(message) = tokio::time::timeout(SILENCE_MAX, incoming.next()).await?? {
         listener.note_message(Instant::now());
@@ -129,7 +141,7 @@ async fn read<R: AsyncRead + Unpin>(
                 shard_id: frame.shard_id,
                 replica_id: frame.replica_id,
             };
-            let asked = Exchange {
+            let exchange = Exchange {
                 target,
                 call_id: frame.call_id,
                 outbox: outbox.clone(),
@@ -141,42 +153,43 @@ async fn read<R: AsyncRead + Unpin>(
                     "node {node_id} speaks for another node's replica"
                 )));
             }
+
             match frame.body {
                 Some(Body::Append(request)) => {
-                    asked.append(peers, &groups, request, &mut appends).await
+                    exchange.append(peers, &groups, request, &mut appends).await;
                 }
-                Some(Body::AppendEnd(_)) => drop(appends.remove(&frame.call_id)),
+                Some(Body::AppendEnd(_)) => {
+                    appends.remove(&frame.call_id);
+                }
                 Some(Body::Ping(ping)) => {
                     if !peers.is_still_admitted(peer) {
                         return Err(io::Error::other("the node has started anew"));
                     }
                     listener.note_report(&ping);
-                    asked
-                        .answer(Body::Ping(peers.ping_to(peer.node.node_id)))
-                        .await;
+                    let peer_id = peer.node.node_id;
+                    exchange.answer(Body::Ping(peers.ping_to(peer_id))).await;
                 }
                 Some(Body::ConfirmLeader(claimed)) => {
                     let confirmed = groups.confirmed(&claimed);
-                    asked
-                        .answer(Body::ConfirmLeaderResponse(pb::ConfirmLeaderResponse {
-                            confirmed,
-                        }))
-                        .await;
+                    exchange.answer(confirmation(confirmed)).await;
                 }
                 Some(Body::SharedHeartbeat(claimed)) => {
                     let confirmed = groups.follow_idle(&claimed);
-                    asked
-                        .answer(Body::ConfirmLeaderResponse(pb::ConfirmLeaderResponse {
-                            confirmed,
-                        }))
-                        .await;
+                    exchange.answer(confirmation(confirmed)).await;
                 }
-                Some(body) => drop(tokio::spawn(asked.answer_one(groups.clone(), body))),
+                // These requests wait for their group, which must not hold up the link.
+                Some(body) => {
+                    tokio::spawn(exchange.answer_request(groups.clone(), body));
+                }
                 None => {}
             }
         }
     }
     Ok(())
+}
+
+fn confirmation(confirmed: Vec<pb::ConfirmedLeadership>) -> Body {
+    Body::ConfirmLeaderResponse(pb::ConfirmLeaderResponse { confirmed })
 }
 
 /// Checks that this node's replica may take a request's entries. After a refusal, the leader opens
@@ -193,20 +206,24 @@ fn check_entries(
             .as_ref()
             .is_some_and(|shard| peers.is_majority_short_of_space(&shard.report().voters))
     };
-    if peers
-        .space()
-        .refuses_entries(entry_bytes(request) as u64, is_needed)
-    {
+    let bytes = entry_bytes(request) as u64;
+    if peers.space().refuses_entries(bytes, is_needed) {
         return Err("the disk is nearly full".to_owned());
     }
-    // A request with an absurd term is refused later, and must have no effect here.
-    let is_meant = |shard: &Arc<Shard>| {
-        shard.replica_id() == target.replica_id
-            && request.vote.leader_id().term.saturating_sub(shard.term()) <= TERM_AHEAD_MAX
+
+    // A request for a replica that is not here, or with an absurd term, is refused later. It must
+    // have no effect here, since a failed check makes the replica leave its group.
+    let Some(shard) = shard else {
+        return Ok(());
     };
-    shard
-        .filter(is_meant)
-        .map_or(Ok(()), |shard| shard.check_history(request))
+    if shard.replica_id() != target.replica_id {
+        return Ok(());
+    }
+    let terms_ahead = request.vote.leader_id().term.saturating_sub(shard.term());
+    if terms_ahead > TERM_AHEAD_MAX {
+        return Ok(());
+    }
+    shard.check_history(request)
 }
 
 /// A request on an append stream.
@@ -220,6 +237,13 @@ struct Appended {
 struct AppendStream {
     requests: mpsc::Sender<Appended>,
     /// The highest term that requests may have. Requests with a higher term are refused.
+    term_max: u64,
+}
+
+/// The running replica to which a frame is sent.
+struct Replica {
+    shard: Arc<Shard>,
+    /// The highest term that a message to it may have.
     term_max: u64,
 }
 
@@ -246,10 +270,14 @@ impl Exchange {
         let _ = self.outbox.send(frame).await;
     }
 
-    /// Returns the addressed replica, and the highest term that a message to it may have.
-    fn replica(&self, groups: &Groups, may_begin: bool) -> Result<(Arc<Shard>, u64), Body> {
+    /// Returns the addressed replica, or the answer that says why it is not here. With `may_begin`,
+    /// the node is asked to start a missing one.
+    fn replica(&self, groups: &Groups, may_begin: bool) -> Result<Replica, Body> {
         match groups.find(self.target, may_begin) {
-            Found::Here(shard) => Ok((shard.clone(), shard.term().saturating_add(TERM_AHEAD_MAX))),
+            Found::Here(shard) => {
+                let term_max = shard.term().saturating_add(TERM_AHEAD_MAX);
+                Ok(Replica { shard, term_max })
+            }
             Found::Gone => Err(Body::Gone(pb::Blank {})),
             Found::NotHere(problem) => Err(Body::Failed(problem)),
         }
@@ -263,74 +291,123 @@ impl Exchange {
         request: pb::AppendRequest,
         appends: &mut HashMap<u64, AppendStream>,
     ) {
+        let call_id = self.call_id;
         let silent = request.silent;
         let request = match append_from_pb(request) {
-            Ok(request) => Appended { request, silent },
+            Ok(request) => request,
             Err(error) => return self.answer(Body::Failed(error.to_string())).await,
         };
-        let call_id = self.call_id;
-        if let Err(problem) = check_entries(peers, groups, self.target, &request.request) {
+        if let Err(problem) = check_entries(peers, groups, self.target, &request) {
             appends.remove(&call_id);
             return self.answer(Body::Failed(problem)).await;
         }
-        let term = request.request.vote.leader_id().term;
+
+        let term = request.vote.leader_id().term;
         let stream = match appends.get(&call_id) {
             Some(stream) => stream,
-            None => match self.replica(groups, true) {
-                Ok((shard, term_max)) => {
-                    appends.retain(|_, stream| !stream.requests.is_closed());
-                    if appends.len() >= APPEND_STREAMS_MAX {
-                        let problem = format!(
-                            "{APPEND_STREAMS_MAX} append streams are open, which is the limit"
-                        );
-                        return self.answer(Body::Failed(problem)).await;
-                    }
-                    if term > term_max {
-                        return self.answer(far_ahead(term)).await;
-                    }
-                    let (requests, receiver) = mpsc::channel(2 * APPENDS_IN_FLIGHT);
-                    tokio::spawn(run_appends(
-                        shard.group().clone(),
-                        shard.lease().clone(),
-                        receiver,
-                        self,
-                    ));
-                    appends
-                        .entry(call_id)
-                        .or_insert(AppendStream { requests, term_max })
+            None => match self.admit_stream(groups, term, appends) {
+                Ok(replica) => {
+                    let stream = self.open_stream(&replica);
+                    appends.entry(call_id).or_insert(stream)
                 }
-                Err(answer) => return self.answer(answer).await,
+                Err(refusal) => return self.answer(refusal).await,
             },
         };
+        if term > stream.term_max {
+            appends.remove(&call_id);
+            return;
+        }
+
         // If a request cannot be queued, end the stream, so that the sender opens another. The
         // queue is full if the sender exceeded its window, and closed if the stream has ended with
         // an error, which is on its way to the sender. A lost commit notice (`silent`) does no
         // harm, since heartbeats also carry the commit index.
-        if term > stream.term_max || (stream.requests.try_send(request).is_err() && !silent) {
+        let appended = Appended { request, silent };
+        let is_queued = stream.requests.try_send(appended).is_ok();
+        if !is_queued && !silent {
             appends.remove(&call_id);
         }
     }
 
-    async fn answer_one(self, groups: Arc<Groups>, body: Body) {
-        // A leader that hands over its leadership has given up its lease.
-        let challenges_leader = matches!(&body, Body::Vote(request) if !request.leader_transfer);
+    /// Returns the replica to which a leader in `term` may open one more stream, or the answer that
+    /// refuses it. Forgets the streams that have ended, so that they do not count.
+    fn admit_stream(
+        &self,
+        groups: &Groups,
+        term: u64,
+        appends: &mut HashMap<u64, AppendStream>,
+    ) -> Result<Replica, Body> {
+        let may_begin = true;
+        let replica = self.replica(groups, may_begin)?;
+
+        appends.retain(|_, stream| !stream.requests.is_closed());
+        if appends.len() >= APPEND_STREAMS_MAX {
+            return Err(Body::Failed(format!(
+                "{APPEND_STREAMS_MAX} append streams are open, which is the limit"
+            )));
+        }
+        if term > replica.term_max {
+            return Err(far_ahead(term));
+        }
+        Ok(replica)
+    }
+
+    /// Starts the task that passes this call's requests to the replica, and answers them.
+    fn open_stream(self, replica: &Replica) -> AppendStream {
+        let (requests, receiver) = mpsc::channel(2 * APPENDS_IN_FLIGHT);
+        let group = replica.shard.group().clone();
+        let lease = replica.shard.lease().clone();
+        tokio::spawn(run_appends(group, lease, receiver, self));
+        AppendStream {
+            requests,
+            term_max: replica.term_max,
+        }
+    }
+
+    /// Answers a heartbeat, a request for a vote, or a transfer of leadership.
+    async fn answer_request(self, groups: Arc<Groups>, body: Body) {
         // A candidate may start a replica, too. A new shard may need the vote of one whose parent
         // has passed the split by a snapshot.
-        let may_begin = matches!(body, Body::Heartbeat(_))
-            || challenges_leader && groups.has_room_for(self.target);
+        let is_heartbeat = matches!(body, Body::Heartbeat(_));
+        let may_begin =
+            is_heartbeat || (challenges_leader(&body) && groups.has_room_for(self.target));
+
         let answer = match self.replica(&groups, may_begin) {
-            Ok(_) if challenges_leader && !groups.may_vote() => {
-                Body::Failed("this node restarted a moment ago and does not vote yet".to_owned())
-            }
-            Ok((_, term_max)) if term_of(&body) > term_max => far_ahead(term_of(&body)),
-            Ok((shard, _)) if challenges_leader && shard.sleep().has_leader() => {
-                Body::Failed("the shard has a leader, which is idle".to_owned())
-            }
-            Ok((shard, _)) => answer_one(&shard, body).await.unwrap_or_else(Body::Failed),
-            Err(answer) => answer,
+            Ok(replica) => match refusal_of(&groups, &replica, &body) {
+                Some(refusal) => refusal,
+                None => ask_group(&replica.shard, body)
+                    .await
+                    .unwrap_or_else(Body::Failed),
+            },
+            Err(refusal) => refusal,
         };
         self.answer(answer).await;
     }
+}
+
+/// Whether this asks for a vote against a leader that may still hold its lease. A leader that hands
+/// over its leadership has given up its lease.
+fn challenges_leader(body: &Body) -> bool {
+    matches!(body, Body::Vote(request) if !request.leader_transfer)
+}
+
+/// Returns the answer to a request that the replica's group must not see.
+fn refusal_of(groups: &Groups, replica: &Replica, body: &Body) -> Option<Body> {
+    let is_challenge = challenges_leader(body);
+    if is_challenge && !groups.may_vote() {
+        let problem = "this node restarted a moment ago and does not vote yet";
+        return Some(Body::Failed(problem.to_owned()));
+    }
+    let term = term_of(body);
+    if term > replica.term_max {
+        return Some(far_ahead(term));
+    }
+    // openraft does not see shared heartbeats, so it would take an idle leader for gone.
+    if is_challenge && replica.shard.sleep().has_leader() {
+        let problem = "the shard has a leader, which is idle";
+        return Some(Body::Failed(problem.to_owned()));
+    }
+    None
 }
 
 fn vote_of(body: &Body) -> Option<&pb::Vote> {
@@ -348,7 +425,8 @@ fn term_of(body: &Body) -> u64 {
 
 /// Whether all replicas in whose name a frame is sent may be on the sending node.
 fn speaks_for_itself(groups: &Groups, node_id: u64, shard_id: u32, body: &Body) -> bool {
-    let may_be_its = |shard_id, replica_id| {
+    // Without a replica of the shard, this node does not know where its members are.
+    let may_be_on_sender = |shard_id, replica_id| {
         groups
             .get(shard_id)
             .is_none_or(|shard| shard.may_be_on(replica_id, node_id))
@@ -357,8 +435,8 @@ fn speaks_for_itself(groups: &Groups, node_id: u64, shard_id: u32, body: &Body) 
         Body::ConfirmLeader(claimed) | Body::SharedHeartbeat(claimed) => claimed
             .leaderships
             .iter()
-            .all(|claim| may_be_its(claim.shard_id, claim.replica_id)),
-        _ => vote_of(body).is_none_or(|vote| may_be_its(shard_id, vote.replica_id)),
+            .all(|claim| may_be_on_sender(claim.shard_id, claim.replica_id)),
+        _ => vote_of(body).is_none_or(|vote| may_be_on_sender(shard_id, vote.replica_id)),
     }
 }
 
@@ -366,37 +444,39 @@ fn far_ahead(term: u64) -> Body {
     Body::Failed(format!("term {term} is more than {TERM_AHEAD_MAX} ahead"))
 }
 
+/// Passes the requests of an append stream to the group, and sends its results back, until the
+/// stream ends or the group fails.
 async fn run_appends(
     group: Group,
     lease: Arc<Lease>,
     requests: mpsc::Receiver<Appended>,
-    asked: Exchange,
+    exchange: Exchange,
 ) {
     // Results arrive in the order of their requests, so the front of this queue shows whether the
     // next result belongs to a silent request.
-    let silent: Arc<Mutex<VecDeque<bool>>> = Arc::default();
-    let asks = silent.clone();
-    let requests = Box::pin(ReceiverStream::new(requests).map(
-        move |Appended { request, silent }| {
-            lease.renew();
-            asks.lock().push_back(silent);
-            request
-        },
-    ));
+    let silent_flags: Arc<Mutex<VecDeque<bool>>> = Arc::default();
+    let pushed_flags = silent_flags.clone();
+    let pass_to_group = move |appended: Appended| {
+        lease.renew();
+        pushed_flags.lock().push_back(appended.silent);
+        appended.request
+    };
+    let requests = Box::pin(ReceiverStream::new(requests).map(pass_to_group));
+
     let mut results = Box::pin(group.stream_append(requests));
     while let Some(result) = results.next().await {
-        let silent = silent.lock().pop_front().unwrap_or(false);
+        let is_silent = silent_flags.lock().pop_front().unwrap_or(false);
         match result {
-            Ok(Ok(_)) if silent => {}
+            // A silent request is answered only if it is refused.
+            Ok(Ok(_)) if is_silent => {}
             Ok(result) => {
-                asked
-                    .answer(Body::AppendResponse(append_result_to_pb(result)))
-                    .await
+                let response = append_result_to_pb(result);
+                exchange.answer(Body::AppendResponse(response)).await;
             }
-            Err(fatal) => return asked.answer(Body::Failed(fatal.to_string())).await,
+            Err(fatal) => return exchange.answer(Body::Failed(fatal.to_string())).await,
         }
     }
-    asked.answer(Body::AppendEnd(pb::Blank {})).await;
+    exchange.answer(Body::AppendEnd(pb::Blank {})).await;
 }
 
 /// Returns the vote of the leader that has handed over to this candidate, if this replica follows
@@ -414,7 +494,8 @@ async fn transferring_leader(group: &Group, candidate: Vote) -> Result<Option<Vo
     Ok(follows_predecessor.then_some(own))
 }
 
-async fn answer_one(shard: &Shard, body: Body) -> Result<Body, String> {
+/// Passes a request to the replica's group, and returns the group's answer.
+async fn ask_group(shard: &Shard, body: Body) -> Result<Body, String> {
     let group = shard.group();
     match body {
         Body::Heartbeat(request) => {
@@ -424,62 +505,75 @@ async fn answer_one(shard: &Shard, body: Body) -> Result<Body, String> {
             let response = group.append_entries(request).await.map_err(text)?;
             Ok(Body::HeartbeatResponse(append_result_to_pb(response)))
         }
-        Body::Vote(request) => {
-            let pre_vote = request.pre_vote;
-            let is_transfer = request.leader_transfer;
-            let vote = required_vote(&request.vote, "VoteRequest").map_err(text)?;
-            let last = checked_log_id(&request.last_log_id, vote.leader_id().term, "VoteRequest")
-                .map_err(text)?;
-            let leadership_transfer_from = if is_transfer {
-                transferring_leader(group, vote).await?
-            } else {
-                None
-            };
-            let request = VoteRequest {
-                vote,
-                last_log_id: last,
-                leadership_transfer_from,
-            };
-            let response = if pre_vote {
-                group.pre_vote(request).await
-            } else {
-                group.vote(request).await
-            }
-            .map_err(text)?;
-            let mut granted = response.vote_granted;
-            if granted && !is_transfer {
-                let heard = shard.lease().renewed();
-                shard.lease().until_expired().await;
-                // After a false alarm (see `failover`), openraft grants pre-votes although it still
-                // hears from the leader.
-                granted = !pre_vote || shard.lease().renewed() == heard;
-            }
-            Ok(Body::VoteResponse(pb::VoteResponse {
-                vote: Some(vote_to_pb(&response.vote)),
-                last_log_id: response.last_log_id.as_ref().map(log_id_to_pb),
-                granted,
-            }))
-        }
-        Body::TransferLeader(request) => {
-            let from =
-                required_vote(&request.from_leader, "TransferLeaderRequest").map_err(text)?;
-            let last = checked_log_id(
-                &request.last_log_id,
-                from.leader_id().term,
-                "TransferLeaderRequest",
-            )
-            .map_err(text)?;
-            let request = TransferLeaderRequest::new(from, request.to_replica_id, last);
-            let refused = match group.handle_transfer_leader(request).await.map_err(text)? {
-                Ok(()) => String::new(),
-                Err(error) => error.to_string(),
-            };
-            Ok(Body::TransferLeaderResponse(pb::TransferLeaderResponse {
-                refused,
-            }))
-        }
+        Body::Vote(request) => ask_for_vote(shard, request).await,
+        Body::TransferLeader(request) => transfer_leader(group, request).await,
         _ => Err(Malformed::new("LinkFrame", "not a request").to_string()),
     }
+}
+
+/// Asks the group for a vote or a pre-vote. One that it grants is held back until the old leader's
+/// lease has expired, unless that leader has handed over.
+async fn ask_for_vote(shard: &Shard, request: pb::VoteRequest) -> Result<Body, String> {
+    let group = shard.group();
+    let is_pre_vote = request.pre_vote;
+    let is_transfer = request.leader_transfer;
+    let vote = required_vote(&request.vote, "VoteRequest").map_err(text)?;
+    let term = vote.leader_id().term;
+    let last_log_id = checked_log_id(&request.last_log_id, term, "VoteRequest").map_err(text)?;
+    let leadership_transfer_from = if is_transfer {
+        transferring_leader(group, vote).await?
+    } else {
+        None
+    };
+
+    let raft_request = VoteRequest {
+        vote,
+        last_log_id,
+        leadership_transfer_from,
+    };
+    let response = if is_pre_vote {
+        group.pre_vote(raft_request).await.map_err(text)?
+    } else {
+        group.vote(raft_request).await.map_err(text)?
+    };
+
+    let mut granted = response.vote_granted;
+    if granted && !is_transfer {
+        let last_heard = shard.lease().renewed();
+        shard.lease().until_expired().await;
+        // After a false alarm (see `failover`), openraft grants pre-votes although it still hears
+        // from the leader.
+        if is_pre_vote && shard.lease().renewed() != last_heard {
+            granted = false;
+        }
+    }
+
+    Ok(Body::VoteResponse(pb::VoteResponse {
+        vote: Some(vote_to_pb(&response.vote)),
+        last_log_id: response.last_log_id.as_ref().map(log_id_to_pb),
+        granted,
+    }))
+}
+
+/// Tells the group that its leader hands over its leadership.
+async fn transfer_leader(
+    group: &Group,
+    request: pb::TransferLeaderRequest,
+) -> Result<Body, String> {
+    let message_name = "TransferLeaderRequest";
+    let from = required_vote(&request.from_leader, message_name).map_err(text)?;
+    let term = from.leader_id().term;
+    let last_log_id = checked_log_id(&request.last_log_id, term, message_name).map_err(text)?;
+
+    let transfer = TransferLeaderRequest::new(from, request.to_replica_id, last_log_id);
+    // An empty reason means that the transfer is accepted.
+    let refused = match group.handle_transfer_leader(transfer).await.map_err(text)? {
+        Ok(()) => String::new(),
+        Err(error) => error.to_string(),
+    };
+    Ok(Body::TransferLeaderResponse(pb::TransferLeaderResponse {
+        refused,
+    }))
 }
 
 fn text(error: impl std::fmt::Display) -> String {

@@ -41,6 +41,8 @@ impl Replication {
         })
     }
 
+    /// Creates and starts this node's replica of a new shard, by the three steps above. Does
+    /// nothing if the parent's replica was no member at the time of the split.
     async fn begin_child(
         self: Arc<Self>,
         parent_id: u32,
@@ -57,22 +59,26 @@ impl Replication {
                 "shard {parent_id} cannot be split into shard {shard_id}"
             )));
         }
+
         let one_at_a_time = self.files.lock_replica(shard_id).await;
         // A replica that was added to the parent later also passes this entry, if it is filled from
         // the log.
-        let members = batch
-            .membership
-            .clone()
-            .unwrap_or_else(|| parent.applied().membership)
-            .membership;
+        let members = match &batch.membership {
+            Some(changed) => changed.membership.clone(),
+            None => parent.applied().membership.membership,
+        };
         let is_member = members.is_some_and(|members| members.nodes.contains_key(&replica_id));
         if !is_member {
             return Ok(());
         }
-        if self.context.log.replica_id(shard_id) > 0 {
+
+        let is_recorded = self.context.log.replica_id(shard_id) > 0;
+        if is_recorded {
+            // The split is applied once more. `start_shard` takes the lock itself.
             drop(one_at_a_time);
             return self.start_shard(shard_id).await.map(drop);
         }
+
         tracing::info!(
             shard = parent_id,
             new_shard = shard_id,
@@ -86,17 +92,23 @@ impl Replication {
         let state = forked
             .map_err(Failure::internal)?
             .map_err(Failure::internal)?;
+
         tracing::info!(new_shard = shard_id, "split: records the replica");
         let log = self.context.log.shard(shard_id);
         until_durable(|done| log.begin_replica(replica_id, done))
             .await
             .map_err(Failure::internal)?;
+
         tracing::info!(new_shard = shard_id, "split: starts the group");
         let shard = self.run_shard(shard_id, Arc::new(state)).await?;
         metrics::counter!("cirrus_splits_total").increment(1);
+
+        // The child follows its parent: it avoids elections, or tries to lead at once.
         match self.shard(parent_id) {
             Some(parent) if parent.has_resigned() => shard.resign(),
-            Some(parent) if parent.leads() => drop(tokio::spawn(stand_for_election(shard, term))),
+            Some(parent) if parent.leads() => {
+                tokio::spawn(stand_for_election(shard, term));
+            }
             _ => {}
         }
         Ok(())
@@ -115,11 +127,11 @@ pub(super) async fn prepare_log(log: &ShardLog, state: &ShardState) -> Result<bo
         replica_id: log.replica_id(),
         committed: false,
     };
-    until_durable(|done| log.save_vote(vote, done))
-        .await
-        .map(|()| true)
+    until_durable(|done| log.save_vote(vote, done)).await?;
+    Ok(true)
 }
 
+/// Asks for votes again and again, until the new shard has left the term of the split.
 async fn stand_for_election(shard: Arc<Shard>, term: u64) {
     let round_trips = shard
         .report()
@@ -127,13 +139,14 @@ async fn stand_for_election(shard: Arc<Shard>, term: u64) {
         .into_iter()
         .filter_map(|id| shard.links().peers().round_trip(id));
     let interval = ELECTION_INTERVAL + 2 * round_trips.min().unwrap_or_default();
-    let with_pre_vote = true;
+
     for _ in 0..ELECTION_ATTEMPTS {
-        // If the group fails, its supervisor reports that.
-        if shard.term() != term
-            || shard.has_resigned()
-            || shard.group().trigger().elect(with_pre_vote).await.is_err()
-        {
+        if shard.term() != term || shard.has_resigned() {
+            return;
+        }
+        let with_pre_vote = true;
+        if shard.group().trigger().elect(with_pre_vote).await.is_err() {
+            // The group has failed, which its supervisor reports.
             return;
         }
         tokio::time::sleep(interval).await;

@@ -57,18 +57,18 @@ pub(super) async fn supervise(replication: Arc<Replication>, shard: Arc<Shard>) 
     };
     metrics::counter!("cirrus_group_failures_total", "shard" => shard_id.to_string()).increment(1);
     tracing::error!(shard = shard_id, failure, "the group failed");
+
     let state = shard.state().clone();
     shard.stop_to_restart().await;
     drop(shard);
+
     // A log that has failed never works again.
     while replication.context.log.failure().is_none() && replication.restarts.may_restart(shard_id)
     {
         // A restarted replica has forgotten which leader it granted a lease to, so it must not vote
         // until that lease has expired.
-        tokio::time::sleep(Duration::from_millis(
-            replication.config.timing.election_max_ms,
-        ))
-        .await;
+        let lease_length = Duration::from_millis(replication.config.timing.election_max_ms);
+        tokio::time::sleep(lease_length).await;
         match replication.restart_shard(shard_id, state.clone()).await {
             Ok(()) => return,
             Err(failure) => {
@@ -76,6 +76,7 @@ pub(super) async fn supervise(replication: Arc<Replication>, shard: Arc<Shard>) 
             }
         }
     }
+
     replication
         .restarts
         .give_up(format!("shard {shard_id} failed: {failure}"));

@@ -5,6 +5,7 @@
 //! These policies are therefore switched off and replaced by this module. It checks every shard a
 //! few times per second.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,14 +13,16 @@ use std::time::Duration;
 use cirrus_kv::archiving;
 use cirrus_platform::threads;
 use cirrus_proto::SHARDS_MAX;
-use cirrus_storage::NodeLog;
+use cirrus_storage::{NodeLog, ShardState};
 use openraft::async_runtime::watch::WatchReceiver as _;
+use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
+use crate::raft::types::LogId;
 use crate::replication::groups::Groups;
 use crate::shard::Shard;
 use crate::snapshot::quiet::{Activity, Quiet, reclaim_space};
-use crate::snapshot::retention::{Bounds, LogStatus, Plan};
+use crate::snapshot::retention::{Bounds, FollowerPosition, LogStatus, Plan};
 use crate::state_view::{MemoryView, StateView};
 use crate::timing::Timing;
 use crate::transport::links::Links;
@@ -41,6 +44,35 @@ pub(crate) async fn keep_logs_short(
     links: Arc<Links>,
     timing: Timing,
 ) {
+    describe_metrics();
+    let mut rounds = tokio::time::interval(INTERVAL);
+    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (to_reclaim, quiet_states) = mpsc::channel(SHARDS_MAX as usize);
+    tokio::spawn(reclaim_space(quiet_states));
+    let mut trimmer = Trimmer {
+        links,
+        timing,
+        activities: BTreeMap::new(),
+        to_reclaim,
+        last_record: 0,
+    };
+
+    for round in 0..u64::MAX {
+        rounds.tick().await;
+        let Some(groups) = groups.upgrade() else {
+            return;
+        };
+        let shards: Vec<Arc<Shard>> = groups.all().into_values().collect();
+        drop(groups);
+
+        trimmer.run_round(round, &shards).await;
+        if let Some(log) = log.upgrade() {
+            trimmer.compact_if_idle(&log);
+        }
+    }
+}
+
+fn describe_metrics() {
     metrics::describe_gauge!(
         "cirrus_shard_log_bytes",
         metrics::Unit::Bytes,
@@ -50,8 +82,6 @@ pub(crate) async fn keep_logs_short(
         "cirrus_followers_left_behind_total",
         "Followers that were too slow for the log that is kept"
     );
-    let mut rounds = tokio::time::interval(INTERVAL);
-    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     metrics::describe_counter!(
         "cirrus_snapshots_skipped_total",
         "Snapshots that arrived after their entries"
@@ -61,144 +91,188 @@ pub(crate) async fn keep_logs_short(
         metrics::Unit::Bytes,
         "Snapshots sent to followers"
     );
-    let mut activities = BTreeMap::new();
-    let mut last_record = 0;
-    let period = Duration::from_millis(timing.quiet_after_ms);
-    let (to_reclaim, quiet_states) = tokio::sync::mpsc::channel(SHARDS_MAX as usize);
-    tokio::spawn(reclaim_space(quiet_states));
-    for round in 0..u64::MAX {
-        rounds.tick().await;
-        let Some(groups) = groups.upgrade() else {
-            return;
-        };
-        let shards: Vec<Arc<Shard>> = groups.all().into_values().collect();
-        drop(groups);
-        let sizes: Vec<u64> = shards
+}
+
+/// What lasts from one round to the next.
+struct Trimmer {
+    links: Arc<Links>,
+    timing: Timing,
+    /// How much each shard is written, by its id.
+    activities: BTreeMap<u32, Activity>,
+    /// Takes the states of quiet shards, to free the space of their deleted values.
+    to_reclaim: mpsc::Sender<Weak<ShardState>>,
+    /// The last record of the node's log at the end of the previous round.
+    last_record: u64,
+}
+
+/// A shard that should take a snapshot.
+#[derive(Clone, Copy)]
+struct SnapshotCandidate<'a> {
+    shard: &'a Shard,
+    log_bytes: u64,
+    is_quiet: bool,
+}
+
+impl Trimmer {
+    /// Purges what each shard no longer needs, and then starts the most urgent snapshots.
+    async fn run_round(&mut self, round: u64, shards: &[Arc<Shard>]) {
+        let log_sizes: Vec<u64> = shards
             .iter()
             .map(|shard| shard.log().bytes_after(0))
             .collect();
-        let bounds = Bounds::new(
-            &timing,
-            sizes.iter().sum(),
-            links.peers().space().free(),
-            shards.len(),
-        );
-        let mut due = Vec::new();
-        activities.retain(|shard_id, _| shards.iter().any(|shard| shard.id() == *shard_id));
-        for (shard, bytes) in shards.iter().zip(sizes) {
+        let total_bytes = log_sizes.iter().sum();
+        let free_bytes = self.links.peers().space().free();
+        let node_bounds = Bounds::new(&self.timing, total_bytes, free_bytes, shards.len());
+
+        self.activities
+            .retain(|shard_id, _| shards.iter().any(|shard| shard.id() == *shard_id));
+
+        let mut candidates = Vec::new();
+        for (shard, log_bytes) in shards.iter().zip(log_sizes) {
             if !round.is_multiple_of(SLEEPING_ROUNDS) && shard.is_asleep() {
                 continue;
             }
-            shard.log_bytes().set(bytes as f64);
-            let log_status = log_status(shard, &links);
-            let activity = activities
-                .entry(shard.id())
-                .or_insert_with(|| Activity::new(log_status.last));
-            let quiet = if activity.was_quiet(period, log_status.last, shard.log()) {
-                quiet(shard).await
-            } else {
-                None
+            shard.log_bytes().set(log_bytes as f64);
+
+            let log_status = log_status(shard, &self.links);
+            let quiet = self.reclaim_if_quiet(shard, log_status.last).await;
+            let bounds = match quiet {
+                Some(quiet) => node_bounds.when_quiet(quiet.state_bytes, quiet.has_deletions),
+                None => node_bounds,
             };
-            if quiet.is_some() {
-                // If the channel is full, the next quiet period tries again.
-                let _ = to_reclaim.try_send(Arc::downgrade(shard.state()));
-            }
-            let bounds = quiet.map_or(bounds, |quiet| {
-                bounds.when_quiet(quiet.state_bytes, quiet.has_deletions)
-            });
-            let mut plan = Plan::new(&log_status, &bounds, shard.log());
-            if plan.purge_upto.is_some() {
-                // If the state cannot be read now, assume that an archive needs everything.
-                let archived = archived(shard).await.unwrap_or(Some(0));
-                plan = Plan::new(
-                    &LogStatus {
-                        archived,
-                        ..log_status
-                    },
-                    &bounds,
-                    shard.log(),
-                );
-            }
+
+            let plan = plan(shard, log_status, &bounds).await;
             if plan.takes_snapshot {
-                due.push((quiet.is_some(), bytes, shard));
+                candidates.push(SnapshotCandidate {
+                    shard,
+                    log_bytes,
+                    is_quiet: quiet.is_some(),
+                });
             }
             if let Some(upto) = plan.purge_upto {
                 purge(shard, upto, &plan.left_behind).await;
             }
         }
-        due.sort_unstable_by_key(|(_, bytes, _)| std::cmp::Reverse(*bytes));
-        for (_, _, shard) in due.drain(..due.len().min(SNAPSHOTS_MAX)) {
+        self.start_snapshots(candidates).await;
+    }
+
+    /// If a shard has just been quiet for a period, queues its state to have its space freed, and
+    /// describes that state. Returns `None` otherwise, or if the state does not answer in time.
+    async fn reclaim_if_quiet(&mut self, shard: &Shard, last_index: u64) -> Option<Quiet> {
+        let period = Duration::from_millis(self.timing.quiet_after_ms);
+        let activity = self
+            .activities
+            .entry(shard.id())
+            .or_insert_with(|| Activity::new(last_index));
+        if !activity.was_quiet(period, last_index, shard.log()) {
+            return None;
+        }
+
+        let state = shard.state().clone();
+        let reading = threads::spawn_blocking(move || Quiet::of(&state));
+        let Ok(Ok(quiet)) = tokio::time::timeout(ASK_MAX, reading).await else {
+            return None;
+        };
+
+        // If the channel is full, the next quiet period tries again.
+        let _ = self.to_reclaim.try_send(Arc::downgrade(shard.state()));
+        Some(quiet)
+    }
+
+    /// Starts snapshots of the shards with the longest logs. The others wait for a later round.
+    async fn start_snapshots(&mut self, mut candidates: Vec<SnapshotCandidate<'_>>) {
+        candidates.sort_unstable_by_key(|candidate| Reverse(candidate.log_bytes));
+        let (chosen, postponed) = candidates.split_at(candidates.len().min(SNAPSHOTS_MAX));
+
+        for candidate in chosen {
             // This has no effect while the shard is already taking a snapshot. Errors do not
             // matter, since a stopped group needs no snapshot.
-            let _ = tokio::time::timeout(ASK_MAX, shard.group().trigger().snapshot()).await;
+            let group = candidate.shard.group();
+            let _ = tokio::time::timeout(ASK_MAX, group.trigger().snapshot()).await;
         }
-        for (_, _, shard) in due.into_iter().filter(|(is_quiet, ..)| *is_quiet) {
-            activities.entry(shard.id()).and_modify(Activity::repeat);
+
+        // A quiet shard would otherwise have to wait for another whole period.
+        for candidate in postponed {
+            if candidate.is_quiet
+                && let Some(activity) = self.activities.get_mut(&candidate.shard.id())
+            {
+                activity.repeat();
+            }
         }
-        if let Some(log) = log.upgrade()
-            && std::mem::replace(&mut last_record, log.last_record()) == last_record
-        {
+    }
+
+    /// Compacts the node's log if nothing was written to it since the previous round. Otherwise,
+    /// the writes themselves do that.
+    fn compact_if_idle(&mut self, log: &NodeLog) {
+        let previous_record = self.last_record;
+        self.last_record = log.last_record();
+        if self.last_record == previous_record {
             // The supervisor deals with a log that has failed.
             let _ = log.compact();
         }
     }
 }
 
-/// Looks at a quiet shard's state. Returns `None` if it does not answer in time.
-async fn quiet(shard: &Shard) -> Option<Quiet> {
-    let state = shard.state().clone();
-    tokio::time::timeout(ASK_MAX, threads::spawn_blocking(move || Quiet::of(&state)))
-        .await
-        .ok()?
-        .ok()
-}
-
+/// Collects a replica's positions, except for that of the archives, which is in the state.
 fn log_status(shard: &Shard, links: &Links) -> LogStatus {
-    let metrics = shard.group().data_metrics();
-    let metrics = metrics.borrow_watched();
-    let index = |log_id: &Option<crate::raft::types::LogId>| log_id.map(|log_id| log_id.index);
-    let server = shard.group().server_metrics();
-    let membership = server.borrow_watched().membership_config.clone();
-    let is_reached = |id: &u64| {
-        membership
-            .membership()
-            .get_node(id)
-            .is_some_and(|node| links.is_connected(node.node_id))
-    };
-    let reached = metrics
-        .replication
-        .iter()
-        .flatten()
-        .filter(|(id, _)| is_reached(id));
-    let followers = reached.map(|(id, matched)| {
-        let sent = shard.followers().snapshot_sent_to(*id);
-        (*id, index(matched).max(sent).unwrap_or(0))
-    });
+    let data_metrics = shard.group().data_metrics();
+    let metrics = data_metrics.borrow_watched();
+    let server_metrics = shard.group().server_metrics();
+    let members = server_metrics.borrow_watched().membership_config.clone();
+    let index = |log_id: &Option<LogId>| log_id.map(|log_id| log_id.index);
+
+    // Only a leader has metrics about its followers.
+    let mut followers = Vec::new();
+    for (replica_id, matched) in metrics.replication.iter().flatten() {
+        let node = members.membership().get_node(replica_id);
+        let is_reached = node.is_some_and(|node| links.is_connected(node.node_id));
+        if !is_reached {
+            continue;
+        }
+        let snapshot_index = shard.followers().snapshot_sent_to(*replica_id);
+        followers.push(FollowerPosition {
+            replica_id: *replica_id,
+            last_index: index(matched).max(snapshot_index).unwrap_or(0),
+        });
+    }
+
     LogStatus {
         last: index(&metrics.last_log).unwrap_or(0),
         applied: index(&metrics.last_applied).unwrap_or(0),
         snapshot: index(&metrics.snapshot),
         purged: shard.log().state().last_purged.map(|purged| purged.index),
-        followers: followers.collect(),
+        followers,
         archived: None,
     }
 }
 
-/// Returns the last entry that all archives have, if the shard has any. Returns `None` if the state
-/// does not answer in time.
-async fn archived(shard: &Shard) -> Option<Option<u64>> {
-    if let Ok(archived) = archiving::needed_after(&MemoryView::new(shard.state())) {
-        return Some(archived);
+/// Plans a shard's next steps. The archives can only hold a purge back, so their position is read
+/// only if there is something to purge.
+async fn plan(shard: &Shard, mut log_status: LogStatus, bounds: &Bounds) -> Plan {
+    let without_archives = Plan::new(&log_status, bounds, shard.log());
+    if without_archives.purge_upto.is_none() {
+        return without_archives;
     }
-    let state = shard.state().clone();
-    let reading = threads::spawn_blocking(move || archiving::needed_after(&StateView(&state)));
-    tokio::time::timeout(ASK_MAX, reading)
-        .await
-        .ok()?
-        .ok()?
-        .ok()
+    log_status.archived = last_archived(shard).await;
+    Plan::new(&log_status, bounds, shard.log())
 }
 
+/// Returns the last entry that all archives have, if the shard has any.
+async fn last_archived(shard: &Shard) -> Option<u64> {
+    if let Ok(archived) = archiving::needed_after(&MemoryView::new(shard.state())) {
+        return archived;
+    }
+
+    let state = shard.state().clone();
+    let reading = threads::spawn_blocking(move || archiving::needed_after(&StateView(&state)));
+    match tokio::time::timeout(ASK_MAX, reading).await {
+        Ok(Ok(Ok(archived))) => archived,
+        // If the state cannot be read now, assume that an archive needs everything.
+        _ => Some(0),
+    }
+}
+
+/// Asks the group to purge its log, and gives up the followers that still need those entries.
 async fn purge(shard: &Shard, upto: u64, left_behind: &[u64]) {
     let asked = tokio::time::timeout(ASK_MAX, shard.group().trigger().purge_log(upto)).await;
     if !matches!(asked, Ok(Ok(()))) {

@@ -31,11 +31,18 @@ impl TransferBudget {
         if rate == 0 {
             return;
         }
+
+        // Book the time that these bytes take, after all earlier bookings. Time that has passed
+        // unused cannot be saved up.
+        let duration = Duration::from_secs_f64(bytes as f64 / rate as f64);
         let until = {
             let mut spent_until = self.spent_until.lock();
             let from = spent_until.unwrap_or(now).max(now);
-            *spent_until.insert(from + Duration::from_secs_f64(bytes as f64 / rate as f64))
+            let until = from + duration;
+            *spent_until = Some(until);
+            until
         };
+
         if until > now + BURST {
             tokio::time::sleep_until(until - BURST).await;
         }

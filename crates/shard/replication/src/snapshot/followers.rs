@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::node::Node;
 use crate::raft::types::{AppendRequest, TypeConfig, Vote};
 use crate::snapshot::source::SnapshotSource;
-use crate::snapshot::transfer;
+use crate::snapshot::transfer::{self, text};
 use crate::transport::link::{Call, Target};
 use crate::transport::links::Links;
 
@@ -28,6 +28,8 @@ pub(crate) const TRANSFERS_MAX: usize = 2;
 const GRACE: Duration = Duration::from_secs(10);
 /// How long to wait before each attempt to send a snapshot to a node whose disk is nearly full.
 const LOW_DISK_DELAY: Duration = Duration::from_secs(5);
+/// Why a snapshot is useless once entries that follow it are purged.
+const LOG_HAS_GAP: &str = "the log no longer continues the snapshot";
 
 /// Keeps track of the streams and snapshots through which a shard's leader updates its followers,
 /// and of the commits that it has announced to them. Linearizable reads depend on the latter.
@@ -101,9 +103,9 @@ impl Followers {
     }
 
     /// Records the stream that now sends entries to a follower, and ends the one before it.
-    pub(crate) fn streams_to(&self, follower: u64, entries: &Arc<Call>) {
+    pub(crate) fn streams_to(&self, replica_id: u64, entries: &Arc<Call>) {
         let mut followers = self.followers.lock();
-        let follower = followers.entry(follower).or_default();
+        let follower = followers.entry(replica_id).or_default();
         follower.end_stream();
         follower.entries = Arc::downgrade(entries);
     }
@@ -135,7 +137,9 @@ impl Followers {
             follower,
             "a follower is too slow for the log that is kept; it starts over"
         );
-        metrics::counter!("cirrus_followers_left_behind_total", "shard" => self.shard_id.to_string()).increment(1);
+        let shard = self.shard_id.to_string();
+        metrics::counter!("cirrus_followers_left_behind_total", "shard" => shard).increment(1);
+
         left.end_stream();
         if let Some(snapshot) = left.snapshot {
             snapshot.given_up.notify_one();
@@ -159,41 +163,27 @@ impl Followers {
         if !links.to(node).is_connected() {
             return Err(unreachable("there is no link to it".to_owned()));
         }
+
+        // Record the transfer before looking at the log, which from then on keeps its entries.
         let last_index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
         let sending = self.begin(follower, last_index);
-        if self
-            .log
-            .state()
-            .last_purged
-            .is_some_and(|purged| purged.index > last_index)
-        {
+        let last_purged = self.log.state().last_purged;
+        if last_purged.is_some_and(|purged| purged.index > last_index) {
             // openraft tries again immediately, with the newest snapshot.
-            return Err(RPCError::Network(NetworkError::from_string(
-                "the log no longer continues the snapshot",
-            )));
+            return Err(RPCError::Network(NetworkError::from_string(LOG_HAS_GAP)));
         }
+
         let transfer = async {
             // The node will probably refuse the snapshot. Do not try too often, since each attempt
             // flushes the shard's state on this node.
             if links.peers().space().is_peer_low(node.node_id) {
                 tokio::time::sleep(LOW_DISK_DELAY).await;
             }
-            let _place = self
-                .transfers
-                .acquire()
-                .await
-                .map_err(|error| error.to_string())?;
-            let (meta, files) = snapshot
-                .snapshot
-                .clone()
-                .files(snapshot.meta)
-                .await
-                .map_err(|error| error.to_string())?;
-            let last_split = snapshot
-                .snapshot
-                .last_split()
-                .await
-                .map_err(|error| error.to_string())?;
+            let _permit = self.transfers.acquire().await.map_err(text)?;
+
+            let source = snapshot.snapshot;
+            let (meta, files) = source.clone().files(snapshot.meta).await.map_err(text)?;
+            let last_split = source.last_split().await.map_err(text)?;
             transfer::send(links, node, target, vote, meta, last_split, files).await
         };
         tokio::select! {
@@ -201,10 +191,11 @@ impl Followers {
                 tracing::warn!(shard = self.shard_id, follower, problem, "a snapshot was not sent");
                 unreachable(problem)
             }),
-            () = sending.given_up.notified() => Err(unreachable("the log no longer continues the snapshot".to_owned())),
+            () = sending.given_up.notified() => Err(unreachable(LOG_HAS_GAP.to_owned())),
         }
     }
 
+    /// Records that a snapshot is being sent to a follower, until the result is dropped.
     fn begin(&self, follower: u64, last_index: u64) -> Sending<'_> {
         let given_up = Arc::new(Notify::new());
         let snapshot = SentSnapshot {
@@ -231,12 +222,12 @@ struct Sending<'a> {
 impl Drop for Sending<'_> {
     fn drop(&mut self) {
         let mut followers = self.followers.followers.lock();
-        let snapshot = followers
-            .get_mut(&self.follower)
-            .and_then(|follower| follower.snapshot.as_mut());
+        let Some(follower) = followers.get_mut(&self.follower) else {
+            return;
+        };
         // Ignore the snapshot if it belongs to a later transfer.
-        if let Some(snapshot) =
-            snapshot.filter(|snapshot| Arc::ptr_eq(&snapshot.given_up, &self.given_up))
+        if let Some(snapshot) = &mut follower.snapshot
+            && Arc::ptr_eq(&snapshot.given_up, &self.given_up)
         {
             snapshot.ended = Some(Instant::now());
         }

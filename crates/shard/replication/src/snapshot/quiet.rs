@@ -40,10 +40,14 @@ impl Quiet {
 
 /// Frees the space of deleted values in the states of quiet shards, one after the other, until the
 /// channel is closed.
-pub(crate) async fn reclaim_space(mut quiet: mpsc::Receiver<Weak<ShardState>>) {
-    while let Some(state) = quiet.recv().await {
-        while let Some(state) = state.upgrade().filter(|_| !quiet.is_closed()) {
+pub(crate) async fn reclaim_space(mut quiet_states: mpsc::Receiver<Weak<ShardState>>) {
+    while let Some(weak_state) = quiet_states.recv().await {
+        // Each step frees only a part. In between, check that the replica and the node still run.
+        while let Some(state) = weak_state.upgrade()
+            && !quiet_states.is_closed()
+        {
             match threads::spawn_blocking(move || state.reclaim_space()).await {
+                // There is more to free.
                 Ok(Ok(true)) => {}
                 Ok(Ok(false)) | Err(_) => break,
                 Ok(Err(error)) => {
@@ -77,22 +81,31 @@ impl Activity {
         self.repeats = true;
     }
 
-    /// Whether a period has just ended in which the shard was quiet. A period of zero never ends.
+    /// Whether a period has just ended in which the shard was quiet. If so, the next one begins. A
+    /// period of zero never ends.
     pub(crate) fn was_quiet(
         &mut self,
         period: Duration,
         last_index: u64,
         log: &impl Sizes,
     ) -> bool {
-        // A period begins anew as soon as it has too many writes. At its end, that could take twice
-        // as long.
+        // A period begins anew as soon as it has too many writes. If that happened only at its end,
+        // it could take twice as long to notice that a shard has become quiet.
         let is_busy =
             last_index != self.after_index && log.bytes_after(self.after_index) >= QUIET_BYTES_MAX;
-        if !is_busy && (period.is_zero() || self.began.elapsed() < period) {
-            return std::mem::take(&mut self.repeats);
+        if is_busy {
+            *self = Activity::new(last_index);
+            return false;
         }
-        *self = Activity::new(last_index);
-        !is_busy
+
+        let has_ended = !period.is_zero() && self.began.elapsed() >= period;
+        if has_ended {
+            *self = Activity::new(last_index);
+            return true;
+        }
+
+        // `repeat` may have asked to report the previous period once more.
+        std::mem::take(&mut self.repeats)
     }
 }
 

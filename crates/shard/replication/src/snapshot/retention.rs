@@ -3,7 +3,8 @@
 //! ```text
 //!   purged        upto                  snapshot          applied
 //!     ├────────────┼───── keep ─────────────┼──── up to snapshot_* ──┤
-//!                  └ earlier if a reachable follower needs older entries, but at most catch_up_bytes are kept
+//!                  └ earlier if a reachable follower needs older entries,
+//!                    but at most catch_up_bytes are kept
 //! ```
 //! The decision is a pure function of these positions and sizes. `replication/trimming.rs` collects
 //! them, and carries out the plan.
@@ -38,40 +39,45 @@ impl Bounds {
     /// configured maximum, or take up more than a quarter of the space that they could have, each
     /// shard is limited to an equal share.
     pub(crate) fn new(timing: &Timing, bytes: u64, free: u64, shards: usize) -> Self {
-        let own = Bounds {
+        let configured = Bounds {
             snapshot_entries: timing.snapshot_log_entries,
             snapshot_bytes: timing.snapshot_log_bytes,
             keep_entries: timing.keep_log_entries,
             keep_bytes: timing.keep_log_bytes,
             catch_up_bytes: timing.catch_up_log_bytes,
         };
-        let most = timing
-            .node_log_bytes
-            .min((bytes.saturating_add(free) / 4).max(NODE_BYTES_MIN));
-        if bytes <= most {
-            return own;
+
+        let quarter_of_space = bytes.saturating_add(free) / 4;
+        let allowed_by_disk = quarter_of_space.max(NODE_BYTES_MIN);
+        let node_bytes_max = timing.node_log_bytes.min(allowed_by_disk);
+        if bytes <= node_bytes_max {
+            return configured;
         }
-        let share = most / shards.max(1) as u64;
+
+        // The entries after a snapshot and those before it must together fit into the share.
+        let share = node_bytes_max / shards.max(1) as u64;
         Bounds {
-            snapshot_bytes: own.snapshot_bytes.min(share / 2),
-            keep_bytes: own.keep_bytes.min(share / 4),
-            catch_up_bytes: own.catch_up_bytes.min(share),
-            ..own
+            snapshot_bytes: configured.snapshot_bytes.min(share / 2),
+            keep_bytes: configured.keep_bytes.min(share / 4),
+            catch_up_bytes: configured.catch_up_bytes.min(share),
+            ..configured
         }
     }
 
     /// Returns the limits for a quiet shard. A follower that lacks more than a quarter of the
     /// state's size may as well get the state.
     pub(crate) fn when_quiet(self, state_bytes: u64, has_deletions: bool) -> Self {
-        let most = (state_bytes / 4).max(QUIET_BYTES_MIN);
+        let bytes_max = (state_bytes / 4).max(QUIET_BYTES_MIN);
+        // A snapshot flushes the deletions, so one entry is then enough to take it.
+        let snapshot_entries = if has_deletions {
+            1
+        } else {
+            self.snapshot_entries
+        };
         Bounds {
-            snapshot_entries: if has_deletions {
-                1
-            } else {
-                self.snapshot_entries
-            },
-            snapshot_bytes: self.snapshot_bytes.min(most),
-            keep_bytes: self.keep_bytes.min(most),
+            snapshot_entries,
+            snapshot_bytes: self.snapshot_bytes.min(bytes_max),
+            keep_bytes: self.keep_bytes.min(bytes_max),
             ..self
         }
     }
@@ -104,12 +110,68 @@ pub(crate) struct LogStatus {
     pub(crate) applied: u64,
     pub(crate) snapshot: Option<u64>,
     pub(crate) purged: Option<u64>,
-    /// For a leader: the reachable followers, each with its last entry, or with the last entry of
-    /// the snapshot that it is receiving.
-    pub(crate) followers: Vec<(u64, u64)>,
+    /// For a leader: the reachable followers.
+    pub(crate) followers: Vec<FollowerPosition>,
     /// The last entry that all archives have. Every replica keeps the later ones as if a follower
     /// needed them, since it may lead next.
     pub(crate) archived: Option<u64>,
+}
+
+/// How far a follower has come.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FollowerPosition {
+    pub(crate) replica_id: u64,
+    /// Its last entry, or the last entry of the snapshot that it is receiving.
+    pub(crate) last_index: u64,
+}
+
+impl LogStatus {
+    /// Whether enough has been applied since the last snapshot to take the next.
+    fn needs_snapshot(&self, bounds: &Bounds, log: &impl Sizes) -> bool {
+        let snapshot = self.snapshot.unwrap_or(0);
+        let entries = self.applied.saturating_sub(snapshot);
+        let bytes = log
+            .bytes_after(snapshot)
+            .saturating_sub(log.bytes_after(self.applied));
+
+        let is_at_limit = entries >= bounds.snapshot_entries || bytes >= bounds.snapshot_bytes;
+        entries > 0 && is_at_limit
+    }
+
+    /// Returns the followers that can catch up from the log. One that needs entries which are
+    /// already purged gets a snapshot instead, so the log need not keep any entries for it.
+    fn followers_within_log(&self) -> impl Iterator<Item = &FollowerPosition> {
+        let purged = self.purged.unwrap_or(0);
+        self.followers
+            .iter()
+            .filter(move |follower| follower.last_index >= purged)
+    }
+
+    /// Returns the last entry to purge, if there is anything new to purge.
+    fn purge_upto(&self, bounds: &Bounds, log: &impl Sizes) -> Option<u64> {
+        // Only entries that a snapshot covers can be purged.
+        let snapshot = self.snapshot?;
+
+        // Keep some of them. Of the two limits, the one that keeps fewer entries applies.
+        let by_bytes = log.index_before(snapshot, bounds.keep_bytes).unwrap_or(0);
+        let by_entries = snapshot.saturating_sub(bounds.keep_entries);
+        let mut upto = by_bytes.max(by_entries);
+
+        // Keep more if a follower or an archive still needs them.
+        for follower in self.followers_within_log() {
+            upto = upto.min(follower.last_index);
+        }
+        if let Some(archived) = self.archived {
+            upto = upto.min(archived);
+        }
+
+        // But whoever needs them, do not let the log grow beyond `catch_up_bytes`.
+        let by_catch_up = log.index_before(self.last, bounds.catch_up_bytes);
+        let upto_min = by_catch_up.unwrap_or(0).min(snapshot);
+        upto = upto.max(upto_min);
+
+        (upto > self.purged.unwrap_or(0)).then_some(upto)
+    }
 }
 
 /// The next steps that keep a log short.
@@ -124,56 +186,19 @@ pub(crate) struct Plan {
 
 impl Plan {
     pub(crate) fn new(log_status: &LogStatus, bounds: &Bounds, log: &impl Sizes) -> Self {
-        let since = log_status.snapshot.unwrap_or(0);
-        let entries = log_status.applied.saturating_sub(since);
-        let bytes = log
-            .bytes_after(since)
-            .saturating_sub(log.bytes_after(log_status.applied));
-        let takes_snapshot =
-            entries > 0 && (entries >= bounds.snapshot_entries || bytes >= bounds.snapshot_bytes);
-
-        let Some(snapshot) = log_status.snapshot else {
-            return Plan {
-                takes_snapshot,
-                ..Plan::default()
-            };
+        let takes_snapshot = log_status.needs_snapshot(bounds, log);
+        let purge_upto = log_status.purge_upto(bounds, log);
+        let left_behind = match purge_upto {
+            Some(upto) => log_status
+                .followers_within_log()
+                .filter(|follower| follower.last_index < upto)
+                .map(|follower| follower.replica_id)
+                .collect(),
+            None => Vec::new(),
         };
-        let purged = log_status.purged.unwrap_or(0);
-        let by_bytes = log.index_before(snapshot, bounds.keep_bytes);
-        let wanted = by_bytes
-            .max(snapshot.checked_sub(bounds.keep_entries))
-            .unwrap_or(0);
-        // A follower that needs entries which are already purged gets a snapshot instead, so the
-        // log need not keep any entries for it.
-        let following = || {
-            log_status
-                .followers
-                .iter()
-                .filter(|(_, has)| *has >= purged)
-        };
-        let needed = following()
-            .map(|(_, has)| *has)
-            .chain(log_status.archived)
-            .min()
-            .unwrap_or(u64::MAX);
-        let most = log
-            .index_before(log_status.last, bounds.catch_up_bytes)
-            .unwrap_or(0)
-            .min(snapshot);
-        let upto = wanted.min(needed).max(most);
-        if upto <= purged {
-            return Plan {
-                takes_snapshot,
-                ..Plan::default()
-            };
-        }
-        let left_behind = following()
-            .filter(|(_, has)| *has < upto)
-            .map(|(id, _)| *id)
-            .collect();
         Plan {
             takes_snapshot,
-            purge_upto: Some(upto),
+            purge_upto,
             left_behind,
         }
     }
@@ -211,12 +236,16 @@ mod tests {
     fn at(last: u64, snapshot: u64, purged: u64, followers: &[(u64, u64)]) -> LogStatus {
         let snapshot = Some(snapshot);
         let purged = Some(purged);
+        let position = |&(replica_id, last_index): &(u64, u64)| FollowerPosition {
+            replica_id,
+            last_index,
+        };
         LogStatus {
             last,
             applied: last,
             snapshot,
             purged,
-            followers: followers.to_vec(),
+            followers: followers.iter().map(position).collect(),
             archived: None,
         }
     }

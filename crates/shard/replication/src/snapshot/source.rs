@@ -119,12 +119,14 @@ impl SnapshotSource {
             SnapshotSource::Own(own) => own,
             SnapshotSource::Received(directory) => return Ok((meta, directory)),
         };
+
         let directory = SnapshotDirectory::new(state.disk().clone(), fresh_path(&folder, "sent"));
         let created = directory.clone();
         let checkpoint = threads::spawn_blocking(move || state.checkpoint(created.path()))
             .await
             .map_err(std::io::Error::other)?
             .map_err(into_io)?;
+
         // Read the position from the files, so that it always matches them.
         Ok((meta_of(checkpoint.applied)?, directory))
     }

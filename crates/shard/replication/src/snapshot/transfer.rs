@@ -59,21 +59,19 @@ pub(crate) async fn send(
     let address = links.peers().addresses(node).swap_remove(0);
     let channel = channel(&links.connector().to_node(node.node_id), &address).map_err(text)?;
     let mut client = NodeClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
+
     let (sender, receiver) = mpsc::channel(CHUNKS_WAITING);
-    let mut request = tonic::Request::new(ReceiverStream::new(receiver));
-    let cluster_id = links.peers().greeting().cluster_id.parse().map_err(text)?;
-    request.metadata_mut().insert(CLUSTER_METADATA, cluster_id);
-    request
-        .metadata_mut()
-        .insert(RECEIVER_METADATA, node.node_id.into());
+    let request = request_to(links, node, receiver)?;
     let sent = Arc::new(AtomicU64::new(0));
     let output = ChunkSender {
         sender,
         sent: sent.clone(),
         budget: links.budget().clone(),
     };
+
+    // The files are read into the channel while the call sends what comes out of it.
     let reading = async {
-        let result = read_all(target, vote, &meta, last_split, &files, output).await;
+        let result = emit_snapshot(target, vote, &meta, last_split, &files, output).await;
         if let Err(problem) = &result {
             // The receiver will refuse the transfer, since the end mark is missing.
             tracing::warn!(
@@ -86,6 +84,7 @@ pub(crate) async fn send(
     };
     let sending = async {
         let (read, response) = tokio::join!(reading, client.install_snapshot(request));
+        // Report the receiver's error first: if it refuses the snapshot, reading fails, too.
         let response = response.map_err(|status| status.message().to_owned())?;
         read.map(|()| response)
     };
@@ -93,11 +92,26 @@ pub(crate) async fn send(
         response = sending => response?,
         problem = standstill(&sent) => return Err(problem),
     };
+
     let vote = response
         .into_inner()
         .vote
         .ok_or("install response without a vote")?;
     Ok(vote_from_pb(&vote))
+}
+
+/// Returns a request that streams the chunks to a node, and that no other node accepts.
+fn request_to(
+    links: &Links,
+    node: &Node,
+    chunks: mpsc::Receiver<pb::SnapshotChunk>,
+) -> Result<tonic::Request<ReceiverStream<pb::SnapshotChunk>>, String> {
+    let mut request = tonic::Request::new(ReceiverStream::new(chunks));
+    let cluster_id = links.peers().greeting().cluster_id.parse().map_err(text)?;
+    let metadata = request.metadata_mut();
+    metadata.insert(CLUSTER_METADATA, cluster_id);
+    metadata.insert(RECEIVER_METADATA, node.node_id.into());
+    Ok(request)
 }
 
 /// A flag that is added to the number of sent parts once all parts have been sent.
@@ -107,10 +121,11 @@ const ALL_SENT: u64 = 1 << 63;
 async fn standstill(sent: &AtomicU64) -> String {
     loop {
         let before = sent.load(Ordering::Relaxed);
-        let bound = if before & ALL_SENT == 0 {
-            STANDSTILL_MAX
-        } else {
+        let is_installing = before & ALL_SENT != 0;
+        let bound = if is_installing {
             INSTALL_MAX
+        } else {
+            STANDSTILL_MAX
         };
         tokio::time::sleep(bound).await;
         if sent.load(Ordering::Relaxed) == before {
@@ -129,23 +144,23 @@ struct ChunkSender {
 impl ChunkSender {
     /// Sends a part. Waits if the receiver cannot keep up.
     async fn emit(&self, part: Part) -> Result<(), String> {
-        let last = matches!(part, Part::End(_));
+        let progress = match part {
+            Part::End(_) => ALL_SENT,
+            _ => 1,
+        };
         let chunk = pb::SnapshotChunk { part: Some(part) };
         self.sender
             .send(chunk)
             .await
             .map_err(|_| "the receiver stopped the transfer".to_owned())?;
-        self.sent
-            .fetch_add(if last { ALL_SENT } else { 1 }, Ordering::Relaxed);
+        self.sent.fetch_add(progress, Ordering::Relaxed);
         Ok(())
     }
 }
 
-async fn read_all(
-    Target {
-        shard_id,
-        replica_id,
-    }: Target,
+/// Sends all parts of a snapshot: its header, each of its files, and the end mark.
+async fn emit_snapshot(
+    target: Target,
     vote: Vote,
     meta: &SnapshotMeta,
     last_split: Option<pb::LogId>,
@@ -155,8 +170,8 @@ async fn read_all(
     let listed = directory.clone();
     let files = blocking(move || list_files(&listed)).await?;
     let header = pb::SnapshotHeader {
-        shard_id,
-        replica_id,
+        shard_id: target.shard_id,
+        replica_id: target.replica_id,
         vote: Some(vote_to_pb(&vote)),
         meta: Some(pb::SnapshotMeta {
             last_log_id: meta.last_log_id.as_ref().map(log_id_to_pb),
@@ -167,20 +182,22 @@ async fn read_all(
         total_bytes: files.iter().map(|(_, bytes)| bytes).sum(),
     };
     output.emit(Part::Header(header)).await?;
+
     let file_count = files.len() as u32;
     for (name, bytes) in files {
         let path = directory.path().join(&name);
         output
             .emit(Part::FileStart(pb::FileStart { name, bytes }))
             .await?;
-        let crc32c = read_file(directory.disk().clone(), path, bytes, &output).await?;
+        let crc32c = emit_contents(directory.disk().clone(), path, bytes, &output).await?;
         output.emit(Part::FileEnd(pb::FileEnd { crc32c })).await?;
     }
+
     output.emit(Part::End(pb::SnapshotEnd { file_count })).await
 }
 
 /// Sends the contents of a file. Returns their checksum.
-async fn read_file(
+async fn emit_contents(
     disk: Arc<dyn Disk>,
     path: PathBuf,
     bytes: u64,
@@ -188,27 +205,28 @@ async fn read_file(
 ) -> Result<u32, String> {
     let file = blocking(move || disk.open(&path, OpenMode::Existing)).await?;
     let mut offset = 0;
-    let mut whole = 0;
+    let mut file_crc32c = 0;
     while offset < bytes {
         let length = (bytes - offset).min(CHUNK_BYTES as u64) as usize;
         let file = file.clone();
-        let from = offset;
-        let read = move || {
-            let mut buffer = BytesMut::zeroed(length);
-            file.read_exact_at(&mut buffer, from)?;
-            let crc32c = crc32c::crc32c(&buffer);
-            io::Result::Ok((buffer.freeze(), crc32c))
-        };
-        let (data, crc32c) = blocking(read).await?;
+        let chunk = blocking(move || read_chunk(&*file, offset, length)).await?;
         offset += length as u64;
-        whole = crc32c::crc32c_combine(whole, crc32c, length);
+        file_crc32c = crc32c::crc32c_combine(file_crc32c, chunk.crc32c, length);
+
         output.budget.spend(length).await;
         metrics::counter!("cirrus_snapshot_sent_bytes_total").increment(length as u64);
-        output
-            .emit(Part::FileChunk(pb::FileChunk { data, crc32c }))
-            .await?;
+        output.emit(Part::FileChunk(chunk)).await?;
     }
-    Ok(whole)
+    Ok(file_crc32c)
+}
+
+fn read_chunk(file: &dyn DiskFile, offset: u64, length: usize) -> io::Result<pb::FileChunk> {
+    let mut buffer = BytesMut::zeroed(length);
+    file.read_exact_at(&mut buffer, offset)?;
+    Ok(pb::FileChunk {
+        crc32c: crc32c::crc32c(&buffer),
+        data: buffer.freeze(),
+    })
 }
 
 /// Returns the names and sizes of a directory's files.
@@ -249,71 +267,89 @@ pub(crate) async fn receive(
     let Some(Part::Header(header)) = next_part(&mut incoming).await? else {
         return Err("a snapshot must begin with its header".to_owned());
     };
-    let vote = required_vote(&header.vote, "SnapshotHeader").map_err(text)?;
-    let meta = header.meta.ok_or("the snapshot's header lacks its meta")?;
-    let membership = meta
-        .membership
-        .map(stored_membership_from_pb)
-        .transpose()
-        .map_err(text)?
-        .unwrap_or_default();
-    let last_log_id =
-        checked_log_id(&meta.last_log_id, vote.leader_id().term, "SnapshotMeta").map_err(text)?;
-    let meta = SnapshotMeta {
-        last_log_id,
-        last_membership: membership,
-    };
-    let last_split = checked_log_id(&header.last_split, vote.leader_id().term, "SnapshotHeader")
-        .map_err(text)?;
-    let target = Target {
-        shard_id: header.shard_id,
-        replica_id: header.replica_id,
-    };
-    let Recipient {
-        folder,
-        state_bytes,
-    } = find(target)?;
+    let header = Header::parse(header)?;
+    let recipient = find(header.target)?;
     let promised = space
-        .promise(header.total_bytes, state_bytes)
+        .promise(header.total_bytes, recipient.state_bytes)
         .ok_or_else(|| format!("the disk has no room for {} bytes", header.total_bytes))?;
-    let directory = SnapshotDirectory::new(disk.clone(), fresh_path(&folder, "received"));
+
+    let path = fresh_path(&recipient.folder, "received");
+    let directory = SnapshotDirectory::new(disk.clone(), path);
     let created = directory.clone();
     blocking(move || create_directory(&**created.disk(), created.path()).map_err(io::Error::other))
         .await?;
+
     let mut arriving = IncomingSnapshot {
         directory: directory.clone(),
         open: None,
         file_count: 0,
     };
-    loop {
-        let part = next_part(&mut incoming)
-            .await?
-            .ok_or("the snapshot ended early")?;
+    let mut is_complete = false;
+    while !is_complete {
+        let Some(part) = next_part(&mut incoming).await? else {
+            return Err("the snapshot ended early".to_owned());
+        };
         if promised.is_lost() {
             return Err("the disk is nearly full".to_owned());
         }
-        if arriving.accept(part).await? {
-            return Ok(Received {
-                target,
-                vote,
-                meta,
-                last_split,
-                directory,
-            });
-        }
+        is_complete = arriving.accept(part).await?;
+    }
+
+    Ok(Received {
+        target: header.target,
+        vote: header.vote,
+        meta: header.meta,
+        last_split: header.last_split,
+        directory,
+    })
+}
+
+/// The checked first part of a transfer.
+struct Header {
+    target: Target,
+    vote: Vote,
+    meta: SnapshotMeta,
+    last_split: Option<LogId>,
+    total_bytes: u64,
+}
+
+impl Header {
+    fn parse(header: pb::SnapshotHeader) -> Result<Header, String> {
+        let vote = required_vote(&header.vote, "SnapshotHeader").map_err(text)?;
+        let term = vote.leader_id().term;
+
+        let meta = header.meta.ok_or("the snapshot's header lacks its meta")?;
+        let last_membership = match meta.membership {
+            Some(stored) => stored_membership_from_pb(stored).map_err(text)?,
+            None => Default::default(),
+        };
+        let last_log_id = checked_log_id(&meta.last_log_id, term, "SnapshotMeta").map_err(text)?;
+        let last_split =
+            checked_log_id(&header.last_split, term, "SnapshotHeader").map_err(text)?;
+
+        Ok(Header {
+            target: Target {
+                shard_id: header.shard_id,
+                replica_id: header.replica_id,
+            },
+            vote,
+            meta: SnapshotMeta {
+                last_log_id,
+                last_membership,
+            },
+            last_split,
+            total_bytes: header.total_bytes,
+        })
     }
 }
 
+/// Waits for the next part. Returns `None` if the stream has ended, or its next chunk is empty.
 async fn next_part(incoming: &mut Streaming<pb::SnapshotChunk>) -> Result<Option<Part>, String> {
-    let chunk = tokio::time::timeout(STANDSTILL_MAX, incoming.message())
-        .await
-        .map_err(|_| {
-            format!(
-                "the transfer stood still for {} s",
-                STANDSTILL_MAX.as_secs()
-            )
-        })?
-        .map_err(|status| status.message().to_owned())?;
+    let Ok(received) = tokio::time::timeout(STANDSTILL_MAX, incoming.message()).await else {
+        let seconds = STANDSTILL_MAX.as_secs();
+        return Err(format!("the transfer stood still for {seconds} s"));
+    };
+    let chunk = received.map_err(|status| status.message().to_owned())?;
     Ok(chunk.and_then(|chunk| chunk.part))
 }
 
@@ -333,7 +369,7 @@ struct OpenFile {
     written: u64,
     synced: u64,
     /// The checksum of everything written so far.
-    whole: u32,
+    crc32c: u32,
 }
 
 impl IncomingSnapshot {
@@ -364,13 +400,15 @@ impl IncomingSnapshot {
         Ok(false)
     }
 
-    async fn create(
-        &self,
-        pb::FileStart { name, bytes }: pb::FileStart,
-    ) -> Result<OpenFile, String> {
-        if name.is_empty() || name.contains(['/', '\\', '\0']) || name == "." || name == ".." {
+    /// Creates the file that a part announces.
+    async fn create(&self, start: pb::FileStart) -> Result<OpenFile, String> {
+        let pb::FileStart { name, bytes } = start;
+        // The sender chooses the name, which must not lead out of the snapshot's directory.
+        let is_special = matches!(name.as_str(), "" | "." | "..");
+        if is_special || name.contains(['/', '\\', '\0']) {
             return Err(format!("a snapshot's file may not be named {name:?}"));
         }
+
         let directory = self.directory.clone();
         let path = self.directory.path().join(&name);
         let file = blocking(move || directory.disk().open(&path, OpenMode::New)).await?;
@@ -380,12 +418,13 @@ impl IncomingSnapshot {
             bytes,
             written: 0,
             synced: 0,
-            whole: 0,
+            crc32c: 0,
         })
     }
 }
 
 impl OpenFile {
+    /// Checks a chunk and appends it. Calls fsync after every [`UNSYNCED_BYTES_MAX`].
     async fn write(mut self, chunk: pb::FileChunk) -> Result<OpenFile, String> {
         let offset = self.written;
         self.written += chunk.data.len() as u64;
@@ -395,7 +434,8 @@ impl OpenFile {
                 self.name, self.bytes
             ));
         }
-        let syncs = self.written - self.synced >= UNSYNCED_BYTES_MAX;
+
+        let needs_sync = self.written - self.synced >= UNSYNCED_BYTES_MAX;
         let file = self.file.clone();
         let length = chunk.data.len();
         let expected = chunk.crc32c;
@@ -406,20 +446,22 @@ impl OpenFile {
                 )));
             }
             file.write_all_at(&chunk.data, offset)?;
-            if syncs { file.sync_data() } else { Ok(()) }
+            if needs_sync { file.sync_data() } else { Ok(()) }
         };
         blocking(write)
             .await
             .map_err(|problem| format!("{}: {problem}", self.name))?;
-        self.whole = crc32c::crc32c_combine(self.whole, expected, length);
-        if syncs {
+
+        self.crc32c = crc32c::crc32c_combine(self.crc32c, expected, length);
+        if needs_sync {
             self.synced = self.written;
         }
         Ok(self)
     }
 
+    /// Checks that the whole file has arrived intact, and makes it durable.
     async fn finish(self, end: pb::FileEnd) -> Result<(), String> {
-        if self.written != self.bytes || self.whole != end.crc32c {
+        if self.written != self.bytes || self.crc32c != end.crc32c {
             return Err(format!(
                 "{}: {} of {} bytes, or a wrong checksum",
                 self.name, self.written, self.bytes
@@ -439,6 +481,6 @@ async fn blocking<T: Send + 'static>(
         .map_err(text)
 }
 
-fn text(error: impl std::fmt::Display) -> String {
+pub(super) fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }

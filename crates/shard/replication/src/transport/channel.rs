@@ -72,27 +72,37 @@ pub(crate) fn channel_with(
 /// other, so the tenth call to a silent address would wait for ten timeouts. With this connector,
 /// all waiting calls fail with the first.
 fn with_shared_timeout(connector: Connector) -> Connector {
-    let timed_out: Arc<Mutex<Option<Instant>>> = Arc::default();
+    let last_timeout: Arc<Mutex<Option<Instant>>> = Arc::default();
     Connector::new(Arc::new(move |address, _| {
         let connector = connector.clone();
-        let timed_out = timed_out.clone();
-        async move {
-            let is_paused = timed_out
-                .lock()
-                .is_some_and(|at| at.elapsed() < REDIAL_PAUSE);
-            if !is_paused {
-                if let Ok(connected) =
-                    tokio::time::timeout(CONNECT_TIMEOUT, connector.connect(&address)).await
-                {
-                    return Ok(Box::new(connected?) as Box<dyn Stream>);
-                }
-                *timed_out.lock() = Some(Instant::now());
-            }
-            let problem = format!("no connection within {} ms", CONNECT_TIMEOUT.as_millis());
-            Err(io::Error::new(io::ErrorKind::TimedOut, problem))
-        }
-        .boxed()
+        let last_timeout = last_timeout.clone();
+        async move { connect_in_time(&connector, &address, &last_timeout).await }.boxed()
     }))
+}
+
+/// Connects within [`CONNECT_TIMEOUT`]. Fails at once if another attempt has just timed out.
+async fn connect_in_time(
+    connector: &Connector,
+    address: &str,
+    last_timeout: &Mutex<Option<Instant>>,
+) -> io::Result<Box<dyn Stream>> {
+    let timed_out = || {
+        let problem = format!("no connection within {} ms", CONNECT_TIMEOUT.as_millis());
+        io::Error::new(io::ErrorKind::TimedOut, problem)
+    };
+
+    let timed_out_at = *last_timeout.lock();
+    if timed_out_at.is_some_and(|at| at.elapsed() < REDIAL_PAUSE) {
+        return Err(timed_out());
+    }
+
+    match tokio::time::timeout(CONNECT_TIMEOUT, connector.connect(address)).await {
+        Ok(connected) => Ok(Box::new(connected?) as Box<dyn Stream>),
+        Err(_elapsed) => {
+            *last_timeout.lock() = Some(Instant::now());
+            Err(timed_out())
+        }
+    }
 }
 
 #[cfg(test)]

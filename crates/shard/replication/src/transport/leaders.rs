@@ -30,9 +30,21 @@ struct Report {
     expires: Option<Instant>,
 }
 
+impl Report {
+    fn is_passed_on(&self) -> bool {
+        self.expires.is_some()
+    }
+
+    fn has_expired(&self) -> bool {
+        self.expires
+            .is_some_and(|expires| Instant::now() >= expires)
+    }
+}
+
 impl Leaders {
     /// Records the term in which this node leads a shard, or that it does not lead it.
     pub(crate) fn set_own(&self, shard_id: u32, term: Option<u64>) {
+        // Wake the watchers only after a real change, since each of them then sends a ping.
         self.own.send_if_modified(|own| match term {
             Some(term) => own.insert(shard_id, term) != Some(term),
             None => own.remove(&shard_id).is_some(),
@@ -43,6 +55,7 @@ impl Leaders {
         self.own.subscribe()
     }
 
+    /// Stores which shards a node has reported to lead on its own link.
     pub(crate) fn note(&self, node: &Node, terms: Terms) {
         self.store(Report {
             node: node.clone(),
@@ -62,25 +75,24 @@ impl Leaders {
 
     /// Returns the shards that a node has itself reported to lead.
     pub(crate) fn led_by(&self, node_id: u64) -> Terms {
-        let reported = self.reported.lock();
-        reported
-            .get(&node_id)
-            .filter(|report| report.expires.is_none())
-            .map(|report| report.terms.clone())
-            .unwrap_or_default()
+        match self.reported.lock().get(&node_id) {
+            Some(report) if !report.is_passed_on() => report.terms.clone(),
+            _ => Terms::new(),
+        }
     }
 
+    /// Replaces a node's report, and records that its shards have just been claimed.
     fn store(&self, report: Report) {
         let now = Instant::now();
-        self.claimed.lock().extend(
-            report
-                .terms
-                .range(..=u32::from(SLOT_COUNT))
-                .map(|(shard_id, _)| (*shard_id, now)),
-        );
+        // Claims are never removed, so ignore the ids that no shard can have.
+        let valid_terms = report.terms.range(..=u32::from(SLOT_COUNT));
+        let claims = valid_terms.map(|(shard_id, _)| (*shard_id, now));
+        self.claimed.lock().extend(claims);
+
         self.reported.lock().insert(report.node.node_id, report);
     }
 
+    /// Treats a new shard as if it had just been claimed, which gives it time for an election.
     pub(crate) fn expect(&self, shard_id: u32) {
         self.claimed.lock().insert(shard_id, Instant::now());
     }
@@ -89,24 +101,26 @@ impl Leaders {
         self.claimed.lock().get(&shard_id).copied()
     }
 
+    /// Drops a node's report because its link has ended. One that was passed on does not depend on
+    /// that link, and stays.
     pub(crate) fn forget(&self, node_id: u64) {
         self.reported
             .lock()
-            .retain(|id, report| *id != node_id || report.expires.is_some());
+            .retain(|id, report| *id != node_id || report.is_passed_on());
     }
 
     /// Returns the highest term in which another node claims to lead the shard, and that node.
     pub(crate) fn of(&self, shard_id: u32) -> Option<(u64, Node)> {
         let reported = self.reported.lock();
-        let current = reported.values().filter(|report| {
-            report
-                .expires
-                .is_none_or(|expires| Instant::now() < expires)
-        });
-        let claims =
-            current.filter_map(|report| Some((*report.terms.get(&shard_id)?, &report.node)));
-        claims
-            .max_by_key(|(term, _)| *term)
-            .map(|(term, node)| (term, node.clone()))
+        let mut highest: Option<(u64, &Node)> = None;
+        for report in reported.values().filter(|report| !report.has_expired()) {
+            let Some(&term) = report.terms.get(&shard_id) else {
+                continue;
+            };
+            if highest.is_none_or(|(highest_term, _)| term >= highest_term) {
+                highest = Some((term, &report.node));
+            }
+        }
+        highest.map(|(term, node)| (term, node.clone()))
     }
 }

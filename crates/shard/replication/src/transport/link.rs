@@ -25,7 +25,7 @@ use crate::health::contacts::Direction;
 use crate::node::Node;
 use crate::raft::append_window::PeerWindow;
 use crate::transport::outbox::{Outbox, outbox};
-use crate::transport::peers::Peers;
+use crate::transport::peers::{Listener, Peers};
 use crate::transport::timeouts::{CONNECT_TIMEOUT, SILENCE_MAX};
 use crate::transport::wire::{self, MessageReader};
 
@@ -133,6 +133,7 @@ impl PeerLink {
             receiver.await.map_err(|_| self.shared.down())
         })
         .await;
+
         match answered {
             Ok(Ok(Body::Failed(problem))) => Err(LinkDown {
                 peer: self.shared.peer,
@@ -152,6 +153,7 @@ impl PeerLink {
         Ok((self.register(Waiter::Appends(sender))?, receiver))
     }
 
+    /// Begins a call whose answers go to `waiter`. Fails at once if the link is down.
     fn register(&self, waiter: Waiter) -> Result<Call, LinkDown> {
         let mut connection = self.shared.connection.lock();
         let Some(outbox) = connection.outbox.clone() else {
@@ -160,6 +162,7 @@ impl PeerLink {
                 problem: connection.problem.clone(),
             });
         };
+
         let id = self.shared.next_call.fetch_add(1, Ordering::Relaxed);
         connection.waiting.insert(id, waiter);
         Ok(Call {
@@ -192,18 +195,11 @@ impl Call {
             .map_err(|_| self.shared.down())
     }
 
-    fn frame(
-        &self,
-        Target {
-            shard_id,
-            replica_id,
-        }: Target,
-        body: Body,
-    ) -> pb::LinkFrame {
+    fn frame(&self, target: Target, body: Body) -> pb::LinkFrame {
         pb::LinkFrame {
-            shard_id,
+            shard_id: target.shard_id,
             call_id: self.id,
-            replica_id,
+            replica_id: target.replica_id,
             body: Some(body),
         }
     }
@@ -237,25 +233,42 @@ impl Shared {
         }
     }
 
+    /// Passes an answer to the call that waits for it. A failure to do so is ignored, since it
+    /// means that the caller has given up.
     fn deliver(&self, frame: pb::LinkFrame) {
         let Some(body) = frame.body else { return };
         let mut connection = self.connection.lock();
-        let last = !matches!(body, Body::AppendResponse(_));
-        if last {
-            match connection.waiting.remove(&frame.call_id) {
-                // If the receiver is gone, the caller has given up.
-                Some(Waiter::Answer(sender)) => drop(sender.send(body)),
-                Some(Waiter::Appends(sender)) => drop(sender.send(body)),
-                None => {}
+
+        // An append stream gets many responses, so its call stays open.
+        if matches!(body, Body::AppendResponse(_)) {
+            if let Some(Waiter::Appends(sender)) = connection.waiting.get(&frame.call_id) {
+                let _ = sender.send(body);
             }
-        } else if let Some(Waiter::Appends(sender)) = connection.waiting.get(&frame.call_id) {
-            drop(sender.send(body));
+            return;
         }
+
+        // Any other answer ends its call.
+        match connection.waiting.remove(&frame.call_id) {
+            Some(Waiter::Answer(sender)) => {
+                let _ = sender.send(body);
+            }
+            Some(Waiter::Appends(sender)) => {
+                let _ = sender.send(body);
+            }
+            None => {}
+        }
+    }
+
+    /// Announces that the peer's process has ended, so that its shards elect new leaders early.
+    fn report_ended_process(&self) {
+        // The channel has no receiver once this node has stopped its groups.
+        let _ = self.peers.ended_processes().send(self.peer);
     }
 
     fn set_connected(&self, outbox: Outbox) {
         let mut connection = self.connection.lock();
         connection.outbox = Some(outbox);
+        // Calls get this reason if the link breaks before the real one has been stored.
         connection.problem = "the link broke".to_owned();
         self.connected.store(true, Ordering::Relaxed);
     }
@@ -273,54 +286,57 @@ impl Shared {
     }
 }
 
+/// Opens the link again whenever it breaks, until the node has lost its data or was removed.
 async fn keep_connected(node: Node, shared: Arc<Shared>) {
+    let peers = &shared.peers;
     let mut retries = RECONNECT.start();
-    let mut attempt = 0;
+    let mut failed_attempts = 0;
     // Which start of the node the link last reached, until the end of that process has been
     // reported.
-    let mut last_start = None;
-    // The channel has no receiver once this node has stopped its groups.
-    let report_end = || _ = shared.peers.ended_processes().send(node.node_id);
-    while !shared.peers.is_replaced(&node) && !shared.peers.is_removed(node.node_id) {
-        let addresses = shared.peers.addresses(&node);
-        let address = &addresses[attempt % addresses.len()];
+    let mut last_start: Option<u64> = None;
+
+    while !peers.is_replaced(&node) && !peers.is_removed(node.node_id) {
+        // After each failure, try the node's next possible address.
+        let addresses = peers.addresses(&node);
+        let address = &addresses[failed_attempts % addresses.len()];
+
         let problem = match connect(&shared, &node, address).await {
             Ok((stream, reached)) => {
                 retries.reset();
-                attempt = 0;
+                failed_attempts = 0;
+
                 // After a very quick restart, no connection was refused.
-                if last_start
-                    .replace(reached.starts)
-                    .is_some_and(|starts| starts < reached.starts)
-                {
-                    report_end();
+                if last_start.is_some_and(|starts| starts < reached.starts) {
+                    shared.report_ended_process();
                 }
-                shared.peers.refused_by(node.node_id, None);
+                last_start = Some(reached.starts);
+
+                peers.refused_by(node.node_id, None);
                 tracing::info!(peer = node.node_id, address, "link up");
                 let problem = carry(stream, &reached, &shared).await;
-                shared.peers.link_ended(&reached);
+                peers.link_ended(&reached);
                 tracing::info!(peer = node.node_id, address, problem, "link down");
                 problem
             }
-            Err(NoLink {
-                problem,
-                has_no_process,
-            }) => {
-                attempt += 1;
-                if has_no_process && last_start.take().is_some() {
-                    report_end();
+            Err(no_link) => {
+                failed_attempts += 1;
+                if no_link.has_no_process && last_start.is_some() {
+                    last_start = None;
+                    shared.report_ended_process();
                 }
-                problem
+                no_link.problem
             }
         };
         shared.set_disconnected(problem);
         retries.pause().await;
     }
-    if shared.peers.is_removed(node.node_id) {
-        shared.peers.forget(node.node_id);
+
+    // The link may have stored more reports after the removal had dropped the earlier ones.
+    if peers.is_removed(node.node_id) {
+        peers.forget(node.node_id);
     }
     shared.set_disconnected("the node lost its data, or was removed".to_owned());
-    shared.peers.refused_by(node.node_id, None);
+    peers.refused_by(node.node_id, None);
 }
 
 /// Why a link could not be opened.
@@ -363,30 +379,30 @@ async fn connect(shared: &Shared, node: &Node, address: &str) -> Result<(Socket,
         to_node_id: node.node_id,
         to_incarnation: node.incarnation.to_bytes(),
     };
+
     let connecting = async {
-        let mut stream = shared
-            .connector
-            .to_node(node.node_id)
-            .connect(address)
-            .await?;
-        let asked = Instant::now();
+        let connector = shared.connector.to_node(node.node_id);
+        let mut stream = connector.connect(address).await?;
+        let asked_at = Instant::now();
         let answer = wire::call(&mut stream, &opening).await?;
-        Ok::<_, std::io::Error>((stream, answer, asked.elapsed()))
+        Ok::<_, std::io::Error>((stream, answer, asked_at.elapsed()))
     };
-    let (stream, answer, round_trip) = match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await
-    {
-        Ok(connected) => connected?,
-        Err(_) => return Err(format!("no link within {} ms", CONNECT_TIMEOUT.as_millis()).into()),
+    let Ok(connected) = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await else {
+        return Err(format!("no link within {} ms", CONNECT_TIMEOUT.as_millis()).into());
     };
+    let (stream, answer, round_trip) = connected?;
+
     if !answer.refused.is_empty() {
         peers.refused_by(node.node_id, Some(answer.refused.clone()));
         return Err(format!("{address} refuses this node: {}", answer.refused).into());
     }
+
     let greeting = answer.from.unwrap_or_default();
     let reached = peers.meet(&greeting)?;
     if (reached.node_id, reached.incarnation) != (node.node_id, node.incarnation) {
         return Err(format!("{reached} answered instead of node {}", node.node_id).into());
     }
+
     // Compare the clocks before this node can receive a vote over this link and become a shard's
     // leader.
     peers
@@ -409,66 +425,123 @@ async fn carry(stream: Socket, reached: &Node, shared: &Shared) -> String {
     }
 }
 
+/// Does the work of [`carry`] on the two halves of a connection.
 async fn carry_between<R, W>(reader: R, writer: W, reached: &Node, shared: &Shared) -> String
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
     let (outbox, messages) = outbox();
-    let mut listener = shared.peers.listen_to(reached.node_id, Direction::Outgoing);
-    shared.peers.contacts().note_opened(reached.node_id);
-    listener.note_message(Instant::now());
+    let mut link = OpenLink::new(shared, reached);
     shared.set_connected(outbox.clone());
+
     let mut writing = pin!(wire::write_messages(writer, messages));
     let mut reader = MessageReader::new(reader);
     let mut pings = tokio::time::interval(PING_INTERVAL);
-    // The number of the last ping, and when it was sent. The answer repeats the number.
-    let mut pinged = (0, Instant::now());
     let mut silent_at = Instant::now() + SILENCE_MAX;
     loop {
         tokio::select! {
-            written = &mut writing => break written.err().map_or("closed".to_owned(), |error| error.to_string()),
+            written = &mut writing => match written {
+                Ok(()) => return "closed".to_owned(),
+                Err(error) => return error.to_string(),
+            },
             message = reader.next() => match message {
                 Ok(Some(message)) => {
                     let now = Instant::now();
                     silent_at = now + SILENCE_MAX;
-                    // A ping that answers nothing also arrives if this node's own messages are
-                    // lost.
-                    if message.frames.iter().any(|frame| frame.call_id != UNASKED_CALL_ID) {
-                        listener.note_message(now);
-                    }
-                    for frame in message.frames {
-                        if let Some(Body::Ping(ping)) = &frame.body {
-                            shared.peers.space().note_peer(reached.node_id, ping.disk_low);
-                            shared.peers.note_disk(reached.node_id, ping);
-                            shared.peers.leaders().note(reached, ping.leads.clone());
-                            listener.note_report(ping);
-                        }
-                        match frame.body {
-                            Some(Body::Ping(ping)) if !shared.peers.is_still_current(reached, ping.last_record) => {
-                                return MUST_GREET_AGAIN.to_owned();
-                            }
-                            Some(Body::Ping(ping)) if frame.call_id == pinged.0 => {
-                                shared.peers.clock().compare_with(reached.node_id, ping.clock_ms, pinged.1.elapsed());
-                                shared.peers.note_round_trip(reached.node_id, pinged.1.elapsed());
-                            }
-                            Some(Body::Ping(_)) => {}
-                            _ => shared.deliver(frame),
-                        }
+                    if let Err(MustGreetAgain) = link.receive(message, now) {
+                        return MUST_GREET_AGAIN.to_owned();
                     }
                 }
-                Ok(None) => break "the peer closed the link".to_owned(),
-                Err(error) => break error.to_string(),
+                Ok(None) => return "the peer closed the link".to_owned(),
+                Err(error) => return error.to_string(),
             },
-            _ = pings.tick() => {
-                pinged = (pinged.0 + 1, Instant::now());
-                let body = Some(Body::Ping(shared.peers.ping_to(reached.node_id)));
-                outbox.try_send(pb::LinkFrame { call_id: pinged.0, body, ..Default::default() });
-            }
+            _ = pings.tick() => outbox.try_send(link.next_ping()),
             () = tokio::time::sleep_until(silent_at) => {
-                break format!("the peer was silent for {} ms", SILENCE_MAX.as_millis());
+                return format!("the peer was silent for {} ms", SILENCE_MAX.as_millis());
             }
         }
+    }
+}
+
+/// Handles what arrives on one connection, and numbers the pings that are sent on it.
+struct OpenLink<'a> {
+    shared: &'a Shared,
+    peer: &'a Node,
+    listener: Listener<'a>,
+    /// The call id of the last ping, which its answer repeats; 0 before the first ping.
+    ping_id: u64,
+    ping_sent_at: Instant,
+}
+
+/// The connection must be closed, so that the peer's next greeting can be checked.
+struct MustGreetAgain;
+
+impl<'a> OpenLink<'a> {
+    /// Records that the link has been opened. The peer's greeting counts as its first message.
+    fn new(shared: &'a Shared, peer: &'a Node) -> Self {
+        let mut listener = shared.peers.listen_to(peer.node_id, Direction::Outgoing);
+        shared.peers.contacts().note_opened(peer.node_id);
+        listener.note_message(Instant::now());
+        OpenLink {
+            shared,
+            peer,
+            listener,
+            ping_id: 0,
+            ping_sent_at: Instant::now(),
+        }
+    }
+
+    /// Returns the next ping, and starts to measure its round trip.
+    fn next_ping(&mut self) -> pb::LinkFrame {
+        self.ping_id += 1;
+        self.ping_sent_at = Instant::now();
+        pb::LinkFrame {
+            call_id: self.ping_id,
+            body: Some(Body::Ping(self.shared.peers.ping_to(self.peer.node_id))),
+            ..Default::default()
+        }
+    }
+
+    /// Handles the pings in a message, and passes its other frames to their calls.
+    fn receive(&mut self, message: pb::LinkMessage, now: Instant) -> Result<(), MustGreetAgain> {
+        // Only an answer proves that the link works. A ping that answers nothing also arrives if
+        // this node's own messages are lost.
+        let is_answer = |frame: &pb::LinkFrame| frame.call_id != UNASKED_CALL_ID;
+        if message.frames.iter().any(is_answer) {
+            self.listener.note_message(now);
+        }
+
+        for frame in message.frames {
+            match &frame.body {
+                Some(Body::Ping(ping)) => self.receive_ping(frame.call_id, ping)?,
+                _ => self.shared.deliver(frame),
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores what the peer reports in a ping.
+    fn receive_ping(&self, call_id: u64, ping: &pb::Ping) -> Result<(), MustGreetAgain> {
+        let peers = &self.shared.peers;
+        let peer_id = self.peer.node_id;
+        peers.space().note_peer(peer_id, ping.disk_low);
+        peers.note_disk(peer_id, ping);
+        peers.leaders().note(self.peer, ping.leads.clone());
+        self.listener.note_report(ping);
+        if !peers.accept_last_record(self.peer, ping.last_record) {
+            return Err(MustGreetAgain);
+        }
+
+        // The round trip is known only for the answer to the last ping.
+        if call_id == self.ping_id {
+            let round_trip = self.ping_sent_at.elapsed();
+            peers
+                .clock()
+                .compare_with(peer_id, ping.clock_ms, round_trip);
+            peers.note_round_trip(peer_id, round_trip);
+        }
+        Ok(())
     }
 }
 

@@ -19,6 +19,7 @@ pub(crate) struct Links {
     open: Mutex<BTreeMap<(u64, Incarnation), Arc<PeerLink>>>,
     /// Replicas that have lost their data, as reported by their nodes.
     gone: Mutex<BTreeSet<Target>>,
+    /// Whether `gone` has ever had an entry. Until then, a response need not take its lock.
     has_gone: AtomicBool,
     budget: Arc<TransferBudget>,
 }
@@ -92,7 +93,8 @@ impl Links {
     /// Records that a replica lost its data.
     pub(crate) fn set_gone(&self, replica: Target) {
         self.has_gone.store(true, Ordering::Relaxed);
-        if self.gone.lock().insert(replica) {
+        let is_newly_lost = self.gone.lock().insert(replica);
+        if is_newly_lost {
             tracing::warn!(
                 shard = replica.shard_id,
                 replica = replica.replica_id,

@@ -18,7 +18,7 @@ use cirrus_proto::{
     was_never_sent,
 };
 use futures::future::BoxFuture;
-use http::{HeaderValue, Request, Response};
+use http::{HeaderMap, HeaderValue, Request, Response};
 use parking_lot::Mutex;
 use tonic::Status;
 use tonic::body::Body;
@@ -42,12 +42,13 @@ pub struct Recipient {
 impl Recipient {
     /// Returns the leader that a NOT_LEADER names.
     pub fn leader_in(failure: &Failure) -> Option<Recipient> {
-        let address = failure
-            .metadata
-            .get("leader")
-            .filter(|address| !address.is_empty())?;
+        let address = failure.metadata.get("leader")?;
+        if address.is_empty() {
+            return None;
+        }
+        let node_id = failure.metadata.get("leader_node_id")?.parse().ok()?;
         Some(Recipient {
-            node_id: failure.metadata.get("leader_node_id")?.parse().ok()?,
+            node_id,
             address: address.as_str().into(),
         })
     }
@@ -76,10 +77,10 @@ struct Pool {
     peers: Arc<Peers>,
     connector: Connector,
     windows: Windows,
-    open: Mutex<BTreeMap<u64, Arc<Open>>>,
+    open: Mutex<BTreeMap<u64, Arc<Connection>>>,
 }
 
-struct Open {
+struct Connection {
     address: Arc<str>,
     /// How often the link to the node had been opened when this connection was created.
     link_openings: u64,
@@ -137,6 +138,7 @@ fn unreached(node: impl std::fmt::Display, problem: &str) -> Failure {
 }
 
 impl Pool {
+    /// Returns a known node with its most likely address.
     fn recipient(&self, node_id: u64) -> Result<Recipient, Failure> {
         let node = self
             .peers
@@ -148,85 +150,109 @@ impl Pool {
         })
     }
 
-    fn connection(&self, to: &Recipient) -> Result<Arc<Open>, Failure> {
+    /// Returns the connection to a node. Replaces it first if the node's address has changed, or
+    /// the link to the node was opened again, since it may then lead to the wrong node.
+    fn connection(&self, to: &Recipient) -> Result<Arc<Connection>, Failure> {
         let link_openings = self.peers.contacts().openings(to.node_id);
         let mut open = self.open.lock();
-        let is_current =
-            |open: &&Arc<Open>| open.address == to.address && open.link_openings == link_openings;
-        if let Some(current) = open.get(&to.node_id).filter(is_current) {
-            return Ok(current.clone());
+        if let Some(connection) = open.get(&to.node_id)
+            && connection.address == to.address
+            && connection.link_openings == link_openings
+        {
+            return Ok(connection.clone());
         }
-        let channel = channel_with(
-            &self.connector.to_node(to.node_id),
-            &to.address,
-            self.windows,
-        )
-        .map_err(|error| Failure::invalid_field("address", format!("{:?}: {error}", to.address)))?;
-        let new = Arc::new(Open {
+
+        let connector = self.connector.to_node(to.node_id);
+        let channel = channel_with(&connector, &to.address, self.windows).map_err(|error| {
+            Failure::invalid_field("address", format!("{:?}: {error}", to.address))
+        })?;
+        let connection = Arc::new(Connection {
             address: to.address.clone(),
             link_openings,
             channel,
         });
+
         open.retain(|node_id, _| !self.peers.is_removed(*node_id));
-        open.insert(to.node_id, new.clone());
-        Ok(new)
+        open.insert(to.node_id, connection.clone());
+        Ok(connection)
+    }
+
+    /// Takes a connection out of the pool, unless it has already been replaced.
+    fn discard(&self, connection: &Arc<Connection>) {
+        let mut open = self.open.lock();
+        open.retain(|_, other| !Arc::ptr_eq(other, connection));
+    }
+
+    /// Chooses the node to which a call for `recipient` is sent first, and writes the headers that
+    /// name the sender and the receivers.
+    fn route(
+        &self,
+        recipient: Recipient,
+        may_detour: bool,
+        headers: &mut HeaderMap,
+    ) -> Result<Recipient, Failure> {
+        // A call that this node passes on still has the header of its first hop.
+        headers.remove(PASS_TO_METADATA);
+        let next_hop = match self.peers.reachability_of(recipient.node_id) {
+            Reachability::Through(other_id) if may_detour => {
+                headers.insert(PASS_TO_METADATA, recipient.node_id.into());
+                self.recipient(other_id)?
+            }
+            // The connection may still look open, but a write that vanishes in it has an unknown
+            // outcome.
+            Reachability::Blocked => {
+                let problem = "it runs, but the link to it is broken";
+                return Err(unreached(&recipient, problem));
+            }
+            Reachability::Direct | Reachability::Through(_) | Reachability::Unknown => recipient,
+        };
+
+        headers.insert(RECEIVER_METADATA, next_hop.node_id.into());
+        headers.insert(NODE_METADATA, self.peers.own().node_id.into());
+        if let Some(cluster_id) = self.peers.cluster_id() {
+            let value = HeaderValue::from_str(cluster_id).map_err(Failure::internal)?;
+            headers.insert(CLUSTER_METADATA, value);
+        }
+        Ok(next_hop)
     }
 }
 
 impl NodeChannel {
+    /// Makes one call, directly or by way of a third node.
     async fn send(self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
         let NodeChannel {
             pool,
             recipient,
             may_detour,
         } = self;
-        let headers = request.headers_mut();
-        headers.remove(PASS_TO_METADATA);
-        let next = match pool.peers.reachability_of(recipient.node_id) {
-            Reachability::Through(other_id) if may_detour => {
-                headers.insert(PASS_TO_METADATA, recipient.node_id.into());
-                pool.recipient(other_id)?
-            }
-            // The connection may still look open, but a write that vanishes in it has an unknown
-            // outcome.
-            Reachability::Blocked => {
-                return Err(unreached(&recipient, "it runs, but the link to it is broken").into());
-            }
-            Reachability::Direct | Reachability::Through(_) | Reachability::Unknown => recipient,
-        };
-        headers.insert(RECEIVER_METADATA, next.node_id.into());
-        headers.insert(NODE_METADATA, pool.peers.own().node_id.into());
-        if let Some(cluster_id) = pool.peers.cluster_id() {
-            headers.insert(
-                CLUSTER_METADATA,
-                HeaderValue::from_str(cluster_id).map_err(Failure::internal)?,
-            );
-        }
-        let open = pool.connection(&next)?;
-        let mut channel = open.channel.clone();
+        let next_hop = pool.route(recipient, may_detour, request.headers_mut())?;
+        let connection = pool.connection(&next_hop)?;
+
+        let mut channel = connection.channel.clone();
         let sending = async move {
             std::future::poll_fn(|context| channel.poll_ready(context)).await?;
             channel.call(request).await
         };
-        let response = sending
-            .await
-            .map_err(|error| match Status::from_error(error.into()) {
-                status if was_never_sent(&status) => unreached(&next, status.message()).into(),
-                status => status,
-            })?;
-        let refusal = Status::from_header_map(response.headers())
-            .and_then(|status| Failure::from_status(&status));
-        match refusal
-            .filter(|failure| matches!(failure.reason, Reason::WrongNode | Reason::WrongCluster))
-        {
-            Some(failure) => {
-                pool.open
-                    .lock()
-                    .retain(|_, other| !Arc::ptr_eq(other, &open));
-                Err(unreached(&next, &failure.message).into())
+        let response = match sending.await {
+            Ok(response) => response,
+            Err(error) => {
+                let status = Status::from_error(error.into());
+                if was_never_sent(&status) {
+                    return Err(unreached(&next_hop, status.message()).into());
+                }
+                return Err(status);
             }
-            None => Ok(response),
+        };
+
+        // A connection that leads to the wrong node would do so for good.
+        if let Some(status) = Status::from_header_map(response.headers())
+            && let Some(failure) = Failure::from_status(&status)
+            && matches!(failure.reason, Reason::WrongNode | Reason::WrongCluster)
+        {
+            pool.discard(&connection);
+            return Err(unreached(&next_hop, &failure.message).into());
         }
+        Ok(response)
     }
 }
 

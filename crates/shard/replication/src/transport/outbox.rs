@@ -1,7 +1,7 @@
 //! The outgoing queue of a link. It packs frames from all shards into shared messages.
 //!
 //! Most frames are sent immediately, together with all other frames that are ready. Heartbeats and
-//! commit notices are not urgent: they wait up to [`RIDE_MAX`] for the next message. A busy link
+//! commit notices are not urgent: they wait up to [`DELAY_MAX`] for the next message. A busy link
 //! therefore sends no extra messages for them.
 
 use std::time::Duration;
@@ -11,7 +11,7 @@ use cirrus_proto::internal::v1::link_frame::Body;
 use futures::Stream;
 use prost::Message as _;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// Maximum number of waiting frames. While the outbox is full, senders wait.
 const FRAMES_MAX: usize = 1024;
@@ -20,7 +20,7 @@ const MESSAGE_FRAMES_MAX: usize = 256;
 /// A message takes no further frames once it has reached this size, in bytes.
 const MESSAGE_BYTES_TARGET: usize = 512 * 1024;
 /// Maximum time for which a frame that is not urgent waits for the next message.
-const RIDE_MAX: Duration = Duration::from_millis(5);
+const DELAY_MAX: Duration = Duration::from_millis(5);
 
 /// The sending side of the queue.
 #[derive(Clone)]
@@ -32,8 +32,9 @@ pub(crate) struct Closed;
 
 /// Whether a frame may wait for the next message. A ping may not, since it measures the distance to
 /// its node.
-fn rides(frame: &pb::LinkFrame) -> bool {
+fn may_wait(frame: &pb::LinkFrame) -> bool {
     match &frame.body {
+        // A silent append request is a commit notice.
         Some(Body::Append(append)) => append.silent,
         Some(Body::Heartbeat(_) | Body::HeartbeatResponse(_)) => true,
         _ => false,
@@ -52,7 +53,7 @@ impl Outbox {
         let _ = self.0.try_send(frame);
     }
 
-    /// Sends a frame from code that cannot wait.
+    /// Sends a frame from code that cannot wait. If the outbox is full, a new task waits instead.
     pub(crate) fn send_detached(&self, frame: pb::LinkFrame) {
         if let Err(mpsc::error::TrySendError::Full(frame)) = self.0.try_send(frame) {
             let sender = self.0.clone();
@@ -67,8 +68,8 @@ pub(crate) fn outbox() -> (Outbox, impl Stream<Item = pb::LinkMessage> + Send + 
     let packer = Packer {
         frames,
         packed: Vec::new(),
-        bytes: 0,
-        leaves_at: None,
+        packed_bytes: 0,
+        deadline: None,
     };
     let messages = futures::stream::unfold(packer, |mut packer| async move {
         let message = packer.next_message().await?;
@@ -77,56 +78,70 @@ pub(crate) fn outbox() -> (Outbox, impl Stream<Item = pb::LinkMessage> + Send + 
     (Outbox(sender), messages)
 }
 
+/// The receiving side of the queue. It collects the frames of one message at a time.
 struct Packer {
     frames: mpsc::Receiver<pb::LinkFrame>,
     packed: Vec<pb::LinkFrame>,
-    bytes: usize,
+    packed_bytes: usize,
     /// When to send the packed frames if no urgent frame joins them before then.
-    leaves_at: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
 impl Packer {
     /// Returns the next message; `None` once every sender is gone and everything has been sent.
     async fn next_message(&mut self) -> Option<pb::LinkMessage> {
         while self.has_room() {
-            let next = match self.leaves_at {
+            let received = match self.deadline {
                 None => self.frames.recv().await,
-                Some(at) => match tokio::time::timeout_at(at, self.frames.recv()).await {
-                    Ok(next) => next,
-                    Err(_) => break,
+                Some(deadline) => match timeout_at(deadline, self.frames.recv()).await {
+                    Ok(received) => received,
+                    Err(_elapsed) => break,
                 },
             };
-            let Some(frame) = next else {
-                if self.packed.is_empty() {
-                    return None;
-                }
+            let Some(frame) = received else {
+                // Every sender is gone.
                 break;
             };
-            let rides = rides(&frame);
+
+            let is_urgent = !may_wait(&frame);
             self.pack(frame);
-            if rides {
-                self.leaves_at
-                    .get_or_insert_with(|| Instant::now() + RIDE_MAX);
-                continue;
+            if is_urgent {
+                // Let other ready tasks run first, so that their frames join this message.
+                tokio::task::yield_now().await;
+                self.pack_queued_frames();
+                break;
             }
-            // Let other ready tasks run first, so that their frames join this message.
-            tokio::task::yield_now().await;
-            while self.has_room()
-                && let Ok(frame) = self.frames.try_recv()
-            {
-                self.pack(frame);
+
+            // The first frame has waited longest, so later ones do not move the deadline.
+            if self.deadline.is_none() {
+                self.deadline = Some(Instant::now() + DELAY_MAX);
             }
-            break;
         }
-        self.leaves_at = None;
-        self.bytes = 0;
-        Some(pb::LinkMessage {
-            frames: std::mem::take(&mut self.packed),
-        })
+        self.take_message()
+    }
+
+    /// Packs the frames that are already in the queue, as long as the message has room.
+    fn pack_queued_frames(&mut self) {
+        while self.has_room()
+            && let Ok(frame) = self.frames.try_recv()
+        {
+            self.pack(frame);
+        }
+    }
+
+    /// Returns the packed frames as a message, if there are any, and begins the next message.
+    fn take_message(&mut self) -> Option<pb::LinkMessage> {
+        if self.packed.is_empty() {
+            return None;
+        }
+        self.deadline = None;
+        self.packed_bytes = 0;
+        let frames = std::mem::take(&mut self.packed);
+        Some(pb::LinkMessage { frames })
     }
 
     fn has_room(&self) -> bool {
-        self.packed.len() < MESSAGE_FRAMES_MAX && self.bytes < MESSAGE_BYTES_TARGET
+        self.packed.len() < MESSAGE_FRAMES_MAX && self.packed_bytes < MESSAGE_BYTES_TARGET
     }
 
     fn pack(&mut self, frame: pb::LinkFrame) {
@@ -139,7 +154,8 @@ impl Packer {
             };
             self.packed.retain(|packed| !superseded(packed));
         }
-        self.bytes += frame.encoded_len();
+
+        self.packed_bytes += frame.encoded_len();
         self.packed.push(frame);
     }
 }
@@ -210,7 +226,7 @@ mod tests {
         outbox.send(riding(3)).await.unwrap();
         outbox.send(riding(4)).await.unwrap();
         assert_eq!(calls(&messages.next().await.unwrap()), [3, 4]);
-        assert!(before.elapsed() >= RIDE_MAX);
+        assert!(before.elapsed() >= DELAY_MAX);
     }
 
     #[tokio::test(start_paused = true)]

@@ -28,26 +28,25 @@ impl PeerRecordsFile {
     /// Opens the file, and reads the records that an earlier run of the node stored.
     pub(crate) fn open(disk: Arc<dyn Disk>, data_dir: &Path) -> (Self, PeerRecords) {
         let path = data_dir.join(FILE_NAME);
-        let stored = match disk.read(&path) {
-            Ok(bytes) => unseal(&bytes).map_err(|error| error.to_string()),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                Ok(PeerRecords::default())
+        let records = match read_records(&*disk, &path) {
+            Ok(records) => records,
+            Err(problem) => {
+                let path = path.display();
+                tracing::warn!(
+                    %path,
+                    problem,
+                    "unreadable: other nodes on older copies of their data may not be noticed"
+                );
+                PeerRecords::default()
             }
-            Err(error) => Err(error.to_string()),
         };
-        let stored = stored.unwrap_or_else(|problem| {
-            let path = path.display();
-            tracing::warn!(%path, problem, "unreadable: other nodes on older copies of their data may not be noticed");
-            PeerRecords::default()
-        });
-        (
-            PeerRecordsFile {
-                disk,
-                path,
-                stored: tokio::sync::Mutex::new(stored.clone()),
-            },
-            stored,
-        )
+
+        let file = PeerRecordsFile {
+            disk,
+            path,
+            stored: tokio::sync::Mutex::new(records.clone()),
+        };
+        (file, records)
     }
 
     /// Stores the current records if they have changed.
@@ -57,27 +56,36 @@ impl PeerRecordsFile {
         if *stored == records {
             return;
         }
+
         let disk = self.disk.clone();
         let path = self.path.clone();
         let bytes = seal(&records);
-        let write = move || {
-            let new = path.with_extension("new");
-            let file = disk.open(&new, OpenMode::Empty)?;
-            file.write_all_at(&bytes, 0)?;
-            // The new name must not become durable before the contents. The name itself may be
-            // lost, since the old file is good enough.
-            file.sync_data()?;
-            disk.rename(&new, &path)
-        };
-        match threads::spawn_blocking(write)
-            .await
-            .map_err(std::io::Error::other)
-            .flatten()
-        {
+        let written = threads::spawn_blocking(move || replace_file(&*disk, &path, &bytes)).await;
+        match written.map_err(std::io::Error::other).flatten() {
             Ok(()) => *stored = records,
             Err(error) => tracing::warn!(%error, "what other nodes reported is not stored"),
         }
     }
+}
+
+/// Reads the file. A missing one has no records.
+fn read_records(disk: &dyn Disk, path: &Path) -> Result<PeerRecords, String> {
+    match disk.read(path) {
+        Ok(bytes) => unseal(&bytes).map_err(|error| error.to_string()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(PeerRecords::default()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Writes a new file, and renames it to `path`.
+fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    let new_path = path.with_extension("new");
+    let file = disk.open(&new_path, OpenMode::Empty)?;
+    file.write_all_at(bytes, 0)?;
+    // The new name must not become durable before the contents. The name itself may be lost, since
+    // the old file is good enough.
+    file.sync_data()?;
+    disk.rename(&new_path, path)
 }
 
 /// Stores the current records every few seconds, until the node stops.

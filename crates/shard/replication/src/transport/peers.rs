@@ -38,6 +38,8 @@ use crate::node::{Incarnation, Node};
 use crate::transport::leaders::Leaders;
 use crate::transport::timeouts::SILENCE_MAX;
 
+pub(crate) use self::hearing::Listener;
+
 /// This node, and what it knows about the others.
 pub(crate) struct Peers {
     own: Node,
@@ -65,7 +67,7 @@ pub(crate) struct Peers {
     /// The nodes that were removed from the cluster.
     removed: Mutex<BTreeSet<u64>>,
     /// The last node of another cluster that greeted this one, and when.
-    foreigner: Mutex<Option<(Instant, String)>>,
+    foreigner: Mutex<Option<exclusion::Foreigner>>,
 }
 
 struct Known {
@@ -122,7 +124,9 @@ impl Known {
         }
     }
 
+    /// Stores what the node has stated in its greeting.
     fn note(&mut self, node: &Node, greeting: &pb::Greeting) {
+        // What was heard from another start does not show that this one runs.
         if self.start_id != greeting.start_id {
             self.heard = None;
         }
@@ -141,13 +145,21 @@ impl Known {
     /// Whether the log of the greeting node lacks records that this incarnation has already
     /// reported.
     fn lacks_records(&self, node: &Node, greeting: &pb::Greeting) -> bool {
-        match node.starts.checked_sub(self.node.starts) {
-            None => true,
-            Some(0) if self.start_id != 0 => greeting.start_id != self.start_id,
-            // If this node knows the latest start only from the catalog, the difference may be 0,
-            // although all reports are from earlier starts. Therefore count at least one.
-            Some(starts) => greeting.start_record < self.last_record.saturating_add(starts.max(1)),
+        let Some(new_starts) = node.starts.checked_sub(self.node.starts) else {
+            // Its data is from before a start that this node knows.
+            return true;
+        };
+        let has_met_latest_start = self.start_id != 0;
+        if new_starts == 0 && has_met_latest_start {
+            // Another process with the same number of starts runs on a copy.
+            return greeting.start_id != self.start_id;
         }
+
+        // Each start writes a record. If this node knows the latest start only from the catalog,
+        // `new_starts` may be 0, although all reports are from earlier starts. Therefore count at
+        // least one.
+        let start_record_min = self.last_record.saturating_add(new_starts.max(1));
+        greeting.start_record < start_record_min
     }
 }
 
@@ -217,23 +229,24 @@ impl Peers {
     /// Whether the voters that are up and have enough disk space are too few for a majority.
     /// Returns false if no voter is short of space.
     pub(crate) fn is_majority_short_of_space(&self, voters: &BTreeSet<u64>) -> bool {
-        let low = self.space.low_nodes(self.own.node_id);
+        let low_nodes = self.space.low_nodes(self.own.node_id);
         let known = self.known.lock();
         let runs = |id: &u64| *id == self.own.node_id || known.get(id).is_some_and(Known::runs);
-        let short = voters
+        let unusable_voters = voters
             .iter()
-            .filter(|id| low.contains(id) || !runs(id))
+            .filter(|id| low_nodes.contains(id) || !runs(id))
             .count();
+
         // If this replica is new, `voters` is empty, since the replica does not know them yet.
-        !voters.is_disjoint(&low) && short * 2 >= voters.len()
+        let is_any_voter_low = !voters.is_disjoint(&low_nodes);
+        is_any_voter_low && unusable_voters * 2 >= voters.len()
     }
 
     /// Returns a ping, which reports on this node's log, clock and disk.
     pub(crate) fn ping(&self) -> pb::Ping {
         let log = self.log.upgrade();
-        let (last_record, disk) = log
-            .map(|log| (log.last_record(), DiskHealth::of(&log)))
-            .unwrap_or_default();
+        let last_record = log.as_deref().map_or(0, NodeLog::last_record);
+        let disk = log.map(|log| DiskHealth::of(&log)).unwrap_or_default();
         pb::Ping {
             last_record,
             disk_wait_ms: disk.wait.as_millis() as u64,
@@ -287,17 +300,22 @@ impl Peers {
 
     /// Stores a node's entry from the catalog.
     pub(crate) fn learn(&self, node: Node, replaced: Vec<Incarnation>) {
-        let mut known = self.known.lock();
-        match known.get_mut(&node.node_id) {
+        let mut known_nodes = self.known.lock();
+        match known_nodes.get_mut(&node.node_id) {
             Some(known) if known.node.incarnation == node.incarnation => {
                 known.replaced = replaced;
-                if known.node.starts < node.starts {
+                let has_restarted = known.node.starts < node.starts;
+                if has_restarted {
+                    // This node has not met the new process yet.
                     known.node = node;
                     known.start_id = 0;
                     known.heard = None;
                 }
             }
-            _ => drop(known.insert(node.node_id, Known::new(node, replaced))),
+            // The node is new, or has new data, to which the earlier reports do not apply.
+            _ => {
+                known_nodes.insert(node.node_id, Known::new(node, replaced));
+            }
         }
     }
 
@@ -325,8 +343,8 @@ impl Peers {
     /// Like [`Peers::admit`].
     pub(crate) fn meet(&self, greeting: &pb::Greeting) -> Result<Node, String> {
         let node = self.check(greeting)?;
-        let mut known = self.known.lock();
-        let known = known
+        let mut known_nodes = self.known.lock();
+        let known = known_nodes
             .entry(node.node_id)
             .or_insert_with(|| Known::new(node.clone(), Vec::new()));
         if known.node.incarnation == node.incarnation {
@@ -335,13 +353,21 @@ impl Peers {
         Ok(node)
     }
 
+    /// Returns the node that a greeting names, or the reason why it is refused.
     fn check(&self, greeting: &pb::Greeting) -> Result<Node, String> {
-        let node = greeting.node.clone().ok_or("the greeting names no node")?;
-        let node = Node::try_from(node).map_err(|error| error.to_string())?;
-        let own_cluster = self
-            .cluster_id
-            .get()
-            .ok_or_else(|| format!("{} belongs to no cluster yet", self.own))?;
+        let member = greeting.node.clone().ok_or("the greeting names no node")?;
+        let node = Node::try_from(member).map_err(|error| error.to_string())?;
+        self.check_is_peer(&node, greeting)?;
+        self.check_may_take_part(&node, greeting)?;
+        self.check_data(&node, greeting)?;
+        Ok(node)
+    }
+
+    /// Checks that a node belongs to this cluster, and does not have this node's id.
+    fn check_is_peer(&self, node: &Node, greeting: &pb::Greeting) -> Result<(), String> {
+        let Some(own_cluster) = self.cluster_id.get() else {
+            return Err(format!("{} belongs to no cluster yet", self.own));
+        };
         if greeting.cluster_id != *own_cluster {
             let other = &greeting.cluster_id;
             return Err(format!(
@@ -355,10 +381,14 @@ impl Peers {
                 self.own, node.address
             ));
         }
-        self.check_may_take_part(&node, greeting)?;
-        let known = self.known.lock();
-        let Some(known) = known.get(&node.node_id) else {
-            return Ok(node);
+        Ok(())
+    }
+
+    /// Checks that a node's data was not given up, is no older copy, and is not in use elsewhere.
+    fn check_data(&self, node: &Node, greeting: &pb::Greeting) -> Result<(), String> {
+        let known_nodes = self.known.lock();
+        let Some(known) = known_nodes.get(&node.node_id) else {
+            return Ok(());
         };
         if known.replaced.contains(&node.incarnation) {
             return Err(format!(
@@ -367,21 +397,24 @@ impl Peers {
                 node.node_id
             ));
         }
-        if known.node.incarnation == node.incarnation {
-            if known.lacks_records(&node, greeting) {
-                return Err(format!("{node} {OLDER_COPY}"));
-            }
-            // This refusal is temporary: after a quick restart, a node may greet its peers before
-            // they notice that its old links have ended.
-            if node.starts > known.node.starts && known.runs() {
-                let id = node.node_id;
-                let address = &known.node.address;
-                return Err(format!(
-                    "{node} has the data of node {id}, which runs at {address}: stop one of them"
-                ));
-            }
+        if known.node.incarnation != node.incarnation {
+            // The stored reports are about other data, so there is nothing to compare.
+            return Ok(());
         }
-        Ok(node)
+
+        if known.lacks_records(node, greeting) {
+            return Err(format!("{node} {OLDER_COPY}"));
+        }
+        // This refusal is temporary: after a quick restart, a node may greet its peers before they
+        // notice that its old links have ended.
+        if node.starts > known.node.starts && known.runs() {
+            let id = node.node_id;
+            let address = &known.node.address;
+            return Err(format!(
+                "{node} has the data of node {id}, which runs at {address}: stop one of them"
+            ));
+        }
+        Ok(())
     }
 
     /// Whether an admitted node may still send requests. Returns false once this node knows that
@@ -391,16 +424,21 @@ impl Peers {
             return false;
         }
         let node = &caller.node;
-        let known = self.known.lock();
-        let Some(known) = known.get(&node.node_id) else {
+        let known_nodes = self.known.lock();
+        let Some(known) = known_nodes.get(&node.node_id) else {
             return true;
         };
         if known.replaced.contains(&node.incarnation) {
             return false;
         }
-        let is_another =
-            known.node.starts > node.starts || (known.runs() && known.start_id != caller.start_id);
-        known.node.incarnation != node.incarnation || !is_another
+        if known.node.incarnation != node.incarnation {
+            // The stored reports are about other data, so there is nothing to compare.
+            return true;
+        }
+
+        let has_later_start = known.node.starts > node.starts;
+        let other_process_runs = known.runs() && known.start_id != caller.start_id;
+        !has_later_start && !other_process_runs
     }
 
     /// Records that the link to a node ended.
@@ -415,18 +453,19 @@ impl Peers {
 
     /// Stores the number of a node's last log record, as reported on its link. Returns false if the
     /// link must be closed, so that the node greets this one again.
-    pub(crate) fn is_still_current(&self, node: &Node, last_record: u64) -> bool {
+    pub(crate) fn accept_last_record(&self, node: &Node, last_record: u64) -> bool {
         if self.is_removed(node.node_id) {
             return false;
         }
-        let mut known = self.known.lock();
-        let Some(known) = known.get_mut(&node.node_id) else {
+        let mut known_nodes = self.known.lock();
+        let Some(known) = known_nodes.get_mut(&node.node_id) else {
             return true;
         };
         if known.replaced.contains(&node.incarnation) {
             return false;
         }
         if known.node.incarnation != node.incarnation {
+            // The stored reports are about other data, so this one does not belong with them.
             return true;
         }
         // The node was restarted, or it greeted this one before the catalog listed its data
@@ -434,6 +473,7 @@ impl Peers {
         if known.node.starts != node.starts || known.start_id == 0 {
             return false;
         }
+
         known.last_record = known.last_record.max(last_record);
         known.heard = Some(Instant::now());
         true
@@ -449,33 +489,31 @@ impl Peers {
         }
     }
 
+    /// Stores how long a ping to a node took, and updates the node's distance.
     pub(crate) fn note_round_trip(&self, node_id: u64, round_trip: Duration) {
         if let Some(known) = self.known.lock().get_mut(&node_id) {
+            // A slow ping may only be due to load, so it raises the distance by at most a half.
+            let distance = match known.distance {
+                Some(previous) => round_trip.min(previous * 3 / 2),
+                None => round_trip,
+            };
             known.round_trip = Some(round_trip);
-            known.distance = Some(
-                known
-                    .distance
-                    .map_or(round_trip, |before| round_trip.min(before * 3 / 2)),
-            );
+            known.distance = Some(distance);
         }
     }
 
     /// Returns how long the last ping to a running node took.
     pub(crate) fn round_trip(&self, node_id: u64) -> Option<Duration> {
-        self.known
-            .lock()
-            .get(&node_id)
-            .filter(|known| known.runs())?
-            .round_trip
+        let known_nodes = self.known.lock();
+        let known = known_nodes.get(&node_id)?;
+        if known.runs() { known.round_trip } else { None }
     }
 
     /// Returns how long a ping to a running node takes if neither side is busy.
     pub(crate) fn distance(&self, node_id: u64) -> Option<Duration> {
-        self.known
-            .lock()
-            .get(&node_id)
-            .filter(|known| known.runs())?
-            .distance
+        let known_nodes = self.known.lock();
+        let known = known_nodes.get(&node_id)?;
+        if known.runs() { known.distance } else { None }
     }
 
     /// Returns the condition of each running node's disk.
@@ -490,40 +528,35 @@ impl Peers {
 
     /// Returns the records about other nodes, to be restored when this node is started again.
     pub(crate) fn records(&self) -> pb::PeerRecords {
-        let known = self.known.lock();
-        let record = |known: &Known| pb::PeerRecord {
-            node: Some(known.node.clone().into()),
-            start_id: known.start_id,
-            last_record: known.last_record,
-        };
-        pb::PeerRecords {
-            peers: known
-                .values()
-                .filter(|known| known.start_id != 0)
-                .map(record)
-                .collect(),
+        let known_nodes = self.known.lock();
+        let mut peers = Vec::new();
+        for known in known_nodes.values() {
+            let is_only_from_catalog = known.start_id == 0;
+            if is_only_from_catalog {
+                continue;
+            }
+            peers.push(pb::PeerRecord {
+                node: Some(known.node.clone().into()),
+                start_id: known.start_id,
+                last_record: known.last_record,
+            });
         }
+        pb::PeerRecords { peers }
     }
 
     /// Restores the records that this node stored before it was restarted.
     pub(crate) fn recall(&self, records: pb::PeerRecords) {
-        let mut known = self.known.lock();
-        for pb::PeerRecord {
-            node,
-            start_id,
-            last_record,
-        } in records.peers
-        {
-            if let Some(Ok(node)) = node.map(Node::try_from) {
-                known.insert(
-                    node.node_id,
-                    Known {
-                        start_id,
-                        last_record,
-                        ..Known::new(node, Vec::new())
-                    },
-                );
-            }
+        let mut known_nodes = self.known.lock();
+        for record in records.peers {
+            let Some(Ok(node)) = record.node.map(Node::try_from) else {
+                continue;
+            };
+            let known = Known {
+                start_id: record.start_id,
+                last_record: record.last_record,
+                ..Known::new(node, Vec::new())
+            };
+            known_nodes.insert(known.node.node_id, known);
         }
     }
 
@@ -533,12 +566,16 @@ impl Peers {
         if let Some(known) = self.known.lock().get(&node.node_id)
             && known.node.incarnation == node.incarnation
         {
-            addresses.extend([known.hint.clone(), known.node.address.clone()]);
+            // A node that runs is where it was met. Otherwise, it may have moved to the hint.
             if known.runs() {
-                addresses.reverse();
+                addresses.extend([known.node.address.clone(), known.hint.clone()]);
+            } else {
+                addresses.extend([known.hint.clone(), known.node.address.clone()]);
             }
         }
         addresses.push(node.address.clone());
+
+        // Drop an empty hint, and all repetitions.
         let mut seen = BTreeSet::new();
         addresses.retain(|address| !address.is_empty() && seen.insert(address.clone()));
         addresses
@@ -552,21 +589,23 @@ impl Peers {
             .is_some_and(|known| known.replaced.contains(&node.incarnation))
     }
 
-    /// Records that a node refuses this one, or that it no longer does.
+    /// Records why a node refuses this one or, with `None`, that it no longer does. If the reason
+    /// is an older copy of the data or a removal, this node counts as outdated from now on.
     pub(crate) fn refused_by(&self, node_id: u64, why: Option<String>) {
         let mut refusals = self.refusals.lock();
-        match why {
-            Some(why) => {
-                if why.ends_with(OLDER_COPY) || why.ends_with(exclusion::REMOVED) {
-                    self.outdated.send_replace(Some(why.clone()));
-                }
-                if refusals.get(&node_id) != Some(&why) {
-                    tracing::warn!(peer = node_id, why, "a node refuses this one");
-                }
-                refusals.insert(node_id, why);
-            }
-            None => drop(refusals.remove(&node_id)),
+        let Some(why) = why else {
+            refusals.remove(&node_id);
+            return;
+        };
+
+        if why.ends_with(OLDER_COPY) || why.ends_with(exclusion::REMOVED) {
+            self.outdated.send_replace(Some(why.clone()));
         }
+        let is_new_reason = refusals.get(&node_id) != Some(&why);
+        if is_new_reason {
+            tracing::warn!(peer = node_id, why, "a node refuses this one");
+        }
+        refusals.insert(node_id, why);
     }
 
     /// Logs the reason why a link was refused. Each reason is logged at most once per minute, since

@@ -32,6 +32,8 @@ const OPENING_BYTES_MAX: u32 = 8 * 1024;
 /// Maximum size of the buffer that is kept for the next message, in bytes. A larger buffer is freed
 /// after use.
 const BUFFER_BYTES_KEPT: usize = 1024 * 1024;
+/// Minimum room for one read, in bytes, so that it can fetch several small messages.
+const READ_BYTES_MIN: usize = 16 * 1024;
 
 fn refused(text: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
@@ -53,16 +55,19 @@ pub(crate) async fn answer<S: AsyncRead + AsyncWrite + Unpin, T>(
     greeting: impl FnOnce() -> pb::Greeting,
     judge: impl FnOnce(pb::LinkOpening) -> Result<T, String>,
 ) -> io::Result<T> {
-    let judged = judge(read_opening(stream).await?);
-    let refusal = judged.as_ref().err().cloned().unwrap_or_default();
-    write_opening(
-        stream,
-        &pb::LinkAnswer {
-            from: Some(greeting()),
-            refused: refusal,
-        },
-    )
-    .await?;
+    let opening = read_opening(stream).await?;
+    let judged = judge(opening);
+
+    // An empty reason tells the caller that it is accepted.
+    let reason = match &judged {
+        Ok(_) => String::new(),
+        Err(reason) => reason.clone(),
+    };
+    let answer = pb::LinkAnswer {
+        from: Some(greeting()),
+        refused: reason,
+    };
+    write_opening(stream, &answer).await?;
     judged.map_err(refused)
 }
 
@@ -89,12 +94,14 @@ async fn read_opening<S: AsyncRead + Unpin, M: prost::Message + Default>(
             preface.escape_ascii()
         )));
     }
+
     let length = stream.read_u32().await?;
     if length > OPENING_BYTES_MAX {
         return Err(refused(format!(
             "an opening of {length} bytes, the limit is {OPENING_BYTES_MAX}"
         )));
     }
+
     let mut message = vec![0; length as usize];
     stream.read_exact(&mut message).await?;
     M::decode(message.as_slice())
@@ -140,39 +147,51 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
     /// are kept for the next call.
     pub(crate) async fn next(&mut self) -> io::Result<Option<pb::LinkMessage>> {
         loop {
-            let wanted = match self.buffer.get(..LENGTH_BYTES) {
-                Some(mut length) => {
-                    let length = length.get_u32() as usize;
-                    if length > MESSAGE_BYTES_MAX {
-                        let text = format!(
-                            "a message of {length} bytes, the limit is {MESSAGE_BYTES_MAX}"
-                        );
-                        return Err(refused(text));
-                    }
-                    if self.buffer.len() >= LENGTH_BYTES + length {
-                        self.buffer.advance(LENGTH_BYTES);
-                        let message = self.buffer.split_to(length).freeze();
-                        check_link_message(&message).map_err(|failure| refused(failure.message))?;
-                        return pb::LinkMessage::decode(message)
-                            .map(Some)
-                            .map_err(|error| refused(format!("not a message: {error}")));
-                    }
-                    LENGTH_BYTES + length - self.buffer.len()
+            let missing_bytes = match self.next_length()? {
+                Some(length) if self.buffer.len() >= LENGTH_BYTES + length => {
+                    return self.take_message(length).map(Some);
                 }
+                Some(length) => LENGTH_BYTES + length - self.buffer.len(),
                 None => LENGTH_BYTES,
             };
-            self.buffer.reserve(wanted.max(16 * 1024));
-            if self.reader.read_buf(&mut self.buffer).await? == 0 {
-                return if self.buffer.is_empty() {
-                    Ok(None)
-                } else {
-                    Err(io::Error::new(
-                        io::ErrorKind::UnexpectedEof,
-                        "the link ended inside a message",
-                    ))
-                };
+
+            self.buffer.reserve(missing_bytes.max(READ_BYTES_MIN));
+            let read_bytes = self.reader.read_buf(&mut self.buffer).await?;
+            if read_bytes > 0 {
+                continue;
             }
+
+            // The peer has closed the link.
+            if self.buffer.is_empty() {
+                return Ok(None);
+            }
+            return Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "the link ended inside a message",
+            ));
         }
+    }
+
+    /// Returns the length of the next message, once the bytes that state it have arrived.
+    fn next_length(&self) -> io::Result<Option<usize>> {
+        let Some(mut prefix) = self.buffer.get(..LENGTH_BYTES) else {
+            return Ok(None);
+        };
+        let length = prefix.get_u32() as usize;
+        if length > MESSAGE_BYTES_MAX {
+            let text = format!("a message of {length} bytes, the limit is {MESSAGE_BYTES_MAX}");
+            return Err(refused(text));
+        }
+        Ok(Some(length))
+    }
+
+    /// Takes a message that has arrived completely out of the buffer, and decodes it.
+    fn take_message(&mut self, length: usize) -> io::Result<pb::LinkMessage> {
+        self.buffer.advance(LENGTH_BYTES);
+        let message = self.buffer.split_to(length).freeze();
+        // Check first, since a small message can take up very much memory once it is decoded.
+        check_link_message(&message).map_err(|failure| refused(failure.message))?;
+        pb::LinkMessage::decode(message).map_err(|error| refused(format!("not a message: {error}")))
     }
 }
 
@@ -183,7 +202,11 @@ pub fn fuzz_link(bytes: &[u8]) {
     use pb::link_frame::Body;
 
     use crate::raft::convert::{append_from_pb, append_result_from_pb, required_vote};
-    drop(read_opening::<_, pb::LinkOpening>(&mut &[&PREFACE, bytes].concat()[..]).now_or_never());
+
+    // Read the bytes as an opening, and then as a message. Only a panic counts, not the results.
+    let opening = [&PREFACE, bytes].concat();
+    drop(read_opening::<_, pb::LinkOpening>(&mut &opening[..]).now_or_never());
+
     let framed = [&(bytes.len() as u32).to_be_bytes(), bytes].concat();
     let Some(Ok(Some(message))) = MessageReader::new(&framed[..]).next().now_or_never() else {
         return;

@@ -19,26 +19,37 @@ pub(super) const REMOVED: &str = "was removed from the cluster. Stop it, and del
 /// How long a node of another cluster is reported after its last greeting.
 const FOREIGNER_REPORTED_FOR: Duration = Duration::from_secs(10);
 
+/// A node of another cluster that has greeted this one.
+pub(super) struct Foreigner {
+    greeted_at: Instant,
+    description: String,
+}
+
 impl Peers {
     /// Remembers the caller if it belongs to another cluster.
     pub(crate) fn note_if_foreign(&self, greeting: &pb::Greeting) {
-        if let (Some(own), Some(node)) = (self.cluster_id.get(), &greeting.node)
-            && ![own, ""].contains(&greeting.cluster_id.as_str())
-        {
-            *self.foreigner.lock() = Some((
-                Instant::now(),
-                format!("node {} at {:.300}", node.node_id, node.address),
-            ));
+        let (Some(own_cluster), Some(node)) = (self.cluster_id.get(), &greeting.node) else {
+            return;
+        };
+        // A caller with an empty id belongs to no cluster yet.
+        if greeting.cluster_id.is_empty() || greeting.cluster_id == *own_cluster {
+            return;
         }
+
+        // The caller chooses the address, so limit its length.
+        let description = format!("node {} at {:.300}", node.node_id, node.address);
+        *self.foreigner.lock() = Some(Foreigner {
+            greeted_at: Instant::now(),
+            description,
+        });
     }
 
     /// Names a node of another cluster that has recently greeted this one.
     pub(crate) fn foreigner(&self) -> Option<String> {
-        self.foreigner
-            .lock()
-            .clone()
-            .filter(|(at, _)| at.elapsed() < FOREIGNER_REPORTED_FOR)
-            .map(|(_, node)| node)
+        let last_foreigner = self.foreigner.lock();
+        let foreigner = last_foreigner.as_ref()?;
+        let is_recent = foreigner.greeted_at.elapsed() < FOREIGNER_REPORTED_FOR;
+        is_recent.then(|| foreigner.description.clone())
     }
 
     /// Returns the cluster's feature level, as far as this node knows.
@@ -56,7 +67,8 @@ impl Peers {
 
     /// Records that a node was removed, and drops what it has reported. It may be this node.
     pub(crate) fn remove(&self, node_id: u64) {
-        if !self.removed.lock().insert(node_id) {
+        let is_newly_removed = self.removed.lock().insert(node_id);
+        if !is_newly_removed {
             return;
         }
         if node_id == self.own.node_id {
@@ -74,6 +86,8 @@ impl Peers {
         self.contacts().forget(node_id);
     }
 
+    /// Checks that a node was not removed, and that its program supports the cluster's feature
+    /// level.
     pub(crate) fn check_may_take_part(
         &self,
         node: &Node,
@@ -82,6 +96,8 @@ impl Peers {
         if self.is_removed(node.node_id) {
             return Err(format!("{node} {REMOVED}"));
         }
+
+        // A greeting that states no level has 0 here.
         let supported = greeting.feature_level_max.max(feature_level::FIRST);
         let level = self.feature_level();
         if supported < level {

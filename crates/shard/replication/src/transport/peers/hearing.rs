@@ -35,30 +35,30 @@ impl Listener<'_> {
         }
     }
 
-    /// Stores the report in a ping.
+    /// Stores what a ping reports about the peer's links to other nodes. Only entries about nodes
+    /// of the cluster are stored, each once, so that a report cannot take up much memory.
     pub(crate) fn note_report(&self, ping: &pb::Ping) {
         let peers = self.peers;
         let now = Instant::now();
         if peers.node(self.node_id).is_none() {
             return;
         }
+
         let mut report: Vec<pb::Contact> = Vec::new();
         for contact in &ping.contacts {
-            let node = peers
-                .node(contact.node_id)
-                .or_else(|| (contact.node_id == peers.own.node_id).then(|| peers.own.clone()));
-            let Some(node) = node.filter(|_| {
-                report
-                    .last()
-                    .is_none_or(|last| last.node_id < contact.node_id)
-            }) else {
+            let Some(node) = peers.node_or_own(contact.node_id) else {
                 continue;
             };
+            // A proper report is sorted by id, so this also drops all repetitions.
+            if let Some(previous) = report.last()
+                && previous.node_id >= contact.node_id
+            {
+                continue;
+            }
+
+            // A node that is reached only through others cannot itself report what it leads.
             if !contact.leads.is_empty()
-                && matches!(
-                    peers.reachability_of(node.node_id),
-                    Reachability::Through(_)
-                )
+                && let Reachability::Through(_) = peers.reachability_of(node.node_id)
             {
                 peers.leaders.note_passed_on(&node, contact.leads.clone());
             }
@@ -87,6 +87,14 @@ impl Peers {
             .get(&node_id)
             .filter(|_| node_id != self.own.node_id)
             .map(|known| known.node.clone())
+    }
+
+    /// Returns a node of the cluster, which may be this one.
+    fn node_or_own(&self, node_id: u64) -> Option<Node> {
+        if node_id == self.own.node_id {
+            return Some(self.own.clone());
+        }
+        self.node(node_id)
     }
 
     pub(crate) fn listen_to(&self, node_id: u64, direction: Direction) -> Listener<'_> {

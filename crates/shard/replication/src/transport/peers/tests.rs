@@ -52,7 +52,7 @@ fn only_nodes_that_are_who_they_should_be_are_met() {
 
     meet("c", node(2, 2, 3), 100).unwrap();
     meet("c", node(2, 2, 3), 100).unwrap();
-    assert!(peers.is_still_current(&node(2, 2, 3), 150));
+    assert!(peers.accept_last_record(&node(2, 2, 3), 150));
     assert!(
         meet("c", node(2, 2, 2), 90)
             .unwrap_err()
@@ -90,7 +90,7 @@ fn only_nodes_that_are_who_they_should_be_are_met() {
     meet("c", moved, 151).unwrap();
     assert_eq!(peers.addresses(&node(2, 2, 3)), ["new:1", "a2:1"]);
     assert!(
-        !peers.is_still_current(&node(2, 2, 3), 150),
+        !peers.accept_last_record(&node(2, 2, 3), 150),
         "a later start took its place"
     );
     // This greeting comes from a copy that has the same number of starts and the same first record
@@ -105,9 +105,9 @@ fn only_nodes_that_are_who_they_should_be_are_met() {
     // reports count.
     meet("c", node(2, 7, 1), 1).unwrap();
     peers.learn(node(2, 7, 1), vec![Incarnation::new([2; 16])]);
-    assert!(!peers.is_still_current(&node(2, 7, 1), 500));
+    assert!(!peers.accept_last_record(&node(2, 7, 1), 500));
     meet("c", node(2, 7, 1), 1).unwrap();
-    assert!(peers.is_still_current(&node(2, 7, 1), 500));
+    assert!(peers.accept_last_record(&node(2, 7, 1), 500));
     assert!(
         meet("c", node(2, 2, 9), 999)
             .unwrap_err()
@@ -141,7 +141,7 @@ fn a_greeting_in_a_nodes_name_keeps_it_out_of_nothing() {
         peers.admit(&greeting("c", forged, u64::MAX / 2)).unwrap();
     }
     assert!(peers.is_still_admitted(&own));
-    assert!(peers.is_still_current(&node(2, 2, 3), 150));
+    assert!(peers.accept_last_record(&node(2, 2, 3), 150));
     assert_eq!(
         peers.addresses(&node(2, 2, 3)),
         ["a2:1", "elsewhere:1"],
