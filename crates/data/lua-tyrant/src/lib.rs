@@ -10,6 +10,7 @@
 //! `_stashforeach`, `_eval`) and those that only work on tables (`_isect`, `_union`). It uses
 //! internal operations that scripts cannot reach.
 
+mod arguments;
 mod codec;
 mod hash;
 mod iteration;

@@ -28,20 +28,18 @@ use cirrus_lua::extension::{
 };
 use mlua::{Lua, Table, Value};
 
+use super::arguments::flatten;
 use super::iteration::{advance, jump};
 use super::{records, regex};
 
 pub(super) const OPERATIONS: &[Operation] = &[Operation::global("_misc", 1..=MANY, misc)];
-
-/// Number of arguments that are processed between two checks of the clock.
-const CHECK_ARGUMENTS: usize = 1024;
 
 /// `_misc(name, …)`: returns an array or nil. A `$` before the name, which kept the call out of
 /// Tokyo Tyrant's update log, is ignored, since changes are always replicated.
 fn misc(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let full_name = expect_text(lua, "name", &arguments[0])?;
     let name = full_name.strip_prefix(b"$").unwrap_or(&full_name);
-    let strings = flattened(access, lua, &arguments[1..])?;
+    let strings = flatten(access, &arguments[1..], |value| as_string(lua, value))?;
 
     let results = list(lua)?;
     let succeeded = dispatch(access, lua, &results, name, &strings)?;
@@ -147,38 +145,15 @@ fn push_next_pair(access: &mut Access<'_, '_>, lua: &Lua, list: &Table) -> Resul
     Ok(true)
 }
 
-/// Returns the strings and numbers among the arguments, including those in arrays, as strings.
-fn flattened(
-    access: &Access<'_, '_>,
-    lua: &Lua,
-    arguments: &[Value],
-) -> Result<Vec<Value>, Raised> {
-    let mut strings = Vec::new();
-    for argument in arguments {
-        let Value::Table(array) = argument else {
-            push_as_string(lua, &mut strings, argument)?;
-            continue;
-        };
-
-        for index in 1..=array.raw_len() {
-            if index % CHECK_ARGUMENTS == 0 {
-                check_budget(access.budget)?;
-            }
-            let element: Value = array.raw_get(index)?;
-            push_as_string(lua, &mut strings, &element)?;
-        }
-    }
-    Ok(strings)
-}
-
-/// Appends a string, or a number as a string. Skips any other value.
-fn push_as_string(lua: &Lua, strings: &mut Vec<Value>, value: &Value) -> mlua::Result<()> {
+/// Returns a string as it is, and a number as a string; `None` for any other value.
+fn as_string(lua: &Lua, value: &Value) -> mlua::Result<Option<Value>> {
     if value.is_string() {
-        strings.push(value.clone());
-    } else if let Some(digits) = text(lua, value)? {
-        strings.push(Value::String(lua.create_string(digits)?));
+        return Ok(Some(value.clone()));
     }
-    Ok(())
+    let Some(digits) = text(lua, value)? else {
+        return Ok(None);
+    };
+    Ok(Some(Value::String(lua.create_string(digits)?)))
 }
 
 /// Whether the first of an operation's two results is true.

@@ -19,6 +19,7 @@ use cirrus_lua::extension::{
 };
 use mlua::{Lua, Table, Value};
 
+use super::arguments::flatten;
 use super::number;
 use super::output::Output;
 
@@ -46,7 +47,9 @@ struct Field {
 /// Anything else counts as 0.
 fn pack(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let format = expect_text(lua, "format", &arguments[0])?;
-    let numbers = collect_numbers(access, &arguments[1..])?;
+    let numbers = flatten(access, &arguments[1..], |value| {
+        Ok(Some(number(value).unwrap_or(0.0)))
+    })?;
 
     let mut output = Output::new(access);
     let mut remaining = numbers.into_iter();
@@ -60,27 +63,6 @@ fn pack(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         }
     }
     one(string(lua, output.bytes())?)
-}
-
-/// Returns the arguments as numbers, with each array replaced by its elements. Anything that is no
-/// number counts as 0.
-fn collect_numbers(access: &Access<'_, '_>, arguments: &[Value]) -> Result<Vec<f64>, Raised> {
-    let mut numbers = Vec::new();
-    for argument in arguments {
-        let Value::Table(array) = argument else {
-            numbers.push(number(argument).unwrap_or(0.0));
-            continue;
-        };
-
-        for index in 1..=array.raw_len() {
-            if index % CHECK_VALUES == 0 {
-                check_budget(access.budget)?;
-            }
-            let element: Value = array.raw_get(index)?;
-            numbers.push(number(&element).unwrap_or(0.0));
-        }
-    }
-    Ok(numbers)
 }
 
 /// Appends a number in the format `letter`, or nothing if that format is unknown.

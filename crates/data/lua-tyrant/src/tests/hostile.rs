@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use cirrus_proto::Reason;
+use cirrus_proto::limits::Limits;
 
 use super::shard::{Shard, failed};
 
@@ -120,6 +121,22 @@ fn bombs_are_stopped_by_the_calls_memory() {
              table.create(1000000, 1)) .. nil",
         ],
     );
+}
+
+#[test]
+fn an_array_that_is_passed_many_times_counts_each_time() {
+    let mut shard = Shard::with_limits(Limits {
+        call_memory_bytes: 4 << 20,
+        call_cpu_ms: 60_000,
+        ..Limits::DEFAULT
+    });
+
+    // These are a million values, which take only 32 kB of Lua's heap.
+    let arrays = "table.unpack(table.create(1000, table.create(1000, '1')))";
+    for function in ["_pack('c'", "_misc('sync'"] {
+        let (reason, message) = failed(shard.run(&format!("{function}, {arrays}) return 'done'")));
+        assert_eq!(reason, Reason::CallMemory, "{function}: {message}");
+    }
 }
 
 #[test]
