@@ -148,10 +148,10 @@ async fn fan_in(
             _ = new_node_checks.tick(), if request.follow => {
                 for node_id in calls.cluster.members().into_keys() {
                     if !followed.contains(&node_id) {
+                        followed.insert(node_id);
                         tasks.spawn(follow(node_id, from_now_on(&request)));
                     }
                 }
-                followed.extend(calls.cluster.members().into_keys());
             }
         }
 
