@@ -287,7 +287,7 @@ fn replication(config: &ServerConfig) -> Result<(), ConfigError> {
     // If the election timeout were shorter than two heartbeat intervals, a single late heartbeat
     // would depose a healthy leader.
     require(
-        timing.election_min_ms >= 2 * timing.heartbeat_ms,
+        timing.election_min_ms >= timing.heartbeat_ms.saturating_mul(2),
         "replication.election_min_ms",
         format!(
             "{} is below twice heartbeat_ms ({})",
