@@ -93,9 +93,11 @@ fn wrap_in_tls(socket: TcpStream, host: &str) -> Result<Box<dyn Stream>> {
     Ok(Box::new(rustls::StreamOwned::new(session, socket)))
 }
 
+/// Returns the password from the URL, or else from the environment. An empty one counts as none.
 fn password(url: &Url) -> Option<Vec<u8>> {
-    match url.password() {
-        Some(encoded) => Some(percent_decode_str(encoded).collect()),
-        None => std::env::var("REDISCLI_AUTH").ok().map(String::into_bytes),
-    }
+    let password: Vec<u8> = match url.password() {
+        Some(encoded) => percent_decode_str(encoded).collect(),
+        None => std::env::var("REDISCLI_AUTH").ok()?.into_bytes(),
+    };
+    (!password.is_empty()).then_some(password)
 }
