@@ -11,6 +11,10 @@ const DEPTH_MAX: usize = 8;
 /// Maximum number of elements to show for each table.
 const ELEMENTS_MAX: usize = 100;
 
+/// Maximum number of tables to show for one value. One table may occur at every place of every
+/// level, so the limits on depth and elements alone would allow 100^8 of them.
+const TABLES_MAX: usize = 1000;
+
 /// Longer strings are cut to this length, in bytes.
 const STRING_BYTES_MAX: usize = 4096;
 
@@ -22,11 +26,16 @@ const COMPARED_DEPTH_MAX: usize = 64;
 
 /// Formats a value as Lua source. Long values are shortened.
 pub(super) fn describe(value: &Value) -> mlua::Result<String> {
-    describe_at_depth(value, 0)
+    let mut tables_shown = 0;
+    describe_at_depth(value, 0, &mut tables_shown)
 }
 
 /// Formats a value that lies inside `depth` tables.
-fn describe_at_depth(value: &Value, depth: usize) -> mlua::Result<String> {
+fn describe_at_depth(
+    value: &Value,
+    depth: usize,
+    tables_shown: &mut usize,
+) -> mlua::Result<String> {
     Ok(match value {
         Value::Nil => "nil".to_owned(),
         Value::Boolean(boolean) => boolean.to_string(),
@@ -34,7 +43,7 @@ fn describe_at_depth(value: &Value, depth: usize) -> mlua::Result<String> {
         Value::Number(number) if number.is_nan() => "nan".to_owned(),
         Value::Number(number) => number.to_string(),
         Value::String(text) => quoted(&text.as_bytes()),
-        Value::Table(table) => describe_table(table, depth)?,
+        Value::Table(table) => describe_table(table, depth, tables_shown)?,
         value if *value == Value::NULL => "json.null".to_owned(),
         Value::Error(error) => error.to_string(),
         other => format!("a {}", other.type_name()),
@@ -84,21 +93,22 @@ fn push_decimal_escape(text: &mut String, byte: u8) {
 
 /// Formats a table: first its sequence, then its other fields. Of each, it shows at most
 /// [`ELEMENTS_MAX`].
-fn describe_table(table: &Table, depth: usize) -> mlua::Result<String> {
-    if depth == DEPTH_MAX {
+fn describe_table(table: &Table, depth: usize, tables_shown: &mut usize) -> mlua::Result<String> {
+    if depth == DEPTH_MAX || *tables_shown == TABLES_MAX {
         return Ok("{…}".to_owned());
     }
+    *tables_shown += 1;
 
     let mut parts = Vec::new();
     let sequence_length = table.raw_len();
     for index in 1..=sequence_length.min(ELEMENTS_MAX) {
         let element: Value = table.raw_get(index)?;
-        parts.push(describe_at_depth(&element, depth + 1)?);
+        parts.push(describe_at_depth(&element, depth + 1, tables_shown)?);
     }
 
     let fields = sorted_fields(table, sequence_length)?;
     for field in fields.iter().take(ELEMENTS_MAX) {
-        parts.push(describe_field(field, depth + 1)?);
+        parts.push(describe_field(field, depth + 1, tables_shown)?);
     }
 
     let omitted_elements = sequence_length.saturating_sub(ELEMENTS_MAX);
@@ -133,12 +143,12 @@ fn sorted_fields(table: &Table, sequence_length: usize) -> mlua::Result<Vec<Fiel
 }
 
 /// Formats a field as `name = value` or `[key] = value`.
-fn describe_field(field: &Field, depth: usize) -> mlua::Result<String> {
-    let value = describe_at_depth(&field.value, depth)?;
+fn describe_field(field: &Field, depth: usize, tables_shown: &mut usize) -> mlua::Result<String> {
+    let value = describe_at_depth(&field.value, depth, tables_shown)?;
     if let Some(name) = as_identifier(&field.key) {
         return Ok(format!("{name} = {value}"));
     }
-    let key = describe_at_depth(&field.key, depth)?;
+    let key = describe_at_depth(&field.key, depth, tables_shown)?;
     Ok(format!("[{key}] = {value}"))
 }
 
@@ -331,6 +341,8 @@ mod tests {
             eval("local t = {} for i = 1, 300 do t[i] = i end return t").contains("… (200 more)")
         );
         assert!(eval("local t = {} t.t = t return t").contains("{…}"));
+        let everywhere = eval("local t = {} for i = 1, 100 do t[i] = t end return t");
+        assert_eq!(everywhere.matches("{\n").count(), TABLES_MAX);
         let lines = eval("{name = ('x'):rep(60), inner = {('y'):rep(60), ('z'):rep(60)}}");
         let expected = format!(
             "{{\n  inner = {{\n    \"{}\",\n    \"{}\"\n  }},\n  name = \"{}\"\n}}",
