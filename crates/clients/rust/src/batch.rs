@@ -2,7 +2,7 @@
 
 use cirrus_proto::v1::write_operation::Operation;
 use cirrus_proto::v1::{
-    BatchRequest, DeleteRequest, IncrementRequest, WriteOperation, write_result,
+    BatchRequest, DeleteRequest, IncrementRequest, WriteOperation, WriteResult, write_result,
 };
 
 use crate::entry::owned;
@@ -104,30 +104,28 @@ impl Batch {
     }
 
     pub(crate) async fn send(self, client: &RawClient) -> Result<Vec<BatchResult>> {
-        let answer = client
-            .send(BatchRequest {
-                operations: self.operations,
-                request_id: None,
-            })
-            .await?;
-        let results = answer
-            .results
-            .into_iter()
-            .map(|result| match result.result {
-                Some(write_result::Result::Put(put)) => Ok(BatchResult::Put {
-                    version: put.version,
-                }),
-                Some(write_result::Result::Delete(delete)) => Ok(BatchResult::Delete {
-                    existed: delete.deleted,
-                }),
-                Some(write_result::Result::Increment(sum)) => {
-                    Ok(BatchResult::Increment { value: sum.value })
-                }
-                Some(write_result::Result::Sql(sql)) => {
-                    StatementResult::only(sql.results).map(BatchResult::Sql)
-                }
-                None => Err(ClientError::malformed_answer("lacks the result of a write")),
-            });
-        results.collect()
+        let request = BatchRequest {
+            operations: self.operations,
+            request_id: None,
+        };
+        let results = client.send(request).await?.results;
+        results.into_iter().map(BatchResult::from_message).collect()
+    }
+}
+
+impl BatchResult {
+    fn from_message(message: WriteResult) -> Result<BatchResult> {
+        use write_result::Result as Answer;
+        match message.result {
+            Some(Answer::Put(put)) => Ok(BatchResult::Put {
+                version: put.version,
+            }),
+            Some(Answer::Delete(delete)) => Ok(BatchResult::Delete {
+                existed: delete.deleted,
+            }),
+            Some(Answer::Increment(sum)) => Ok(BatchResult::Increment { value: sum.value }),
+            Some(Answer::Sql(sql)) => StatementResult::only(sql.results).map(BatchResult::Sql),
+            None => Err(ClientError::malformed_answer("lacks the result of a write")),
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Calls procedures.
 
 use bytes::Bytes;
-use cirrus_proto::v1::CallRequest;
+use cirrus_proto::v1::{CallRequest, ReadConsistency};
 
 use crate::entry::owned;
 use crate::{Client, ClientError, Consistency, LuaValue, Params, Result};
@@ -41,6 +41,10 @@ impl CallOptions {
         key: impl AsRef<[u8]>,
         args: impl Params<LuaValue>,
     ) -> CallRequest {
+        let consistency = match self.consistency {
+            Some(consistency) => consistency.to_field(),
+            None => ReadConsistency::Unspecified.into(),
+        };
         CallRequest {
             procedure: procedure.to_owned(),
             key: owned(key),
@@ -51,7 +55,7 @@ impl CallOptions {
                 .map(LuaValue::into_message)
                 .collect(),
             typed_result: true,
-            consistency: self.consistency.map_or(0, Consistency::to_field),
+            consistency,
             ..Default::default()
         }
     }
@@ -116,13 +120,12 @@ impl Client {
         args: impl Params<LuaValue>,
         options: CallOptions,
     ) -> Result<LuaValue> {
-        let result = self
-            .raw()
-            .send(options.into_request(procedure, key, args))
-            .await?
-            .value;
-        result
-            .map(LuaValue::from_message)
-            .ok_or_else(|| ClientError::malformed_answer("lacks the procedure's result"))
+        let request = options.into_request(procedure, key, args);
+        match self.raw().send(request).await?.value {
+            Some(value) => Ok(LuaValue::from_message(value)),
+            None => Err(ClientError::malformed_answer(
+                "lacks the procedure's result",
+            )),
+        }
     }
 }

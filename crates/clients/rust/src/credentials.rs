@@ -38,14 +38,14 @@ impl std::fmt::Debug for Credentials {
 impl Credentials {
     /// Reads CIRRUS_CREDENTIALS, CIRRUS_TOKEN, and CIRRUS_ACCOUNT with CIRRUS_PASSWORD.
     pub fn from_environment() -> Credentials {
-        let set = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let non_empty = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         Credentials {
-            directory: set("CIRRUS_CREDENTIALS").map(PathBuf::from),
-            // If a script has failed to get a token, it must not go on with the rights of a
-            // certificate.
+            directory: non_empty("CIRRUS_CREDENTIALS").map(PathBuf::from),
+            // An empty token is kept, so that it is refused later. If a script has failed to get a
+            // token, it must not go on with the rights of a certificate.
             token: std::env::var("CIRRUS_TOKEN").ok(),
-            password: set("CIRRUS_ACCOUNT")
-                .map(|account| (account, set("CIRRUS_PASSWORD").unwrap_or_default())),
+            password: non_empty("CIRRUS_ACCOUNT")
+                .map(|account| (account, non_empty("CIRRUS_PASSWORD").unwrap_or_default())),
         }
     }
 }
@@ -67,19 +67,19 @@ impl Authorization {
     /// # Errors
     /// If the text cannot be a token.
     pub fn set_token(&self, token: &str) -> Result<(), ClientError> {
-        if token.trim().is_empty() {
-            return Err(Failure::invalid_field(
-                "token",
-                "is empty; to use no token, unset CIRRUS_TOKEN",
-            )
-            .into());
+        let token = token.trim();
+        if token.is_empty() {
+            let problem = "is empty; to use no token, unset CIRRUS_TOKEN";
+            return Err(Failure::invalid_field("token", problem).into());
         }
-        let name = if token.trim().starts_with(TOKEN_PREFIX) {
+
+        let is_cluster_token = token.starts_with(TOKEN_PREFIX);
+        let name = if is_cluster_token {
             HeaderName::from_static(TOKEN_METADATA)
         } else {
             AUTHORIZATION
         };
-        self.set(name, &format!("Bearer {}", token.trim()))
+        self.set(name, &format!("Bearer {token}"))
     }
 
     fn set(&self, name: HeaderName, text: &str) -> Result<(), ClientError> {
@@ -120,17 +120,15 @@ impl ClientConfig {
                 .map_err(|error| Failure::invalid_field("credentials", error))?;
             self.connector = tls.client_connector();
         }
+
+        // Clones of these settings share the old header, and must keep it.
         self.authorization = Authorization::default();
         match (&credentials.token, &credentials.password) {
             (Some(token), _) => self.authorization.set_token(token)?,
             (None, Some((account, password))) => {
-                self.authorization.set(
-                    AUTHORIZATION,
-                    &format!(
-                        "Basic {}",
-                        BASE64_STANDARD.encode(format!("{account}:{password}"))
-                    ),
-                )?;
+                let encoded = BASE64_STANDARD.encode(format!("{account}:{password}"));
+                self.authorization
+                    .set(AUTHORIZATION, &format!("Basic {encoded}"))?;
             }
             (None, None) => {}
         }

@@ -35,10 +35,12 @@ impl Entry {
             flags,
             ..
         } = pair;
-        // A time beyond what the system can represent never comes.
-        let expires_at = UNIX_EPOCH
-            .checked_add(Duration::from_millis(expires_at_ms))
-            .filter(|_| expires_at_ms > 0);
+        let expires_at = if expires_at_ms == 0 {
+            None
+        } else {
+            // A time beyond what the system can represent never comes.
+            UNIX_EPOCH.checked_add(Duration::from_millis(expires_at_ms))
+        };
         Entry {
             key,
             value,

@@ -114,14 +114,11 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool> {
-        Ok(self
-            .raw()
-            .send(DeleteRequest {
-                key: owned(key),
-                ..Default::default()
-            })
-            .await?
-            .deleted)
+        let request = DeleteRequest {
+            key: owned(key),
+            ..Default::default()
+        };
+        Ok(self.raw().send(request).await?.deleted)
     }
 
     /// Removes a key if the condition holds. A condition that does not hold is an error.
@@ -148,6 +145,7 @@ impl Client {
             request_id: None,
         };
         let answer = self.raw().send(request).await?;
+        // The condition can hold although nothing was deleted: version 0 matches a missing key.
         if answer.deleted || condition.holds_for(answer.version) {
             return Ok(());
         }
@@ -165,15 +163,12 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64> {
-        Ok(self
-            .raw()
-            .send(IncrementRequest {
-                key: owned(key),
-                delta,
-                ..Default::default()
-            })
-            .await?
-            .value)
+        let request = IncrementRequest {
+            key: owned(key),
+            delta,
+            ..Default::default()
+        };
+        Ok(self.raw().send(request).await?.value)
     }
 
     /// Like [`Client::increment`]. If this creates the key, it expires after `ttl`. A key that

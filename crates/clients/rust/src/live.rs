@@ -13,6 +13,7 @@ use crate::{CallOptions, Client, ClientError, LuaValue, Params, Result};
 #[must_use = "a live query does nothing until it is read, and dropping it ends it"]
 pub struct Live<T> {
     results: LiveResults,
+    /// Returns `None` if the result does not fit the kind of query.
     convert: fn(LiveResult) -> Option<Result<T>>,
 }
 
@@ -24,8 +25,11 @@ impl<T> Live<T> {
     /// The query's failure, such as a missing table, or that no node has served it for as long as
     /// the client's timeout. Unless [`Self::has_ended`], a later call waits for the next outcome.
     pub async fn next(&mut self) -> Result<T> {
-        (self.convert)(self.results.next().await?)
-            .ok_or_else(|| ClientError::malformed_answer("does not fit the query"))?
+        let result = self.results.next().await?;
+        match (self.convert)(result) {
+            Some(converted) => converted,
+            None => Err(ClientError::malformed_answer("does not fit the query")),
+        }
     }
 
     /// Whether no further result can come, for example since the query is invalid, or the right to
@@ -85,11 +89,8 @@ impl Client {
                 .map(|value| Ok(LuaValue::from_message(value))),
             LiveResult::Sql(_) => None,
         };
-        Live {
-            results: self
-                .raw()
-                .live(Query::Call(options.into_request(procedure, key, args))),
-            convert,
-        }
+        let request = options.into_request(procedure, key, args);
+        let results = self.raw().live(Query::Call(request));
+        Live { results, convert }
     }
 }

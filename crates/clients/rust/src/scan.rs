@@ -58,8 +58,13 @@ impl Scan {
             Bound::Excluded(key) => Some(owned(key)),
             Bound::Unbounded => None,
         };
+
         // An empty range is not sent, because the protocol takes an empty end for no end at all.
-        let remaining = end.as_ref().is_some_and(|end| *end <= start).then_some(0);
+        let remaining = match &end {
+            Some(end) if *end <= start => Some(0),
+            _ => None,
+        };
+
         let end = end.unwrap_or_default();
         let consistency = consistency.to_field();
         Scan {
@@ -78,10 +83,10 @@ impl Scan {
 
     /// Ends the scan after at most this many further entries.
     pub fn limit(mut self, entries: u64) -> Scan {
-        self.remaining = Some(
-            self.remaining
-                .map_or(entries, |remaining| remaining.min(entries)),
-        );
+        self.remaining = match self.remaining {
+            Some(remaining) => Some(remaining.min(entries)),
+            None => Some(entries),
+        };
         self
     }
 
@@ -96,19 +101,22 @@ impl Scan {
     pub async fn next(&mut self) -> Result<Option<Entry>> {
         let limit = match self.remaining {
             Some(0) => return Ok(None),
-            remaining => remaining.unwrap_or(0),
+            Some(remaining) => remaining,
+            // In a request, 0 means no limit.
+            None => 0,
         };
         let pairs = self.pairs.get_or_insert_with(|| {
-            let start = self
-                .last
-                .as_deref()
-                .map_or_else(|| self.request.start.clone(), successor);
+            let start = match &self.last {
+                Some(last) => successor(last),
+                None => self.request.start.clone(),
+            };
             self.client.scan(ScanRequest {
                 start,
                 limit,
                 ..self.request.clone()
             })
         });
+
         match pairs.next().await {
             Some(Ok(pair)) => {
                 self.remaining = self.remaining.map(|remaining| remaining - 1);

@@ -57,41 +57,37 @@ impl Transaction {
     }
 
     pub(crate) async fn send(self, client: &RawClient) -> Result<TransactionOutcome> {
-        let messages = |operations: &[Operation]| -> Vec<_> {
-            operations
-                .iter()
-                .map(|operation| TransactOperation {
-                    operation: Some(operation.0.clone()),
-                })
-                .collect()
-        };
+        let comparisons = self.comparisons.into_iter();
         let request = TransactRequest {
-            compare: self
-                .comparisons
-                .into_iter()
-                .map(|comparison| comparison.0)
-                .collect(),
-            success: messages(&self.then),
-            failure: messages(&self.otherwise),
+            compare: comparisons.map(|Compare(message)| message).collect(),
+            success: self.then.iter().map(Operation::to_message).collect(),
+            failure: self.otherwise.iter().map(Operation::to_message).collect(),
             request_id: None,
         };
+
         let answer = client.send(request).await?;
-        let ran = if answer.succeeded {
-            self.then
+        if answer.succeeded {
+            let results = results_of(self.then, answer.results)?;
+            Ok(TransactionOutcome::Succeeded(results))
         } else {
-            self.otherwise
-        };
-        let mut results = answer.results.into_iter();
-        let results = ran
-            .into_iter()
-            .map(|operation| operation.result(results.next().and_then(|next| next.result)));
-        let results = results.collect::<Result<_>>()?;
-        Ok(if answer.succeeded {
-            TransactionOutcome::Succeeded(results)
-        } else {
-            TransactionOutcome::Failed(results)
-        })
+            let results = results_of(self.otherwise, answer.results)?;
+            Ok(TransactionOutcome::Failed(results))
+        }
     }
+}
+
+/// Converts the answer to each operation that ran. Fails if one is missing, or of another kind.
+fn results_of(
+    operations: Vec<Operation>,
+    answers: Vec<v1::TransactResult>,
+) -> Result<Vec<OperationResult>> {
+    let mut answers = answers.into_iter();
+    let mut results = Vec::with_capacity(operations.len());
+    for operation in operations {
+        let answer = answers.next().and_then(|message| message.result);
+        results.push(operation.result(answer)?);
+    }
+    Ok(results)
 }
 
 /// A comparison of a [`Transaction`]. Values are compared byte by byte. For a key without a value,
@@ -209,6 +205,12 @@ impl Operation {
             delta,
             ..Default::default()
         }))
+    }
+
+    fn to_message(&self) -> TransactOperation {
+        TransactOperation {
+            operation: Some(self.0.clone()),
+        }
     }
 
     fn result(self, answer: Option<transact_result::Result>) -> Result<OperationResult> {

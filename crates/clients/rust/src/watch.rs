@@ -38,7 +38,7 @@ impl Watch {
         let changes = client.watch(WatchRequest {
             prefix,
             position: position.clone(),
-            batch_size: 0,
+            ..Default::default()
         });
         let mut watch = Watch { changes, position };
         // The first message never has changes. It shows that the stream is established.
@@ -64,6 +64,7 @@ impl Watch {
         &self.position
     }
 
+    /// Returns the events of the next message, which may have none, and moves the position.
     async fn receive(&mut self) -> Result<Vec<Event>> {
         let message = self
             .changes
@@ -71,11 +72,16 @@ impl Watch {
             .await?
             .ok_or_else(|| ClientError::malformed_answer("ends a watch"))?;
         self.position = message.position;
-        let keys = message.changes.into_iter().flat_map(|change| change.keys);
-        let events = keys.map(|changed| match changed.pair.unwrap_or_default() {
-            pair if changed.removed => Event::Delete(pair.key),
-            pair => Event::Put(Entry::from_pair(pair)),
-        });
-        Ok(events.collect())
+
+        let mut events = Vec::new();
+        for changed in message.changes.into_iter().flat_map(|change| change.keys) {
+            let pair = changed.pair.unwrap_or_default();
+            if changed.removed {
+                events.push(Event::Delete(pair.key));
+            } else {
+                events.push(Event::Put(Entry::from_pair(pair)));
+            }
+        }
+        Ok(events)
     }
 }

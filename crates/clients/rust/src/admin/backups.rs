@@ -27,12 +27,11 @@ impl Admin<'_> {
 
     /// Sets when the cluster backs itself up, and which backups it keeps.
     pub async fn schedule_backups(self, schedule: v1::BackupSchedule) -> Result<(), ClientError> {
-        self.raw
-            .send(v1::ScheduleBackupsRequest {
-                schedule: Some(schedule),
-            })
-            .await
-            .map(drop)
+        let request = v1::ScheduleBackupsRequest {
+            schedule: Some(schedule),
+        };
+        self.raw.send(request).await?;
+        Ok(())
     }
 
     /// Stops writing to a URL; to the archive if the URL is empty.

@@ -28,14 +28,9 @@ impl Admin<'_> {
         scope: StatusScope,
     ) -> Result<StatusResponse, ClientError> {
         let node = self.raw.router().node(address);
-        match attempt(
-            &node,
-            &StatusRequest::from(scope),
-            self.raw.timeout(),
-            deadline_header(self.raw.timeout()),
-        )
-        .await
-        {
+        let request = StatusRequest::from(scope);
+        let limit = self.raw.timeout();
+        match attempt(&node, &request, limit, deadline_header(limit)).await {
             Ok(answer) => Ok(answer.message),
             Err(cause) => Err(cause.into_error(address, false)),
         }

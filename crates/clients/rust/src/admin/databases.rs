@@ -19,6 +19,7 @@ use tonic_prost::ProstCodec;
 
 use super::Admin;
 use crate::ClientError;
+use crate::raw::streams::next_in_time;
 use crate::transport::attempt::{grpc, next_message, open_stream};
 use crate::transport::node::Node;
 use crate::transport::policy::AttemptError;
@@ -123,6 +124,7 @@ impl Admin<'_> {
         let broken = |cause: AttemptError| cause.into_error(node.address(), false);
         let opened = open_stream(&node, self.raw.timeout(), MIGRATE, Request::new(request)).await;
         let mut messages: Streaming<SqlMigrateDatabasesResponse> = opened.map_err(broken)?;
+
         while let Some(message) = next_message(&mut messages).await.map_err(broken)? {
             progress(&message);
             if message.done {
@@ -141,17 +143,20 @@ impl Admin<'_> {
         self,
         request: SqlQueryAllRequest,
     ) -> Result<BoxStream<'static, Result<SqlQueryAllResponse, ClientError>>, ClientError> {
+        let mut retry = self.raw.retry_for_read();
         let opened = self
             .raw
-            .open_anywhere(&mut self.raw.retry(false, true), QUERY_ALL, &request)
+            .open_anywhere(&mut retry, QUERY_ALL, &request)
             .await?;
+
         let limit = self.raw.timeout();
         let messages =
             futures::stream::try_unfold(opened, move |(node, mut messages)| async move {
-                let next = crate::raw::streams::next_in_time(&mut messages, limit)
-                    .await
-                    .map_err(|cause| cause.into_error(node.address(), false))?;
-                Ok(next.map(|message| (message, (node, messages))))
+                match next_in_time(&mut messages, limit).await {
+                    Ok(Some(message)) => Ok(Some((message, (node, messages)))),
+                    Ok(None) => Ok(None),
+                    Err(cause) => Err(cause.into_error(node.address(), false)),
+                }
             });
         Ok(messages.boxed())
     }
@@ -159,7 +164,7 @@ impl Admin<'_> {
     /// Exports a database as a file for SQLite's own tools. If the node is lost during the export,
     /// the export starts again on another node.
     pub async fn export_database(self, request: SqlExportRequest) -> Result<Bytes, ClientError> {
-        let mut retry = self.raw.retry(false, true);
+        let mut retry = self.raw.retry_for_read();
         let route = user(request.database.as_ref());
         let mut node = self.raw.router().choose(route, None);
         loop {
@@ -208,6 +213,7 @@ impl Admin<'_> {
     }
 }
 
+/// Makes one attempt to read a database's file from a node.
 async fn export(
     node: &Arc<Node>,
     request: &SqlExportRequest,
@@ -224,6 +230,7 @@ async fn export(
     Ok(file.freeze())
 }
 
+/// Makes one attempt to send a database's file to a node.
 async fn import(
     node: &Arc<Node>,
     database: SqlDatabase,
@@ -235,24 +242,32 @@ async fn import(
         .connection(limit)
         .await
         .map_err(AttemptError::NotSent)?;
+
+    let messages = import_messages(database, &file, migration);
+    let mut request = Request::new(futures::stream::iter(messages));
+    request.set_timeout(limit);
+
+    let method = PathAndQuery::from_static(IMPORT);
+    let answer = grpc(connection)
+        .client_streaming(request, method, ProstCodec::default())
+        .await
+        .map_err(|status| AttemptError::from_status(&status))?;
+    Ok(answer.into_inner())
+}
+
+/// Returns the messages of an import. The first names the database, and the others carry the file.
+fn import_messages(database: SqlDatabase, file: &Bytes, migration: u64) -> Vec<SqlImportRequest> {
     let mut messages = vec![SqlImportRequest {
         database: Some(database),
         chunk: Bytes::new(),
         migration,
     }];
-    let chunk = |start: usize| SqlImportRequest {
-        database: None,
-        migration: 0,
-        chunk: file.slice(start..file.len().min(start + CHUNK_BYTES)),
-    };
-    messages.extend((0..file.len()).step_by(CHUNK_BYTES).map(chunk));
-    let mut message = Request::new(futures::stream::iter(messages));
-    message.set_timeout(limit);
-    let method = PathAndQuery::from_static(IMPORT);
-    let answer = grpc(connection)
-        .client_streaming(message, method, ProstCodec::default())
-        .await;
-    Ok(answer
-        .map_err(|status| AttemptError::from_status(&status))?
-        .into_inner())
+    for start in (0..file.len()).step_by(CHUNK_BYTES) {
+        let end = file.len().min(start + CHUNK_BYTES);
+        messages.push(SqlImportRequest {
+            chunk: file.slice(start..end),
+            ..Default::default()
+        });
+    }
+    messages
 }

@@ -126,13 +126,10 @@ impl Admin<'_> {
 
     /// Kills a call from [`Admin::list_running_calls`]. Returns false if it had already ended.
     pub async fn kill_call(self, call_id: impl Into<String>) -> Result<bool, ClientError> {
-        Ok(self
-            .raw
-            .send(KillCallRequest {
-                call_id: call_id.into(),
-            })
-            .await?
-            .killed)
+        let request = KillCallRequest {
+            call_id: call_id.into(),
+        };
+        Ok(self.raw.send(request).await?.killed)
     }
 
     /// Creates a schedule that calls a procedure periodically. Creating the same schedule again

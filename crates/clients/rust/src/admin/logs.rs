@@ -64,8 +64,8 @@ impl Logs {
 impl Stream for Logs {
     type Item = Result<LogEvent, ClientError>;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.events.poll_next_unpin(cx)
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.events.poll_next_unpin(context)
     }
 }
 
@@ -77,6 +77,8 @@ struct Progress {
 }
 
 impl Progress {
+    /// Waits for the next event, and opens a stream first if none is open. Returns `None` at the
+    /// end, and after an error has been returned.
     async fn next(mut self) -> Option<(Result<LogEvent, ClientError>, Progress)> {
         loop {
             if self.ended {
@@ -89,6 +91,7 @@ impl Progress {
                 }
                 continue;
             };
+
             let cause = match events.message().await {
                 Ok(Some(FollowLogsResponse { event: Some(event) })) => {
                     return Some((Ok(event.into()), self));
@@ -99,13 +102,16 @@ impl Progress {
                 Ok(None) => AttemptError::Lost("the node ended the stream".to_owned()),
                 Err(status) => AttemptError::from_status(&status),
             };
+
             let address = node.address().to_owned();
-            let goes_on = self.request.follow && decide(&cause, true) != Decision::GiveUp;
+            let can_continue = self.request.follow && decide(&cause, true) != Decision::GiveUp;
             let error = cause.into_error(&address, false);
-            if !goes_on {
+            if !can_continue {
                 self.ended = true;
                 return Some((Err(error), self));
             }
+
+            // The next stream must not repeat the lines that the nodes keep in memory.
             self.open = None;
             self.request.last = Some(0);
             return Some((Ok(LogEvent::Interrupted(error.to_string())), self));
@@ -114,7 +120,7 @@ impl Progress {
 
     /// Finds a node that can serve the stream, and opens it.
     async fn open(&mut self) -> Result<(), ClientError> {
-        let mut retry = self.client.retry(false, true);
+        let mut retry = self.client.retry_for_read();
         let mut node = self.client.router().choose(Route::Any, None);
         loop {
             match open(&node, &self.request, retry.deadline).await {

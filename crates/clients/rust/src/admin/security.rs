@@ -41,7 +41,7 @@ impl Admin<'_> {
         self.raw.send(request).await
     }
 
-    /// Returns what would be decided, and by which rule.
+    /// Returns whether an action would be allowed, and which rule decides that.
     pub async fn test_access(
         self,
         request: v1::TestAccessRequest,
@@ -78,12 +78,8 @@ impl Admin<'_> {
         self,
         request: v1::IssueCertificateRequest,
     ) -> Result<v1::IssuedCertificate, ClientError> {
-        Ok(self
-            .raw
-            .send(request)
-            .await?
-            .certificate
-            .unwrap_or_default())
+        let answer = self.raw.send(request).await?;
+        Ok(answer.certificate.unwrap_or_default())
     }
 
     /// Begins or finishes the change to a new authority.
@@ -118,8 +114,8 @@ impl Admin<'_> {
         self.raw.send(request).await
     }
 
-    /// Passes the decisions of one node to `received`, until the stream ends. The first empty list
-    /// follows the kept decisions.
+    /// Passes the audit events of one node to `received`, until the stream ends. The events that
+    /// the node has in memory come first, and an empty list marks their end.
     pub async fn follow_audit(
         self,
         address: &str,
@@ -128,26 +124,20 @@ impl Admin<'_> {
     ) -> Result<(), ClientError> {
         let node = self.raw.router().node(address);
         let broken = |cause: AttemptError| cause.into_error(address, false);
-        let opening = tokio::time::timeout(
-            self.raw.timeout(),
-            open_stream(
-                &node,
-                self.raw.timeout(),
-                FOLLOW_AUDIT,
-                Request::new(request),
-            ),
-        );
-        let mut messages = opening
-            .await
-            .unwrap_or(Err(AttemptError::TimedOut(self.raw.timeout())))
-            .map_err(broken)?;
-        while let Some(v1::FollowAuditResponse { events }) =
-            next_in_time(&mut messages, AUDIT_SILENCE_MAX)
-                .await
-                .map_err(broken)?
-        {
-            received(events).await;
+
+        let limit = self.raw.timeout();
+        let opening = open_stream(&node, limit, FOLLOW_AUDIT, Request::new(request));
+        let mut messages = match tokio::time::timeout(limit, opening).await {
+            Ok(opened) => opened.map_err(broken)?,
+            Err(_) => return Err(broken(AttemptError::TimedOut(limit))),
+        };
+
+        loop {
+            let message = next_in_time(&mut messages, AUDIT_SILENCE_MAX).await;
+            match message.map_err(broken)? {
+                Some(v1::FollowAuditResponse { events }) => received(events).await,
+                None => return Ok(()),
+            }
         }
-        Ok(())
     }
 }

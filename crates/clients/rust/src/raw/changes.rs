@@ -36,6 +36,25 @@ enum Messages {
     Watch(Streaming<WatchResponse>),
 }
 
+impl Messages {
+    /// Waits for the next message. That of a watch is returned in the form of a `FollowResponse`.
+    async fn next(&mut self) -> Result<Option<FollowResponse>, AttemptError> {
+        match self {
+            Messages::Follow(messages) => next_in_time(messages, SILENCE_MAX).await,
+            Messages::Watch(messages) => {
+                let Some(message) = next_in_time(messages, SILENCE_MAX).await? else {
+                    return Ok(None);
+                };
+                Ok(Some(FollowResponse {
+                    changes: message.changes,
+                    position: message.position,
+                    begins_at_ms: 0,
+                }))
+            }
+        }
+    }
+}
+
 impl RawClient {
     /// Follows the changes of keys and databases. The stream is established once [`Changes::next`]
     /// has returned its first message.
@@ -73,30 +92,19 @@ impl Changes {
     /// `None` at the end of a stream with `until_now`. Fails if no node serves the stream for as
     /// long as the client's timeout. A later call tries again from there.
     pub async fn next(&mut self) -> Result<Option<FollowResponse>, ClientError> {
+        // The timeout starts only once there is no stream, since an open one may be quiet for long.
         let mut retry: Option<Retry> = None;
         loop {
             let (node, messages) = match self.open.take() {
                 Some(open) => self.open.insert(open),
                 None => {
-                    let open = self
-                        .open(retry.get_or_insert_with(|| self.client.retry(false, true)))
-                        .await?;
+                    let retry = retry.get_or_insert_with(|| self.client.retry_for_read());
+                    let open = self.open(retry).await?;
                     self.open.insert(open)
                 }
             };
-            let message = match messages {
-                Messages::Follow(messages) => next_in_time(messages, SILENCE_MAX).await,
-                Messages::Watch(messages) => {
-                    next_in_time(messages, SILENCE_MAX).await.map(|message| {
-                        message.map(|WatchResponse { changes, position }| FollowResponse {
-                            changes,
-                            position,
-                            begins_at_ms: 0,
-                        })
-                    })
-                }
-            };
-            let cause = match message {
+
+            let cause = match messages.next().await {
                 Ok(Some(message)) => {
                     self.request.start = Some(Start::Position(message.position.clone()));
                     return Ok(Some(message));
@@ -105,13 +113,15 @@ impl Changes {
                 Ok(None) => AttemptError::Lost("the node ended the stream".to_owned()),
                 Err(cause) => cause,
             };
+
             let node = Arc::clone(node);
-            let retry = retry.get_or_insert_with(|| self.client.retry(false, true));
+            let retry = retry.get_or_insert_with(|| self.client.retry_for_read());
             self.open = None;
             self.client.recover(retry, Route::Any, &node, cause).await?;
         }
     }
 
+    /// Opens a stream at the last position, on any node that serves it.
     async fn open(&self, retry: &mut Retry) -> Result<(Arc<Node>, Messages), ClientError> {
         let FollowRequest {
             start,
@@ -121,19 +131,13 @@ impl Changes {
         } = self.request.clone();
         match start {
             Some(Start::Position(position)) if self.is_watch => {
-                let opened = self
-                    .client
-                    .open_anywhere(
-                        retry,
-                        WATCH,
-                        &WatchRequest {
-                            prefix,
-                            position,
-                            batch_size,
-                        },
-                    )
-                    .await?;
-                Ok((opened.0, Messages::Watch(opened.1)))
+                let request = WatchRequest {
+                    prefix,
+                    position,
+                    batch_size,
+                };
+                let (node, messages) = self.client.open_anywhere(retry, WATCH, &request).await?;
+                Ok((node, Messages::Watch(messages)))
             }
             _ => {
                 let (node, messages) = self

@@ -36,8 +36,24 @@ pub struct LiveResults {
     /// Its `known_digest` is that of the last outcome.
     query: LiveQuery,
     open: Option<(Arc<Node>, Streaming<SubscribeResponse>)>,
-    due_after: Duration,
+    /// The time within which the node has promised its next message.
+    next_within: Duration,
+    /// The error that has ended the query for good.
     ended: Option<ClientError>,
+}
+
+/// What a node's message means for the reader of a live query.
+enum Received {
+    /// The message only shows that the stream is alive.
+    Heartbeat,
+    /// The outcome is still the one that the reader has.
+    Unchanged,
+    /// A new result.
+    Result(LiveResult),
+    /// The query has failed.
+    Error(ClientError),
+    /// The node cannot run the query at the moment, for this reason.
+    Interrupted(String),
 }
 
 impl RawClient {
@@ -51,7 +67,7 @@ impl RawClient {
             client: self.clone(),
             query,
             open: None,
-            due_after: Duration::ZERO,
+            next_within: Duration::ZERO,
             ended: None,
         }
     }
@@ -65,78 +81,90 @@ impl LiveResults {
     /// The query's failure, or that no node has served it for as long as the client's timeout.
     /// Unless [`Self::has_ended`], a later call waits for the next outcome.
     pub async fn next(&mut self) -> Result<LiveResult, ClientError> {
+        // The timeout starts only once there is no stream, since a result may stay the same for
+        // any time.
         let mut retry: Option<Retry> = None;
         loop {
-            self.ended.clone().map_or(Ok(()), Err)?;
-            let (node, messages) =
-                match self.open.take() {
-                    Some(open) => self.open.insert(open),
-                    None => {
-                        let request = SubscribeRequest {
-                            queries: vec![self.query.clone()],
-                        };
-                        let retry = retry.get_or_insert_with(|| self.client.retry(false, true));
-                        let opened = self.client.open_anywhere(retry, SUBSCRIBE, &request).await;
-                        self.open.insert(opened.inspect_err(|error| {
-                            self.ended = is_final(error).then(|| error.clone())
-                        })?)
-                    }
-                };
-            let node = Arc::clone(node);
-            let message = next_in_time(messages, self.due_after + LATE_MAX).await;
-            let cause = match message {
-                Ok(Some(SubscribeResponse {
-                    outcome,
-                    digest,
-                    has_ended,
-                    next_within_ms,
-                    ..
-                })) => {
-                    self.due_after = Duration::from_millis(next_within_ms.into());
-                    let result = match outcome {
-                        None => continue,
-                        Some(Outcome::Unchanged(_)) => {
-                            retry = None;
-                            continue;
-                        }
-                        Some(Outcome::Sql(response)) => Ok(LiveResult::Sql(response)),
-                        Some(Outcome::Call(response)) => Ok(LiveResult::Call(Box::new(response))),
-                        Some(Outcome::Failure(failure)) => Err(Failure::from(failure)),
-                    };
-                    match result {
-                        Err(failure)
-                            if !has_ended
-                                && matches!(
-                                    failure.code(),
-                                    Code::Unavailable | Code::DeadlineExceeded
-                                ) =>
-                        {
-                            AttemptError::Lost(failure.to_string())
-                        }
-                        result => {
-                            self.query.known_digest = digest;
-                            let result = result.map_err(|failure| {
-                                AttemptError::Failed(failure).into_error(node.address(), false)
-                            });
-                            return result.inspect_err(|error| {
-                                self.ended = has_ended.then(|| error.clone())
-                            });
-                        }
-                    }
+            if let Some(error) = &self.ended {
+                return Err(error.clone());
+            }
+            let (node, messages) = match self.open.take() {
+                Some(open) => self.open.insert(open),
+                None => {
+                    let retry = retry.get_or_insert_with(|| self.client.retry_for_read());
+                    let open = self.subscribe(retry).await?;
+                    self.open.insert(open)
                 }
+            };
+            let node = Arc::clone(node);
+
+            let received = next_in_time(messages, self.next_within + LATE_MAX).await;
+            let cause = match received {
+                Ok(Some(message)) => match self.receive(message, &node) {
+                    Received::Heartbeat => continue,
+                    Received::Unchanged => {
+                        // The query is served again, so a later failure gets the whole timeout.
+                        retry = None;
+                        continue;
+                    }
+                    Received::Result(result) => return Ok(result),
+                    Received::Error(error) => return Err(error),
+                    Received::Interrupted(problem) => AttemptError::Lost(problem),
+                },
                 Ok(None) => AttemptError::Lost("the node ended the stream".to_owned()),
                 Err(cause) => cause,
             };
+
             self.open = None;
-            self.client
-                .recover(
-                    retry.get_or_insert_with(|| self.client.retry(false, true)),
-                    Route::Any,
-                    &node,
-                    cause,
-                )
-                .await?;
+            let retry = retry.get_or_insert_with(|| self.client.retry_for_read());
+            self.client.recover(retry, Route::Any, &node, cause).await?;
         }
+    }
+
+    /// Opens a stream for the query on any node. An error that would only repeat ends the query.
+    async fn subscribe(
+        &mut self,
+        retry: &mut Retry,
+    ) -> Result<(Arc<Node>, Streaming<SubscribeResponse>), ClientError> {
+        let request = SubscribeRequest {
+            queries: vec![self.query.clone()],
+        };
+        let opened = self.client.open_anywhere(retry, SUBSCRIBE, &request).await;
+        if let Err(error) = &opened
+            && is_final(error)
+        {
+            self.ended = Some(error.clone());
+        }
+        opened
+    }
+
+    /// Updates the query's state with a message from `node`, and returns what the message means.
+    fn receive(&mut self, message: SubscribeResponse, node: &Node) -> Received {
+        self.next_within = Duration::from_millis(message.next_within_ms.into());
+
+        let received = match message.outcome {
+            None => return Received::Heartbeat,
+            Some(Outcome::Unchanged(_)) => return Received::Unchanged,
+            Some(Outcome::Sql(response)) => Received::Result(LiveResult::Sql(response)),
+            Some(Outcome::Call(response)) => Received::Result(LiveResult::Call(Box::new(response))),
+            Some(Outcome::Failure(failure)) => {
+                let failure = Failure::from(failure);
+                let may_pass = matches!(failure.code(), Code::Unavailable | Code::DeadlineExceeded);
+                if may_pass && !message.has_ended {
+                    return Received::Interrupted(failure.to_string());
+                }
+
+                let error = AttemptError::Failed(failure).into_error(node.address(), false);
+                if message.has_ended {
+                    self.ended = Some(error.clone());
+                }
+                Received::Error(error)
+            }
+        };
+
+        // The caller gets this outcome, so a later stream need not repeat it.
+        self.query.known_digest = message.digest;
+        received
     }
 
     /// Whether no further result can come, for example since the query is invalid, or the right to
@@ -146,10 +174,13 @@ impl LiveResults {
     }
 }
 
+/// Whether subscribing again would fail in the same way.
 fn is_final(error: &ClientError) -> bool {
-    error.code_name() == "UNIMPLEMENTED"
-        || error
-            .failure
-            .as_ref()
-            .is_some_and(|failure| failure.advice() == crate::Advice::FixRequest)
+    if error.code_name() == "UNIMPLEMENTED" {
+        return true;
+    }
+    match &error.failure {
+        Some(failure) => failure.advice() == crate::Advice::FixRequest,
+        None => false,
+    }
 }

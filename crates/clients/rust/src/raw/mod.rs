@@ -15,8 +15,8 @@ pub(crate) mod streams;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_proto::ShardMap;
 use cirrus_proto::v1::ScanRequest;
+use cirrus_proto::{Reason, ShardMap};
 use http::HeaderValue;
 use tokio::time::Instant;
 
@@ -122,12 +122,17 @@ impl RawClient {
         &self.shared.router
     }
 
+    /// Like [`RawClient::retry`], for a request that changes nothing.
+    pub(crate) fn retry_for_read(&self) -> Retry {
+        self.retry(RequestKind::Read)
+    }
+
     /// Returns the initial state of a request's attempts. The request's timeout starts now.
-    pub(crate) fn retry(&self, mutates: bool, resendable: bool) -> Retry {
+    fn retry(&self, kind: RequestKind) -> Retry {
         let config = &self.shared.config;
         Retry {
-            mutates,
-            resendable,
+            mutates: !matches!(kind, RequestKind::Read),
+            resendable: !matches!(kind, RequestKind::WriteWithoutId),
             deadline: Instant::now() + self.timeout,
             backoff: Backoff::new(config.backoff_min, config.backoff_max),
             outcome_unknown: false,
@@ -146,44 +151,47 @@ impl RawClient {
     /// out of time. A write that has no request id gets one, unless [`ClientConfig::request_ids`]
     /// is off.
     pub async fn send<R: UnaryRequest>(&self, mut request: R) -> Result<R::Response, ClientError> {
-        let (mutates, resendable, mut ticket) = match request.request_id() {
-            None => (false, true, None),
-            Some(Some(_)) => (true, true, None),
-            Some(field) => match &self.shared.request_ids {
-                None => (true, false, None),
+        // The ticket keeps a new id from being acknowledged until this function returns.
+        let mut ticket = None;
+        let kind = match request.request_id() {
+            None => RequestKind::Read,
+            Some(Some(_callers_id)) => RequestKind::WriteWithId,
+            Some(empty_field) => match &self.shared.request_ids {
+                None => RequestKind::WriteWithoutId,
                 Some(ids) => {
-                    let (request_id, ticket) = ids.begin();
-                    *field = Some(request_id);
-                    (true, true, Some(ticket))
+                    let (request_id, new_ticket) = ids.begin();
+                    *empty_field = Some(request_id);
+                    ticket = Some(new_ticket);
+                    RequestKind::WriteWithId
                 }
             },
         };
+
         let router = &self.shared.router;
-        let mut retry = self.retry(mutates, resendable);
+        let mut retry = self.retry(kind);
         let mut node = router.choose(request.route(), None);
         loop {
             let (limit, deadline) = self.attempt_limit(&retry, R::IS_SLOW);
             match attempt(&node, &request, limit, deadline).await {
                 Ok(answer) => {
-                    if let Some(leader) = answer
-                        .leader
-                        .as_ref()
-                        .and_then(|leader| leader.to_str().ok())
+                    if let Some(header) = &answer.leader
+                        && let Ok(leader) = header.to_str()
                     {
                         router.learn_leader(request.route(), leader);
                     }
                     return Ok(answer.message);
                 }
                 Err(cause) => {
-                    let clock_ms = self.correct_clock(&cause);
-                    if !clock_ms.is_some_and(|now_ms| {
-                        self.renew_id(&mut retry, &mut request, &mut ticket, now_ms)
-                    }) {
-                        // Boxed, since the future of every request would otherwise be as large as
-                        // this one.
-                        node = Box::pin(self.recover(&mut retry, request.route(), &node, cause))
-                            .await?;
+                    // If only the time in the id was wrong, the same node gets a new id at once.
+                    if let Some(clock_ms) = self.correct_clock(&cause)
+                        && self.renew_id(&mut retry, &mut request, &mut ticket, clock_ms)
+                    {
+                        continue;
                     }
+                    // Boxed, since the future of every request would otherwise be as large as this
+                    // one.
+                    node =
+                        Box::pin(self.recover(&mut retry, request.route(), &node, cause)).await?;
                 }
             }
         }
@@ -229,13 +237,14 @@ impl RawClient {
         true
     }
 
-    /// Returns the time limit for an attempt. If a later attempt is possible, the limit leaves time
-    /// for it, unless the request is slow.
+    /// Returns the time limit for an attempt, and its deadline header. If a later attempt is
+    /// possible, the limit leaves time for it, unless the request is slow.
     fn attempt_limit(&self, retry: &Retry, is_slow: bool) -> (Duration, HeaderValue) {
         let remaining = retry.deadline.saturating_duration_since(Instant::now());
-        let attempt = self.shared.config.attempt_timeout;
-        if retry.resendable && !is_slow && attempt <= remaining {
-            return (attempt, self.shared.attempt_deadline.clone());
+        let attempt_timeout = self.shared.config.attempt_timeout;
+        let leaves_time = retry.resendable && !is_slow;
+        if leaves_time && attempt_timeout <= remaining {
+            return (attempt_timeout, self.shared.attempt_deadline.clone());
         }
         (remaining, deadline_header(remaining))
     }
@@ -256,33 +265,26 @@ impl RawClient {
             None if cause.suggests_stale_map() => router.refresh_soon(),
             None => {}
         }
-        // A large change may still be running, and be what has used up the share. Giving up would
-        // leave its outcome unknown.
-        let awaits_itself = retry.outcome_unknown
-            && matches!(&cause, AttemptError::Failed(failure) if failure.reason == cirrus_proto::Reason::ShareExceeded);
-        let decision = if awaits_itself {
-            Decision::Again
-        } else {
-            decide(&cause, retry.resendable)
-        };
+
+        let decision = retry.decide(&cause);
         let pause = retry.backoff.pause(&cause);
         if decision == Decision::GiveUp || Instant::now() + pause + ATTEMPT_MIN >= retry.deadline {
-            // The last attempt gets what is left of the time, which may be a few milliseconds. That
-            // it ran out says less than the refusal.
-            let refusal = retry
-                .refusal
-                .take()
-                .filter(|_| cause.is_timeout() && !retry.outcome_unknown);
-            return Err(refusal
-                .unwrap_or(cause)
-                .into_error(node.address(), retry.outcome_unknown));
+            return Err(retry.final_error(cause, node));
         }
+
+        // If the next attempt gets too little time and runs out of it, `final_error` reports this
+        // refusal instead.
         let is_refusal = matches!(cause, AttemptError::Failed(_)) && cause.leader().is_none();
         let is_nearly_over =
             retry.deadline < Instant::now() + pause + self.shared.config.attempt_timeout;
         if !cause.is_timeout() {
-            retry.refusal = (is_refusal && is_nearly_over).then(|| cause.clone());
+            retry.refusal = if is_refusal && is_nearly_over {
+                Some(cause.clone())
+            } else {
+                None
+            };
         }
+
         tracing::debug!(
             node = node.address(),
             ?cause,
@@ -297,6 +299,14 @@ impl RawClient {
             Decision::Again | Decision::GiveUp => router.choose(route, None),
         })
     }
+}
+
+/// Whether a request changes anything, and whether it can safely be sent twice.
+#[derive(Clone, Copy)]
+enum RequestKind {
+    Read,
+    WriteWithId,
+    WriteWithoutId,
 }
 
 /// The state of one request's attempts.
@@ -315,4 +325,30 @@ pub(crate) struct Retry {
     /// The cluster's latest reason for a refusal, if less than the usual time for an attempt was
     /// left after it.
     refusal: Option<AttemptError>,
+}
+
+impl Retry {
+    /// Decides what follows a failed attempt, with regard to the earlier ones.
+    fn decide(&self, cause: &AttemptError) -> Decision {
+        // An earlier attempt of a large change may still be running, and be what has used up the
+        // share. Giving up would leave its outcome unknown.
+        if self.outcome_unknown
+            && let AttemptError::Failed(failure) = cause
+            && failure.reason == Reason::ShareExceeded
+        {
+            return Decision::Again;
+        }
+        decide(cause, self.resendable)
+    }
+
+    /// Returns the error for the caller, after the last attempt has failed on `node`.
+    fn final_error(&mut self, last_cause: AttemptError, node: &Node) -> ClientError {
+        let cause = match self.refusal.take() {
+            // The last attempt gets what is left of the time, which may be a few milliseconds. That
+            // it ran out says less than the refusal.
+            Some(refusal) if last_cause.is_timeout() && !self.outcome_unknown => refusal,
+            _ => last_cause,
+        };
+        cause.into_error(node.address(), self.outcome_unknown)
+    }
 }

@@ -6,7 +6,7 @@
 //! keys ([`RawClient::leader_address`]). Other nodes forward the requests.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use cirrus_proto::v1::{PipelineRequest, PipelineResponse};
@@ -34,7 +34,7 @@ impl RawClient {
     /// Opens a stream to any node that can be reached.
     pub async fn pipeline(&self) -> Result<(PipelineSender, PipelineReceiver), ClientError> {
         // Opening a stream sends no request, so it is safe to try again.
-        let mut retry = self.retry(false, true);
+        let mut retry = self.retry_for_read();
         let mut node = self.router().choose(Route::Any, None);
         loop {
             let limit = retry.deadline.saturating_duration_since(Instant::now());
@@ -65,6 +65,7 @@ async fn open(
         .connection(limit)
         .await
         .map_err(AttemptError::NotSent)?;
+
     let (requests, queued) = mpsc::channel(QUEUED_REQUESTS);
     let mut grpc = grpc(connection);
     let opening = grpc.streaming(
@@ -72,6 +73,7 @@ async fn open(
         PathAndQuery::from_static(PIPELINE),
         ProstCodec::default(),
     );
+
     match timeout(limit, opening).await {
         Ok(Ok(answer)) => {
             let receiver = PipelineReceiver {
@@ -130,9 +132,11 @@ impl PipelineReceiver {
 impl Stream for PipelineReceiver {
     type Item = Result<PipelineResponse, ClientError>;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        Pin::new(&mut self.responses)
-            .poll_next(cx)
-            .map(|next| next.map(|answer| answer.map_err(|status| self.error(&status))))
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        match ready!(Pin::new(&mut self.responses).poll_next(context)) {
+            Some(Ok(answer)) => Poll::Ready(Some(Ok(answer))),
+            Some(Err(status)) => Poll::Ready(Some(Err(self.error(&status)))),
+            None => Poll::Ready(None),
+        }
     }
 }

@@ -56,12 +56,12 @@ impl Pairs {
 impl Stream for Pairs {
     type Item = Result<KeyValuePair, ClientError>;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
             if let Some(pair) = self.page.next() {
                 return Poll::Ready(Some(Ok(pair)));
             }
-            match ready!(self.pages.poll_next_unpin(cx)) {
+            match ready!(self.pages.poll_next_unpin(context)) {
                 Some(Ok(page)) => self.page = page.into_iter(),
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),
@@ -74,6 +74,7 @@ impl Stream for Pairs {
 struct Progress {
     client: RawClient,
     request: ScanRequest,
+    /// Whether the caller has set a limit. In a request, the limit 0 means none.
     limited: bool,
     open: Option<(Arc<Node>, Streaming<ScanResponse>)>,
     ended: bool,
@@ -99,8 +100,9 @@ async fn next_page(
 }
 
 impl Progress {
+    /// Reads the next page, on another node if necessary. Returns `None` after the last one.
     async fn read_page(&mut self) -> Result<Option<Vec<KeyValuePair>>, ClientError> {
-        let mut retry = self.client.retry(false, true);
+        let mut retry = self.client.retry_for_read();
         let mut node = match &self.open {
             Some((node, _)) => Arc::clone(node),
             None => self.client.router().choose(Route::Any, None),
@@ -144,6 +146,7 @@ impl Progress {
         }
     }
 
+    /// Makes the request ask only for the pairs after this page, in case it is sent again.
     fn advance(&mut self, page: &[KeyValuePair]) {
         let Some(last) = page.last() else { return };
         // Continue with the first possible key after the last one.

@@ -50,8 +50,8 @@ impl RawClient {
 impl Stream for SqlParts {
     type Item = Result<SqlQueryStreamResponse, ClientError>;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.parts.poll_next_unpin(cx)
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.parts.poll_next_unpin(context)
     }
 }
 
@@ -73,7 +73,9 @@ impl Progress {
         }
         let part = match self.part().await {
             Ok(Some(part)) => {
-                self.complete += usize::from(part.last);
+                if part.last {
+                    self.complete += 1;
+                }
                 Ok(part)
             }
             Ok(None) if self.complete == self.request.statements.len() => return None,
@@ -101,7 +103,7 @@ impl Progress {
 
     /// Finds a node that can serve the stream, and returns the first part.
     async fn first_part(&mut self) -> Result<Option<SqlQueryStreamResponse>, ClientError> {
-        let mut retry = self.client.retry(false, true);
+        let mut retry = self.client.retry_for_read();
         let route = user(self.request.database.as_ref());
         let mut node = self.client.router().choose(route, None);
         loop {
@@ -121,6 +123,7 @@ impl Progress {
     }
 }
 
+/// Opens a stream on a node, and returns it with its first part.
 async fn open(
     node: &Node,
     request: &SqlQueryStreamRequest,

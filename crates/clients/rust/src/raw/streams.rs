@@ -30,10 +30,11 @@ impl RawClient {
         let mut node = self.router().choose(Route::Any, None);
         loop {
             let opening = open_stream(&node, limit, path, Request::new(request.clone()));
-            match timeout_at(retry.deadline, opening)
-                .await
-                .unwrap_or(Err(AttemptError::TimedOut(limit)))
-            {
+            let opened = match timeout_at(retry.deadline, opening).await {
+                Ok(opened) => opened,
+                Err(_) => Err(AttemptError::TimedOut(limit)),
+            };
+            match opened {
                 Ok(messages) => return Ok((node, messages)),
                 Err(cause) => node = self.recover(retry, Route::Any, &node, cause).await?,
             }
@@ -52,20 +53,15 @@ impl RawClient {
         R: prost::Message + Clone + 'static,
         M: prost::Message + Default + 'static,
     {
-        let (node, mut messages) = self
-            .open_anywhere(&mut self.retry(false, true), path, request)
-            .await?;
-        let limit = self.timeout();
-        let broken = |cause: AttemptError| cause.into_error(node.address(), false);
-        let silent = |_| broken(AttemptError::TimedOut(limit));
-        while let Some(message) = timeout(limit, next_message(&mut messages))
-            .await
-            .map_err(silent)?
-            .map_err(broken)?
-        {
-            received(message);
+        let mut retry = self.retry_for_read();
+        let (node, mut messages) = self.open_anywhere(&mut retry, path, request).await?;
+        loop {
+            match next_in_time(&mut messages, self.timeout()).await {
+                Ok(Some(message)) => received(message),
+                Ok(None) => return Ok(()),
+                Err(cause) => return Err(cause.into_error(node.address(), false)),
+            }
         }
-        Ok(())
     }
 }
 

@@ -61,18 +61,11 @@ impl Connection {
     /// Fails with TRANSACTION_ABORTED outside a transaction, where the next statement would commit
     /// by itself.
     pub fn check_in_transaction(&self) -> Result<()> {
-        let ended = || {
-            Failure::new(
-                Reason::TransactionAborted,
-                "the transaction has ended already",
-            )
-            .into()
-        };
         if self.in_transaction() {
-            Ok(())
-        } else {
-            Err(ended())
+            return Ok(());
         }
+        let problem = "the transaction has ended already";
+        Err(Failure::new(Reason::TransactionAborted, problem).into())
     }
 
     /// Returns what the connection remembers.
@@ -83,7 +76,7 @@ impl Connection {
     /// Sets what `last_insert_rowid()` returns. Does nothing while there is a transaction or a
     /// temporary table.
     pub fn set_last_insert_rowid(&mut self, rowid: i64) {
-        if self.state.handle.is_empty() {
+        if !self.has_state_on_leader() {
             self.state.last_insert_rowid = rowid;
         }
     }
@@ -95,11 +88,15 @@ impl Connection {
 
     /// Rolls back an open transaction, and drops temporary tables.
     pub async fn close(&mut self) -> Result<()> {
-        if self.state.handle.is_empty() {
-            Ok(())
-        } else {
-            self.run(Some(Action::Close(true))).await.map(drop)
+        if self.has_state_on_leader() {
+            self.run(Some(Action::Close(true))).await?;
         }
+        Ok(())
+    }
+
+    /// Whether the shard's leader keeps a transaction or temporary tables for this connection.
+    fn has_state_on_leader(&self) -> bool {
+        !self.state.handle.is_empty()
     }
 
     fn request(&self, action: Option<Action>) -> SqlRunRequest {
@@ -114,11 +111,14 @@ impl Connection {
         }
     }
 
+    /// Sends an action, or only a sign of life if there is none. Adopts the connection's new state
+    /// even if the action has failed.
     async fn run(&mut self, action: Option<Action>) -> Result<SqlResult> {
         let response = self.client.raw().send(self.request(action)).await?;
         self.state = response
             .connection
             .ok_or_else(|| ClientError::malformed_answer("lacks the connection"))?;
+
         let Some(failure) = response.failure else {
             return Ok(response.result.unwrap_or_default());
         };
@@ -131,10 +131,9 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         // If this fails, the leader ends the transaction once it is idle.
-        if let (false, Ok(runtime)) = (
-            self.state.handle.is_empty(),
-            tokio::runtime::Handle::try_current(),
-        ) {
+        if self.has_state_on_leader()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
             let client = self.client.clone();
             let request = self.request(Some(Action::Close(true)));
             runtime.spawn(async move { client.raw().send(request).await });

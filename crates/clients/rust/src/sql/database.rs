@@ -90,21 +90,12 @@ impl Database {
         &self,
         statements: impl IntoIterator<Item = Statement>,
     ) -> Result<Vec<StatementResult>> {
-        let request = self.execute_request(
-            statements
-                .into_iter()
-                .map(Statement::into_message)
-                .collect(),
-        );
-        Ok(self
-            .client
-            .raw()
-            .send(request)
-            .await?
-            .results
-            .into_iter()
-            .map(StatementResult::from_message)
-            .collect())
+        let messages = statements.into_iter().map(Statement::into_message);
+        let request = self.execute_request(messages.collect());
+
+        let answer = self.client.raw().send(request).await?;
+        let results = answer.results.into_iter();
+        Ok(results.map(StatementResult::from_message).collect())
     }
 
     /// Begins a transaction that spans requests. The database's other writers wait for it. It fails
@@ -169,7 +160,8 @@ impl Database {
             statements: vec![Statement::new(sql, params).into_message()],
             consistency: self.client.consistency().to_field(),
         };
-        Ok(StatementResult::only(self.client.raw().send(request).await?.results)?.rows)
+        let answer = self.client.raw().send(request).await?;
+        Ok(StatementResult::only(answer.results)?.rows)
     }
 
     /// Subscribes to a statement that only reads. It runs again whenever the database changes.
@@ -187,13 +179,12 @@ impl Database {
     /// # Ok(()) }
     /// ```
     pub fn live(&self, sql: &str, params: impl Params<Value>) -> Live<Vec<Row>> {
-        let database = Some(self.name.clone());
-        let statements = vec![Statement::new(sql, params).into_message()];
-        Live::of_sql(self.client.raw().live(Query::Sql(SqlQueryRequest {
-            database,
-            statements,
-            consistency: 0,
-        })))
+        let request = SqlQueryRequest {
+            database: Some(self.name.clone()),
+            statements: vec![Statement::new(sql, params).into_message()],
+            ..Default::default()
+        };
+        Live::of_sql(self.client.raw().live(Query::Sql(request)))
     }
 
     /// Removes the database.
@@ -207,14 +198,12 @@ impl Database {
     /// # Ok(()) }
     /// ```
     pub async fn remove(&self) -> Result<()> {
-        self.client
-            .raw()
-            .send(SqlRemoveRequest {
-                database: Some(self.name.clone()),
-                request_id: None,
-            })
-            .await
-            .map(drop)
+        let request = SqlRemoveRequest {
+            database: Some(self.name.clone()),
+            request_id: None,
+        };
+        self.client.raw().send(request).await?;
+        Ok(())
     }
 
     pub(crate) fn execute_request(&self, statements: Vec<SqlStatement>) -> SqlExecuteRequest {

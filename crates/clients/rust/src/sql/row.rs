@@ -24,37 +24,27 @@ impl Row {
     /// `INVALID_FIELD` if there is no such column, or if the value is no `T`. Ask for an `Option`
     /// if it may be NULL.
     pub fn get<T: FromValue>(&self, column: &str) -> Result<T> {
-        match self
-            .columns
-            .iter()
-            .position(|name| name.eq_ignore_ascii_case(column))
-        {
-            Some(index) => self.get_at(index),
-            None => Err(Failure::invalid_field(
-                "column",
-                format!("{column:?} is none of {:?}", self.columns),
-            )
-            .into()),
-        }
+        let is_wanted = |name: &String| name.eq_ignore_ascii_case(column);
+        let Some(index) = self.columns.iter().position(is_wanted) else {
+            let problem = format!("{column:?} is none of {:?}", self.columns);
+            return Err(Failure::invalid_field("column", problem).into());
+        };
+        self.get_at(index)
     }
 
     /// Like [`Row::get`], for the column with this index, counted from 0.
     pub fn get_at<T: FromValue>(&self, index: usize) -> Result<T> {
-        let problem = match self.columns.get(index).zip(self.values.get(index)) {
-            None => format!(
-                "the index is {index}, but the row has {} columns",
-                self.values.len()
-            ),
-            Some((name, value)) => match T::from_value(value) {
-                Some(converted) => return Ok(converted),
-                None => format!(
-                    "the {} in {name:?} is no {}",
-                    value.type_name(),
-                    std::any::type_name::<T>()
-                ),
-            },
+        let (Some(name), Some(value)) = (self.columns.get(index), self.values.get(index)) else {
+            let count = self.values.len();
+            let problem = format!("the index is {index}, but the row has {count} columns");
+            return Err(Failure::invalid_field("column", problem).into());
         };
-        Err(Failure::invalid_field("column", problem).into())
+        let Some(converted) = T::from_value(value) else {
+            let wanted = std::any::type_name::<T>();
+            let problem = format!("the {} in {name:?} is no {wanted}", value.type_name());
+            return Err(Failure::invalid_field("column", problem).into());
+        };
+        Ok(converted)
     }
 
     /// Returns the names of the columns.

@@ -49,16 +49,18 @@ pub(crate) async fn attempt<R: UnaryRequest>(
         .connection(limit)
         .await
         .map_err(AttemptError::NotSent)?;
-    let answer = connection.unary(
+
+    let exchange = connection.unary(
         R::PATH,
         deadline,
         framing::encode(request).map_err(failed)?,
         ANSWER_BYTES_MAX,
     );
-    let answer = timeout_at(ends_at, answer)
+    let outcome = timeout_at(ends_at, exchange)
         .await
         .map_err(|_| AttemptError::TimedOut(limit))?;
-    let (mut headers, message) = answer.map_err(failed)?;
+
+    let (mut headers, message) = outcome.map_err(failed)?;
     Ok(Answer {
         message: framing::decode(message).map_err(failed)?,
         leader: headers.remove(LEADER),
@@ -68,7 +70,8 @@ pub(crate) async fn attempt<R: UnaryRequest>(
 /// Returns the `grpc-timeout` for an attempt. It is a little shorter than the limit, so that the
 /// node's own error arrives before the client stops waiting.
 pub(crate) fn deadline_header(limit: Duration) -> HeaderValue {
-    let limit = limit - (limit / 10).min(Duration::from_millis(50));
+    let margin = (limit / 10).min(Duration::from_millis(50));
+    let limit = limit - margin;
     let (amount, unit) = match limit.as_micros() {
         micros @ 0..100_000 => (micros as u64, 'u'),
         // Whole milliseconds repeat from request to request, so HTTP/2 sends them as one byte. gRPC
@@ -97,10 +100,9 @@ where
     let method = PathAndQuery::from_static(path);
     let answer = grpc(connection)
         .server_streaming(request, method, ProstCodec::default())
-        .await;
-    Ok(answer
-        .map_err(|status| AttemptError::from_status(&status))?
-        .into_inner())
+        .await
+        .map_err(|status| AttemptError::from_status(&status))?;
+    Ok(answer.into_inner())
 }
 
 /// Waits for the stream's next message. Returns `None` if it has ended.

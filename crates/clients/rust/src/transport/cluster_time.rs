@@ -35,10 +35,9 @@ impl ClusterTime {
 
     /// Sets the current time.
     pub(crate) fn set(&self, unix_ms: u64) {
-        self.ahead_ms.store(
-            unix_ms.wrapping_sub(self.system.now_ms()).cast_signed(),
-            Ordering::Relaxed,
-        );
+        // The difference wraps to a negative number if the cluster's clock is behind.
+        let ahead_ms = unix_ms.wrapping_sub(self.system.now_ms()).cast_signed();
+        self.ahead_ms.store(ahead_ms, Ordering::Relaxed);
     }
 }
 

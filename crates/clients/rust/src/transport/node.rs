@@ -34,12 +34,19 @@ pub(crate) struct Node {
 #[derive(Default)]
 struct Slot {
     connection: RwLock<Option<Connection>>,
-    /// Locked by the caller that connects, while others wait for its result. Contains the time and
-    /// the text of the last failure.
-    dialing: tokio::sync::Mutex<Option<(Instant, String)>>,
+    /// Locked by the caller that connects, while others wait for its result. Contains the last
+    /// failure.
+    dialing: tokio::sync::Mutex<Option<DialFailure>>,
+}
+
+/// A failed attempt to connect.
+struct DialFailure {
+    ended_at: Instant,
+    problem: String,
 }
 
 impl Slot {
+    /// Returns the slot's connection, unless it has none, or that has ended.
     fn open(&self) -> Option<Connection> {
         self.connection
             .read()
@@ -98,17 +105,22 @@ impl Node {
         }
     }
 
+    /// Opens the slot's connection. Callers that wait for the same slot share one attempt.
     async fn dial(&self, slot: &Slot) -> Result<Connection, String> {
-        let asked = Instant::now();
+        let waiting_since = Instant::now();
         let mut last_failure = slot.dialing.lock().await;
+
+        // Another caller may have connected, or failed to, while this one waited for the lock.
         if let Some(connection) = slot.open() {
             return Ok(connection);
         }
-        if let Some((failed, problem)) = &*last_failure
-            && (*failed > asked || failed.elapsed() < REDIAL_PAUSE)
-        {
-            return Err(problem.clone());
+        if let Some(failure) = &*last_failure {
+            let failed_meanwhile = failure.ended_at > waiting_since;
+            if failed_meanwhile || failure.ended_at.elapsed() < REDIAL_PAUSE {
+                return Err(failure.problem.clone());
+            }
         }
+
         match Connection::open(&self.address, &self.config, &self.cluster, &self.suspect).await {
             Ok(connection) => {
                 *slot.connection.write() = Some(connection.clone());
@@ -118,7 +130,10 @@ impl Node {
                 Ok(connection)
             }
             Err(problem) => {
-                *last_failure = Some((Instant::now(), problem.clone()));
+                *last_failure = Some(DialFailure {
+                    ended_at: Instant::now(),
+                    problem: problem.clone(),
+                });
                 self.suspect.store(true, Ordering::Relaxed);
                 Err(problem)
             }

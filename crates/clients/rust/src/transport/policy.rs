@@ -212,7 +212,7 @@ impl AttemptError {
 /// calls for none, or for a longer one.
 pub(crate) struct Backoff {
     retries: Retries,
-    hasty_left: u32,
+    unpaused_attempts_left: u32,
 }
 
 impl Backoff {
@@ -221,14 +221,14 @@ impl Backoff {
         // hint about the leader was outdated.
         Backoff {
             retries: RetryPolicy::exponential(min, max).with_jitter().start(),
-            hasty_left: 2,
+            unpaused_attempts_left: 2,
         }
     }
 
     /// Returns the pause before the next attempt.
     pub(crate) fn pause(&mut self, cause: &AttemptError) -> Duration {
-        if cause.needs_no_pause() && self.hasty_left > 0 {
-            self.hasty_left -= 1;
+        if cause.needs_no_pause() && self.unpaused_attempts_left > 0 {
+            self.unpaused_attempts_left -= 1;
             return Duration::ZERO;
         }
         self.retries.next_pause().max(cause.retry_after())

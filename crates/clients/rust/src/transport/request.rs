@@ -57,7 +57,9 @@ macro_rules! unary {
         unary!(@ $request, $response, $path, |_| Route::Any, true, |_| None);
     };
     (write $request:ty => $response:ty, $path:literal, $route:expr) => {
-        unary!(@ $request, $response, $path, $route, false, |request| Some(&mut request.request_id));
+        unary!(@ $request, $response, $path, $route, false, |request| {
+            Some(&mut request.request_id)
+        });
     };
     (@ $request:ty, $response:ty, $path:literal, $route:expr, $is_slow:literal, $id:expr) => {
         impl UnaryRequest for $request {
@@ -76,65 +78,90 @@ macro_rules! unary {
     };
 }
 
-unary!(read GetRequest => GetResponse, "/cirrus.v1.KeyValue/Get", |request| Route::Key(&request.key));
-unary!(write PutRequest => PutResponse, "/cirrus.v1.KeyValue/Put", |request| Route::Key(&request.key));
-unary!(write DeleteRequest => DeleteResponse, "/cirrus.v1.KeyValue/Delete", |request| Route::Key(&request.key));
-unary!(write IncrementRequest => IncrementResponse, "/cirrus.v1.KeyValue/Increment", |request| Route::Key(&request.key));
+unary!(read GetRequest => GetResponse,
+    "/cirrus.v1.KeyValue/Get", |request| Route::Key(&request.key));
+unary!(write PutRequest => PutResponse,
+    "/cirrus.v1.KeyValue/Put", |request| Route::Key(&request.key));
+unary!(write DeleteRequest => DeleteResponse,
+    "/cirrus.v1.KeyValue/Delete", |request| Route::Key(&request.key));
+unary!(write IncrementRequest => IncrementResponse,
+    "/cirrus.v1.KeyValue/Increment", |request| Route::Key(&request.key));
 unary!(write BatchRequest => BatchResponse, "/cirrus.v1.KeyValue/Batch", batch_route);
-unary!(write TransactRequest => TransactResponse, "/cirrus.v1.KeyValue/Transact", |request| {
-    first_key(transact_key(request))
-});
-unary!(write v1::RedisExecuteRequest => v1::RedisExecuteResponse, "/cirrus.v1.Redis/Execute", |request| Route::Key(&request.key));
-unary!(write CallRequest => CallResponse, "/cirrus.v1.Procedures/Call", |request| Route::Key(&request.key));
-unary!(write UploadLibraryRequest => UploadLibraryResponse, "/cirrus.v1.Procedures/UploadLibrary", |_| Route::Catalog);
-unary!(write DeleteLibraryRequest => DeleteLibraryResponse, "/cirrus.v1.Procedures/DeleteLibrary", |_| Route::Catalog);
-unary!(write ActivateLibraryRequest => ActivateLibraryResponse, "/cirrus.v1.Procedures/ActivateLibrary", |_| {
-    Route::Catalog
-});
-unary!(write RollbackLibraryRequest => RollbackLibraryResponse, "/cirrus.v1.Procedures/RollbackLibrary", |_| {
-    Route::Catalog
-});
-unary!(write SetLibraryLimitsRequest => SetLibraryLimitsResponse, "/cirrus.v1.Procedures/SetLibraryLimits", |_| {
-    Route::Catalog
-});
-unary!(read ListLibraryVersionsRequest => ListLibraryVersionsResponse, "/cirrus.v1.Procedures/ListLibraryVersions", |_| {
-    Route::Catalog
-});
-unary!(read ListRunningCallsRequest => ListRunningCallsResponse, "/cirrus.v1.Procedures/ListRunningCalls", |_| Route::Any);
+unary!(write TransactRequest => TransactResponse,
+    "/cirrus.v1.KeyValue/Transact", |request| first_key(transact_key(request)));
+unary!(write v1::RedisExecuteRequest => v1::RedisExecuteResponse,
+    "/cirrus.v1.Redis/Execute", |request| Route::Key(&request.key));
+unary!(write CallRequest => CallResponse,
+    "/cirrus.v1.Procedures/Call", |request| Route::Key(&request.key));
+unary!(write UploadLibraryRequest => UploadLibraryResponse,
+    "/cirrus.v1.Procedures/UploadLibrary", |_| Route::Catalog);
+unary!(write DeleteLibraryRequest => DeleteLibraryResponse,
+    "/cirrus.v1.Procedures/DeleteLibrary", |_| Route::Catalog);
+unary!(write ActivateLibraryRequest => ActivateLibraryResponse,
+    "/cirrus.v1.Procedures/ActivateLibrary", |_| Route::Catalog);
+unary!(write RollbackLibraryRequest => RollbackLibraryResponse,
+    "/cirrus.v1.Procedures/RollbackLibrary", |_| Route::Catalog);
+unary!(write SetLibraryLimitsRequest => SetLibraryLimitsResponse,
+    "/cirrus.v1.Procedures/SetLibraryLimits", |_| Route::Catalog);
+unary!(read ListLibraryVersionsRequest => ListLibraryVersionsResponse,
+    "/cirrus.v1.Procedures/ListLibraryVersions", |_| Route::Catalog);
+unary!(read ListRunningCallsRequest => ListRunningCallsResponse,
+    "/cirrus.v1.Procedures/ListRunningCalls", |_| Route::Any);
 // Counts as a read, since killing the same call again changes nothing.
 unary!(read KillCallRequest => KillCallResponse, "/cirrus.v1.Procedures/KillCall", |_| Route::Any);
-unary!(write ScheduleProcedureRequest => ScheduleProcedureResponse, "/cirrus.v1.Procedures/ScheduleProcedure", |_| {
-    Route::Catalog
-});
-unary!(write DeleteScheduleRequest => DeleteScheduleResponse, "/cirrus.v1.Procedures/DeleteSchedule", |_| Route::Catalog);
-unary!(read ListSchedulesRequest => ListSchedulesResponse, "/cirrus.v1.Procedures/ListSchedules", |_| Route::Catalog);
-unary!(read v1::ListTimersRequest => v1::ListTimersResponse, "/cirrus.v1.Procedures/ListTimers", |_| Route::Any);
+unary!(write ScheduleProcedureRequest => ScheduleProcedureResponse,
+    "/cirrus.v1.Procedures/ScheduleProcedure", |_| Route::Catalog);
+unary!(write DeleteScheduleRequest => DeleteScheduleResponse,
+    "/cirrus.v1.Procedures/DeleteSchedule", |_| Route::Catalog);
+unary!(read ListSchedulesRequest => ListSchedulesResponse,
+    "/cirrus.v1.Procedures/ListSchedules", |_| Route::Catalog);
+unary!(read v1::ListTimersRequest => v1::ListTimersResponse,
+    "/cirrus.v1.Procedures/ListTimers", |_| Route::Any);
 // Counts as a read, since it is safe to repeat.
-unary!(read v1::ChangeTimersRequest => v1::ChangeTimersResponse, "/cirrus.v1.Procedures/ChangeTimers", |_| Route::Any);
-unary!(read ListLibrariesRequest => ListLibrariesResponse, "/cirrus.v1.Procedures/ListLibraries", |_| Route::Catalog);
-unary!(read GetLibraryRequest => GetLibraryResponse, "/cirrus.v1.Procedures/GetLibrary", |_| Route::Catalog);
-unary!(read v1::LintLibraryRequest => v1::LintLibraryResponse, "/cirrus.v1.Procedures/LintLibrary", |_| Route::Any);
+unary!(read v1::ChangeTimersRequest => v1::ChangeTimersResponse,
+    "/cirrus.v1.Procedures/ChangeTimers", |_| Route::Any);
+unary!(read ListLibrariesRequest => ListLibrariesResponse,
+    "/cirrus.v1.Procedures/ListLibraries", |_| Route::Catalog);
+unary!(read GetLibraryRequest => GetLibraryResponse,
+    "/cirrus.v1.Procedures/GetLibrary", |_| Route::Catalog);
+unary!(read v1::LintLibraryRequest => v1::LintLibraryResponse,
+    "/cirrus.v1.Procedures/LintLibrary", |_| Route::Any);
 unary!(slow v1::TestLibraryRequest => v1::TestLibraryResponse, "/cirrus.v1.Procedures/TestLibrary");
 unary!(read StatusRequest => StatusResponse, "/cirrus.v1.Cluster/Status", |_| Route::Any);
-unary!(read v1::GetMetricsRequest => v1::GetMetricsResponse, "/cirrus.v1.Cluster/GetMetrics", |_| Route::Any);
+unary!(read v1::GetMetricsRequest => v1::GetMetricsResponse,
+    "/cirrus.v1.Cluster/GetMetrics", |_| Route::Any);
 // Changes to the cluster count as reads, since repeating one changes nothing more.
-unary!(read v1::AddNodeRequest => v1::AddNodeResponse, "/cirrus.v1.Cluster/AddNode", |_| Route::Catalog);
-unary!(read v1::DrainNodeRequest => v1::DrainNodeResponse, "/cirrus.v1.Cluster/DrainNode", |_| Route::Catalog);
-unary!(read v1::RemoveNodeRequest => v1::RemoveNodeResponse, "/cirrus.v1.Cluster/RemoveNode", |_| Route::Catalog);
-unary!(read v1::GetPlanRequest => v1::GetPlanResponse, "/cirrus.v1.Cluster/GetPlan", |_| Route::Catalog);
-unary!(read v1::SplitShardsRequest => v1::SplitShardsResponse, "/cirrus.v1.Cluster/SplitShards", |_| Route::Catalog);
-unary!(read v1::PauseMovesRequest => v1::PauseMovesResponse, "/cirrus.v1.Cluster/PauseMoves", |_| Route::Catalog);
-unary!(read v1::ListEventsRequest => v1::ListEventsResponse, "/cirrus.v1.Cluster/ListEvents", |_| Route::Catalog);
-unary!(read v1::GetSettingsRequest => v1::GetSettingsResponse, "/cirrus.v1.Cluster/GetSettings", |_| Route::Catalog);
-unary!(read v1::ChangeSettingsRequest => v1::ChangeSettingsResponse, "/cirrus.v1.Cluster/ChangeSettings", |_| Route::Catalog);
-unary!(read v1::LiftQuarantineRequest => v1::LiftQuarantineResponse, "/cirrus.v1.Cluster/LiftQuarantine", |_| Route::Any);
-unary!(read v1::FinalizeUpgradeRequest => v1::FinalizeUpgradeResponse, "/cirrus.v1.Cluster/FinalizeUpgrade", |_| Route::Catalog);
+unary!(read v1::AddNodeRequest => v1::AddNodeResponse,
+    "/cirrus.v1.Cluster/AddNode", |_| Route::Catalog);
+unary!(read v1::DrainNodeRequest => v1::DrainNodeResponse,
+    "/cirrus.v1.Cluster/DrainNode", |_| Route::Catalog);
+unary!(read v1::RemoveNodeRequest => v1::RemoveNodeResponse,
+    "/cirrus.v1.Cluster/RemoveNode", |_| Route::Catalog);
+unary!(read v1::GetPlanRequest => v1::GetPlanResponse,
+    "/cirrus.v1.Cluster/GetPlan", |_| Route::Catalog);
+unary!(read v1::SplitShardsRequest => v1::SplitShardsResponse,
+    "/cirrus.v1.Cluster/SplitShards", |_| Route::Catalog);
+unary!(read v1::PauseMovesRequest => v1::PauseMovesResponse,
+    "/cirrus.v1.Cluster/PauseMoves", |_| Route::Catalog);
+unary!(read v1::ListEventsRequest => v1::ListEventsResponse,
+    "/cirrus.v1.Cluster/ListEvents", |_| Route::Catalog);
+unary!(read v1::GetSettingsRequest => v1::GetSettingsResponse,
+    "/cirrus.v1.Cluster/GetSettings", |_| Route::Catalog);
+unary!(read v1::ChangeSettingsRequest => v1::ChangeSettingsResponse,
+    "/cirrus.v1.Cluster/ChangeSettings", |_| Route::Catalog);
+unary!(read v1::LiftQuarantineRequest => v1::LiftQuarantineResponse,
+    "/cirrus.v1.Cluster/LiftQuarantine", |_| Route::Any);
+unary!(read v1::FinalizeUpgradeRequest => v1::FinalizeUpgradeResponse,
+    "/cirrus.v1.Cluster/FinalizeUpgrade", |_| Route::Catalog);
 unary!(slow v1::InitClusterRequest => v1::InitClusterResponse, "/cirrus.v1.Cluster/InitCluster");
 unary!(slow v1::RecoverRequest => v1::RecoverResponse, "/cirrus.v1.Cluster/Recover");
 unary!(slow v1::CreateBackupRequest => v1::CreateBackupResponse, "/cirrus.v1.Backups/CreateBackup");
-unary!(slow v1::GetBackupStatusRequest => v1::GetBackupStatusResponse, "/cirrus.v1.Backups/GetBackupStatus");
-unary!(read v1::ScheduleBackupsRequest => v1::ScheduleBackupsResponse, "/cirrus.v1.Backups/ScheduleBackups", |_| Route::Catalog);
-unary!(read v1::StopBackupsRequest => v1::StopBackupsResponse, "/cirrus.v1.Backups/StopBackups", |_| Route::Catalog);
+unary!(slow v1::GetBackupStatusRequest => v1::GetBackupStatusResponse,
+    "/cirrus.v1.Backups/GetBackupStatus");
+unary!(read v1::ScheduleBackupsRequest => v1::ScheduleBackupsResponse,
+    "/cirrus.v1.Backups/ScheduleBackups", |_| Route::Catalog);
+unary!(read v1::StopBackupsRequest => v1::StopBackupsResponse,
+    "/cirrus.v1.Backups/StopBackups", |_| Route::Catalog);
 unary!(slow v1::HistoryGetRequest => v1::HistoryGetResponse, "/cirrus.v1.History/Get");
 unary!(slow v1::HistoryQueryRequest => v1::HistoryQueryResponse, "/cirrus.v1.History/Query");
 unary!(slow v1::GetAccessRequest => v1::GetAccessResponse, "/cirrus.v1.Access/GetAccess");
@@ -142,31 +169,44 @@ unary!(slow v1::ChangeAccessRequest => v1::ChangeAccessResponse, "/cirrus.v1.Acc
 unary!(slow v1::CreateTokenRequest => v1::CreateTokenResponse, "/cirrus.v1.Access/CreateToken");
 unary!(slow v1::TestAccessRequest => v1::TestAccessResponse, "/cirrus.v1.Access/TestAccess");
 unary!(slow v1::GetUsageRequest => v1::GetUsageResponse, "/cirrus.v1.Access/GetUsage");
-unary!(slow v1::GetSecurityStatusRequest => v1::GetSecurityStatusResponse, "/cirrus.v1.Security/GetSecurityStatus");
+unary!(slow v1::GetSecurityStatusRequest => v1::GetSecurityStatusResponse,
+    "/cirrus.v1.Security/GetSecurityStatus");
 unary!(slow v1::InviteNodeRequest => v1::InviteNodeResponse, "/cirrus.v1.Security/InviteNode");
 unary!(slow v1::EnrollRequest => v1::EnrollResponse, "/cirrus.v1.Security/Enroll");
-unary!(slow v1::IssueCertificateRequest => v1::IssueCertificateResponse, "/cirrus.v1.Security/IssueCertificate");
-unary!(slow v1::RotateAuthorityRequest => v1::RotateAuthorityResponse, "/cirrus.v1.Security/RotateAuthority");
-unary!(slow v1::RotateClusterKeysRequest => v1::RotateClusterKeysResponse, "/cirrus.v1.Security/RotateClusterKeys");
-unary!(slow v1::ForgetClusterKeyRequest => v1::ForgetClusterKeyResponse, "/cirrus.v1.Security/ForgetClusterKey");
+unary!(slow v1::IssueCertificateRequest => v1::IssueCertificateResponse,
+    "/cirrus.v1.Security/IssueCertificate");
+unary!(slow v1::RotateAuthorityRequest => v1::RotateAuthorityResponse,
+    "/cirrus.v1.Security/RotateAuthority");
+unary!(slow v1::RotateClusterKeysRequest => v1::RotateClusterKeysResponse,
+    "/cirrus.v1.Security/RotateClusterKeys");
+unary!(slow v1::ForgetClusterKeyRequest => v1::ForgetClusterKeyResponse,
+    "/cirrus.v1.Security/ForgetClusterKey");
 unary!(slow v1::EraseUsersRequest => v1::EraseUsersResponse, "/cirrus.v1.Security/EraseUsers");
-unary!(write SqlExecuteRequest => SqlExecuteResponse, "/cirrus.v1.Sql/Execute", |request| user(request.database.as_ref()));
+unary!(write SqlExecuteRequest => SqlExecuteResponse,
+    "/cirrus.v1.Sql/Execute", |request| user(request.database.as_ref()));
 // A statement may wait for a lock, and an attempt that is given up would end its transaction.
-unary!(@ v1::SqlRunRequest, v1::SqlRunResponse, "/cirrus.v1.Sql/Run", |request| user(request.database.as_ref()), true, |request| {
-    Some(&mut request.request_id)
-});
+unary!(@ v1::SqlRunRequest, v1::SqlRunResponse,
+    "/cirrus.v1.Sql/Run", |request| user(request.database.as_ref()),
+    true, |request| Some(&mut request.request_id));
 unary!(slow v1::SqlTrySchemaRequest => v1::SqlTrySchemaResponse, "/cirrus.v1.Sql/TrySchema");
-unary!(write v1::SqlChangeRolloutRequest => v1::SqlChangeRolloutResponse, "/cirrus.v1.Sql/ChangeRollout", |_| Route::Catalog);
-unary!(read SqlQueryRequest => SqlQueryResponse, "/cirrus.v1.Sql/Query", |request| user(request.database.as_ref()));
-unary!(write SqlRemoveRequest => SqlRemoveResponse, "/cirrus.v1.Sql/Remove", |request| user(request.database.as_ref()));
-unary!(read SqlDescribeRequest => SqlDescribeResponse, "/cirrus.v1.Sql/Describe", |request| user(request.database.as_ref()));
-unary!(write SqlPutSchemaRequest => SqlPutSchemaResponse, "/cirrus.v1.Sql/PutSchema", |_| Route::Catalog);
-unary!(read SqlGetSchemaRequest => SqlGetSchemaResponse, "/cirrus.v1.Sql/GetSchema", |_| Route::Catalog);
-unary!(read SqlListSchemasRequest => SqlListSchemasResponse, "/cirrus.v1.Sql/ListSchemas", |_| Route::Catalog);
-unary!(read SqlSchemaStatusRequest => SqlSchemaStatusResponse, "/cirrus.v1.Sql/SchemaStatus", |_| Route::Any);
-unary!(write SqlPutSphivedbSettingsRequest => SqlPutSphivedbSettingsResponse, "/cirrus.v1.Sql/PutSphivedbSettings", |_| {
-    Route::Catalog
-});
+unary!(write v1::SqlChangeRolloutRequest => v1::SqlChangeRolloutResponse,
+    "/cirrus.v1.Sql/ChangeRollout", |_| Route::Catalog);
+unary!(read SqlQueryRequest => SqlQueryResponse,
+    "/cirrus.v1.Sql/Query", |request| user(request.database.as_ref()));
+unary!(write SqlRemoveRequest => SqlRemoveResponse,
+    "/cirrus.v1.Sql/Remove", |request| user(request.database.as_ref()));
+unary!(read SqlDescribeRequest => SqlDescribeResponse,
+    "/cirrus.v1.Sql/Describe", |request| user(request.database.as_ref()));
+unary!(write SqlPutSchemaRequest => SqlPutSchemaResponse,
+    "/cirrus.v1.Sql/PutSchema", |_| Route::Catalog);
+unary!(read SqlGetSchemaRequest => SqlGetSchemaResponse,
+    "/cirrus.v1.Sql/GetSchema", |_| Route::Catalog);
+unary!(read SqlListSchemasRequest => SqlListSchemasResponse,
+    "/cirrus.v1.Sql/ListSchemas", |_| Route::Catalog);
+unary!(read SqlSchemaStatusRequest => SqlSchemaStatusResponse,
+    "/cirrus.v1.Sql/SchemaStatus", |_| Route::Any);
+unary!(write SqlPutSphivedbSettingsRequest => SqlPutSphivedbSettingsResponse,
+    "/cirrus.v1.Sql/PutSphivedbSettings", |_| Route::Catalog);
 unary!(read SqlListRequest => SqlListResponse, "/cirrus.v1.Sql/List", |_| Route::Any);
 
 /// Routes a request by the database's user, since a database is in the same shard as its user's
@@ -175,19 +215,17 @@ pub(crate) fn user(database: Option<&SqlDatabase>) -> Route<'_> {
     database.map_or(Route::Any, |database| Route::User(&database.user))
 }
 
-/// Routes a request by its first key, since a node accepts only requests whose keys are all in one
-/// shard.
+/// Routes a request by its first key, or to any node if it has no key.
 fn first_key(key: Option<&Bytes>) -> Route<'_> {
     key.map_or(Route::Any, |key| Route::Key(key))
 }
 
 fn batch_route(request: &BatchRequest) -> Route<'_> {
     use write_operation::Operation;
-    match request
-        .operations
-        .first()
-        .and_then(|first| first.operation.as_ref())
-    {
+    let Some(first) = request.operations.first() else {
+        return Route::Any;
+    };
+    match &first.operation {
         Some(Operation::Put(put)) => Route::Key(&put.key),
         Some(Operation::Delete(delete)) => Route::Key(&delete.key),
         Some(Operation::Increment(increment)) => Route::Key(&increment.key),
@@ -196,6 +234,7 @@ fn batch_route(request: &BatchRequest) -> Route<'_> {
     }
 }
 
+/// Returns the key of the first comparison, or else that of the first operation.
 fn transact_key(request: &TransactRequest) -> Option<&Bytes> {
     use transact_operation::Operation;
     if let Some(compare) = request.compare.first() {

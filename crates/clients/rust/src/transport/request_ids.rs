@@ -86,6 +86,8 @@ impl RequestIds {
                 }
             }
         }
+
+        // All windows are full.
         let lane = Arc::new(Lane::new());
         let begun = Lane::begin(&lane, self.window, sent_at_ms)
             .expect("invariant: a new lane has an empty window");
@@ -143,15 +145,14 @@ impl Lane {
             acknowledged_below,
             sent_at_ms,
         };
-        Some((
-            request_id,
-            Ticket {
-                lane: Arc::clone(lane),
-                sequence,
-            },
-        ))
+        let ticket = Ticket {
+            lane: Arc::clone(lane),
+            sequence,
+        };
+        Some((request_id, ticket))
     }
 
+    /// Marks a sequence as no longer waiting, and moves the window to the lowest one that still is.
     fn settle(&self, sequence: u64) {
         let mut sequences = self.sequences.lock();
         let position = (sequence - sequences.lowest) as usize;

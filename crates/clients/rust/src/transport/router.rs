@@ -61,9 +61,14 @@ struct Table {
     nodes: BTreeMap<String, Arc<Node>>,
     /// The same nodes as a list, to use them in turn.
     order: Vec<Arc<Node>>,
-    /// If the cluster has one node: the address that it advertises, and the node that stands for
-    /// it.
-    only_node: Option<(String, Arc<Node>)>,
+    /// Set if the cluster has one node.
+    only_node: Option<OnlyNode>,
+}
+
+/// A cluster's only node. The client may reach it at another address than it advertises.
+struct OnlyNode {
+    advertised_address: String,
+    node: Arc<Node>,
 }
 
 impl Table {
@@ -80,16 +85,17 @@ impl Table {
         self.leaders.get(self.shard(route)?)?.as_ref()
     }
 
+    /// Returns the node at this address, if the table has it.
     fn known(&self, address: &str) -> Option<Arc<Node>> {
-        let only = self
-            .only_node
-            .as_ref()
-            .filter(|(advertised, _)| advertised == address);
-        only.map(|(_, node)| node)
-            .or_else(|| self.nodes.get(address))
-            .cloned()
+        if let Some(only) = &self.only_node
+            && only.advertised_address == address
+        {
+            return Some(Arc::clone(&only.node));
+        }
+        self.nodes.get(address).cloned()
     }
 
+    /// Returns the node at this address, and adds it to the table if it is new.
     fn node(
         &mut self,
         address: &str,
@@ -119,6 +125,7 @@ impl Router {
             // This cannot fail, since the cell is new and still empty.
             let _ = cluster.set(value);
         }
+
         let mut table = Table {
             map: None,
             refreshed: None,
@@ -140,6 +147,7 @@ impl Router {
                 "no endpoints given",
             ));
         }
+
         Ok(Router {
             config,
             cluster,
@@ -157,24 +165,28 @@ impl Router {
     ) -> Arc<Node> {
         let avoided = |node: &Arc<Node>| avoid.is_some_and(|avoid| Arc::ptr_eq(avoid, node));
         let table = self.table.read();
-        if table
-            .refreshed
-            .is_some_and(|refreshed| refreshed.elapsed() >= self.config.refresh_interval_max)
+        if let Some(refreshed) = table.refreshed
+            && refreshed.elapsed() >= self.config.refresh_interval_max
         {
             self.refresh_soon();
         }
+
         match table.leader(route) {
             Some(leader) if !avoided(leader) && !leader.is_suspect() => return Arc::clone(leader),
             None if route == Route::Any => {}
+            // The leader is unknown or in doubt, so the map may be out of date.
             _ => self.refresh_soon(),
         }
+
+        // Any node forwards the request. Take the next one in turn, and ask less of it as long as
+        // none qualifies.
         let start = self.next.fetch_add(1, Ordering::Relaxed);
         let count = table.order.len();
-        let in_turn =
-            || (0..count).map(|offset| &table.order[(start.wrapping_add(offset)) % count]);
+        let in_turn = || (0..count).map(|offset| &table.order[start.wrapping_add(offset) % count]);
+        let is_usable = |node: &Arc<Node>| !avoided(node) && !node.is_suspect();
         let chosen = in_turn()
-            .find(|node| !avoided(node) && !node.is_suspect() && node.was_reached())
-            .or_else(|| in_turn().find(|node| !avoided(node) && !node.is_suspect()))
+            .find(|node| is_usable(node) && node.was_reached())
+            .or_else(|| in_turn().find(|node| is_usable(node)))
             .or_else(|| in_turn().find(|node| !avoided(node)))
             .or_else(|| in_turn().next());
         Arc::clone(chosen.expect("invariant: a router has at least one endpoint"))
@@ -182,14 +194,13 @@ impl Router {
 
     /// Stores a hint about the leader of a request's shard.
     pub(crate) fn learn_leader(self: &Arc<Self>, route: Route<'_>, address: &str) {
-        if self
-            .table
-            .read()
-            .leader(route)
-            .is_some_and(|leader| leader.address() == address)
+        // A hint that says nothing new needs no write lock.
+        if let Some(leader) = self.table.read().leader(route)
+            && leader.address() == address
         {
             return;
         }
+
         let mut table = self.table.write();
         if let Some(shard) = table.shard(route)
             && shard < table.leaders.len()
@@ -198,7 +209,8 @@ impl Router {
             table.leaders[shard] = Some(node);
             // If the hints contradict each other, the shard has probably been split, and its halves
             // have different leaders.
-            if !table.hinted.insert(shard) {
+            let is_first_hint = table.hinted.insert(shard);
+            if !is_first_hint {
                 self.refresh_soon();
             }
         }
@@ -227,6 +239,7 @@ impl Router {
         self.table.read().nodes.keys().cloned().collect()
     }
 
+    /// Returns the number of data shards, or 0 until it is known.
     pub(crate) fn shard_count(&self) -> u32 {
         self.table
             .read()
@@ -247,13 +260,9 @@ impl Router {
         }
         let router = Arc::clone(self);
         tokio::spawn(async move {
-            let due = router
-                .table
-                .read()
-                .refreshed
-                .map(|last| last + router.config.refresh_interval_min);
-            if let Some(due) = due {
-                tokio::time::sleep_until(due).await;
+            let last_refresh = router.table.read().refreshed;
+            if let Some(last_refresh) = last_refresh {
+                tokio::time::sleep_until(last_refresh + router.config.refresh_interval_min).await;
             }
             if let Err(error) = router.refresh().await {
                 tracing::debug!(%error, "the shard map was not refreshed");
@@ -264,13 +273,9 @@ impl Router {
 
     /// Asks several nodes for the shard map. Fails if none of them answers.
     pub(crate) async fn refresh(&self) -> Result<(), ClientError> {
-        self.ask(
-            NODES_ASKED,
-            self.config
-                .attempt_timeout
-                .min(self.config.connect_timeout * 2),
-        )
-        .await
+        let config = &self.config;
+        let limit = config.attempt_timeout.min(config.connect_timeout * 2);
+        self.ask(NODES_ASKED, limit).await
     }
 
     /// Asks all endpoints for the first shard map. Gives nodes that are only slow as long as any
@@ -286,9 +291,11 @@ impl Router {
             let outcome = self
                 .ask(usize::MAX, deadline.saturating_duration_since(began))
                 .await;
+
             let is_unanswered = outcome.as_ref().is_err_and(|error| error.failure.is_none());
             let was_slow = began.elapsed() >= self.config.connect_timeout;
-            if !(is_unanswered && was_slow && retries.can_retry()) {
+            let may_only_be_slow = is_unanswered && was_slow;
+            if !may_only_be_slow || !retries.can_retry() {
                 return outcome;
             }
             retries.pause().await;
@@ -297,106 +304,122 @@ impl Router {
 
     /// Asks up to `nodes_max` nodes for the shard map, and gives each of them the time `limit`.
     async fn ask(&self, nodes_max: usize, limit: Duration) -> Result<(), ClientError> {
-        let nodes: Vec<Arc<Node>> = {
-            let table = self.table.read();
-            let start = self.next.fetch_add(1, Ordering::Relaxed);
-            let count = table.order.len();
-            (0..count.min(nodes_max))
-                .map(|offset| Arc::clone(&table.order[(start + offset) % count]))
-                .collect()
-        };
-        let mut asked: FuturesUnordered<_> = nodes
+        let nodes = self.next_nodes(nodes_max);
+        let mut pending: FuturesUnordered<_> = nodes
             .iter()
             .map(|node| async move {
-                (
-                    node,
-                    attempt(
-                        node,
-                        &StatusRequest::default(),
-                        limit,
-                        deadline_header(limit),
-                    )
-                    .await,
-                )
+                let request = StatusRequest::default();
+                let outcome = attempt(node, &request, limit, deadline_header(limit)).await;
+                (node, outcome)
             })
             .collect();
+
         let mut answers: Vec<StatusResponse> = Vec::new();
-        let mut problem = None;
+        let mut last_error = None;
         loop {
+            // Once there is an answer, do not wait long for nodes that may be down.
             let next = if answers.is_empty() {
-                asked.next().await
+                pending.next().await
             } else {
-                timeout(FURTHER_ANSWERS, asked.next()).await.unwrap_or(None)
+                timeout(FURTHER_ANSWERS, pending.next())
+                    .await
+                    .unwrap_or(None)
             };
-            match next {
-                Some((node, Ok(answer))) => {
+            let Some((node, outcome)) = next else {
+                break;
+            };
+            match outcome {
+                Ok(answer) => {
                     node.answered();
-                    let answer = answer.message;
-                    if self.is_of_cluster(&answer) {
-                        self.table.write().only_node = match &answer.nodes[..] {
-                            [only] if only.node_id == answer.answering_node_id => {
-                                Some((only.address.clone(), Arc::clone(node)))
-                            }
-                            _ => None,
-                        };
-                        answers.push(answer);
+                    if self.is_of_cluster(&answer.message) {
+                        self.update_only_node(node, &answer.message);
+                        answers.push(answer.message);
                     }
                 }
-                Some((node, Err(cause))) => problem = Some(cause.into_error(node.address(), false)),
-                None => break,
+                Err(cause) => last_error = Some(cause.into_error(node.address(), false)),
             }
         }
+
         self.table.write().refreshed = Some(Instant::now());
-        match problem {
-            Some(problem) if answers.is_empty() => Err(problem),
-            _ => {
-                self.adopt(ShardMapView::merge(&answers));
-                Ok(())
-            }
+        if answers.is_empty()
+            && let Some(error) = last_error
+        {
+            return Err(error);
         }
+        self.adopt(ShardMapView::merge(&answers));
+        Ok(())
+    }
+
+    /// Returns up to `nodes_max` nodes, beginning with the one whose turn it is.
+    fn next_nodes(&self, nodes_max: usize) -> Vec<Arc<Node>> {
+        let table = self.table.read();
+        let start = self.next.fetch_add(1, Ordering::Relaxed);
+        let count = table.order.len();
+        (0..count.min(nodes_max))
+            .map(|offset| Arc::clone(&table.order[(start + offset) % count]))
+            .collect()
+    }
+
+    /// Remembers whether `node` is the cluster's only node, according to its own status.
+    fn update_only_node(&self, node: &Arc<Node>, status: &StatusResponse) {
+        let only_node = match &status.nodes[..] {
+            [only] if only.node_id == status.answering_node_id => Some(OnlyNode {
+                advertised_address: only.address.clone(),
+                node: Arc::clone(node),
+            }),
+            _ => None,
+        };
+        self.table.write().only_node = only_node;
     }
 
     /// Whether the answer is from this client's cluster. If the cluster is not known yet, the first
     /// answer determines it.
     fn is_of_cluster(&self, answer: &StatusResponse) -> bool {
         match HeaderValue::from_str(&answer.cluster_id) {
-            Ok(found) if !found.is_empty() => *self.cluster.get_or_init(|| found.clone()) == found,
+            Ok(found) if !found.is_empty() => {
+                let expected = self.cluster.get_or_init(|| found.clone());
+                *expected == found
+            }
+            // A node that has not joined a cluster yet names none.
             _ => true,
         }
     }
 
+    /// Replaces the map, the leaders and the nodes with those that a refresh has found.
     fn adopt(&self, view: ShardMapView) {
         let mut table = self.table.write();
-        // Keep the map if the answers come from nodes that do not know the last split yet.
-        let Some(map) = view
-            .map
-            .filter(|map| map.shard_count() as usize + 1 >= table.leaders.len())
-        else {
+        let Some(map) = view.map else {
             return;
         };
+        // Keep the map if the answers come from nodes that do not know the last split yet.
+        let shards_with_catalog = map.shard_count() as usize + 1;
+        if shards_with_catalog < table.leaders.len() {
+            return;
+        }
+
         for address in &view.addresses {
             table.node(address, &self.config, &self.cluster);
         }
+
         // If a shard has no leader at the moment, keep the last known one. This does no harm, since
         // that node forwards or refuses requests.
-        let leaders = (0..=map.shard_count() as usize)
+        let leaders = (0..shards_with_catalog)
             .map(|shard| match &view.leaders[shard] {
                 Some(address) => Some(table.node(address, &self.config, &self.cluster)),
                 None => table.leaders.get(shard).cloned().flatten(),
             })
             .collect();
+
         // Drop nodes that were removed. A later answer or hint brings back one that is still there.
         let stays = |address: &str| {
-            view.addresses.is_empty()
-                || view.addresses.contains(address)
-                || self
-                    .config
-                    .endpoints
-                    .iter()
-                    .any(|endpoint| address_of(endpoint) == address)
+            let mut endpoints = self.config.endpoints.iter();
+            let is_endpoint = endpoints.any(|endpoint| address_of(endpoint) == address);
+            let may_be_member = view.addresses.is_empty() || view.addresses.contains(address);
+            is_endpoint || may_be_member
         };
         table.nodes.retain(|address, _| stays(address));
         table.order.retain(|node| stays(node.address()));
+
         table.leaders = leaders;
         table.hinted.clear();
         table.map = Some(map);

@@ -30,22 +30,27 @@ impl ShardMapView {
                 view.addresses.insert(node.address.clone());
             }
         }
-        let shards = || answers.iter().flat_map(|answer| &answer.shards);
+
+        // The map with the most shards knows the latest split.
         view.map = answers
             .iter()
             .filter_map(map_of)
             .max_by_key(ShardMap::shard_count);
+
         let shard_count = view.map.as_ref().map_or(0, ShardMap::shard_count);
         let mut terms = vec![0; shard_count as usize + 1];
         view.leaders = vec![None; terms.len()];
-        for shard in
-            shards().filter(|shard| shard.leader_node_id != 0 && shard.shard_id <= shard_count)
-        {
+        for shard in answers.iter().flat_map(|answer| &answer.shards) {
+            let has_leader = shard.leader_node_id != 0;
+            if !has_leader || shard.shard_id > shard_count {
+                continue;
+            }
+            let Some(&address) = address_of.get(&shard.leader_node_id) else {
+                continue;
+            };
             let index = shard.shard_id as usize;
-            if let Some(address) = address_of.get(&shard.leader_node_id)
-                && (view.leaders[index].is_none() || shard.term > terms[index])
-            {
-                view.leaders[index] = Some((*address).clone());
+            if view.leaders[index].is_none() || shard.term > terms[index] {
+                view.leaders[index] = Some(address.clone());
                 terms[index] = shard.term;
             }
         }
@@ -53,15 +58,15 @@ impl ShardMapView {
     }
 }
 
-/// Returns a node's map. If its slots make no sense, even ones will do, since a wrong guess only
-/// costs a hop.
+/// Returns a node's map, or `None` if it knows no data shard. If its slots make no sense, they are
+/// taken to be spread evenly, since a wrong guess only costs a hop.
 fn map_of(answer: &StatusResponse) -> Option<ShardMap> {
-    let shard_count = answer
-        .shards
-        .iter()
-        .map(|shard| shard.shard_id)
-        .max()
-        .filter(|count| *count > 0)?;
+    // Shard 0 is the catalog, so the highest id is the number of data shards.
+    let shard_count = answer.shards.iter().map(|shard| shard.shard_id).max()?;
+    if shard_count == 0 {
+        return None;
+    }
+
     let ranges = answer
         .shards
         .iter()

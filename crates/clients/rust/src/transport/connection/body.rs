@@ -33,15 +33,17 @@ impl http_body::Body for AnswerBody {
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
+        context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
         if !self.data_ended {
-            match ready!(self.stream.poll_data(cx)) {
+            match ready!(self.stream.poll_data(context)) {
                 Some(Ok(data)) => {
                     // These bytes have been read, so allow the node to send as many more.
                     let released = self.stream.flow_control().release_capacity(data.len());
                     return Poll::Ready(Some(released.map(|()| Frame::data(data))));
                 }
+                // A node that has answered may reset the stream without an error, to stop the
+                // upload (RFC 9113, section 8.1).
                 Some(Err(error)) if error.reason() == Some(Reason::NO_ERROR) => {
                     return Poll::Ready(None);
                 }
@@ -49,9 +51,11 @@ impl http_body::Body for AnswerBody {
                 None => self.data_ended = true,
             }
         }
-        Poll::Ready(
-            ready!(self.stream.poll_trailers(cx))?.map(|trailers| Ok(Frame::trailers(trailers))),
-        )
+
+        match ready!(self.stream.poll_trailers(context))? {
+            Some(trailers) => Poll::Ready(Some(Ok(Frame::trailers(trailers)))),
+            None => Poll::Ready(None),
+        }
     }
 
     fn is_end_stream(&self) -> bool {

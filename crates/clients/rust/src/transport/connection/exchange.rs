@@ -20,8 +20,8 @@ impl tower_service::Service<Request<Body>> for Connection {
     type Error = h2::Error;
     type Future = Exchange;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
-        self.requests.poll_ready(cx)
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
+        self.requests.poll_ready(context)
     }
 
     fn call(&mut self, request: Request<Body>) -> Exchange {
@@ -50,22 +50,22 @@ pub(crate) enum Exchange {
 impl Future for Exchange {
     type Output = Result<Response<AnswerBody>, h2::Error>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let (answer, upload) = match &mut *self {
             Exchange::Refused(error) => {
-                return Poll::Ready(Err(error
-                    .take()
-                    .expect("invariant: polled to its end once")));
+                let error = error.take().expect("invariant: polled to its end once");
+                return Poll::Ready(Err(error));
             }
             Exchange::Sent { answer, upload } => (answer, upload),
         };
-        if upload
-            .as_mut()
-            .is_some_and(|upload| Pin::new(upload).poll(cx).is_ready())
+
+        if let Some(running) = upload.as_mut()
+            && Pin::new(running).poll(context).is_ready()
         {
             *upload = None;
         }
-        let answer = ready!(Pin::new(answer).poll(cx))?;
+        let answer = ready!(Pin::new(answer).poll(context))?;
+
         // Continue to send the requests of a stream while answers arrive.
         let upload = upload
             .take()
@@ -102,26 +102,30 @@ impl Upload {
         }
     }
 
-    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
+    /// Sends the body's data until the body ends, or until the body or flow control makes it wait.
+    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
         loop {
-            if self.ended && self.following.is_none() && self.waiting.len() <= REST_BYTES_MAX {
-                let rest = std::mem::take(&mut self.waiting);
-                return Poll::Ready(self.stream.send_data(rest, true));
+            let is_last_data = self.ended && self.following.is_none();
+            if is_last_data && self.waiting.len() <= REST_BYTES_MAX {
+                let data = std::mem::take(&mut self.waiting);
+                return Poll::Ready(self.stream.send_data(data, true));
             }
+
             while !self.waiting.is_empty() {
-                let room = ready!(self.poll_room(cx))?;
+                let room = ready!(self.poll_room(context))?;
                 let piece = self.waiting.split_to(room.min(self.waiting.len()));
-                let last = self.ended && self.waiting.is_empty() && self.following.is_none();
-                self.stream.send_data(piece, last)?;
-                if last {
+                let ends_stream = is_last_data && self.waiting.is_empty();
+                self.stream.send_data(piece, ends_stream)?;
+                if ends_stream {
                     return Poll::Ready(Ok(()));
                 }
             }
+
             if let Some(following) = self.following.take() {
                 self.waiting = following;
                 continue;
             }
-            match self.poll_data(cx) {
+            match self.poll_data(context) {
                 Poll::Ready(Some(data)) => self.waiting = data,
                 Poll::Ready(None) => {
                     self.ended = true;
@@ -129,11 +133,12 @@ impl Upload {
                 }
                 // No data is ready yet. If the node resets the stream in the meantime, the upload
                 // ends.
-                Poll::Pending => return self.stream.poll_reset(cx).map(|reset| reset.map(|_| ())),
+                Poll::Pending => return self.stream.poll_reset(context).map_ok(|_reason| ()),
             }
+
             // Check whether the body ends here, as it does after a request's only message: sending
             // the end together with the last data saves a frame.
-            match self.poll_data(cx) {
+            match self.poll_data(context) {
                 Poll::Ready(Some(data)) => self.following = Some(data),
                 Poll::Ready(None) => self.ended = true,
                 Poll::Pending => {}
@@ -142,11 +147,11 @@ impl Upload {
     }
 
     /// Waits until the node accepts some of the waiting bytes, and returns how many; never 0.
-    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<Result<usize, h2::Error>> {
+    fn poll_room(&mut self, context: &mut Context<'_>) -> Poll<Result<usize, h2::Error>> {
         self.stream.reserve_capacity(self.waiting.len());
         let mut room = self.stream.capacity();
         while room == 0 {
-            room = match ready!(self.stream.poll_capacity(cx)) {
+            room = match ready!(self.stream.poll_capacity(context)) {
                 Some(room) => room?,
                 None => return Poll::Ready(Err(Reason::STREAM_CLOSED.into())),
             };
@@ -154,9 +159,11 @@ impl Upload {
         Poll::Ready(Ok(room))
     }
 
-    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+    /// Waits for the body's next data, which is never empty. Returns `None` at the end. If the body
+    /// fails, resets the stream, so that the node does not take the request for complete.
+    fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
         loop {
-            match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+            match ready!(Pin::new(&mut self.body).poll_frame(context)) {
                 // gRPC requests have no trailers, so every frame is data.
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) if !data.is_empty() => return Poll::Ready(Some(data)),
@@ -175,8 +182,8 @@ impl Upload {
 impl Future for Upload {
     type Output = ();
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        self.poll_send(cx).map(|sent| {
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        self.poll_send(context).map(|sent| {
             if let Err(error) = sent {
                 tracing::trace!(%error, "a request's body was not sent to its end");
             }

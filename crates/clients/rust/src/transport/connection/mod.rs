@@ -64,12 +64,8 @@ impl Connection {
         let origin: Uri = format!("http://{address}")
             .parse()
             .map_err(|error| format!("not an address: {error}"))?;
-        match timeout(
-            config.connect_timeout,
-            Self::dial(address, origin, config, cluster, silent),
-        )
-        .await
-        {
+        let dialing = Self::dial(address, origin, config, cluster, silent);
+        match timeout(config.connect_timeout, dialing).await {
             Ok(dialed) => dialed,
             Err(_) => Err(format!(
                 "no connection within {} ms",
@@ -78,6 +74,7 @@ impl Connection {
         }
     }
 
+    /// Like [`Connection::open`], without a time limit. Starts the connection's task.
     async fn dial(
         address: &str,
         origin: Uri,
@@ -90,6 +87,7 @@ impl Connection {
             .connect(address)
             .await
             .map_err(|error| error.to_string())?;
+
         let arrivals = Arc::new(AtomicU64::new(0));
         let (requests, mut connection) = h2::client::Builder::new()
             .enable_push(false)
@@ -102,15 +100,23 @@ impl Connection {
             })
             .await
             .map_err(|error| error.to_string())?;
+
+        // The ping makes progress only while the connection is polled.
         let mut pings = connection
             .ping_pong()
             .expect("invariant: ping_pong is taken once");
         tokio::select! {
             ended = &mut connection => {
-                return Err(ended.err().map_or("the node closed the connection".to_owned(), |error| error.to_string()));
+                return Err(match ended {
+                    Ok(()) => "the node closed the connection".to_owned(),
+                    Err(error) => error.to_string(),
+                });
             }
-            answer = pings.ping(Ping::opaque()) => { answer.map_err(|error| error.to_string())?; }
+            answer = pings.ping(Ping::opaque()) => {
+                answer.map_err(|error| error.to_string())?;
+            }
         }
+
         let ended = Arc::new(AtomicBool::new(false));
         let keepalive = Keepalive {
             interval: config.keepalive_interval,
@@ -139,11 +145,12 @@ impl Connection {
         self.origin.clone()
     }
 
-    /// Sends a request's headers, with the cluster's id and the credentials.
+    /// Sends a request's headers, with the cluster's id and the credentials. `end_of_stream` means
+    /// that no body follows.
     fn open_stream(
         &mut self,
         mut request: Request<()>,
-        is_whole: bool,
+        end_of_stream: bool,
     ) -> Result<(ResponseFuture, SendStream<Bytes>), h2::Error> {
         if let Some(cluster) = self.cluster.get() {
             request.headers_mut().insert(
@@ -155,7 +162,7 @@ impl Connection {
             request.headers_mut().insert(name, value);
         }
         self.requests
-            .send_request(request, is_whole)
+            .send_request(request, end_of_stream)
             .inspect_err(|error| {
                 // The node is closing the connection, so the next request needs a new one.
                 if error.is_go_away() {
@@ -177,6 +184,7 @@ struct Keepalive {
     silent: Arc<AtomicBool>,
 }
 
+/// The connection's task: drives the socket, and pings the node, until the connection is lost.
 async fn drive(
     mut connection: h2::client::Connection<Socket, Bytes>,
     mut pings: PingPong,
@@ -186,16 +194,20 @@ async fn drive(
 ) {
     let mut ticks = interval(keepalive.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // The first tick comes at once, but the node has just answered a ping.
     ticks.tick().await;
+
     loop {
         tokio::select! {
             biased;
             ended = &mut connection => {
-                tracing::debug!(address, error = ended.err().map(tracing::field::display), "connection ended");
+                let error = ended.err().map(tracing::field::display);
+                tracing::debug!(address, error, "connection ended");
                 break;
             }
             _ = ticks.tick() => {}
         }
+
         let mut ping = pin!(pings.ping(Ping::opaque()));
         let is_alive = loop {
             let arrivals = keepalive.arrivals.load(Ordering::Relaxed);
@@ -220,6 +232,7 @@ async fn drive(
             break;
         }
     }
+
     // Set this before the requests in flight fail, so that retries do not pick this connection.
     has_ended.store(true, Ordering::Release);
     drop(connection);

@@ -24,16 +24,7 @@ impl Connection {
         bytes_max: usize,
     ) -> Result<(HeaderMap, Bytes), Status> {
         let answer = {
-            let mut request = Request::new(());
-            let mut uri = self.origin().into_parts();
-            uri.path_and_query = Some(PathAndQuery::from_static(path));
-            *request.uri_mut() =
-                Uri::from_parts(uri).expect("invariant: an origin has a scheme and an authority");
-            *request.method_mut() = Method::POST;
-            let headers = request.headers_mut();
-            headers.insert(TE, const { HeaderValue::from_static("trailers") });
-            headers.insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
-            headers.insert(GRPC_TIMEOUT, deadline);
+            let request = self.request_head(path, deadline);
             let (answer, mut stream) = self.open_stream(request, false)?;
             if stream.send_data(message, true).is_err() {
                 // The answer then reports what has ended the stream first. The node may have
@@ -42,6 +33,7 @@ impl Connection {
             }
             answer
         };
+
         let (head, mut body) = answer.await?.into_parts();
         // A failure usually has only headers.
         if let Some(status) = failure(&head.headers) {
@@ -53,29 +45,50 @@ impl Connection {
                 format!("the answer has the HTTP status {}", head.status),
             ));
         }
+
         let mut message = OneMessage::new(bytes_max);
         while let Some(part) = body.data().await.transpose()? {
             body.flow_control().release_capacity(part.len())?;
             message.push(&part)?;
         }
-        match body
-            .trailers()
-            .await?
-            .filter(|trailers| trailers.contains_key(Status::GRPC_STATUS))
-        {
-            Some(trailers) => {
-                failure(&trailers).map_or_else(|| Ok((head.headers, message.finish()?)), Err)
+
+        match body.trailers().await? {
+            Some(trailers) if trailers.contains_key(Status::GRPC_STATUS) => {
+                if let Some(status) = failure(&trailers) {
+                    return Err(status);
+                }
+                Ok((head.headers, message.finish()?))
             }
-            None => Err(Status::unknown("the answer ended without a status")),
+            _ => Err(Status::unknown("the answer ended without a status")),
         }
+    }
+
+    /// Returns the method, the URI and the headers that gRPC prescribes for a request.
+    #[inline]
+    fn request_head(&self, path: &'static str, deadline: HeaderValue) -> Request<()> {
+        let mut uri = self.origin().into_parts();
+        uri.path_and_query = Some(PathAndQuery::from_static(path));
+
+        let mut request = Request::new(());
+        *request.uri_mut() =
+            Uri::from_parts(uri).expect("invariant: an origin has a scheme and an authority");
+        *request.method_mut() = Method::POST;
+
+        let headers = request.headers_mut();
+        headers.insert(TE, const { HeaderValue::from_static("trailers") });
+        headers.insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        headers.insert(GRPC_TIMEOUT, deadline);
+        request
     }
 }
 
+/// Returns the gRPC status in headers or trailers, unless there is none, or it is 0 (OK).
 fn failure(headers: &HeaderMap) -> Option<Status> {
-    headers
-        .get(Status::GRPC_STATUS)
-        .filter(|code| *code != "0")
-        .and_then(|_| Status::from_header_map(headers))
+    let code = headers.get(Status::GRPC_STATUS)?;
+    if code == "0" {
+        return None;
+    }
+    Status::from_header_map(headers)
 }
 
 /// Source: "HTTP to gRPC Status Code Mapping". Only proxies answer like this.
