@@ -4,8 +4,8 @@
 use cirrus_client::v1::live_query::Query;
 use cirrus_client::v1::write_condition::Kind;
 use cirrus_client::v1::{
-    CallRequest, DeleteRequest, GetRequest, IncrementRequest, PutRequest, ScanRequest, SqlDatabase,
-    SqlExecuteRequest, SqlQueryRequest, WriteCondition,
+    CallRequest, DeleteRequest, GetRequest, GetResponse, IncrementRequest, PutRequest, ScanRequest,
+    SqlDatabase, SqlExecuteRequest, SqlQueryRequest, WriteCondition,
 };
 use cirrus_client::{Client, ClientConfig, Credentials, Failure};
 use pyo3::IntoPyObjectExt as _;
@@ -38,6 +38,7 @@ pub(crate) fn connect(
     token: Option<String>,
     password: Option<(String, String)>,
 ) -> PyResult<Request> {
+    // A token or a password among the arguments replaces both of those in the environment.
     let environment = Credentials::from_environment();
     let directory = directory.or(environment.directory.clone());
     let credentials = if token.is_some() || password.is_some() {
@@ -52,6 +53,7 @@ pub(crate) fn connect(
             ..environment
         }
     };
+
     let timeout = seconds(timeout, "timeout")?;
     let defaults = ClientConfig::new(endpoints);
     let config = ClientConfig {
@@ -61,6 +63,7 @@ pub(crate) fn connect(
         connect_timeout: defaults.connect_timeout.min(timeout),
         ..defaults
     };
+
     let connecting = async move { Client::connect(config.with_credentials(&credentials)?).await };
     Ok(Request::new(connecting, |py, client| {
         Connection::new(client).into_py_any(py)
@@ -100,6 +103,27 @@ fn condition(
     Ok(Some(WriteCondition { kind: Some(kind) }))
 }
 
+/// Converts the answer to a get into what `Connection::get` returns.
+fn entry_tuple(py: Python<'_>, answer: GetResponse) -> PyResult<Py<PyAny>> {
+    if !answer.found {
+        return Ok(py.None());
+    }
+    let value = PyBytes::new(py, &answer.value);
+    let expires_at = match answer.expires_at_ms {
+        0 => None,
+        unix_ms => Some(unix_ms as f64 / 1000.0),
+    };
+    (value, answer.version, expires_at, answer.flags).into_py_any(py)
+}
+
+fn database(user: Raw, dbname: String, dbfile: u32) -> SqlDatabase {
+    SqlDatabase {
+        dbfile,
+        user: user.0,
+        dbname,
+    }
+}
+
 #[pymethods]
 impl Connection {
     fn with_timeout(&self, timeout: f64) -> PyResult<Self> {
@@ -123,23 +147,8 @@ impl Connection {
             key: key.0,
             consistency: consistency(consistency_name)?,
         };
-        Ok(Request::new(
-            async move { client.raw().send(request).await },
-            |py, answer| {
-                if !answer.found {
-                    return Ok(py.None());
-                }
-                let expires_at =
-                    (answer.expires_at_ms > 0).then(|| answer.expires_at_ms as f64 / 1000.0);
-                (
-                    PyBytes::new(py, &answer.value),
-                    answer.version,
-                    expires_at,
-                    answer.flags,
-                )
-                    .into_py_any(py)
-            },
-        ))
+        let work = async move { client.raw().send(request).await };
+        Ok(Request::new(work, entry_tuple))
     }
 
     /// Returns the new version.
@@ -187,9 +196,10 @@ impl Connection {
         };
         let work = async move {
             let answer = client.raw().send(request).await?;
-            match (answer.deleted, if_version) {
-                (false, Some(_)) => Err(Failure::condition_failed(answer.version).into()),
-                (deleted, _) => Ok(deleted),
+            if !answer.deleted && if_version.is_some() {
+                Err(Failure::condition_failed(answer.version).into())
+            } else {
+                Ok(answer.deleted)
             }
         };
         Ok(Request::new(work, |py, deleted| deleted.into_py_any(py)))
@@ -276,12 +286,10 @@ impl Connection {
         arguments: &Bound<'_, PyTuple>,
         as_bytes: bool,
     ) -> PyResult<Results> {
-        Ok(Results::new(
-            self.client()?
-                .raw()
-                .live(Query::Call(call_request(procedure, keys, arguments)?)),
-            as_bytes,
-        ))
+        let client = self.client()?;
+        let request = call_request(procedure, keys, arguments)?;
+        let live = client.raw().live(Query::Call(request));
+        Ok(Results::new(live, as_bytes))
     }
 
     fn live_query(
@@ -291,20 +299,15 @@ impl Connection {
         dbfile: u32,
         statement: Statement,
     ) -> PyResult<Results> {
-        let database = Some(SqlDatabase {
-            dbfile,
-            user: user.0,
-            dbname,
-        });
         let request = SqlQueryRequest {
-            database,
+            database: Some(database(user, dbname, dbfile)),
             statements: vec![statement.0],
-            consistency: 0,
+            ..Default::default()
         };
-        Ok(Results::new(
-            self.client()?.raw().live(Query::Sql(request)),
-            false,
-        ))
+        let live = self.client()?.raw().live(Query::Sql(request));
+        // This matters only for the results of procedures.
+        let as_bytes = false;
+        Ok(Results::new(live, as_bytes))
     }
 
     /// Returns the library's new version.
@@ -326,17 +329,12 @@ impl Connection {
         statements: Vec<Statement>,
     ) -> PyResult<Request> {
         let client = self.client()?;
-        let database = Some(SqlDatabase {
-            dbfile,
-            user: user.0,
-            dbname,
-        });
         let statements = statements
             .into_iter()
             .map(|statement| statement.0)
             .collect();
         let request = SqlExecuteRequest {
-            database,
+            database: Some(database(user, dbname, dbfile)),
             statements,
             request_id: None,
         };
@@ -345,12 +343,8 @@ impl Connection {
     }
 
     fn sql_connection(&self, user: Raw, dbname: String, dbfile: u32) -> PyResult<SqlConnection> {
-        Ok(SqlConnection::new(
-            self.client()?
-                .database(user.0, dbname)
-                .in_dbfile(dbfile)
-                .connect(),
-        ))
+        let database = self.client()?.database(user.0, dbname).in_dbfile(dbfile);
+        Ok(SqlConnection::new(database.connect()))
     }
 
     /// Like `execute`, but for one read-only statement.
@@ -363,13 +357,8 @@ impl Connection {
         consistency_name: Option<&str>,
     ) -> PyResult<Request> {
         let client = self.client()?;
-        let database = Some(SqlDatabase {
-            dbfile,
-            user: user.0,
-            dbname,
-        });
         let request = SqlQueryRequest {
-            database,
+            database: Some(database(user, dbname, dbfile)),
             statements: vec![statement.0],
             consistency: consistency(consistency_name)?,
         };
@@ -387,12 +376,13 @@ fn call_request(
     let key = keys
         .next()
         .ok_or_else(|| PyValueError::new_err("a call needs at least one key"))?;
-    let values = arguments
-        .iter()
-        .zip(0..)
-        .map(|(value, at)| to_lua(&value, &format!("argument {at}"), 0));
     let more_keys = keys.collect();
-    let values = values.collect::<PyResult<_>>()?;
+
+    let mut values = Vec::with_capacity(arguments.len());
+    for (index, argument) in arguments.iter().enumerate() {
+        values.push(to_lua(&argument, &format!("argument {index}"), 0)?);
+    }
+
     Ok(CallRequest {
         procedure,
         key,

@@ -14,12 +14,13 @@ static RUNTIME: Mutex<Option<(u32, &'static Runtime)>> = Mutex::new(None);
 /// it.
 pub(crate) fn runtime(_attached: Python<'_>) -> PyResult<&'static Runtime> {
     let process = std::process::id();
-    let mut kept = RUNTIME.lock();
-    if let Some((owner, runtime)) = *kept
+    let mut current = RUNTIME.lock();
+    if let Some((owner, runtime)) = *current
         && owner == process
     {
         return Ok(runtime);
     }
+
     // One thread is enough for the sockets, since Python itself runs on one. The runtime is leaked,
     // so that a forked process never drops its parent's.
     let runtime = Builder::new_multi_thread()
@@ -28,7 +29,7 @@ pub(crate) fn runtime(_attached: Python<'_>) -> PyResult<&'static Runtime> {
         .enable_all()
         .build()?;
     let runtime: &'static Runtime = Box::leak(Box::new(runtime));
-    *kept = Some((process, runtime));
+    *current = Some((process, runtime));
     Ok(runtime)
 }
 

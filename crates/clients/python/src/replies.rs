@@ -31,6 +31,7 @@ pub(crate) struct Inbox {
 }
 
 impl Inbox {
+    /// Stores the outcome of a request. Wakes the loop, unless an earlier outcome already has.
     pub(crate) fn put(&self, number: u64, ended: Ended) {
         let was_empty = {
             let mut all = self.ended.lock();
@@ -90,13 +91,18 @@ impl Replies {
         // answer that arrives in between, and nothing would wake the loop for that answer.
         self.empty_socket()?;
         let ended = std::mem::take(&mut *self.inbox.ended.lock());
-        let convert = |(number, ended): (u64, Ended)| match ended
-            .map_err(|error| exception(py, &error))
-            .and_then(|answer| answer(py))
-        {
-            Ok(value) => (number, Some(value), None),
-            Err(error) => (number, None, Some(error)),
-        };
-        Ok(ended.into_iter().map(convert).collect())
+
+        let mut settled = Vec::with_capacity(ended.len());
+        for (number, outcome) in ended {
+            let converted = match outcome {
+                Ok(convert) => convert(py),
+                Err(error) => Err(exception(py, &error)),
+            };
+            match converted {
+                Ok(value) => settled.push((number, Some(value), None)),
+                Err(error) => settled.push((number, None, Some(error))),
+            }
+        }
+        Ok(settled)
     }
 }

@@ -36,8 +36,10 @@ impl Request {
         work: impl Future<Output = Result<T, ClientError>> + Send + 'static,
         convert: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
     ) -> Self {
-        let work = work.map(|ended| {
-            ended.map(|answer| Box::new(move |py: Python<'_>| convert(py, answer)) as Answer)
+        let work = work.map(|outcome| -> Result<Answer, ClientError> {
+            let value = outcome?;
+            let answer: Answer = Box::new(move |py: Python<'_>| convert(py, value));
+            Ok(answer)
         });
         Request {
             work: Mutex::new(Some(OfProcess::new(work.boxed()))),
@@ -45,10 +47,12 @@ impl Request {
         }
     }
 
+    /// Takes the work out. Fails if it was taken before, or if it belongs to another process.
     fn take(&self) -> PyResult<Work> {
-        let work = self.work.lock().take();
-        work.ok_or_else(|| PyRuntimeError::new_err("this request was sent already"))?
-            .take()
+        let Some(work) = self.work.lock().take() else {
+            return Err(PyRuntimeError::new_err("this request was sent already"));
+        };
+        work.take()
     }
 }
 
@@ -59,8 +63,10 @@ impl Request {
         let mut work = self.take()?;
         let runtime = runtime(py)?;
         loop {
-            match py.detach(|| runtime.block_on(async { timeout(SIGNALS_EVERY, &mut work).await }))
-            {
+            // Wait without the interpreter's lock, and take it now and then to check for Ctrl-C.
+            let waited =
+                py.detach(|| runtime.block_on(async { timeout(SIGNALS_EVERY, &mut work).await }));
+            match waited {
                 Ok(Ok(answer)) => return answer(py),
                 Ok(Err(error)) => return Err(exception(py, &error)),
                 Err(_) => py.check_signals()?,

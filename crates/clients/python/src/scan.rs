@@ -7,6 +7,7 @@ use cirrus_client::raw::Pairs;
 use cirrus_client::v1::KeyValuePair;
 use futures::StreamExt as _;
 use futures::stream::ReadyChunks;
+use pyo3::IntoPyObjectExt as _;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use tokio::sync::Mutex;
@@ -52,29 +53,31 @@ impl Pages {
         let scan = Arc::clone(self.scan.get()?);
         let keys_only = self.keys_only;
         let page = async move { scan.lock().await.next().await };
-        Ok(Request::new(page, move |py, page| {
-            let Some(page) = page else {
-                return Ok(py.None());
-            };
-            let key = |pair: &KeyValuePair| PyBytes::new(py, &pair.key);
-            if keys_only {
-                return Ok(page
-                    .iter()
-                    .map(key)
-                    .collect::<Vec<_>>()
-                    .into_pyobject(py)?
-                    .unbind());
-            }
-            let pairs: Vec<_> = page
-                .iter()
-                .map(|pair| (key(pair), PyBytes::new(py, &pair.value)))
-                .collect();
-            Ok(pairs.into_pyobject(py)?.unbind())
-        }))
+        Ok(Request::new(
+            page,
+            move |py, page: Option<Vec<KeyValuePair>>| match page {
+                None => Ok(py.None()),
+                Some(page) if keys_only => list_of_keys(py, &page),
+                Some(page) => list_of_pairs(py, &page),
+            },
+        ))
     }
 }
 
+fn list_of_keys(py: Python<'_>, page: &[KeyValuePair]) -> PyResult<Py<PyAny>> {
+    let keys = page.iter().map(|pair| PyBytes::new(py, &pair.key));
+    keys.collect::<Vec<_>>().into_py_any(py)
+}
+
+fn list_of_pairs(py: Python<'_>, page: &[KeyValuePair]) -> PyResult<Py<PyAny>> {
+    let pairs = page
+        .iter()
+        .map(|pair| (PyBytes::new(py, &pair.key), PyBytes::new(py, &pair.value)));
+    pairs.collect::<Vec<_>>().into_py_any(py)
+}
+
 impl Progress {
+    /// Waits for a pair, and returns all that have arrived, or `None` after the last one.
     async fn next(&mut self) -> Result<Option<Vec<KeyValuePair>>, ClientError> {
         if let Some(error) = self.failed.take() {
             return Err(error);

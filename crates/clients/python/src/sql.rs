@@ -16,36 +16,29 @@ impl<'py> FromPyObject<'_, 'py> for Statement {
     type Error = PyErr;
 
     fn extract(value: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
-        let Ok((sql, given)) = value.extract::<(String, Bound<'py, PyAny>)>() else {
+        let Ok((sql, parameters)) = value.extract::<(String, Bound<'py, PyAny>)>() else {
             return Err(PyTypeError::new_err(
                 "a statement must be a str, or a tuple of a str and its parameters",
             ));
         };
+
         let mut statement = SqlStatement {
             sql,
             ..Default::default()
         };
-        if let Ok(named) = given.cast::<PyDict>() {
+        if let Ok(named) = parameters.cast::<PyDict>() {
             for (name, value) in named {
-                let name: String = name.extract()?;
-                let value = Some(cell(&value, &format!("parameter {name:?}"))?);
-                let name = if name.starts_with([':', '@', '$']) {
-                    name
-                } else {
-                    format!(":{name}")
-                };
-                statement
-                    .named_parameters
-                    .push(SqlNamedParameter { name, value });
+                let parameter = named_parameter(name.extract()?, &value)?;
+                statement.named_parameters.push(parameter);
             }
-        } else if given.is_instance_of::<PyList>() || given.is_instance_of::<PyTuple>() {
-            for (value, number) in given.try_iter()?.zip(1..) {
+        } else if parameters.is_instance_of::<PyList>() || parameters.is_instance_of::<PyTuple>() {
+            for (value, number) in parameters.try_iter()?.zip(1..) {
                 statement
                     .parameters
                     .push(cell(&value?, &format!("parameter {number}"))?);
             }
         } else {
-            let kind = given.get_type().name()?;
+            let kind = parameters.get_type().name()?;
             return Err(PyTypeError::new_err(format!(
                 "parameters must be a list, a tuple or a dict, not {kind}"
             )));
@@ -54,6 +47,18 @@ impl<'py> FromPyObject<'_, 'py> for Statement {
     }
 }
 
+/// Converts an entry of a dict of parameters. A name without a prefix stands for `:name`.
+fn named_parameter(name: String, value: &Bound<'_, PyAny>) -> PyResult<SqlNamedParameter> {
+    let value = Some(cell(value, &format!("parameter {name:?}"))?);
+    let name = if name.starts_with([':', '@', '$']) {
+        name
+    } else {
+        format!(":{name}")
+    };
+    Ok(SqlNamedParameter { name, value })
+}
+
+/// Converts a parameter. `name` is its name in errors.
 fn cell(value: &Bound<'_, PyAny>, name: &str) -> PyResult<SqlCell> {
     let kind = if value.is_none() {
         Kind::Null(SqlNull {})
@@ -89,32 +94,27 @@ fn value(py: Python<'_>, cell: SqlCell) -> PyResult<Py<PyAny>> {
 
 /// Returns the arguments of `cirrus.Rows` for each statement.
 pub(crate) fn results(py: Python<'_>, results: Vec<SqlResult>) -> PyResult<Py<PyAny>> {
-    let result = |result: SqlResult| {
+    let mut converted = Vec::with_capacity(results.len());
+    for result in results {
         let columns = PyTuple::new(py, result.columns.into_iter().map(|column| column.name))?;
-        let row = |cells: Vec<SqlCell>| {
-            PyTuple::new(
-                py,
-                cells
-                    .into_iter()
-                    .map(|cell| value(py, cell))
-                    .collect::<PyResult<Vec<_>>>()?,
-            )
-        };
-        let rows = result
-            .rows
-            .into_iter()
-            .map(|found| row(found.cells))
-            .collect::<PyResult<Vec<_>>>()?;
-        Ok((
+        let mut rows = Vec::with_capacity(result.rows.len());
+        for row in result.rows {
+            rows.push(row_tuple(py, row.cells)?);
+        }
+        converted.push((
             columns,
             rows,
             result.affected_rows,
             result.last_insert_rowid,
-        ))
-    };
-    results
-        .into_iter()
-        .map(result)
-        .collect::<PyResult<Vec<_>>>()?
-        .into_py_any(py)
+        ));
+    }
+    converted.into_py_any(py)
+}
+
+fn row_tuple(py: Python<'_>, cells: Vec<SqlCell>) -> PyResult<Bound<'_, PyTuple>> {
+    let mut values = Vec::with_capacity(cells.len());
+    for cell in cells {
+        values.push(value(py, cell)?);
+    }
+    PyTuple::new(py, values)
 }

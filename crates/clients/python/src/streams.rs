@@ -83,10 +83,9 @@ impl Results {
 
     /// Whether no further result can come. That is not so while somebody waits for one.
     fn has_ended(&self) -> PyResult<bool> {
-        Ok(self
-            .results
-            .get()?
-            .try_lock()
-            .is_ok_and(|results| results.has_ended()))
+        match self.results.get()?.try_lock() {
+            Ok(results) => Ok(results.has_ended()),
+            Err(_) => Ok(false),
+        }
     }
 }

@@ -38,29 +38,27 @@ pub(crate) fn raw(value: &Bound<'_, PyAny>) -> PyResult<Option<Bytes>> {
     if let Ok(text) = value.cast::<PyString>() {
         return Ok(Some(text.to_cow()?.into_owned().into()));
     }
-    Ok(value
-        .cast::<PyByteArray>()
-        .ok()
-        .map(|bytes| bytes.to_vec().into()))
+    if let Ok(bytes) = value.cast::<PyByteArray>() {
+        return Ok(Some(bytes.to_vec().into()));
+    }
+    Ok(None)
 }
 
-/// Converts a whole number. `what` is its name in the error for a number that is too large.
-pub(crate) fn whole(number: &Bound<'_, PyInt>, what: &str) -> PyResult<i64> {
+/// Converts a whole number. `name` is its name in the error for a number that is too large.
+pub(crate) fn whole(number: &Bound<'_, PyInt>, name: &str) -> PyResult<i64> {
     number.extract().map_err(|_| {
-        PyOverflowError::new_err(format!("{what} does not fit in a signed 64-bit number"))
+        PyOverflowError::new_err(format!("{name} does not fit in a signed 64-bit number"))
     })
 }
 
 /// Converts a number of seconds, which must be above 0.
 pub(crate) fn seconds(value: f64, name: &str) -> PyResult<Duration> {
-    let duration = Duration::try_from_secs_f64(value)
-        .ok()
-        .filter(|duration| !duration.is_zero());
-    duration.ok_or_else(|| {
-        PyValueError::new_err(format!(
+    match Duration::try_from_secs_f64(value) {
+        Ok(duration) if !duration.is_zero() => Ok(duration),
+        _ => Err(PyValueError::new_err(format!(
             "{name} must be a number of seconds above 0, got {value}"
-        ))
-    })
+        ))),
+    }
 }
 
 /// Converts seconds to milliseconds, rounded up. Returns 0 for a value that never expires.
@@ -86,12 +84,14 @@ pub(crate) fn consistency(name: Option<&str>) -> PyResult<i32> {
     Ok(chosen.into())
 }
 
-/// Converts an argument of a procedure. `name` is its name in errors.
+/// Converts an argument of a procedure. `name` is its name in errors, and `depth` is the number of
+/// lists and dicts around `value`.
 pub(crate) fn to_lua(value: &Bound<'_, PyAny>, name: &str, depth: usize) -> PyResult<LuaValue> {
     if depth > VALUE_DEPTH_MAX {
         let problem = format!("{name} has lists and dicts nested more than {VALUE_DEPTH_MAX} deep");
         return Err(PyValueError::new_err(problem));
     }
+
     if value.is_none() {
         return Ok(LuaValue::nil());
     }
@@ -108,31 +108,38 @@ pub(crate) fn to_lua(value: &Bound<'_, PyAny>, name: &str, depth: usize) -> PyRe
     if let Some(bytes) = raw(value)? {
         return Ok(bytes.into());
     }
+
     if value.is_instance_of::<PyList>() || value.is_instance_of::<PyTuple>() {
-        let element = |element: PyResult<Bound<'_, PyAny>>| to_lua(&element?, name, depth + 1);
-        let values = value.try_iter()?.map(element).collect::<PyResult<_>>()?;
+        let mut values = Vec::new();
+        for element in value.try_iter()? {
+            values.push(to_lua(&element?, name, depth + 1)?);
+        }
         return Ok(Kind::List(LuaList { values }).into());
     }
-    if let Ok(map) = value.cast::<PyDict>() {
-        let entry = |(key, value): (Bound<'_, PyAny>, Bound<'_, PyAny>)| {
-            let Some(key) = raw(&key)? else {
-                let kind = key.get_type().name()?;
-                return Err(PyTypeError::new_err(format!(
-                    "{name}: a dict's keys must be str or bytes, not {kind}"
-                )));
-            };
-            Ok(LuaMapEntry {
-                key,
-                value: Some(to_lua(&value, name, depth + 1)?),
-            })
-        };
-        let entries = map.iter().map(entry).collect::<PyResult<_>>()?;
-        return Ok(Kind::Map(LuaMap { entries }).into());
+    if let Ok(dict) = value.cast::<PyDict>() {
+        return dict_to_lua(dict, name, depth);
     }
+
     let kind = value.get_type().name()?;
     Err(PyTypeError::new_err(format!(
         "{name} must be None, bool, int, float, str, bytes, list, tuple or dict, not {kind}"
     )))
+}
+
+/// Like [`to_lua`], for a dict.
+fn dict_to_lua(dict: &Bound<'_, PyDict>, name: &str, depth: usize) -> PyResult<LuaValue> {
+    let mut entries = Vec::new();
+    for (key, value) in dict.iter() {
+        let Some(key) = raw(&key)? else {
+            let kind = key.get_type().name()?;
+            return Err(PyTypeError::new_err(format!(
+                "{name}: a dict's keys must be str or bytes, not {kind}"
+            )));
+        };
+        let value = Some(to_lua(&value, name, depth + 1)?);
+        entries.push(LuaMapEntry { key, value });
+    }
+    Ok(Kind::Map(LuaMap { entries }).into())
 }
 
 /// Converts a procedure's string to str if it is UTF-8 and `as_bytes` is false, and otherwise to
