@@ -38,7 +38,8 @@ pub struct KvArgs {
     #[arg(long = "op", value_enum, default_value_t = Operation::Put)]
     pub operation: Operation,
     /// Number of clients. Each has one request in flight, or a window of them in pipeline mode.
-    #[arg(long, default_value_t = 64, value_parser = RangedU64ValueParser::<usize>::new().range(1..=100_000))]
+    #[arg(long, default_value_t = 64,
+        value_parser = RangedU64ValueParser::<usize>::new().range(1..=100_000))]
     pub clients: usize,
     /// How long to measure, in seconds.
     #[arg(long, default_value_t = 10.0, value_parser = seconds)]
@@ -50,18 +51,21 @@ pub struct KvArgs {
     #[arg(long, default_value_t = 256)]
     pub value_bytes: usize,
     /// Number of different keys. All are used equally often, except by YCSB's workloads.
-    #[arg(long, default_value_t = 10_000, value_parser = RangedU64ValueParser::<u64>::new().range(1..=1_000_000_000_000))]
+    #[arg(long, default_value_t = 10_000,
+        value_parser = RangedU64ValueParser::<u64>::new().range(1..=1_000_000_000_000))]
     pub keys: u64,
     /// Do not store the keys first, since an earlier run with the same --keys and --value-bytes
     /// has.
     #[arg(long)]
     pub skip_load: bool,
     /// Keep this many watchers open on one node, of prefixes that nobody writes (Cirrus only).
-    #[arg(long, default_value_t = 0, value_parser = RangedU64ValueParser::<usize>::new().range(0..=1_000_000))]
+    #[arg(long, default_value_t = 0,
+        value_parser = RangedU64ValueParser::<usize>::new().range(0..=1_000_000))]
     pub idle_watchers: usize,
     /// Keep this many live queries open on one node, each on the database of another user whom
     /// nobody writes (Cirrus only).
-    #[arg(long, default_value_t = 0, value_parser = RangedU64ValueParser::<usize>::new().range(0..=1_000_000))]
+    #[arg(long, default_value_t = 0,
+        value_parser = RangedU64ValueParser::<usize>::new().range(0..=1_000_000))]
     pub idle_live_queries: usize,
     /// The share of gets in `--op mixed`, in percent.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u8).range(0..=100))]
@@ -74,14 +78,17 @@ pub struct KvArgs {
     #[arg(long, value_enum, default_value_t = Mode::Unary)]
     pub mode: Mode,
     /// Number of requests that each client keeps in flight in pipeline mode.
-    #[arg(long, default_value_t = 256, value_parser = RangedU64ValueParser::<usize>::new().range(1..=1_000_000))]
+    #[arg(long, default_value_t = 256,
+        value_parser = RangedU64ValueParser::<usize>::new().range(1..=1_000_000))]
     pub window: usize,
     /// Number of gRPC connections to each endpoint of Cirrus or etcd, shared by all clients.
-    #[arg(long, default_value_t = 1, value_parser = RangedU64ValueParser::<usize>::new().range(1..=10_000))]
+    #[arg(long, default_value_t = 1,
+        value_parser = RangedU64ValueParser::<usize>::new().range(1..=10_000))]
     pub connections: usize,
     /// Number of threads of the load generator. If it shares a machine with the measured system,
     /// one thread disturbs that system least.
-    #[arg(long, default_value_t = 1, value_parser = RangedU64ValueParser::<usize>::new().range(1..=1024))]
+    #[arg(long, default_value_t = 1,
+        value_parser = RangedU64ValueParser::<usize>::new().range(1..=1024))]
     pub threads: usize,
     /// How long to wait for the target to become ready, in seconds.
     #[arg(long, default_value_t = 10.0, value_parser = seconds)]
@@ -107,14 +114,17 @@ pub struct SqlArgs {
     #[arg(skip)]
     pub credentials: cirrus_client::Credentials,
     /// Number of databases to create. Each is one user's address book.
-    #[arg(long, default_value_t = 100_000, value_parser = RangedU64ValueParser::<u32>::new().range(1..=100_000_000))]
+    #[arg(long, default_value_t = 100_000,
+        value_parser = RangedU64ValueParser::<u32>::new().range(1..=100_000_000))]
     pub databases: u32,
     /// Initial number of contacts in each database.
-    #[arg(long, default_value_t = 10, value_parser = RangedU64ValueParser::<u32>::new().range(1..=1000))]
+    #[arg(long, default_value_t = 10,
+        value_parser = RangedU64ValueParser::<u32>::new().range(1..=1000))]
     pub rows: u32,
     /// Number of clients that create the databases and write to them, each with one request in
     /// flight. Reads are sent one at a time.
-    #[arg(long, default_value_t = 64, value_parser = RangedU64ValueParser::<usize>::new().range(1..=10_000))]
+    #[arg(long, default_value_t = 64,
+        value_parser = RangedU64ValueParser::<usize>::new().range(1..=10_000))]
     pub clients: usize,
     /// Number of databases to write to, in random order. If you give several numbers, each is
     /// measured in turn.
@@ -139,10 +149,12 @@ pub struct SqlArgs {
     #[arg(long, value_name = "DIR")]
     pub scratch_dir: Option<PathBuf>,
     /// Number of gRPC connections to each node, shared by all clients.
-    #[arg(long, default_value_t = 1, value_parser = RangedU64ValueParser::<usize>::new().range(1..=10_000))]
+    #[arg(long, default_value_t = 1,
+        value_parser = RangedU64ValueParser::<usize>::new().range(1..=10_000))]
     pub connections: usize,
     /// Number of threads of the load generator. Plain SQLite uses one more for each client.
-    #[arg(long, default_value_t = 1, value_parser = RangedU64ValueParser::<usize>::new().range(1..=1024))]
+    #[arg(long, default_value_t = 1,
+        value_parser = RangedU64ValueParser::<usize>::new().range(1..=1024))]
     pub threads: usize,
     /// How long to wait for the cluster to become ready, in seconds.
     #[arg(long, default_value_t = 10.0, value_parser = seconds)]

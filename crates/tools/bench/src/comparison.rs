@@ -85,6 +85,7 @@ impl Comparison {
             .iter()
             .map(|((work, system), rounds)| Row::new(*work, *system, rounds))
             .collect();
+
         let etcd: Vec<Row> = rows
             .iter()
             .filter(|row| row.system == System::Etcd)
@@ -123,26 +124,57 @@ impl Row {
         }
     }
 
+    /// Sets the ratios to etcd, if one of etcd's rows has comparable work.
     fn compare_to(&mut self, etcd: &[Row]) {
-        let same_kind = etcd.iter().filter(|row| {
-            (row.operation, row.value_bytes, row.mode)
-                == (self.operation, self.value_bytes, Mode::Unary)
+        let mut candidates = etcd.iter().filter(|row| {
+            let same_requests =
+                row.operation == self.operation && row.value_bytes == self.value_bytes;
+            same_requests && row.mode == Mode::Unary
         });
         let peer = match self.mode {
-            Mode::Unary => same_kind
-                .into_iter()
-                .find(|row| row.clients == self.clients),
-            Mode::Pipeline => same_kind.max_by(|one, other| {
+            Mode::Unary => candidates.find(|row| row.clients == self.clients),
+            // etcd has no pipeline, so take its best throughput with any number of clients.
+            Mode::Pipeline => candidates.max_by(|one, other| {
                 one.throughput_per_second
                     .total_cmp(&other.throughput_per_second)
             }),
         };
         let Some(peer) = peer else { return };
-        let over = |own: f64, base: f64| (own > 0.0 && base > 0.0).then(|| own / base);
-        self.throughput_to_etcd = over(self.throughput_per_second, peer.throughput_per_second);
+
+        self.throughput_to_etcd = quotient(self.throughput_per_second, peer.throughput_per_second);
         if self.mode == Mode::Unary {
-            self.p50_to_etcd = over(self.p50_us, peer.p50_us);
+            self.p50_to_etcd = quotient(self.p50_us, peer.p50_us);
         }
+    }
+
+    /// Returns the row's cells in the table, beginning with `title`.
+    fn cells(&self, title: String) -> [String; 11] {
+        let dash = || "–".to_owned();
+        // A latency of 0 means that no operation succeeded.
+        let latency_or_dash = |us: f64| if us > 0.0 { latency(us) } else { dash() };
+        [
+            title,
+            self.system.to_string(),
+            self.clients.to_string(),
+            thousands(self.throughput_per_second),
+            self.throughput_to_etcd.map_or_else(dash, ratio),
+            latency_or_dash(self.p50_us),
+            self.p50_to_etcd.map_or_else(dash, ratio),
+            latency_or_dash(self.p99_us),
+            thousands(self.errors as f64),
+            self.generator_processors
+                .map_or_else(dash, |processors| format!("{processors:.2}")),
+            self.rounds.to_string(),
+        ]
+    }
+}
+
+/// Divides two results. Returns `None` if one of them is 0, which means that nothing succeeded.
+fn quotient(result: f64, base: f64) -> Option<f64> {
+    if result > 0.0 && base > 0.0 {
+        Some(result / base)
+    } else {
+        None
     }
 }
 
@@ -172,39 +204,24 @@ impl fmt::Display for Comparison {
             "rounds",
         ];
         let mut table = table(&header, 2);
-        let mut previous = None;
+
+        // Rows with the same work and clients form a group, and only its first row has a title.
+        let mut previous_group = None;
         for row in &self.rows {
             let title = format!(
                 "{} · {} B",
                 work(row.operation, row.mode, row.window),
                 row.value_bytes
             );
-            let is_new = previous.replace((title.clone(), row.clients))
-                != Some((title.clone(), row.clients));
-            let dash = || "–".to_owned();
-            table.add_row([
-                if is_new { title } else { String::new() },
-                row.system.to_string(),
-                row.clients.to_string(),
-                thousands(row.throughput_per_second),
-                row.throughput_to_etcd.map_or_else(dash, ratio),
-                if row.p50_us > 0.0 {
-                    latency(row.p50_us)
-                } else {
-                    dash()
-                },
-                row.p50_to_etcd.map_or_else(dash, ratio),
-                if row.p99_us > 0.0 {
-                    latency(row.p99_us)
-                } else {
-                    dash()
-                },
-                thousands(row.errors as f64),
-                row.generator_processors
-                    .map_or_else(dash, |processors| format!("{processors:.2}")),
-                row.rounds.to_string(),
-            ]);
+            let group = Some((title.clone(), row.clients));
+            if group == previous_group {
+                table.add_row(row.cells(String::new()));
+            } else {
+                table.add_row(row.cells(title));
+            }
+            previous_group = group;
         }
+
         writeln!(f, "{table}")?;
         write!(
             f,

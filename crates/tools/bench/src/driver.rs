@@ -157,18 +157,19 @@ impl From<io::Error> for OperationError {
 
 /// Creates the error for an answer that reports an error, or that the protocol does not allow here.
 fn unexpected(line: &[u8]) -> OperationError {
-    let shown = String::from_utf8_lossy(&line[..line.len().min(100)]).into_owned();
-    let kind = match shown.strip_prefix('-').unwrap_or(&shown).split(' ').next() {
-        // Errors begin with a word in capitals, which names their kind.
-        Some(word)
-            if word.len() > 2
-                && word
-                    .bytes()
-                    .all(|byte| byte.is_ascii_uppercase() || byte == b'_') =>
-        {
-            word.to_owned()
-        }
-        _ => "UNEXPECTED_ANSWER".to_owned(),
+    const SHOWN_BYTES_MAX: usize = 100;
+    let shown = String::from_utf8_lossy(&line[..line.len().min(SHOWN_BYTES_MAX)]).into_owned();
+
+    // Errors begin with a word in capitals, which names their kind. Redis puts a minus before it.
+    let text = shown.strip_prefix('-').unwrap_or(&shown);
+    let first_word = text.split(' ').next().unwrap_or_default();
+    let is_in_capitals = first_word
+        .bytes()
+        .all(|byte| byte.is_ascii_uppercase() || byte == b'_');
+    let kind = if is_in_capitals && first_word.len() > 2 {
+        first_word.to_owned()
+    } else {
+        "UNEXPECTED_ANSWER".to_owned()
     };
     OperationError::new(kind, shown)
 }
@@ -201,7 +202,7 @@ pub(crate) async fn perform<S: Session>(
 
 /// Repeats the attempt until it succeeds. Once `patience` has passed, returns the last attempt's
 /// error.
-async fn patiently<T, A, F>(patience: Duration, what: &str, mut attempt: A) -> anyhow::Result<T>
+async fn patiently<T, A, F>(patience: Duration, target: &str, mut attempt: A) -> anyhow::Result<T>
 where
     A: FnMut() -> F,
     F: Future<Output = anyhow::Result<T>>,
@@ -212,12 +213,14 @@ where
         match tokio::time::timeout_at(deadline, attempt()).await {
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(error)) => failure = error,
+            // An earlier attempt's error says more than that the time is over.
             Err(_) => {}
         }
+
         let next = tokio::time::Instant::now() + Duration::from_millis(100);
         if next >= deadline {
             let waited_s = patience.as_secs_f64();
-            return Err(failure).with_context(|| format!("{what}: not ready after {waited_s} s"));
+            return Err(failure).with_context(|| format!("{target}: not ready after {waited_s} s"));
         }
         tokio::time::sleep_until(next).await;
     }

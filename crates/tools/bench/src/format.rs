@@ -16,6 +16,7 @@ pub(crate) fn thousands(number: f64) -> String {
 /// Formats microseconds with three significant digits: "93.1 µs", "882 µs", "7.31 ms", "18.5 ms",
 /// "1.20 s".
 pub(crate) fn latency(us: f64) -> String {
+    // Each limit is where rounding would produce a fourth digit.
     let (number, unit) = match us {
         us if us < 999.5 => (us, "µs"),
         us if us < 999_500.0 => (us / 1e3, "ms"),

@@ -44,6 +44,7 @@ mod workload;
 
 use std::future::Future;
 use std::io::Write as _;
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use arguments::BenchCommand;
@@ -80,59 +81,49 @@ pub async fn run(
                 None => Target::cirrus(&endpoints)?,
             };
             let report = measure(kv, target).await?;
-            let text = if json {
-                serde_json::to_string_pretty(&report)?
-            } else {
-                report.to_string()
-            };
-            print(&text)?;
+            print_result(&report, json)?;
             report.require_success()
         }
         BenchCommand::Sql(sql) => {
             let sql = SqlArgs { credentials, ..sql };
             let threads = sql.threads;
             let measuring = async move { sql::measure(&sql, &endpoints).await };
+            // The scratch folder is removed only after the report is shown, since that is slow.
             let (report, _scratch) = on_own_threads(threads, measuring).await?;
-            print(&if json {
-                serde_json::to_string_pretty(&report)?
-            } else {
-                report.to_string()
-            })?;
+            print_result(&report, json)?;
             report.require_success()
         }
         BenchCommand::Table(table) => {
-            let mut reports = Vec::new();
-            for path in &table.files {
-                let text = std::fs::read_to_string(path)
-                    .with_context(|| format!("reading {}", path.display()))?;
-                reports.extend(
-                    comparison::parse(&text).with_context(|| format!("in {}", path.display()))?,
-                );
-            }
-            let comparison = comparison::Comparison::of(&reports);
-            print(&if json {
-                serde_json::to_string_pretty(&comparison)?
-            } else {
-                comparison.to_string()
-            })
+            let reports = read_reports(&table.files)?;
+            print_result(&comparison::Comparison::of(&reports), json)
         }
     }
 }
 
+/// Reads all reports from files with the output of `cirrus bench kv -o json`.
+fn read_reports(files: &[PathBuf]) -> anyhow::Result<Vec<Report>> {
+    let mut reports = Vec::new();
+    for path in files {
+        let text =
+            std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
+        let parsed = comparison::parse(&text).with_context(|| format!("in {}", path.display()))?;
+        reports.extend(parsed);
+    }
+    Ok(reports)
+}
+
+/// Measures one operation. Transfers are followed by calls within one shard, as their baseline.
 async fn measure(args: KvArgs, target: Target) -> anyhow::Result<Report> {
     on_own_threads(args.threads, async move {
         if args.operation != Operation::Transfer {
             return measure_target(&args, target).await;
         }
         let transfers = measure_target(&args, target.clone()).await?;
-        let calls = measure_target(
-            &KvArgs {
-                operation: Operation::Call,
-                ..args
-            },
-            target,
-        )
-        .await?;
+        let call_args = KvArgs {
+            operation: Operation::Call,
+            ..args
+        };
+        let calls = measure_target(&call_args, target).await?;
         transfers.compared_with(calls)
     })
     .await
@@ -187,6 +178,7 @@ async fn measure_target(args: &KvArgs, target: Target) -> anyhow::Result<Report>
         "--idle-watchers and --idle-live-queries: only for Cirrus, not {}",
         target.system
     );
+
     let plan = load::Plan::new(args)?;
     let measurement = match target.system {
         System::Cirrus => {
@@ -205,23 +197,23 @@ async fn measure_target(args: &KvArgs, target: Target) -> anyhow::Result<Report>
             load::run(&driver, &plan).await?
         }
         System::Redis => {
-            load::run(
-                &RedisDriver::connect(&target.endpoints, plan.patience).await?,
-                &plan,
-            )
-            .await?
+            let driver = RedisDriver::connect(&target.endpoints, plan.patience).await?;
+            load::run(&driver, &plan).await?
         }
         System::Memcached => {
-            load::run(
-                &MemcachedDriver::connect(&target.endpoints, plan.patience).await?,
-                &plan,
-            )
-            .await?
+            let driver = MemcachedDriver::connect(&target.endpoints, plan.patience).await?;
+            load::run(&driver, &plan).await?
         }
     };
     Ok(Report::new(args, target, &measurement))
 }
 
-fn print(text: &str) -> anyhow::Result<()> {
+/// Writes a result to standard output: as JSON if `json` is set, and otherwise for people.
+fn print_result(result: &(impl serde::Serialize + ToString), json: bool) -> anyhow::Result<()> {
+    let text = if json {
+        serde_json::to_string_pretty(result)?
+    } else {
+        result.to_string()
+    };
     writeln!(std::io::stdout().lock(), "{}", text.trim_end()).context("writing to standard output")
 }

@@ -1,6 +1,7 @@
 //! The closed loop: for a measured time, each client sends a request, waits for the answer, records
 //! it, and repeats.
 
+use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -109,6 +110,7 @@ pub(crate) async fn run_on_cirrus(
     plan: &Plan,
     args: &KvArgs,
 ) -> anyhow::Result<Measurement> {
+    // A pipeline stores the keys faster than `prepare` would, so that step is turned off below.
     if plan.stores_keys {
         store_pipelined(driver, plan).await.context(STORING)?;
     }
@@ -116,17 +118,14 @@ pub(crate) async fn run_on_cirrus(
         stores_keys: false,
         ..plan.clone()
     };
+
     let idle = driver.idle_watchers(args.idle_watchers).await?;
     let live = driver.idle_live_queries(args.idle_live_queries).await?;
     let mut measurement = match args.mode {
         Mode::Unary if plan.operation == Operation::Watch => {
+            let (_key, value) = plan.source(0).put_of(0);
             driver
-                .measure_watchers(
-                    plan.clients,
-                    plan.source(0).put_of(0).1,
-                    plan.warmup,
-                    plan.length,
-                )
+                .measure_watchers(plan.clients, value, plan.warmup, plan.length)
                 .await?
         }
         Mode::Unary => run(driver, plan).await?,
@@ -169,38 +168,39 @@ const STORING_SESSIONS: usize = 64;
 /// a new target may still be electing its leaders.
 const STORE_ATTEMPTS: u32 = 50;
 
+/// Stores a value for every key, with several sessions at once.
 async fn store_all<D: Driver>(driver: &D, plan: &Plan) -> anyhow::Result<()> {
     let progress = progress_line();
     progress.set_message(format!(
         "storing {} keys",
         format::thousands(plan.keys.count() as f64)
     ));
+
+    let mut stores = Vec::new();
     let sessions = sessions(driver, STORING_SESSIONS).await?;
-    let stores = sessions
-        .into_iter()
-        .enumerate()
-        .map(|(number, mut session)| {
-            let mut source = plan.source(number);
-            let key_count = plan.keys.count();
-            async move {
-                for index in (number as u64..key_count).step_by(STORING_SESSIONS) {
-                    let (key, value) = source.put_of(index);
-                    let mut attempt = 1;
-                    while let Err(error) = session.put(key.clone(), value.clone()).await {
-                        if attempt == STORE_ATTEMPTS {
-                            anyhow::bail!("{}: {}", error.kind, error.message);
-                        }
-                        attempt += 1;
-                        tokio::time::sleep(pause_after(&error).max(Duration::from_millis(50)))
-                            .await;
-                    }
-                }
-                Ok(())
-            }
-        });
+    for (number, session) in sessions.into_iter().enumerate() {
+        stores.push(store_share(session, plan, number));
+    }
     let outcome = futures::future::try_join_all(stores).await.map(drop);
     progress.finish_and_clear();
     outcome
+}
+
+/// Stores the keys that fall to the storing session with this number.
+async fn store_share<S: Session>(mut session: S, plan: &Plan, number: usize) -> anyhow::Result<()> {
+    let mut source = plan.source(number);
+    for index in (number as u64..plan.keys.count()).step_by(STORING_SESSIONS) {
+        let (key, value) = source.put_of(index);
+        let mut attempt = 1;
+        while let Err(error) = session.put(key.clone(), value.clone()).await {
+            if attempt == STORE_ATTEMPTS {
+                anyhow::bail!("{}: {}", error.kind, error.message);
+            }
+            attempt += 1;
+            tokio::time::sleep(pause_after(&error).max(Duration::from_millis(50))).await;
+        }
+    }
+    Ok(())
 }
 
 /// The puts in flight while a pipeline stores the keys have up to this many bytes, or are this
@@ -210,6 +210,7 @@ const STORING_WINDOW_MAX: usize = 2048;
 
 /// Like [`store_all`], but quick enough for millions of keys.
 async fn store_pipelined(driver: &CirrusDriver, plan: &Plan) -> anyhow::Result<()> {
+    // Adding one avoids a division by zero if the values are empty.
     let window = (STORING_BYTES / (plan.values.value_bytes() + 1)).clamp(1, STORING_WINDOW_MAX);
     let progress = progress_line();
     let mut source = plan.source(0);
@@ -217,31 +218,34 @@ async fn store_pipelined(driver: &CirrusDriver, plan: &Plan) -> anyhow::Result<(
     let mut puts = (0..plan.keys.count())
         .map(|nth| source.put_of(nth))
         .map(|(key, value)| Request::Put { key, value });
+
+    // A put stays here, under its id, until it has succeeded, since it may have to be sent again.
     let mut in_flight: Vec<Request> = puts.by_ref().take(window).collect();
-    in_flight
-        .iter()
-        .enumerate()
-        .for_each(|(id, put)| pipeline.submit(id, put.clone()));
+    for (id, put) in in_flight.iter().enumerate() {
+        pipeline.submit(id, put.clone());
+    }
+
     let mut stored = 0;
-    let mut stored_at = Instant::now();
+    let mut last_stored_at = Instant::now();
     while stored < plan.keys.count() {
         match pipeline.completion().await {
             (id, Ok(_)) => {
                 stored += 1;
-                stored_at = Instant::now();
+                last_stored_at = Instant::now();
                 if let Some(put) = puts.next() {
                     in_flight[id] = put.clone();
                     pipeline.submit(id, put);
                 }
+                // Show the progress after the first key, and then after every 10,000.
                 if stored % 10_000 == 1 {
-                    let [done, all] =
-                        [stored, plan.keys.count()].map(|count| format::thousands(count as f64));
+                    let done = format::thousands(stored as f64);
+                    let all = format::thousands(plan.keys.count() as f64);
                     progress.set_message(format!("storing {done} of {all} keys"));
                 }
             }
             (id, Err(error)) => {
                 anyhow::ensure!(
-                    stored_at.elapsed() < plan.patience,
+                    last_stored_at.elapsed() < plan.patience,
                     "{}: {}",
                     error.kind,
                     error.message
@@ -263,6 +267,7 @@ struct Work {
     notes: Arc<Mutex<Recorder>>,
 }
 
+/// Runs a client with one request in flight, until the measured time is over.
 async fn ask_one_by_one<S: Session>(mut session: S, mut work: Work) {
     let mut began = Instant::now();
     while began < work.window.end {
@@ -281,12 +286,15 @@ async fn ask_one_by_one<S: Session>(mut session: S, mut work: Work) {
     }
 }
 
+/// Runs a client with `in_flight` requests in flight. Each answer frees its id for the next
+/// request, until the measured time is over.
 async fn ask_by_window<P: PipelinedSession>(mut session: P, mut work: Work, in_flight: usize) {
     let mut began = Vec::with_capacity(in_flight);
     for id in 0..in_flight {
         began.push(Instant::now());
         session.submit(id, work.source.next_request());
     }
+
     let mut waiting = in_flight;
     let mut failed_in_a_row = 0;
     while waiting > 0 {
@@ -300,6 +308,7 @@ async fn ask_by_window<P: PipelinedSession>(mut session: P, mut work: Work, in_f
             waiting -= 1;
             continue;
         }
+
         began[id] = ended;
         match outcome {
             Ok(()) => failed_in_a_row = 0,
@@ -330,6 +339,8 @@ pub(crate) fn pause_after(error: &OperationError) -> Duration {
 /// How long clients may wait for their last answers after the measured time has ended.
 const GRACE: Duration = Duration::from_secs(5);
 
+/// Runs `client` for each session, through the warm-up and the measured time, and merges what the
+/// clients have recorded.
 async fn drive<D, S, F, R>(
     driver: &D,
     plan: &Plan,
@@ -345,49 +356,40 @@ where
     let mut notes = Vec::with_capacity(sessions.len());
     let mut clients = Vec::with_capacity(sessions.len());
     for (number, session) in sessions.into_iter().enumerate() {
-        let own = Arc::new(Mutex::new(Recorder::new()));
-        notes.push(Arc::clone(&own));
-        let source = plan.source(number);
-        let value_bytes = plan.values.value_bytes();
-        clients.push(tokio::spawn(client(
-            session,
-            Work {
-                source,
-                value_bytes,
-                window,
-                notes: own,
-            },
-        )));
+        let recorder = Arc::new(Mutex::new(Recorder::new()));
+        notes.push(Arc::clone(&recorder));
+        let work = Work {
+            source: plan.source(number),
+            value_bytes: plan.values.value_bytes(),
+            window,
+            notes: recorder,
+        };
+        clients.push(tokio::spawn(client(session, work)));
     }
+
     let progress = progress_line();
     let title = format!(
         "{} · {}",
         plan.operation.name(),
         counted(plan.clients, "client")
     );
-    watch(
-        &progress,
-        &format!("{title} · warming up"),
-        &notes,
-        window.start,
-    )
-    .await;
+    let warmup_title = format!("{title} · warming up");
+    show_progress(&progress, &warmup_title, &notes, window.start).await;
+
     let processor_before = cpu_clock::process_time();
     let server_before = driver.processor_time().await;
-    watch(&progress, &title, &notes, window.end).await;
+    show_progress(&progress, &title, &notes, window.end).await;
     let processor_time = Some(cpu_clock::process_time() - processor_before);
     let server_after = driver.processor_time().await;
     let server_time = server_after
         .zip(server_before)
         .and_then(|(after, before)| after.since(before));
+
     progress.set_message(format!("{title} · waiting for the last answers"));
     let unanswered = finish(clients).await?;
     progress.finish_and_clear();
 
-    let mut merged = Recorder::new();
-    for own in &notes {
-        merged.merge(&own.lock());
-    }
+    let mut merged = merge_all(&notes);
     for _ in 0..unanswered {
         let message = format!(
             "a client got no answer within {} s of the end",
@@ -401,6 +403,15 @@ where
         processor_time,
         server_time,
     })
+}
+
+/// Returns the measurements of all clients together.
+pub(crate) fn merge_all(recorders: &[Arc<Mutex<Recorder>>]) -> Recorder {
+    let mut merged = Recorder::new();
+    for recorder in recorders {
+        merged.merge(&recorder.lock());
+    }
+    merged
 }
 
 /// Waits for the clients to finish, and returns how many of them did not finish in time.
@@ -420,9 +431,17 @@ pub(crate) async fn finish(clients: Vec<JoinHandle<()>>) -> anyhow::Result<usize
 }
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// Number of samples that cover one second.
+const PROGRESS_SAMPLES: usize = 4;
 
-/// Shows the throughput of the last second, until `end`.
-pub(crate) async fn watch(
+/// How many operations had succeeded at some time.
+struct Sample {
+    taken_at: Instant,
+    succeeded: u64,
+}
+
+/// Waits until `end`, and shows the throughput of the last second meanwhile.
+pub(crate) async fn show_progress(
     progress: &ProgressBar,
     title: &str,
     notes: &[Arc<Mutex<Recorder>>],
@@ -430,7 +449,10 @@ pub(crate) async fn watch(
 ) {
     let began = Instant::now();
     let total_s = end.saturating_duration_since(began).as_secs_f64();
-    let mut samples = std::collections::VecDeque::from([(began, succeeded(notes))]);
+    let mut samples = VecDeque::from([Sample {
+        taken_at: began,
+        succeeded: succeeded(notes),
+    }]);
     loop {
         let next = (Instant::now() + PROGRESS_INTERVAL).min(end);
         tokio::time::sleep_until(next.into()).await;
@@ -441,10 +463,18 @@ pub(crate) async fn watch(
         if progress.is_hidden() {
             continue;
         }
-        let done = succeeded(notes);
-        let (since, before) = samples[0];
-        let rate = (done - before) as f64 / (now - since).as_secs_f64().max(1e-9);
-        let errors: u64 = notes.iter().map(|own| own.lock().error_count()).sum();
+
+        let newest = Sample {
+            taken_at: now,
+            succeeded: succeeded(notes),
+        };
+        let oldest = &samples[0];
+        let elapsed_s = (now - oldest.taken_at).as_secs_f64().max(1e-9);
+        let rate = (newest.succeeded - oldest.succeeded) as f64 / elapsed_s;
+        let errors: u64 = notes
+            .iter()
+            .map(|recorder| recorder.lock().error_count())
+            .sum();
         progress.set_message(format!(
             "{title} · {:.0} of {total_s:.0} s · {} ops/s · {}",
             (now - began).as_secs_f64(),
@@ -452,15 +482,19 @@ pub(crate) async fn watch(
             counted(errors, "error"),
         ));
         progress.tick();
-        samples.push_back((now, done));
-        if samples.len() > 4 {
+
+        samples.push_back(newest);
+        if samples.len() > PROGRESS_SAMPLES {
             samples.pop_front();
         }
     }
 }
 
 fn succeeded(notes: &[Arc<Mutex<Recorder>>]) -> u64 {
-    notes.iter().map(|own| own.lock().succeeded()).sum()
+    notes
+        .iter()
+        .map(|recorder| recorder.lock().succeeded())
+        .sum()
 }
 
 /// Creates a progress line on standard error. It is shown only if standard error is a terminal.

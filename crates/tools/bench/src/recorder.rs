@@ -108,13 +108,15 @@ impl Recorder {
 
     pub(crate) fn note_error(&mut self, error: &OperationError) {
         self.error_count += 1;
-        let tally = self.errors.entry(error.kind.clone());
-        tally
-            .or_insert_with(|| ErrorTally {
-                count: 0,
-                example: error.message.clone(),
-            })
-            .count += 1;
+        self.tally(error.kind.clone(), &error.message).count += 1;
+    }
+
+    /// Returns the tally for a kind of error. A new one gets `example` as its example.
+    fn tally(&mut self, kind: Cow<'static, str>, example: &str) -> &mut ErrorTally {
+        self.errors.entry(kind).or_insert_with(|| ErrorTally {
+            count: 0,
+            example: example.to_owned(),
+        })
     }
 
     pub(crate) fn merge(&mut self, other: &Recorder) {
@@ -124,12 +126,7 @@ impl Recorder {
         self.succeeded += other.succeeded;
         self.error_count += other.error_count;
         for (kind, tally) in &other.errors {
-            let own = self.errors.entry(kind.clone());
-            own.or_insert_with(|| ErrorTally {
-                count: 0,
-                example: tally.example.clone(),
-            })
-            .count += tally.count;
+            self.tally(kind.clone(), &tally.example).count += tally.count;
         }
     }
 

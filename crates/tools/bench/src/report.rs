@@ -100,6 +100,7 @@ impl Report {
         let latencies = measurement.notes.latencies();
         let seconds = measurement.length.as_secs_f64();
         let per_operation = |time: Duration| time.as_secs_f64() * 1e6 / latencies.len() as f64;
+        // Without a successful operation, there is no time per operation.
         let server_time = measurement.server_time.filter(|_| !latencies.is_empty());
         let script_time = server_time.filter(|_| args.operation.runs_scripts());
         Report {
@@ -180,38 +181,49 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut table = table(
-            &[
-                "system", "work", "clients", "ops/s", "errors", "p50", "p90", "p99", "p99.9", "max",
-            ],
-            2,
-        );
-        let latencies = &self.latency_us;
-        let mut row = vec![
-            self.system.to_string(),
-            work(self.operation, self.mode, self.window),
-            self.clients.to_string(),
+        writeln!(f, "{}", self.summary_table())?;
+        self.write_setup(f)?;
+        self.write_server_time(f)?;
+        for (kind, tally) in &self.errors {
+            let count = thousands(tally.count as f64);
+            writeln!(f, "{count} × {kind}: {}", tally.example)?;
+        }
+        self.write_baseline(f)
+    }
+}
+
+impl Report {
+    /// Returns a table with one row: the work, the throughput and the latencies.
+    fn summary_table(&self) -> Table {
+        let header = [
+            "system", "work", "clients", "ops/s", "errors", "p50", "p90", "p99", "p99.9", "max",
         ];
-        row.extend([
-            thousands(self.throughput_per_second),
-            thousands(self.error_count() as f64),
-        ]);
-        let quantiles = [
-            latencies.p50,
-            latencies.p90,
-            latencies.p99,
-            latencies.p99_9,
-            latencies.max,
-        ];
-        row.extend(quantiles.map(|us| {
+        let latency_or_dash = |us: f64| {
             if self.operations > 0 {
                 latency(us)
             } else {
                 "–".to_owned()
             }
-        }));
-        table.add_row(row);
-        writeln!(f, "{table}")?;
+        };
+
+        let mut table = table(&header, 2);
+        table.add_row([
+            self.system.to_string(),
+            work(self.operation, self.mode, self.window),
+            self.clients.to_string(),
+            thousands(self.throughput_per_second),
+            thousands(self.error_count() as f64),
+            latency_or_dash(self.latency_us.p50),
+            latency_or_dash(self.latency_us.p90),
+            latency_or_dash(self.latency_us.p99),
+            latency_or_dash(self.latency_us.p99_9),
+            latency_or_dash(self.latency_us.max),
+        ]);
+        table
+    }
+
+    /// Writes the line that describes the run.
+    fn write_setup(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
             "{} operations in {} s · values of {} bytes · {} keys",
@@ -221,79 +233,64 @@ impl fmt::Display for Report {
             thousands(self.keys as f64)
         )?;
         if self.idle_watchers > 0 {
-            write!(
-                f,
-                " · {} idle watchers",
-                thousands(self.idle_watchers as f64)
-            )?;
+            let count = thousands(self.idle_watchers as f64);
+            write!(f, " · {count} idle watchers")?;
         }
         if self.idle_live_queries > 0 {
-            write!(
-                f,
-                " · {} idle live queries",
-                thousands(self.idle_live_queries as f64)
-            )?;
+            let count = thousands(self.idle_live_queries as f64);
+            write!(f, " · {count} idle live queries")?;
         }
         if let Some(processors) = self.generator_processors {
             write!(f, " · the load generator used {processors:.2} processors")?;
         }
-        writeln!(f)?;
-        if let Some(server) = self.server_cpu_us {
-            write!(
-                f,
-                "The servers used {server:.1} us of processor time for an operation"
-            )?;
-            if let Some(script) = self.script_cpu_us {
-                write!(
-                    f,
-                    ", of which Lua took {script:.1} us ({:.0} %)",
-                    100.0 * script / server
-                )?;
-            }
-            writeln!(f)?;
+        writeln!(f)
+    }
+
+    /// Writes the servers' processor time, if they report it.
+    fn write_server_time(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(server_us) = self.server_cpu_us else {
+            return Ok(());
+        };
+        write!(
+            f,
+            "The servers used {server_us:.1} us of processor time for an operation"
+        )?;
+        if let Some(script_us) = self.script_cpu_us {
+            let percent = 100.0 * script_us / server_us;
+            write!(f, ", of which Lua took {script_us:.1} us ({percent:.0} %)")?;
         }
-        for (kind, tally) in &self.errors {
-            writeln!(
-                f,
-                "{} × {kind}: {}",
-                thousands(tally.count as f64),
-                tally.example
-            )?;
-        }
-        if let Some(Baseline {
-            throughput_per_second,
-            ratio,
-            errors,
-        }) = &self.baseline
-        {
-            writeln!(
-                f,
-                "That is {ratio:.2} times the {} calls a second within one shard",
-                thousands(*throughput_per_second)
-            )?;
-            for (kind, tally) in errors {
-                writeln!(
-                    f,
-                    "{} × {kind} among these calls: {}",
-                    thousands(tally.count as f64),
-                    tally.example
-                )?;
-            }
+        writeln!(f)
+    }
+
+    /// Writes the comparison with calls within one shard, if they were measured.
+    fn write_baseline(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(baseline) = &self.baseline else {
+            return Ok(());
+        };
+        writeln!(
+            f,
+            "That is {:.2} times the {} calls a second within one shard",
+            baseline.ratio,
+            thousands(baseline.throughput_per_second)
+        )?;
+        for (kind, tally) in &baseline.errors {
+            let count = thousands(tally.count as f64);
+            writeln!(f, "{count} × {kind} among these calls: {}", tally.example)?;
         }
         Ok(())
     }
 }
 
 /// Summarises a histogram of nanoseconds.
-pub(crate) fn latencies(noted: &Histogram<u32>) -> Latencies {
-    let quantile_us = |quantile| noted.value_at_quantile(quantile) as f64 / 1e3;
+pub(crate) fn latencies(histogram: &Histogram<u32>) -> Latencies {
+    let quantile_us = |quantile| histogram.value_at_quantile(quantile) as f64 / 1e3;
     Latencies {
-        mean: noted.mean() / 1e3,
+        mean: histogram.mean() / 1e3,
         p50: quantile_us(0.5),
         p90: quantile_us(0.9),
         p99: quantile_us(0.99),
         p99_9: quantile_us(0.999),
-        max: noted.max() as f64 / 1e3,
+        max: histogram.max() as f64 / 1e3,
     }
 }
 

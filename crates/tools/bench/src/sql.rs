@@ -54,14 +54,7 @@ pub(crate) async fn measure(
 ) -> anyhow::Result<(SqlReport, Option<TempDir>)> {
     check(args)?;
     let scratch = match &args.scratch_dir {
-        Some(parent) => {
-            std::fs::create_dir_all(parent)
-                .with_context(|| format!("creating {}", parent.display()))?;
-            let folder = tempfile::Builder::new()
-                .prefix("cirrus-bench-sql-")
-                .tempdir_in(parent);
-            Some(folder.with_context(|| format!("creating a folder in {}", parent.display()))?)
-        }
+        Some(parent) => Some(create_scratch(parent)?),
         None => None,
     };
     let path = scratch.as_ref().map(TempDir::path);
@@ -72,6 +65,15 @@ pub(crate) async fn measure(
             anyhow::bail!("interrupted")
         }
     }
+}
+
+/// Creates a new folder in `parent` for the run's data.
+fn create_scratch(parent: &Path) -> anyhow::Result<TempDir> {
+    std::fs::create_dir_all(parent).with_context(|| format!("creating {}", parent.display()))?;
+    tempfile::Builder::new()
+        .prefix("cirrus-bench-sql-")
+        .tempdir_in(parent)
+        .with_context(|| format!("creating a folder in {}", parent.display()))
 }
 
 fn check(args: &SqlArgs) -> anyhow::Result<()> {
@@ -86,89 +88,100 @@ fn check(args: &SqlArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Measures Cirrus, and then plain SQLite if the arguments ask for it.
 async fn measure_all(
     args: &SqlArgs,
     endpoints: &[String],
     scratch: Option<&Path>,
 ) -> anyhow::Result<SqlReport> {
-    let mut own = match scratch.filter(|_| args.dev) {
-        Some(scratch) => Some(OwnCluster::start(&scratch.join("cluster")).await?),
+    let mut report = measure_cirrus(args, endpoints, scratch).await?;
+    if let (Some(Peer::Sqlite), Some(scratch)) = (args.compare, scratch) {
+        let plain = measure_plain(args, &scratch.join("sqlite"), report.shards).await?;
+        report.systems.extend(plain);
+    }
+    Ok(report)
+}
+
+/// Measures the cluster at `endpoints` or, with `--dev`, a new one in `scratch`.
+async fn measure_cirrus(
+    args: &SqlArgs,
+    endpoints: &[String],
+    scratch: Option<&Path>,
+) -> anyhow::Result<SqlReport> {
+    let dev_directory = match scratch {
+        Some(scratch) if args.dev => Some(scratch.join("cluster")),
+        _ => None,
+    };
+    let mut dev_cluster = match &dev_directory {
+        Some(directory) => Some(OwnCluster::start(directory).await?),
         None => None,
     };
-    let endpoints = match &own {
-        Some(own) => own.endpoints(),
+    let endpoints = match &dev_cluster {
+        Some(cluster) => cluster.endpoints(),
         None => Target::cirrus(endpoints)?.endpoints,
     };
     let mut databases = connect(args, &endpoints).await?;
     let status = databases.client().admin().status().await?;
     let nodes = status.nodes.len();
-    let shards = status.shards.len().saturating_sub(1);
-    let mut report = SqlReport {
-        nodes,
-        shards,
-        databases: args.databases,
-        rows: args.rows,
-        clients: args.clients,
-        seconds: args.seconds,
-        restarted: own.is_some(),
-        systems: Vec::new(),
-        endpoints: endpoints.clone(),
-    };
 
     let mut cirrus = SystemReport::new("cirrus");
     let before = disk::of_cluster(databases.client()).await?;
     let filled = fill(&databases, "cirrus · filling", args.databases, args.clients).await?;
     cirrus.filled(filled, args.databases);
-    if let Some(own) = &mut own {
+
+    // After a restart, all data is on disk, and no database is open.
+    if let Some(cluster) = &mut dev_cluster {
         drop(databases);
-        own.restart().await?;
+        cluster.restart().await?;
         databases = connect(args, &endpoints).await?;
     }
+
     let after = disk::settled(databases.client(), SETTLE_BOUND).await?;
     cirrus.idle = idle_size(args, filled, before, after, replicas(&status));
     if let Some(idle) = &mut cirrus.idle {
         idle.uncompressed_bytes = Some(disk::stored_bytes_each(databases.client()).await?);
-        if let Some(scratch) = scratch.filter(|_| own.is_some()) {
-            let (log, snapshots) = disk::of_nodes(&scratch.join("cluster"))?;
-            idle.log_bytes = Some(log / nodes as u64);
-            idle.snapshot_bytes = Some(snapshots / nodes as u64);
+        if let Some(directory) = &dev_directory {
+            let total = disk::of_nodes(directory)?;
+            idle.log_bytes = Some(total.log_bytes / nodes as u64);
+            idle.snapshot_bytes = Some(total.snapshot_bytes / nodes as u64);
         }
     }
+
     measure_reads(args, &databases, &mut cirrus).await?;
     measure_writes(args, &databases, &mut cirrus).await?;
-    report.systems.push(cirrus);
     drop(databases);
-    if let Some(mut own) = own {
-        own.stop().await?;
+    if let Some(cluster) = &mut dev_cluster {
+        cluster.stop().await?;
     }
 
-    if let (Some(Peer::Sqlite), Some(scratch)) = (args.compare, scratch) {
-        report
-            .systems
-            .extend(measure_plain(args, &scratch.join("sqlite"), shards).await?);
-    }
-    Ok(report)
+    Ok(SqlReport {
+        nodes,
+        // The catalog is no data shard.
+        shards: status.shards.len().saturating_sub(1),
+        databases: args.databases,
+        rows: args.rows,
+        clients: args.clients,
+        seconds: args.seconds,
+        restarted: dev_cluster.is_some(),
+        systems: vec![cirrus],
+        endpoints,
+    })
 }
 
 async fn connect(args: &SqlArgs, endpoints: &[String]) -> anyhow::Result<CirrusDatabases> {
     let patience = Duration::from_secs_f64(args.connect_seconds);
-    CirrusDatabases::new(
-        CirrusDriver::connect(endpoints, &args.credentials, args.connections, patience).await?,
-        args.rows,
-    )
-    .await
+    let driver =
+        CirrusDriver::connect(endpoints, &args.credentials, args.connections, patience).await?;
+    CirrusDatabases::new(driver, args.rows).await
 }
 
-/// Returns the number of replicas of each data shard.
+/// Returns the number of replicas of each data shard. It is at least 1, since sizes are divided by
+/// it.
 fn replicas(status: &cirrus_proto::v1::StatusResponse) -> usize {
-    status
-        .shards
-        .iter()
-        .skip(1)
-        .map(|shard| shard.voters.len() + shard.learners.len())
-        .max()
-        .unwrap_or(1)
-        .max(1)
+    // The first shard is the catalog.
+    let data_shards = status.shards.iter().skip(1);
+    let counts = data_shards.map(|shard| shard.voters.len() + shard.learners.len());
+    counts.max().unwrap_or(1).max(1)
 }
 
 /// Returns the average disk space that a database takes on each replica.
@@ -231,9 +244,8 @@ async fn measure_writes<D: Databases>(
             length: Duration::from_secs_f64(args.seconds),
         };
         let title = format!("{} · writes in {active} databases", report.system);
-        report
-            .writes
-            .push(Writing::new(active, &write(databases, &title, plan).await?));
+        let written = write(databases, &title, plan).await?;
+        report.writes.push(Writing::new(active, &written));
     }
     Ok(())
 }
@@ -244,57 +256,93 @@ async fn measure_plain(
     root: &Path,
     shards: usize,
 ) -> anyhow::Result<[SystemReport; 2]> {
+    // SQLite may keep as many databases open as the cluster does.
     let connections_max = SqlLimits::DEFAULT.open_databases * shards;
-    let files = |connections_max, journal| {
-        PlainFiles::new(root, args.databases, args.rows, connections_max, journal)
-    };
-    let synced = async || {
-        tokio::task::spawn_blocking(plain::sync)
-            .await
-            .context("syncing the disk")
-    };
+    let journal = measure_plain_with_journal(args, root, connections_max).await?;
+    let wal = measure_plain_with_wal(args, root, connections_max).await?;
+    Ok([journal, wal])
+}
 
-    let mut delete = SystemReport::new("sqlite");
-    let unkept = files(0, Journal::Delete)?;
-    let filled = fill(&unkept, "sqlite · filling", args.databases, args.clients).await?;
-    synced().await?;
-    delete.filled(filled, args.databases);
+/// The `connections_max` with which each request opens its file, and closes it again.
+const NO_OPEN_FILES: usize = 0;
+
+/// Creates the files, and measures them with a rollback journal.
+async fn measure_plain_with_journal(
+    args: &SqlArgs,
+    root: &Path,
+    connections_max: usize,
+) -> anyhow::Result<SystemReport> {
+    let mut report = SystemReport::new("sqlite");
+    let closed_files = plain_files(args, root, NO_OPEN_FILES, Journal::Delete)?;
+    let filled = fill(
+        &closed_files,
+        "sqlite · filling",
+        args.databases,
+        args.clients,
+    )
+    .await?;
+    sync_disk().await?;
+    report.filled(filled, args.databases);
+
     let bytes = disk::of_directory(root, &|_| true)?;
-    delete.idle = Some(IdleSize {
+    report.idle = Some(IdleSize {
         disk_bytes: bytes as f64 / f64::from(args.databases),
         unflushed_memory_bytes: 0.0,
         uncompressed_bytes: None,
         log_bytes: None,
         snapshot_bytes: None,
     });
+
     let length = Duration::from_secs_f64(args.seconds);
     let title = "sqlite · first read of each database";
-    delete.read_cold = Some(Reads::new(
-        &read_each_once(&unkept, title, args.databases, args.rows, length).await?,
-    ));
-    let kept = files(connections_max, Journal::Delete)?;
-    delete.connections_max = Some(kept.connections_max());
-    measure_open_reads(args, &kept, &mut delete).await?;
-    measure_writes(args, &kept, &mut delete).await?;
-    drop(kept);
+    let cold = read_each_once(&closed_files, title, args.databases, args.rows, length).await?;
+    report.read_cold = Some(Reads::new(&cold));
 
-    let mut wal = SystemReport::new("sqlite wal");
-    let _: Filled = fill(
-        &files(0, Journal::Wal)?,
-        "sqlite · write-ahead logs",
-        args.databases,
-        args.clients,
-    )
-    .await?;
-    synced().await?;
-    let kept = files(connections_max, Journal::Wal)?;
-    wal.connections_max = Some(kept.connections_max());
-    measure_open_reads(args, &kept, &mut wal).await?;
-    measure_writes(args, &kept, &mut wal).await?;
+    let open_files = plain_files(args, root, connections_max, Journal::Delete)?;
+    report.connections_max = Some(open_files.connections_max());
+    measure_open_reads(args, &open_files, &mut report).await?;
+    measure_writes(args, &open_files, &mut report).await?;
+    Ok(report)
+}
+
+/// Switches the existing files to write-ahead logs, and measures them again.
+async fn measure_plain_with_wal(
+    args: &SqlArgs,
+    root: &Path,
+    connections_max: usize,
+) -> anyhow::Result<SystemReport> {
+    // Filling a database that exists only changes its kind of journal.
+    let closed_files = plain_files(args, root, NO_OPEN_FILES, Journal::Wal)?;
+    let title = "sqlite · write-ahead logs";
+    fill(&closed_files, title, args.databases, args.clients).await?;
+    drop(closed_files);
+    sync_disk().await?;
+
+    let mut report = SystemReport::new("sqlite wal");
+    let open_files = plain_files(args, root, connections_max, Journal::Wal)?;
+    report.connections_max = Some(open_files.connections_max());
+    measure_open_reads(args, &open_files, &mut report).await?;
+    measure_writes(args, &open_files, &mut report).await?;
+
     // Forget the connections. Closing them would copy each write-ahead log into its database, just
     // before both files are removed.
-    std::mem::forget(kept);
-    Ok([delete, wal])
+    std::mem::forget(open_files);
+    Ok(report)
+}
+
+fn plain_files(
+    args: &SqlArgs,
+    root: &Path,
+    connections_max: usize,
+    journal: Journal,
+) -> anyhow::Result<PlainFiles> {
+    PlainFiles::new(root, args.databases, args.rows, connections_max, journal)
+}
+
+async fn sync_disk() -> anyhow::Result<()> {
+    tokio::task::spawn_blocking(plain::sync)
+        .await
+        .context("syncing the disk")
 }
 
 #[cfg(test)]

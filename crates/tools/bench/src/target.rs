@@ -54,6 +54,7 @@ impl System {
         }
     }
 
+    /// Fails if the bench cannot run this operation on this system in this mode.
     pub(crate) fn require_support(self, operation: Operation, mode: Mode) -> anyhow::Result<()> {
         if mode == Mode::Pipeline {
             anyhow::ensure!(
@@ -64,12 +65,12 @@ impl System {
                 !operation.runs_scripts(),
                 "--mode pipeline: a pipeline carries no procedure calls"
             );
-            let needs_turns = matches!(
+            let is_sequential = matches!(
                 operation,
                 Operation::Watch | Operation::YcsbD | Operation::YcsbE | Operation::YcsbF
             );
             anyhow::ensure!(
-                !needs_turns,
+                !is_sequential,
                 "--mode pipeline: --op {} needs one request at a time",
                 operation.name()
             );
@@ -135,7 +136,7 @@ impl FromStr for Target {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Target, String> {
-        let Some((scheme, rest)) = text.split_once("://") else {
+        let Some((scheme, endpoints)) = text.split_once("://") else {
             return Err("expected SYSTEM://host:port,…".to_owned());
         };
         let Some(system) = System::ALL
@@ -146,7 +147,8 @@ impl FromStr for Target {
                 "unknown system {scheme:?}: expected cirrus, etcd, redis or memcached"
             ));
         };
-        Target::new(system, rest.strip_suffix('/').unwrap_or(rest).split(','))
+        let endpoints = endpoints.strip_suffix('/').unwrap_or(endpoints);
+        Target::new(system, endpoints.split(','))
     }
 }
 
@@ -159,24 +161,25 @@ impl fmt::Display for Target {
 /// Checks `host`, `host:port`, `[v6]` or `[v6]:port`, and adds the default port if there is none.
 fn with_port(endpoint: &str, default_port: u16) -> Result<String, String> {
     let endpoint = endpoint.trim();
+
+    // The colons between the brackets of an IPv6 address do not begin a port.
     let after_host = endpoint.rfind(']').map_or(0, |bracket| bracket + 1);
     let (host, port) = match endpoint[after_host..].rfind(':') {
         None => (endpoint, default_port),
         Some(colon) => {
-            let (host, port) = endpoint.split_at(after_host + colon);
-            (
-                host,
-                port[1..]
-                    .parse()
-                    .map_err(|_| format!("{endpoint:?}: {:?} is not a port", &port[1..]))?,
-            )
+            let (host, colon_and_port) = endpoint.split_at(after_host + colon);
+            let digits = &colon_and_port[1..];
+            let Ok(port) = digits.parse::<u16>() else {
+                return Err(format!("{endpoint:?}: {digits:?} is not a port"));
+            };
+            (host, port)
         }
     };
+
     let is_bracketed = host.starts_with('[') && host.ends_with(']');
-    if host.is_empty()
-        || host.contains(['/', ' ', '@'])
-        || (host.contains([':', '[', ']']) && !is_bracketed)
-    {
+    let lacks_brackets = host.contains([':', '[', ']']) && !is_bracketed;
+    let has_invalid_character = host.contains(['/', ' ', '@']);
+    if host.is_empty() || has_invalid_character || lacks_brackets {
         return Err(format!("{endpoint:?} is not host:port"));
     }
     Ok(format!("{host}:{port}"))

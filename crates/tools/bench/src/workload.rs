@@ -150,12 +150,13 @@ impl KeySpace {
         (u128::from(index) * SHUFFLE % u128::from(self.count)) as u64
     }
 
+    /// Returns the prefix, followed by the index in decimal with leading zeros.
     pub(crate) fn key(&self, index: u64) -> Bytes {
         let mut digits = [b'0'; DIGITS];
-        let mut rest = index;
+        let mut remaining = index;
         for digit in digits.iter_mut().rev() {
-            *digit += (rest % 10) as u8;
-            rest /= 10;
+            *digit += (remaining % 10) as u8;
+            remaining /= 10;
         }
         let mut key = BytesMut::with_capacity(self.prefix.len() + DIGITS);
         key.put_slice(self.prefix.as_bytes());
@@ -214,6 +215,12 @@ pub(crate) struct RequestSource {
     inserted: u64,
 }
 
+/// The index of a request's key, and whether the request only reads.
+struct Access {
+    index: u64,
+    reads: bool,
+}
+
 impl RequestSource {
     pub(crate) fn new(
         operation: Operation,
@@ -243,50 +250,64 @@ impl RequestSource {
     /// Returns the next request. Its key is drawn uniformly from the key space, unless the
     /// operation is one of YCSB's.
     pub(crate) fn next_request(&mut self) -> Request {
-        let operation = self.operation;
-        let percent = self.random.random_range(0..100);
-        let (index, reads) = match operation {
-            Operation::Put
-            | Operation::Call
-            | Operation::Transfer
-            | Operation::Queue
-            | Operation::Watch => (self.any(), false),
-            Operation::Get => (self.any(), true),
-            Operation::Mixed => (self.any(), percent < self.get_percent),
-            Operation::YcsbA | Operation::YcsbF => (self.popular(), percent < 50),
-            Operation::YcsbB => (self.popular(), percent < 95),
-            Operation::YcsbC => (self.popular(), true),
-            Operation::YcsbD | Operation::YcsbE if percent >= 95 => (self.new_index(), false),
-            Operation::YcsbD => (self.recent(), true),
-            Operation::YcsbE => (self.popular(), true),
-        };
+        let Access { index, reads } = self.next_access();
         let key = self.keys.key(index);
         let value = self.values.value(&mut self.random);
-        match operation {
+        match self.operation {
             Operation::Call => Request::Call { key },
             Operation::Transfer => {
-                let other =
-                    (index + self.random.random_range(1..self.keys.count)) % self.keys.count;
-                Request::Transfer {
-                    from: key,
-                    to: self.keys.key(other),
-                }
+                // The distance is neither 0 nor a whole round, so the two keys differ.
+                let distance = self.random.random_range(1..self.keys.count);
+                let to = self.keys.key((index + distance) % self.keys.count);
+                Request::Transfer { from: key, to }
             }
             Operation::Queue => Request::Cycle { value },
-            Operation::YcsbE if reads => Request::Scan {
-                key,
-                pairs: self
-                    .random
-                    .random_range(1..=SCAN_PAIRS_MAX)
-                    .min(self.keys.count - index),
-            },
+            Operation::YcsbE if reads => {
+                // A scan must find all its pairs, so it ends with the stored keys.
+                let wanted = self.random.random_range(1..=SCAN_PAIRS_MAX);
+                let pairs = wanted.min(self.keys.count - index);
+                Request::Scan { key, pairs }
+            }
             _ if reads => Request::Get { key },
             Operation::YcsbF => Request::Modify { key, value },
             _ => Request::Put { key, value },
         }
     }
 
-    fn any(&mut self) -> u64 {
+    /// Draws the next request's key, and whether the request only reads.
+    fn next_access(&mut self) -> Access {
+        let percent: u8 = self.random.random_range(0..100);
+        let reads = match self.operation {
+            Operation::Put
+            | Operation::Call
+            | Operation::Transfer
+            | Operation::Queue
+            | Operation::Watch => false,
+            Operation::Get | Operation::YcsbC => true,
+            Operation::Mixed => percent < self.get_percent,
+            Operation::YcsbA | Operation::YcsbF => percent < 50,
+            Operation::YcsbB | Operation::YcsbD | Operation::YcsbE => percent < 95,
+        };
+        let index = match self.operation {
+            Operation::Put
+            | Operation::Get
+            | Operation::Mixed
+            | Operation::Call
+            | Operation::Transfer
+            | Operation::Queue
+            | Operation::Watch => self.uniform_index(),
+            Operation::YcsbD | Operation::YcsbE if !reads => self.new_index(),
+            Operation::YcsbD => self.recent_index(),
+            Operation::YcsbA
+            | Operation::YcsbB
+            | Operation::YcsbC
+            | Operation::YcsbE
+            | Operation::YcsbF => self.popular_index(),
+        };
+        Access { index, reads }
+    }
+
+    fn uniform_index(&mut self) -> u64 {
         self.random.random_range(0..self.keys.count)
     }
 
@@ -295,22 +316,26 @@ impl RequestSource {
         (self.random.sample(self.ranks) as u64).clamp(1, self.keys.count) - 1
     }
 
-    fn popular(&mut self) -> u64 {
+    /// Draws a key by its popularity. The popular keys are spread over the whole key space.
+    fn popular_index(&mut self) -> u64 {
         let rank = self.rank();
         self.keys.shuffled(rank)
     }
 
+    /// Returns the index of this client's `nth` insert. The clients take the indexes after the key
+    /// space in turn, so no two of them insert the same key.
     fn inserted_index(&self, nth: u64) -> u64 {
         self.keys.count + nth * self.clients + self.client
     }
 
+    /// Returns the index of a key that does not exist yet, and counts it as inserted.
     fn new_index(&mut self) -> u64 {
         self.inserted += 1;
         self.inserted_index(self.inserted - 1)
     }
 
     /// Prefers the keys that this client has inserted last, and then those that were stored last.
-    fn recent(&mut self) -> u64 {
+    fn recent_index(&mut self) -> u64 {
         let rank = self.rank();
         match rank.checked_sub(self.inserted) {
             None => self.inserted_index(self.inserted - 1 - rank),

@@ -90,6 +90,8 @@ pub(crate) struct CirrusDriver {
 }
 
 impl CirrusDriver {
+    /// Waits for up to `patience` until every shard has a leader, and prepares `connections`
+    /// connections to each node that answers.
     pub(crate) async fn connect(
         endpoints: &[String],
         credentials: &cirrus_client::Credentials,
@@ -99,26 +101,9 @@ impl CirrusDriver {
         let mut config = ClientConfig::new(endpoints).with_credentials(credentials)?;
         config.request_ids = false;
         config.connections_per_node = connections;
-        let client = patiently(
-            patience,
-            &format!("cirrus at {}", endpoints.join(",")),
-            async || {
-                let client = Client::connect(config.clone()).await?;
-                let status = client.admin().status().await?;
-                anyhow::ensure!(status.shards.len() > 1, "the cluster has no shards yet");
-                let leaderless = status
-                    .shards
-                    .iter()
-                    .filter(|shard| shard.leader_node_id == 0)
-                    .count();
-                anyhow::ensure!(leaderless == 0, "{leaderless} shards have no leader yet");
-                // The client fetched its shard map when it connected, so the map may still lack
-                // some leaders.
-                client.raw().refresh().await?;
-                Ok(client)
-            },
-        )
-        .await?;
+        let target = format!("cirrus at {}", endpoints.join(","));
+        let client = patiently(patience, &target, || connect_if_ready(&config)).await?;
+
         let authorized = |channel| Connection::new(channel, config.authorization.clone());
         let mut channels = Vec::new();
         let mut reaches_all = true;
@@ -133,15 +118,8 @@ impl CirrusDriver {
             channels.push((address, all.into_iter().map(authorized).collect()));
         }
         anyhow::ensure!(!channels.is_empty(), "no node answers");
-        let refreshed = client.clone();
-        let refresher = tokio::spawn(async move {
-            loop {
-                tokio::time::sleep(REFRESH_INTERVAL).await;
-                // Ignore an error: if no node answers, the requests fail as well, and those
-                // failures are counted.
-                drop(refreshed.raw().refresh().await);
-            }
-        });
+
+        let refresher = tokio::spawn(keep_refreshing(client.clone()));
         Ok(CirrusDriver {
             client,
             channels,
@@ -159,11 +137,42 @@ impl CirrusDriver {
 
     /// Opens a client that keeps up to `window` requests in flight.
     pub(crate) fn pipeline(&self, number: usize, window: usize) -> Pipeline {
-        let picked = self
-            .channels
-            .iter()
-            .map(|(address, all)| (address.clone(), all[number % all.len()].clone()));
-        Pipeline::new(self.client.clone(), picked.collect(), number, window)
+        // Clients use the connections to each node in turn, by their number.
+        let mut nodes = Vec::new();
+        for (address, connections) in &self.channels {
+            let connection = connections[number % connections.len()].clone();
+            nodes.push((address.clone(), connection));
+        }
+        Pipeline::new(self.client.clone(), nodes, number, window)
+    }
+}
+
+/// Connects a client. Fails unless the cluster has shards, and each of them has a leader.
+async fn connect_if_ready(config: &ClientConfig) -> anyhow::Result<Client> {
+    let client = Client::connect(config.clone()).await?;
+    let status = client.admin().status().await?;
+
+    // The first shard is the catalog.
+    anyhow::ensure!(status.shards.len() > 1, "the cluster has no shards yet");
+    let leaderless = status
+        .shards
+        .iter()
+        .filter(|shard| shard.leader_node_id == 0)
+        .count();
+    anyhow::ensure!(leaderless == 0, "{leaderless} shards have no leader yet");
+
+    // The client fetched its shard map when it connected, so the map may still lack some leaders.
+    client.raw().refresh().await?;
+    Ok(client)
+}
+
+/// Refreshes the client's shard map periodically, until the task is aborted.
+async fn keep_refreshing(client: Client) {
+    loop {
+        tokio::time::sleep(REFRESH_INTERVAL).await;
+        // Ignore an error: if no node answers, the requests fail as well, and those failures are
+        // counted.
+        drop(client.raw().refresh().await);
     }
 }
 
@@ -198,12 +207,11 @@ impl Driver for CirrusDriver {
         let mut all = Duration::ZERO;
         for (_, channels) in &self.channels {
             let mut node = ClusterClient::new(channels.first()?.clone());
-            let asked = tokio::time::timeout(
-                Duration::from_secs(1),
-                node.status(StatusRequest::default()),
-            )
-            .await;
-            all += Duration::from_micros(asked.ok()?.ok()?.into_inner().process_cpu_us);
+            let asking = node.status(StatusRequest::default());
+            let Ok(Ok(status)) = tokio::time::timeout(Duration::from_secs(1), asking).await else {
+                return None;
+            };
+            all += Duration::from_micros(status.into_inner().process_cpu_us);
         }
         let scripts = Duration::from_micros(self.script_us.load(Relaxed));
         self.reaches_all.then_some(ServerTime { all, scripts })
@@ -219,17 +227,13 @@ pub(crate) struct CirrusSession {
 // The everyday methods of the client would copy each key and value.
 impl Session for CirrusSession {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OperationError> {
-        require_applied(
-            self.client
-                .raw()
-                .send(PutRequest {
-                    key,
-                    value,
-                    ..Default::default()
-                })
-                .await?
-                .applied,
-        )
+        let request = PutRequest {
+            key,
+            value,
+            ..Default::default()
+        };
+        let answer = self.client.raw().send(request).await?;
+        require_applied(answer.applied)
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<usize>, OperationError> {
@@ -245,25 +249,19 @@ impl Session for CirrusSession {
     }
 
     async fn call(&mut self, key: Bytes) -> Result<(), OperationError> {
-        let procedure = PROCEDURE.to_owned();
-        let args = vec![Bytes::from_static(b"1")];
-        let answer = self
-            .client
-            .raw()
-            .send(CallRequest {
-                procedure,
-                key,
-                args,
-                ..Default::default()
-            })
-            .await?;
+        let call = CallRequest {
+            procedure: PROCEDURE.to_owned(),
+            key,
+            args: vec![Bytes::from_static(b"1")],
+            ..Default::default()
+        };
+        let answer = self.client.raw().send(call).await?;
         self.script_us.fetch_add(answer.cpu_us, Relaxed);
+
+        // The call has added one, so the counter must be positive.
         let sum = answer.result;
-        match std::str::from_utf8(&sum)
-            .ok()
-            .and_then(|digits| digits.parse::<i64>().ok())
-        {
-            Some(1..) => Ok(()),
+        match std::str::from_utf8(&sum).map(str::parse::<i64>) {
+            Ok(Ok(1..)) => Ok(()),
             _ => Err(OperationError::new(
                 "WRONG_RESULT",
                 format!("a counter stands at {sum:?}"),
@@ -281,23 +279,19 @@ impl Session for CirrusSession {
             args,
             ..Default::default()
         };
-        self.script_us
-            .fetch_add(self.client.raw().send(call).await?.cpu_us, Relaxed);
+        let answer = self.client.raw().send(call).await?;
+        self.script_us.fetch_add(answer.cpu_us, Relaxed);
         Ok(())
     }
 
     async fn scan(&mut self, start: Bytes, limit: u64) -> Result<u64, OperationError> {
-        Ok(self
-            .client
-            .raw()
-            .scan(ScanRequest {
-                start,
-                limit,
-                ..Default::default()
-            })
-            .collect()
-            .await?
-            .len() as u64)
+        let request = ScanRequest {
+            start,
+            limit,
+            ..Default::default()
+        };
+        let pairs = self.client.raw().scan(request).collect().await?;
+        Ok(pairs.len() as u64)
     }
 
     async fn cycle(&mut self, job: Bytes) -> Result<(), OperationError> {
@@ -307,8 +301,8 @@ impl Session for CirrusSession {
             args: vec![job],
             ..Default::default()
         };
-        self.script_us
-            .fetch_add(self.client.raw().send(call).await?.cpu_us, Relaxed);
+        let answer = self.client.raw().send(call).await?;
+        self.script_us.fetch_add(answer.cpu_us, Relaxed);
         Ok(())
     }
 }

@@ -54,11 +54,15 @@ impl EtcdDriver {
             .await?;
             by_endpoint.push(channels);
         }
-        let channels = (0..connections)
-            .flat_map(|round| by_endpoint.iter().map(move |all| all[round].clone()));
-        Ok(EtcdDriver {
-            channels: channels.collect(),
-        })
+
+        // Alternate between the endpoints, so that successive clients use different members.
+        let mut channels = Vec::new();
+        for round in 0..connections {
+            for of_endpoint in &by_endpoint {
+                channels.push(of_endpoint[round].clone());
+            }
+        }
+        Ok(EtcdDriver { channels })
     }
 }
 

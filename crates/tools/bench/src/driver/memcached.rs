@@ -58,6 +58,7 @@ pub(crate) struct MemcachedSession {
 }
 
 impl MemcachedSession {
+    /// Takes the connection, or opens a new one. The caller puts it back only after a success.
     async fn connection(&mut self) -> Result<LineConnection, OperationError> {
         match self.connection.take() {
             Some(connection) => Ok(connection),
@@ -106,6 +107,7 @@ async fn set(
 ) -> Result<(), OperationError> {
     connection.outgoing.extend_from_slice(b"set ");
     connection.outgoing.extend_from_slice(key);
+    // No flags, and no expiry.
     write!(connection.outgoing, " 0 0 {}\r\n", value.len())?;
     connection.outgoing.extend_from_slice(value);
     connection.outgoing.extend_from_slice(b"\r\n");
@@ -125,15 +127,8 @@ async fn get(connection: &mut LineConnection, key: &[u8]) -> Result<Option<Bytes
     if &line[..] == b"END" {
         return Ok(None);
     }
-    // VALUE <key> <flags> <bytes>
-    let mut words = line.split(|&byte| byte == b' ');
-    let length = match (words.next(), words.next(), words.nth(1)) {
-        (Some(b"VALUE"), Some(named), Some(length)) if named == key => std::str::from_utf8(length)
-            .ok()
-            .and_then(|digits| digits.parse::<usize>().ok()),
-        _ => None,
-    };
-    let Some(length) = length else {
+
+    let Some(length) = announced_length(&line, key) else {
         return Err(unexpected(&line));
     };
     let value = connection.data(length).await?;
@@ -143,6 +138,17 @@ async fn get(connection: &mut LineConnection, key: &[u8]) -> Result<Option<Bytes
     } else {
         Err(unexpected(&end))
     }
+}
+
+/// Returns the length in the line `VALUE <key> <flags> <length>`, if the line is one for this key.
+fn announced_length(line: &[u8], key: &[u8]) -> Option<usize> {
+    let mut words = line.split(|&byte| byte == b' ');
+    if words.next()? != b"VALUE" || words.next()? != key {
+        return None;
+    }
+    let _flags = words.next()?;
+    let length = words.next()?;
+    std::str::from_utf8(length).ok()?.parse().ok()
 }
 
 #[cfg(test)]

@@ -117,6 +117,7 @@ impl Session for RedisSession {
 
     async fn call(&mut self, key: Bytes) -> Result<(), OperationError> {
         let sha1 = self.script_sha1.clone();
+        // EVALSHA <hash> <number of keys> <key> <amount>
         match self.query(&[b"EVALSHA", &sha1, b"1", &key, b"1"]).await? {
             Reply::Integer(1..) => Ok(()),
             other => Err(wrong_result(&other)),

@@ -79,19 +79,20 @@ impl Databases for CirrusDatabases {
     }
 
     async fn fill(&self, database: u32) -> Result<bool, OperationError> {
-        let row = |(id, contact): (i64, super::address_book::Contact)| {
-            statement(
-                FILL,
-                [
-                    integer(id),
-                    text(contact.name),
-                    text(contact.email),
-                    text(contact.phone),
-                ],
-            )
-        };
-        let statements = (1..).zip(contacts(database, self.rows)).map(row).collect();
-        Ok(self.execute(database, statements).await? > 0)
+        let mut statements = Vec::new();
+        for (id, contact) in (1..).zip(contacts(database, self.rows)) {
+            let parameters = [
+                integer(id),
+                text(contact.name),
+                text(contact.email),
+                text(contact.phone),
+            ];
+            statements.push(statement(FILL, parameters));
+        }
+
+        // The statements insert nothing if the database already has its rows.
+        let inserted = self.execute(database, statements).await?;
+        Ok(inserted > 0)
     }
 
     async fn read(&self, database: u32, id: u32) -> Result<(), OperationError> {

@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use super::address_book::{Write, Writes};
 use crate::driver::ServerTime;
 use crate::format::thousands;
-use crate::load::{finish, pause_after, progress_line, watch};
+use crate::load::{finish, merge_all, pause_after, progress_line, show_progress};
 use crate::recorder::{OperationError, Recorder, Window};
 
 /// A system that holds databases, numbered from 0.
@@ -62,6 +62,19 @@ pub(crate) struct Filled {
 /// cluster may still be electing its leaders.
 const FILL_ATTEMPTS: u32 = 50;
 
+/// The progress of [`fill`], which its clients share.
+#[derive(Default)]
+struct FillState {
+    /// The first database that no client has begun.
+    next: AtomicU32,
+    /// Number of databases that did not exist before.
+    created: AtomicU32,
+    /// Number of databases that are filled, whether they are new or not.
+    done: AtomicU64,
+    /// The first error with which a client gave up. It stops the other clients, too.
+    failure: Mutex<Option<OperationError>>,
+}
+
 /// Creates the first `count` databases, `clients` of them at a time.
 pub(crate) async fn fill<D: Databases>(
     databases: &D,
@@ -69,54 +82,19 @@ pub(crate) async fn fill<D: Databases>(
     count: u32,
     clients: usize,
 ) -> anyhow::Result<Filled> {
-    let next = Arc::new(AtomicU32::new(0));
-    let created = Arc::new(AtomicU32::new(0));
-    let done = Arc::new(AtomicU64::new(0));
-    let failure = Arc::new(Mutex::new(None));
+    let state = Arc::new(FillState::default());
     let began = Instant::now();
-    let workers: Vec<_> = (0..clients)
-        .map(|_| {
-            let own = databases.clone();
-            let next = next.clone();
-            let created = created.clone();
-            let done = done.clone();
-            let failure = failure.clone();
-            databases.spawn(async move {
-                loop {
-                    let database = next.fetch_add(1, Relaxed);
-                    if database >= count || failure.lock().is_some() {
-                        return;
-                    }
-                    let mut attempt = 1;
-                    let outcome = loop {
-                        match own.fill(database).await {
-                            Err(error) if attempt < FILL_ATTEMPTS => {
-                                attempt += 1;
-                                tokio::time::sleep(
-                                    pause_after(&error).max(Duration::from_millis(50)),
-                                )
-                                .await;
-                            }
-                            outcome => break outcome,
-                        }
-                    };
-                    match outcome {
-                        Ok(new) => created.fetch_add(new.into(), Relaxed),
-                        Err(error) => {
-                            failure.lock().get_or_insert(error);
-                            return;
-                        }
-                    };
-                    done.fetch_add(1, Relaxed);
-                }
-            })
-        })
-        .collect();
+    let mut workers = Vec::with_capacity(clients);
+    for _ in 0..clients {
+        let client = fill_remaining(databases.clone(), count, Arc::clone(&state));
+        workers.push(databases.spawn(client));
+    }
+
     let progress = progress_line();
     let shown = async {
         loop {
             tokio::time::sleep(Duration::from_millis(250)).await;
-            let done = done.load(Relaxed) as f64;
+            let done = state.done.load(Relaxed) as f64;
             let rate = done / began.elapsed().as_secs_f64();
             progress.set_message(format!(
                 "{title} · {} of {} databases · {}/s",
@@ -128,17 +106,58 @@ pub(crate) async fn fill<D: Databases>(
         }
     };
     tokio::select! {
-        ended = futures::future::try_join_all(workers) => ended.map(drop).context("a client of the load generator died")?,
+        ended = futures::future::try_join_all(workers) => {
+            ended.context("a client of the load generator died")?;
+        }
         () = shown => {}
     }
     progress.finish_and_clear();
-    if let Some(error) = failure.lock().take() {
+
+    if let Some(error) = state.failure.lock().take() {
         anyhow::bail!("{title}: {}: {}", error.kind, error.message);
     }
     Ok(Filled {
         took: began.elapsed(),
-        created: created.load(Relaxed),
+        created: state.created.load(Relaxed),
     })
+}
+
+/// One client of [`fill`]: fills databases in turn, until none is left or a client fails.
+async fn fill_remaining<D: Databases>(databases: D, count: u32, state: Arc<FillState>) {
+    loop {
+        let database = state.next.fetch_add(1, Relaxed);
+        if database >= count || state.failure.lock().is_some() {
+            return;
+        }
+
+        match fill_with_retries(&databases, database).await {
+            Ok(is_new) => {
+                state.created.fetch_add(u32::from(is_new), Relaxed);
+                state.done.fetch_add(1, Relaxed);
+            }
+            Err(error) => {
+                state.failure.lock().get_or_insert(error);
+                return;
+            }
+        }
+    }
+}
+
+/// Like [`Databases::fill`], with up to [`FILL_ATTEMPTS`] attempts.
+async fn fill_with_retries<D: Databases>(
+    databases: &D,
+    database: u32,
+) -> Result<bool, OperationError> {
+    let mut attempt = 1;
+    loop {
+        match databases.fill(database).await {
+            Err(error) if attempt < FILL_ATTEMPTS => {
+                attempt += 1;
+                tokio::time::sleep(pause_after(&error).max(Duration::from_millis(50))).await;
+            }
+            outcome => return outcome,
+        }
+    }
 }
 
 /// Number of databases that are read repeatedly to measure reads of open databases.
@@ -177,6 +196,7 @@ pub(crate) async fn read_open<D: Databases>(
     read(databases, title, (0..few).cycle(), rows, length).await
 }
 
+/// Reads one row of each database in `order`, one at a time, until the order or the time ends.
 async fn read<D: Databases>(
     databases: &D,
     title: &str,
@@ -186,16 +206,19 @@ async fn read<D: Databases>(
 ) -> anyhow::Result<Recorder> {
     let window = Window::after(Duration::ZERO, length);
     let notes = Arc::new(Mutex::new(Recorder::new()));
-    let own = databases.clone();
-    let noted = notes.clone();
+
+    let client_databases = databases.clone();
+    let client_notes = notes.clone();
     let mut client = databases.spawn(async move {
         for database in order {
             let began = Instant::now();
             if began >= window.end {
                 return;
             }
-            let outcome = own.read(database, 1 + database % rows).await;
-            noted
+            // Rows have the ids from 1 to `rows`.
+            let id = 1 + database % rows;
+            let outcome = client_databases.read(database, id).await;
+            client_notes
                 .lock()
                 .note(&window, began, Instant::now(), outcome.as_ref().copied());
             if let Err(error) = outcome {
@@ -203,12 +226,13 @@ async fn read<D: Databases>(
             }
         }
     });
+
     let progress = progress_line();
     let all = [notes.clone()];
     tokio::select! {
         ended = &mut client => ended.context("a client of the load generator died")?,
         // When the measured time is over, wait for the last answer.
-        () = watch(&progress, title, &all, window.end) => {
+        () = show_progress(&progress, title, &all, window.end) => {
             let unanswered = finish(vec![client]).await?;
             anyhow::ensure!(unanswered == 0, "{title}: a read got no answer in time");
         }
@@ -245,52 +269,33 @@ pub(crate) async fn write<D: Databases>(
     plan: WritePlan,
 ) -> anyhow::Result<Written> {
     let window = Window::after(plan.warmup, plan.length);
-    let notes: Vec<_> = (0..plan.clients)
-        .map(|_| Arc::new(Mutex::new(Recorder::new())))
-        .collect();
-    let clients = notes.iter().enumerate().map(|(number, notes)| {
-        let own = databases.clone();
-        let notes = notes.clone();
-        databases.spawn(async move {
-            let mut writes = Writes::new(plan.active, plan.rows, number);
-            let mut began = Instant::now();
-            while began < window.end {
-                let (database, write) = writes.next();
-                let outcome = own.write(database, write).await;
-                let ended = Instant::now();
-                notes
-                    .lock()
-                    .note(&window, began, ended, outcome.as_ref().copied());
-                if let Err(error) = outcome {
-                    tokio::time::sleep(pause_after(&error)).await;
-                }
-                began = Instant::now();
-            }
-        })
-    });
-    let clients = clients.collect();
+    let mut notes = Vec::with_capacity(plan.clients);
+    let mut clients = Vec::with_capacity(plan.clients);
+    for number in 0..plan.clients {
+        let recorder = Arc::new(Mutex::new(Recorder::new()));
+        notes.push(Arc::clone(&recorder));
+        let writes = Writes::new(plan.active, plan.rows, number);
+        let client = write_one_by_one(databases.clone(), writes, window, recorder);
+        clients.push(databases.spawn(client));
+    }
+
     let progress = progress_line();
-    watch(
-        &progress,
-        &format!("{title} · warming up"),
-        &notes,
-        window.start,
-    )
-    .await;
-    let own_before = cpu_clock::process_time();
+    let warmup_title = format!("{title} · warming up");
+    show_progress(&progress, &warmup_title, &notes, window.start).await;
+
+    let processor_before = cpu_clock::process_time();
     let servers_before = databases.processor_time().await;
-    watch(&progress, title, &notes, window.end).await;
-    let processor_time = Some(cpu_clock::process_time() - own_before);
+    show_progress(&progress, title, &notes, window.end).await;
+    let processor_time = Some(cpu_clock::process_time() - processor_before);
     let servers_after = databases.processor_time().await;
     let server_time = servers_after
         .zip(servers_before)
         .and_then(|(after, before)| after.since(before));
+
     let unanswered = finish(clients).await?;
     progress.finish_and_clear();
-    let mut merged = Recorder::new();
-    for own in &notes {
-        merged.merge(&own.lock());
-    }
+
+    let mut merged = merge_all(&notes);
     for _ in 0..unanswered {
         merged.note_error(&OperationError::new(
             "NO_ANSWER",
@@ -303,4 +308,27 @@ pub(crate) async fn write<D: Databases>(
         processor_time,
         server_time,
     })
+}
+
+/// One client of [`write()`]: changes one row after the other, until the measured time is over.
+async fn write_one_by_one<D: Databases>(
+    databases: D,
+    mut writes: Writes,
+    window: Window,
+    recorder: Arc<Mutex<Recorder>>,
+) {
+    let mut began = Instant::now();
+    while began < window.end {
+        let (database, write) = writes.next();
+        let outcome = databases.write(database, write).await;
+        let ended = Instant::now();
+        recorder
+            .lock()
+            .note(&window, began, ended, outcome.as_ref().copied());
+
+        if let Err(error) = outcome {
+            tokio::time::sleep(pause_after(&error)).await;
+        }
+        began = Instant::now();
+    }
 }

@@ -79,20 +79,34 @@ pub(crate) async fn stored_bytes_each(client: &Client) -> anyhow::Result<f64> {
     Ok(bytes as f64 / page.databases.len().max(1) as f64)
 }
 
-/// Returns the disk space that the logs of all nodes of `cirrus dev` use, and the space that their
-/// snapshots use, in bytes. Files that the snapshots share with the state are not counted.
-pub(crate) fn of_nodes(directory: &Path) -> anyhow::Result<(u64, u64)> {
-    let within = |folder: &'static str| move |path: &Path| path.iter().any(|name| name == folder);
-    let log = of_directory(directory, &within("log"))?;
-    let state = of_directory(directory, &within("shards"))?;
-    let both = of_directory(directory, &|path| {
-        within("shards")(path) || within("snapshots")(path)
-    })?;
-    Ok((log, both.saturating_sub(state)))
+/// The disk space that all nodes together use beside their state.
+pub(crate) struct NodesDisk {
+    pub(crate) log_bytes: u64,
+    /// Files that the snapshots share with the state are not counted.
+    pub(crate) snapshot_bytes: u64,
 }
 
-/// Returns the disk usage of a directory's files, in bytes. Each file counts once, however many
-/// links it has.
+/// Measures the logs and the snapshots in the directory of `cirrus dev`.
+pub(crate) fn of_nodes(directory: &Path) -> anyhow::Result<NodesDisk> {
+    let log_bytes = of_directory(directory, &|path| is_within(path, "log"))?;
+
+    // A file with links in both folders counts once, so the difference is the snapshots' own part.
+    let state_bytes = of_directory(directory, &|path| is_within(path, "shards"))?;
+    let state_and_snapshot_bytes = of_directory(directory, &|path| {
+        is_within(path, "shards") || is_within(path, "snapshots")
+    })?;
+    Ok(NodesDisk {
+        log_bytes,
+        snapshot_bytes: state_and_snapshot_bytes.saturating_sub(state_bytes),
+    })
+}
+
+fn is_within(path: &Path, folder: &str) -> bool {
+    path.iter().any(|name| name == folder)
+}
+
+/// Returns the disk usage of the files below a directory for which `counts` is true, in bytes. Each
+/// file counts once, however many links it has.
 pub(crate) fn of_directory(
     directory: &Path,
     counts: &dyn Fn(&Path) -> bool,
@@ -112,6 +126,7 @@ pub(crate) fn of_directory(
             if metadata.is_dir() {
                 waiting.push(path);
             } else if counts(&path) && seen.insert(metadata.ino()) {
+                // `blocks` has this unit on every file system.
                 bytes += metadata.blocks() * 512;
             }
         }

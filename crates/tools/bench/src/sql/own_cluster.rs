@@ -13,6 +13,8 @@ use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
 const NODES: u16 = 3;
+/// `cirrus dev` serves a node's HTTP this far above its gRPC port.
+const HTTP_PORT_OFFSET: u16 = 80;
 /// How long the nodes may take to write everything to disk and stop.
 const STOP_BOUND: Duration = Duration::from_secs(60);
 
@@ -22,7 +24,7 @@ pub(crate) struct OwnCluster {
     base_port: u16,
     process: Child,
     /// The cluster's standard output. It must stay open, since the cluster may still write to it.
-    _says: Lines<BufReader<ChildStdout>>,
+    _output: Lines<BufReader<ChildStdout>>,
 }
 
 impl OwnCluster {
@@ -79,20 +81,21 @@ async fn launch(directory: &Path, base_port: u16) -> anyhow::Result<OwnCluster> 
         .kill_on_drop(true)
         .spawn()
         .context("starting cirrus dev")?;
+
     let output = process
         .stdout
         .take()
         .context("cirrus dev has no standard output")?;
-    let mut says = BufReader::new(output).lines();
+    let mut lines = BufReader::new(output).lines();
     // `cirrus dev` prints its nodes' addresses once they are ready, and exits if they fail to
     // start.
-    let first = says.next_line().await.context("waiting for cirrus dev")?;
+    let first = lines.next_line().await.context("waiting for cirrus dev")?;
     anyhow::ensure!(first.is_some(), "the cluster did not become ready");
     Ok(OwnCluster {
         directory: directory.to_owned(),
         base_port,
         process,
-        _says: says,
+        _output: lines,
     })
 }
 
@@ -101,7 +104,7 @@ fn free_base_port() -> anyhow::Result<u16> {
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     for _ in 0..100 {
         let base = rand::rng().random_range(20_000..30_000);
-        if (1..=NODES).all(|node| is_free(base + node) && is_free(base + 80 + node)) {
+        if (1..=NODES).all(|node| is_free(base + node) && is_free(base + HTTP_PORT_OFFSET + node)) {
             return Ok(base);
         }
     }

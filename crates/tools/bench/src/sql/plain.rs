@@ -109,6 +109,7 @@ impl PlainFiles {
 /// Raises this process's limit on file descriptors as far as the system allows, and returns it.
 fn files_max() -> usize {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
+        // The usual default on Linux.
         return 1024;
     };
     let files = if setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok() {
@@ -137,19 +138,21 @@ impl Files {
     }
 
     /// Creates a database, or switches an existing one to another journal mode. The changes are not
-    /// durable until [`sync`] is called.
+    /// durable until [`sync`] is called. Returns false if the database already existed.
     fn fill(&self, database: u32) -> rusqlite::Result<bool> {
         let mut connection = self.open_file(database, OpenFlags::SQLITE_OPEN_CREATE)?;
         connection.execute_batch(&format!(
             "PRAGMA synchronous = OFF; PRAGMA journal_mode = {};",
             self.journal.name()
         ))?;
+
         let transaction = connection.transaction()?;
         let objects: u32 =
             transaction.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0))?;
         if objects > 0 {
             return Ok(false);
         }
+
         transaction.execute_batch(DDL)?;
         {
             let mut insert = transaction.prepare(FILL)?;
@@ -162,6 +165,8 @@ impl Files {
         Ok(true)
     }
 
+    /// Runs `work` on the database's connection, while other clients of this database wait. Opens
+    /// the file if necessary, and then keeps it open unless `connections_max` is 0.
     fn with<R>(
         &self,
         database: u32,
@@ -171,6 +176,7 @@ impl Files {
         if let Some(connection) = &*place {
             return work(connection);
         }
+
         let connection = self.open_file(database, OpenFlags::empty())?;
         connection.execute_batch("PRAGMA synchronous = FULL")?;
         let outcome = work(&connection);
@@ -182,8 +188,8 @@ impl Files {
         outcome
     }
 
-    /// If more than `connections_max` databases are open, closes those that have been open the
-    /// longest.
+    /// Records that `opened` is open now. If that makes more than `connections_max` databases,
+    /// closes those that have been open the longest.
     fn close_surplus(&self, opened: u32) {
         let mut open = self.open.lock();
         open.push_back(opened);
@@ -193,7 +199,11 @@ impl Files {
                 break;
             };
             match self.places[longest as usize].try_lock() {
-                Some(mut place) => closed.extend(place.take()),
+                Some(mut place) => {
+                    if let Some(connection) = place.take() {
+                        closed.push(connection);
+                    }
+                }
                 // The database is in use, so keep it open. A later call tries again.
                 None => open.push_back(longest),
             }
@@ -219,6 +229,7 @@ impl Databases for PlainFiles {
     async fn read(&self, database: u32, id: u32) -> Result<(), OperationError> {
         let read = |connection: &Connection| {
             connection.prepare_cached(SELECT)?.query_row([id], |row| {
+                // Decode the row, as a program that uses it would.
                 let cells: (String, String, String) = (row.get(0)?, row.get(1)?, row.get(2)?);
                 Ok(cells)
             })

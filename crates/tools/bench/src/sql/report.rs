@@ -165,14 +165,16 @@ impl SystemReport {
         self.filled_per_second = Some(f64::from(count) / filled.took.as_secs_f64());
     }
 
+    /// Returns the errors of each measurement, by kind.
     fn errors(&self) -> impl Iterator<Item = (&String, &ErrorTally)> {
-        let reads = [&self.read_cold, &self.read_open]
-            .into_iter()
-            .flatten()
-            .map(|reads| &reads.errors);
-        reads
-            .chain(self.writes.iter().map(|writing| &writing.errors))
-            .flatten()
+        let mut errors = Vec::new();
+        for reads in [&self.read_cold, &self.read_open].into_iter().flatten() {
+            errors.extend(&reads.errors);
+        }
+        for writing in &self.writes {
+            errors.extend(&writing.errors);
+        }
+        errors.into_iter()
     }
 }
 
@@ -180,19 +182,16 @@ impl SqlReport {
     /// Fails if every request of one kind failed.
     pub(crate) fn require_success(&self) -> anyhow::Result<()> {
         for system in &self.systems {
-            let reads = [("cold", &system.read_cold), ("open", &system.read_open)];
-            for (kind, reads) in reads
-                .iter()
-                .filter_map(|(kind, reads)| Some((kind, reads.as_ref()?)))
-            {
-                anyhow::ensure!(
-                    reads.operations > 0,
-                    "{}: not one {kind} read succeeded",
-                    system.system
-                );
+            let name = &system.system;
+            for (kind, reads) in [("cold", &system.read_cold), ("open", &system.read_open)] {
+                if let Some(reads) = reads {
+                    anyhow::ensure!(
+                        reads.operations > 0,
+                        "{name}: not one {kind} read succeeded"
+                    );
+                }
             }
             for writing in &system.writes {
-                let name = &system.system;
                 let active = writing.active;
                 anyhow::ensure!(
                     writing.operations > 0,
@@ -213,54 +212,70 @@ impl SqlReport {
                 Some(system.idle?.disk_bytes)
             }),
         ];
-        let reads: [(&str, FindReads); 2] = [
-            ("first read", |system| system.read_cold.as_ref()),
-            ("read, open", |system| system.read_open.as_ref()),
-        ];
-        let quantiles: [(&str, Quantile); 4] = [
-            ("p50", |latencies| latencies.p50),
-            ("p99", |latencies| latencies.p99),
-            ("p99.9", |latencies| latencies.p99_9),
-            ("max", |latencies| latencies.max),
-        ];
-        for (title, found) in reads {
-            for (name, quantile) in quantiles.into_iter().filter(|(name, _)| *name != "p99.9") {
-                let number = move |system: &SystemReport| {
-                    found(system)
-                        .filter(|reads| reads.operations > 0)
-                        .map(|reads| quantile(&reads.latency_us))
-                };
-                lines.push(Line::new(format!("{title}, {name}"), latency, number));
-            }
-        }
-        let active: Vec<u32> = self.systems.first().map_or(Vec::new(), |system| {
-            system.writes.iter().map(|writing| writing.active).collect()
-        });
-        for (index, active) in active.into_iter().enumerate() {
-            let title = format!("{} active: ", thousands(active.into()));
-            let written = move |system: &SystemReport| system.writes.get(index).cloned();
-            lines.push(Line::new(
-                format!("{title}writes/s"),
-                thousands,
-                move |system| Some(written(system)?.throughput_per_second),
-            ));
-            for (name, quantile) in quantiles.into_iter().filter(|(name, _)| *name != "max") {
-                let number = move |system: &SystemReport| {
-                    written(system)
-                        .filter(|writing| writing.operations > 0)
-                        .map(|done| quantile(&done.latency_us))
-                };
-                lines.push(Line::new(format!("{title}{name}"), latency, number));
+        lines.extend(read_lines("first read", |system| system.read_cold.as_ref()));
+        lines.extend(read_lines("read, open", |system| system.read_open.as_ref()));
+
+        // All systems have measured the same numbers of active databases, in the same order.
+        if let Some(first) = self.systems.first() {
+            for (index, writing) in first.writes.iter().enumerate() {
+                lines.extend(write_lines(index, writing.active));
             }
         }
         lines
     }
 }
 
+/// Returns the lines with the latencies of one kind of read.
+fn read_lines(title: &str, find_reads: FindReads) -> Vec<Line> {
+    let quantiles: [(&str, Quantile); 3] = [
+        ("p50", |latencies| latencies.p50),
+        ("p99", |latencies| latencies.p99),
+        ("max", |latencies| latencies.max),
+    ];
+    let mut lines = Vec::new();
+    for (name, quantile) in quantiles {
+        let number = move |system: &SystemReport| match find_reads(system) {
+            Some(reads) if reads.operations > 0 => Some(quantile(&reads.latency_us)),
+            _ => None,
+        };
+        lines.push(Line::new(format!("{title}, {name}"), latency, number));
+    }
+    lines
+}
+
+/// Returns the lines for each system's writes at `index`, which went to `active` databases.
+fn write_lines(index: usize, active: u32) -> Vec<Line> {
+    let title = format!("{} active", thousands(active.into()));
+    let throughput = move |system: &SystemReport| {
+        let writing = system.writes.get(index)?;
+        Some(writing.throughput_per_second)
+    };
+    let mut lines = vec![Line::new(
+        format!("{title}: writes/s"),
+        thousands,
+        throughput,
+    )];
+
+    let quantiles: [(&str, Quantile); 3] = [
+        ("p50", |latencies| latencies.p50),
+        ("p99", |latencies| latencies.p99),
+        ("p99.9", |latencies| latencies.p99_9),
+    ];
+    for (name, quantile) in quantiles {
+        let number = move |system: &SystemReport| match system.writes.get(index) {
+            Some(writing) if writing.operations > 0 => Some(quantile(&writing.latency_us)),
+            _ => None,
+        };
+        lines.push(Line::new(format!("{title}: {name}"), latency, number));
+    }
+    lines
+}
+
 type FindReads = fn(&SystemReport) -> Option<&Reads>;
 type Quantile = fn(&Latencies) -> f64;
 type Number = Box<dyn Fn(&SystemReport) -> Option<f64>>;
 
+/// A row of the table: how to find its number in a system's report, and how to show it.
 struct Line {
     title: String,
     show: fn(f64) -> String,
@@ -279,6 +294,28 @@ impl Line {
             number: Box::new(number),
         }
     }
+
+    /// Returns the title, each system's number, and the ratios of Cirrus, which is the first
+    /// system, to each other one.
+    fn cells(&self, systems: &[SystemReport]) -> Vec<String> {
+        let numbers: Vec<Option<f64>> =
+            systems.iter().map(|system| (self.number)(system)).collect();
+        let dash = || "–".to_owned();
+
+        let mut cells = vec![self.title.clone()];
+        for number in &numbers {
+            cells.push(number.map_or_else(dash, self.show));
+        }
+        if let Some((cirrus, peers)) = numbers.split_first() {
+            for peer in peers {
+                cells.push(match (*cirrus, *peer) {
+                    (Some(cirrus), Some(peer)) if peer > 0.0 => ratio(cirrus / peer),
+                    _ => dash(),
+                });
+            }
+        }
+        cells
+    }
 }
 
 impl fmt::Display for SqlReport {
@@ -290,91 +327,88 @@ impl fmt::Display for SqlReport {
         let mut header = vec![""];
         header.extend(self.systems.iter().map(|system| system.system.as_str()));
         header.extend(ratios.iter().map(String::as_str));
+
         let mut table = table(&header, 1);
         for line in self.lines() {
-            let numbers: Vec<Option<f64>> = self
-                .systems
-                .iter()
-                .map(|system| (line.number)(system))
-                .collect();
-            let dash = || "–".to_owned();
-            let mut row = vec![line.title.clone()];
-            row.extend(
-                numbers
-                    .iter()
-                    .map(|number| number.map_or_else(dash, line.show)),
-            );
-            let own = numbers.first().copied().flatten();
-            row.extend(numbers.iter().skip(1).map(|peer| match (own, peer) {
-                (Some(own), Some(peer)) if *peer > 0.0 => ratio(own / peer),
-                _ => dash(),
-            }));
-            table.add_row(row);
+            table.add_row(line.cells(&self.systems));
         }
         writeln!(f, "{table}")?;
-        writeln!(
-            f,
-            "{} databases of {} contacts · {}, one reads · {} s each · {}, {}{}",
-            thousands(self.databases.into()),
-            self.rows,
-            if self.clients == 1 {
-                "1 client writes".to_owned()
-            } else {
-                format!("{} clients write", self.clients)
-            },
-            self.seconds,
-            counted(self.nodes, "node"),
-            counted(self.shards, "data shard"),
-            if self.restarted {
-                ", started again after the fill"
-            } else {
-                ""
-            },
-        )?;
+
+        self.write_setup(f)?;
         for system in &self.systems {
-            self.details(f, system)?;
+            system.write_details(f)?;
         }
         Ok(())
     }
 }
 
 impl SqlReport {
-    fn details(&self, f: &mut fmt::Formatter<'_>, system: &SystemReport) -> fmt::Result {
-        let name = &system.system;
-        if let Some(idle) = system.idle {
+    /// Writes the line that describes the run.
+    fn write_setup(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let writers = if self.clients == 1 {
+            "1 client writes".to_owned()
+        } else {
+            format!("{} clients write", self.clients)
+        };
+        write!(
+            f,
+            "{} databases of {} contacts · {writers}, one reads · {} s each · {}, {}",
+            thousands(self.databases.into()),
+            self.rows,
+            self.seconds,
+            counted(self.nodes, "node"),
+            counted(self.shards, "data shard"),
+        )?;
+        if self.restarted {
+            write!(f, ", started again after the fill")?;
+        }
+        writeln!(f)
+    }
+}
+
+impl IdleSize {
+    /// Writes the line about the size of an idle database in the system `name`.
+    fn write_line(&self, f: &mut fmt::Formatter<'_>, name: &str) -> fmt::Result {
+        let bytes = thousands(self.disk_bytes);
+        write!(
+            f,
+            "{name}: an idle database takes {bytes} bytes on each disk"
+        )?;
+        if let Some(bytes) = self.uncompressed_bytes {
+            write!(f, ", its pages {} before compression", thousands(bytes))?;
+        }
+        if self.unflushed_memory_bytes >= 1.0 {
+            let bytes = thousands(self.unflushed_memory_bytes);
+            write!(f, "; {bytes} more are in memory and not flushed yet")?;
+        }
+        if let (Some(log_bytes), Some(snapshot_bytes)) = (self.log_bytes, self.snapshot_bytes) {
             write!(
                 f,
-                "{name}: an idle database takes {} bytes on each disk",
-                thousands(idle.disk_bytes)
+                "; beside it, a node's log takes {:.0} MB, its snapshots {:.0} MB",
+                log_bytes as f64 / 1e6,
+                snapshot_bytes as f64 / 1e6
             )?;
-            if let Some(bytes) = idle.uncompressed_bytes {
-                write!(f, ", its pages {} before compression", thousands(bytes))?;
-            }
-            if idle.unflushed_memory_bytes >= 1.0 {
-                write!(
-                    f,
-                    "; {} more are in memory and not flushed yet",
-                    thousands(idle.unflushed_memory_bytes)
-                )?;
-            }
-            if let (Some(log), Some(snapshots)) = (idle.log_bytes, idle.snapshot_bytes) {
-                let log = log as f64 / 1e6;
-                let snapshots = snapshots as f64 / 1e6;
-                write!(
-                    f,
-                    "; beside it, a node's log takes {log:.0} MB, its snapshots {snapshots:.0} MB"
-                )?;
-            }
-            writeln!(f)?;
         }
-        if let Some(connections) = system.connections_max {
+        writeln!(f)
+    }
+}
+
+impl SystemReport {
+    /// Writes what the table leaves out: sizes, settings, processor time and errors.
+    fn write_details(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = &self.system;
+        if let Some(idle) = &self.idle {
+            idle.write_line(f, name)?;
+        }
+        if let Some(connections) = self.connections_max {
             writeln!(
                 f,
                 "{name}: synchronous=FULL, up to {} connections stay open",
                 thousands(connections as f64)
             )?;
         }
-        for writing in &system.writes {
+
+        for writing in &self.writes {
             let Some(processors) = writing.generator_processors else {
                 continue;
             };
@@ -388,7 +422,8 @@ impl SqlReport {
             }
             writeln!(f)?;
         }
-        for (kind, tally) in system.errors() {
+
+        for (kind, tally) in self.errors() {
             writeln!(
                 f,
                 "{name}: {} × {kind}: {}",

@@ -53,7 +53,7 @@ struct Lane {
 /// An answer from a lane's stream, or the error that ended the stream.
 struct Arrival {
     lane: usize,
-    what: Result<PipelineResponse, Status>,
+    result: Result<PipelineResponse, Status>,
 }
 
 impl Pipeline {
@@ -65,22 +65,17 @@ impl Pipeline {
         number: usize,
         window: usize,
     ) -> Pipeline {
-        let lane_of_address = nodes
-            .iter()
-            .map(|(address, _)| address.clone())
-            .zip(0..)
-            .collect();
-        // Accept values of any size, since the node already limits them.
-        let stub = |channel| KeyValueClient::new(channel).max_decoding_message_size(usize::MAX);
+        let mut lanes = Vec::new();
+        let mut lane_of_address = HashMap::new();
+        for (address, connection) in nodes {
+            lane_of_address.insert(address, lanes.len());
+            // Accept values of any size, since the node already limits them.
+            let stub = KeyValueClient::new(connection).max_decoding_message_size(usize::MAX);
+            lanes.push(Lane { stub, sender: None });
+        }
         Pipeline {
             client,
-            lanes: nodes
-                .into_iter()
-                .map(|(_, channel)| Lane {
-                    stub: stub(channel),
-                    sender: None,
-                })
-                .collect(),
+            lanes,
             lane_of_address,
             answers: SelectAll::new(),
             in_flight: vec![None; window],
@@ -89,15 +84,18 @@ impl Pipeline {
         }
     }
 
+    /// Returns the lane to the leader of the key's shard, or else the next lane in turn.
     fn lane_for(&mut self, key: &[u8]) -> usize {
-        let leader = self.client.raw().leader_address(key);
-        let known = leader.and_then(|address| self.lane_of_address.get(&address).copied());
-        known.unwrap_or_else(|| {
-            self.fallback = self.fallback.wrapping_add(1);
-            self.fallback % self.lanes.len()
-        })
+        if let Some(leader) = self.client.raw().leader_address(key)
+            && let Some(&lane) = self.lane_of_address.get(&leader)
+        {
+            return lane;
+        }
+        self.fallback = self.fallback.wrapping_add(1);
+        self.fallback % self.lanes.len()
     }
 
+    /// Opens a stream on a lane, and returns the sender of its requests.
     fn open(&mut self, lane: usize) -> mpsc::UnboundedSender<PipelineRequest> {
         let (sender, receiver) = mpsc::unbounded_channel();
         let mut stub = self.lanes[lane].stub.clone();
@@ -107,36 +105,42 @@ impl Pipeline {
                 Err(status) => futures::stream::iter([Err(status)]).right_stream(),
             }
         };
+
         // Add a final error, so that every stream ends with exactly one error: anything after the
         // first error is ignored.
         let ended = futures::stream::iter([Err(Status::unavailable("the node ended the stream"))]);
         let arrivals = answers
             .flatten_stream()
             .chain(ended)
-            .map(move |what| Arrival { lane, what });
+            .map(move |result| Arrival { lane, result });
         let until_error = arrivals.scan(false, |is_over, arrival| {
-            let item = (!*is_over).then_some(());
-            *is_over |= arrival.what.is_err();
-            futures::future::ready(item.map(|()| arrival))
+            if *is_over {
+                return futures::future::ready(None);
+            }
+            *is_over = arrival.result.is_err();
+            futures::future::ready(Some(arrival))
         });
         self.answers.push(Box::pin(until_error));
         sender
     }
 
+    /// Closes a lane's stream, and fails all requests that are in flight on it.
     fn break_stream(&mut self, lane: usize, status: &Status) {
         self.lanes[lane].sender = None;
         let error = grpc::operation_error(status, Failure::from_status(status));
-        for (id, flight) in self.in_flight.iter_mut().enumerate() {
-            if flight.take_if(|on| *on == lane).is_some() {
+        for (id, request_lane) in self.in_flight.iter_mut().enumerate() {
+            if *request_lane == Some(lane) {
+                *request_lane = None;
                 self.failed.push_back((id, error.clone()));
             }
         }
     }
 
     /// Marks a request as answered, and returns its id. Returns `None` if it is not in flight.
-    fn land(&mut self, answer: &PipelineResponse) -> Option<usize> {
+    fn mark_answered(&mut self, answer: &PipelineResponse) -> Option<usize> {
         let id = usize::try_from(answer.id).ok()?;
-        self.in_flight.get_mut(id)?.take().map(|_| id)
+        let was_in_flight = self.in_flight.get_mut(id)?.take().is_some();
+        was_in_flight.then_some(id)
     }
 }
 
@@ -169,6 +173,7 @@ impl PipelinedSession for Pipeline {
                 return;
             }
         };
+
         let sender = match self.lanes[lane].sender.take() {
             Some(sender) => sender,
             None => self.open(lane),
@@ -192,9 +197,9 @@ impl PipelinedSession for Pipeline {
                 std::future::pending::<()>().await;
                 continue;
             };
-            match arrival.what {
+            match arrival.result {
                 Err(status) => self.break_stream(arrival.lane, &status),
-                Ok(answer) => match self.land(&answer) {
+                Ok(answer) => match self.mark_answered(&answer) {
                     Some(id) => return (id, outcome(answer.response)),
                     None => {
                         let message = format!(

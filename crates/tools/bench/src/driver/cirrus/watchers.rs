@@ -36,8 +36,42 @@ impl IdleWatchers {
     /// Records an error for each one that has ended or seen a change.
     pub(crate) fn note_errors(mut self, notes: &mut Recorder) {
         while let Some(ended) = self.0.try_join_next() {
-            notes.note_error(&ended.unwrap_or_else(|error| OperationError::new("BROKEN", error)));
+            let error = ended.unwrap_or_else(|panic| OperationError::new("BROKEN", panic));
+            notes.note_error(&error);
         }
+    }
+}
+
+/// Opens a watch, and waits for its first message, which shows that it is established.
+async fn open_watch(prefix: String, connection: Connection) -> Result<Stream, tonic::Status> {
+    let request = WatchRequest {
+        prefix: prefix.into(),
+        ..Default::default()
+    };
+    let mut stub = KeyValueClient::new(connection);
+    let mut stream = stub.watch(request).await?.into_inner();
+    stream.message().await?;
+    Ok(stream)
+}
+
+/// How a watcher's wait for a put has ended, and when.
+struct Delivery {
+    outcome: Result<(), OperationError>,
+    ended: Instant,
+}
+
+/// Waits for a watcher's next change, for at most [`DELIVERY_MAX`].
+async fn next_delivery(stream: &mut Stream) -> Delivery {
+    let outcome = match tokio::time::timeout(DELIVERY_MAX, next_change(stream)).await {
+        Ok(outcome) => outcome,
+        Err(_) => Err(OperationError::new(
+            "NO_ANSWER",
+            "a watcher has not seen a put in time",
+        )),
+    };
+    Delivery {
+        outcome,
+        ended: Instant::now(),
     }
 }
 
@@ -61,19 +95,17 @@ async fn next_change(stream: &mut Stream) -> Result<(), OperationError> {
 /// Waits for a live query's next outcome.
 async fn next_outcome(stream: &mut Streaming<SubscribeResponse>) -> anyhow::Result<Outcome> {
     loop {
-        if let Some(outcome) = stream
-            .message()
-            .await?
-            .context("the node ended a live query")?
-            .outcome
-        {
+        let message = stream.message().await?;
+        let message = message.context("the node ended a live query")?;
+        if let Some(outcome) = message.outcome {
             return Ok(outcome);
         }
     }
 }
 
 impl CirrusDriver {
-    /// Returns a connection for each of so many streams.
+    /// Returns a connection to the first node for each of `count` streams. Up to
+    /// [`STREAMS_PER_CONNECTION`] of them share one.
     fn for_streams(&self, count: usize) -> anyhow::Result<Vec<Connection>> {
         let (address, _) = self.channels.first().context("the cluster has no node")?;
         let channels = grpc::connections(
@@ -101,24 +133,23 @@ impl CirrusDriver {
             user: format!("bench/live/{number}").into(),
             dbname: "bench_live".into(),
         });
-        let one = |sql: &str| {
+        let statements = |sql: &str| {
             vec![v1::SqlStatement {
                 sql: sql.to_owned(),
                 ..Default::default()
             }]
         };
-        let statements = one("CREATE TABLE IF NOT EXISTS notes AS SELECT 'first' AS text");
-        self.client
-            .raw()
-            .send(v1::SqlExecuteRequest {
-                database: database.clone(),
-                statements,
-                request_id: None,
-            })
-            .await?;
+
+        let create = v1::SqlExecuteRequest {
+            database: database.clone(),
+            statements: statements("CREATE TABLE IF NOT EXISTS notes AS SELECT 'first' AS text"),
+            request_id: None,
+        };
+        self.client.raw().send(create).await?;
+
         let query = v1::SqlQueryRequest {
             database,
-            statements: one("SELECT text FROM notes"),
+            statements: statements("SELECT text FROM notes"),
             consistency: 0,
         };
         let queries = vec![v1::LiveQuery {
@@ -129,12 +160,14 @@ impl CirrusDriver {
             .subscribe(v1::SubscribeRequest { queries })
             .await?
             .into_inner();
+
         match next_outcome(&mut stream).await? {
             Outcome::Sql(_) => Ok(stream),
             other => anyhow::bail!("a live query got {other:?}"),
         }
     }
 
+    /// Opens `count` live queries, each on a database that nobody writes.
     pub(crate) async fn idle_live_queries(&self, count: usize) -> anyhow::Result<IdleWatchers> {
         let connections = self.for_streams(count)?.into_iter().enumerate();
         let opening: Vec<_> = connections
@@ -145,6 +178,8 @@ impl CirrusDriver {
             .try_collect()
             .await
             .context("opening the live queries")?;
+
+        // A task ends only if something goes wrong, and then returns the error.
         let idling = streams.into_iter().map(|mut stream| async move {
             match next_outcome(&mut stream).await {
                 Ok(outcome) => OperationError::new(
@@ -163,19 +198,7 @@ impl CirrusDriver {
         let opening: Vec<_> = prefixes
             .into_iter()
             .zip(connections)
-            .map(|(prefix, connection)| {
-                let mut stub = KeyValueClient::new(connection);
-                async move {
-                    let mut stream = stub
-                        .watch(WatchRequest {
-                            prefix: prefix.into(),
-                            ..Default::default()
-                        })
-                        .await?
-                        .into_inner();
-                    stream.message().await.map(|_| stream)
-                }
-            })
+            .map(|(prefix, connection)| open_watch(prefix, connection))
             .collect();
         futures::stream::iter(opening)
             .buffered(CONNECTS_AT_ONCE)
@@ -184,21 +207,19 @@ impl CirrusDriver {
             .context("opening the watchers")
     }
 
+    /// Opens `count` watchers, each of a prefix that nobody writes.
     pub(crate) async fn idle_watchers(&self, count: usize) -> anyhow::Result<IdleWatchers> {
-        let streams = self
-            .watch(
-                (0..count)
-                    .map(|number| format!("bench/idle/{number}/"))
-                    .collect(),
-            )
-            .await?;
-        let unexpected =
-            || OperationError::new("UNEXPECTED_ANSWER", "an idle watcher has seen a change");
+        let prefixes = (0..count).map(|number| format!("bench/idle/{number}/"));
+        let streams = self.watch(prefixes.collect()).await?;
+
+        // A task ends only if something goes wrong, and then returns the error.
         let idling = streams.into_iter().map(|mut stream| async move {
-            next_change(&mut stream)
-                .await
-                .err()
-                .unwrap_or_else(unexpected)
+            match next_change(&mut stream).await {
+                Ok(()) => {
+                    OperationError::new("UNEXPECTED_ANSWER", "an idle watcher has seen a change")
+                }
+                Err(error) => error,
+            }
         });
         Ok(IdleWatchers(idling.collect()))
     }
@@ -215,29 +236,20 @@ impl CirrusDriver {
         let mut writer = self.session(0).await?;
         let window = Window::after(warmup, length);
         let mut notes = Recorder::new();
+
         // After an error, nobody knows which watcher has seen what.
         while Instant::now() < window.end && notes.error_count() == 0 {
             let began = Instant::now();
-            let seeing = streams.iter_mut().map(|stream| async move {
-                let late = |_| {
-                    Err(OperationError::new(
-                        "NO_ANSWER",
-                        "a watcher has not seen a put in time",
-                    ))
-                };
-                (
-                    tokio::time::timeout(DELIVERY_MAX, next_change(stream))
-                        .await
-                        .unwrap_or_else(late),
-                    Instant::now(),
-                )
-            });
-            let (put, seen) = tokio::join!(
+            let waits: Vec<_> = streams.iter_mut().map(next_delivery).collect();
+            let (put, deliveries) = tokio::join!(
                 writer.put(WATCHED_KEY.into(), value.clone()),
-                futures::future::join_all(seeing)
+                futures::future::join_all(waits)
             );
-            put.err().iter().for_each(|error| notes.note_error(error));
-            for (outcome, ended) in seen {
+
+            if let Err(error) = put {
+                notes.note_error(&error);
+            }
+            for Delivery { outcome, ended } in deliveries {
                 notes.note(&window, began, ended, outcome.as_ref().copied());
             }
             tokio::time::sleep(PUT_PAUSE).await;
