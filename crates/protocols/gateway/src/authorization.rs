@@ -83,25 +83,25 @@ impl Authorizer {
         Box::pin(async move {
             let rights = self.rights();
             let resource = Resource::Request(method);
-            let quietly = |action| {
+            let check_quietly = |action| {
                 rights.check_quietly(&rights.policy(), caller, |check| check(action, resource))
             };
-            let looked =
+            let audit_as_read =
                 |action: Action| self.note(AuditLevel::Reads, caller, action.name(), resource);
+
             match need {
                 Need::Nothing | Need::Data => Ok(()),
                 Need::Identity | Need::Credentials => {
+                    let may_lack_roles = matches!(need, Need::Identity) && !caller.is_anonymous();
                     match rights.check_caller(&rights.policy(), caller, method) {
-                        Err(Failure {
-                            reason: Reason::NotReady,
-                            ..
-                        }) if matches!(need, Need::Identity) && !caller.is_anonymous() => Ok(()),
-                        checked => checked.map(|()| looked(Action::Read)),
+                        Ok(()) => audit_as_read(Action::Read),
+                        Err(failure) if failure.reason == Reason::NotReady && may_lack_roles => {}
+                        Err(failure) => return Err(failure),
                     }
+                    Ok(())
                 }
                 Need::RightOrFirstAdministrator(_)
-                    if (self.cluster.info().is_none() || self.state.awaits_finalization())
-                        && is_first_administrator(caller) =>
+                    if self.has_no_roles_yet() && is_first_administrator(caller) =>
                 {
                     Ok(())
                 }
@@ -109,25 +109,40 @@ impl Authorizer {
                     self.check_with_latest(caller, action, resource).await
                 }
                 Need::RightToLook(action) => {
-                    quietly(action)?;
+                    // Whoever is denied here must not make the catalog's leader work.
+                    check_quietly(action)?;
                     self.learn_rights(caller).await?;
-                    quietly(action).map(|()| looked(action))
+                    check_quietly(action)?;
+                    audit_as_read(action);
+                    Ok(())
                 }
                 Need::LocalRight(action) => rights.check(caller, |check| check(action, resource)),
-                Need::LocalRightToLook(action) => quietly(action).map(|()| looked(action)),
+                Need::LocalRightToLook(action) => {
+                    check_quietly(action)?;
+                    audit_as_read(action);
+                    Ok(())
+                }
             }
         })
+    }
+
+    /// Whether the cluster must still be initialized or finalized to get its roles.
+    fn has_no_roles_yet(&self) -> bool {
+        self.cluster.info().is_none() || self.state.awaits_finalization()
     }
 
     /// Whether the caller has a right that a method does not need, but that adds to its answer. A
     /// caller without it is not audited.
     pub(crate) fn allows(&self, caller: &Caller, action: Action, method: &str) -> bool {
         let policy = self.rights().policy();
-        self.rights().check_caller(&policy, caller, method).is_ok()
-            && (!policy.is_enforced()
-                || policy
-                    .decide(caller, action, &Resource::Request(method))
-                    .allowed)
+        if self.rights().check_caller(&policy, caller, method).is_err() {
+            return false;
+        }
+        if !policy.is_enforced() {
+            return true;
+        }
+        let resource = Resource::Request(method);
+        policy.decide(caller, action, &resource).allowed
     }
 
     /// Checks a request that no shard's leader checks again, with all changes of rights that have
@@ -157,6 +172,7 @@ impl Authorizer {
         Ok(())
     }
 
+    /// Whether roles apply to the caller. They never apply to the cluster's nodes.
     fn is_checked(&self, caller: &Caller) -> bool {
         self.rights().policy().is_enforced() && caller.kind() != CallerKind::Node
     }
@@ -183,8 +199,6 @@ impl Authorizer {
 
 /// Whether the caller has shown the certificate that `cirrus cert init` writes.
 fn is_first_administrator(caller: &Caller) -> bool {
-    caller.kind() == CallerKind::Account
-        && caller.name == ADMINISTRATOR
-        && caller.token_ids.is_empty()
-        && caller.password_epoch == 0
+    let used_certificate = caller.token_ids.is_empty() && caller.password_epoch == 0;
+    caller.kind() == CallerKind::Account && caller.name == ADMINISTRATOR && used_certificate
 }

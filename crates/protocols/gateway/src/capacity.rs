@@ -74,27 +74,15 @@ impl Capacity {
     /// Returns how much work must still end before the node can stop. A cancelled restore must
     /// first empty the cluster.
     pub(crate) fn under_way(&self) -> usize {
-        let Capacity {
-            requests,
-            scans,
-            pipelines,
-            imports,
-            exports,
-            query_streams,
-            restores,
-            ..
-        } = self;
-        [
-            requests,
-            scans,
-            pipelines,
-            imports,
-            exports,
-            query_streams,
-            restores,
-        ]
-        .map(Limiter::in_use)
-        .iter()
-        .sum()
+        let awaited = [
+            &self.requests,
+            &self.scans,
+            &self.pipelines,
+            &self.imports,
+            &self.exports,
+            &self.query_streams,
+            &self.restores,
+        ];
+        awaited.into_iter().map(Limiter::in_use).sum()
     }
 }

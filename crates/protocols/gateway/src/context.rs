@@ -11,6 +11,9 @@ use crate::authentication::Authenticated;
 use crate::memory::answers::Origin;
 use crate::trace::TraceParent;
 
+/// A request's deadline is at most this long before its client's.
+const MARGIN_MAX: Duration = Duration::from_millis(5);
+
 /// What a protocol has found out about a request before its message.
 #[derive(Clone)]
 pub struct RequestHead {
@@ -49,10 +52,13 @@ impl Deadlines {
     /// so that the client receives the failure before it stops waiting.
     #[inline]
     pub fn deadline(&self, now: Instant, timeout: Option<Duration>) -> Instant {
-        let Some(timeout) = timeout.map(|timeout| timeout.min(self.longest)) else {
+        let Some(timeout) = timeout else {
             return now + self.default;
         };
-        now + (timeout - (timeout / 10).min(Duration::from_millis(5)))
+
+        let timeout = timeout.min(self.longest);
+        let margin = (timeout / 10).min(MARGIN_MAX);
+        now + (timeout - margin)
     }
 }
 

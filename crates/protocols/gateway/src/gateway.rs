@@ -103,9 +103,11 @@ impl Gateway {
             stopping.clone(),
         );
         let live_queries = LiveQueries::new(
-            (cluster, &shards, node.changes()),
+            cluster,
+            &shards,
+            node.changes(),
             authorizer.clone(),
-            (capacity.watchers.clone(), capacity.live_results.clone()),
+            &capacity,
             stopping.clone(),
         );
         let recent_metrics = RecentMetrics::new(cluster, evaluators, node.surveyor());

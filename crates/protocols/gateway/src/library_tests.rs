@@ -37,38 +37,33 @@ pub(crate) async fn run(
     check_name("name", &request.name)?;
     limits.check_source("source", &request.source)?;
     limits.check_source("tests", &request.tests)?;
+
     let mut job = TestJob {
         request: Some(request),
         schemas: Vec::new(),
     };
-    for listed in definitions
+    let list = definitions
         .list_schemas(SqlListSchemasRequest {}, deadline)
-        .await?
-        .schemas
-    {
-        job.schemas.extend(
-            definitions
-                .get_schema(
-                    SqlGetSchemaRequest {
-                        dbname: listed.dbname,
-                    },
-                    deadline,
-                )
-                .await?
-                .schema,
-        );
+        .await?;
+    for listed in list.schemas {
+        let get = SqlGetSchemaRequest {
+            dbname: listed.dbname,
+        };
+        if let Some(schema) = definitions.get_schema(get, deadline).await?.schema {
+            job.schemas.push(schema);
+        }
     }
+
     let mut worker = Worker::start().map_err(broken)?;
     let mut results = Vec::new();
-    // The results so far should still reach the client.
-    let time = TIME_MAX.min(deadline.saturating_duration_since(Instant::now()) * 9 / 10);
-    let problem =
-        match tokio::time::timeout(time, worker.run(&job, definitions, deadline, &mut results))
-            .await
-        {
-            Ok(problem) => problem?,
-            Err(_) => format!("the tests took more than {} ms", time.as_millis()),
-        };
+    // The tests end before the deadline, so that the results so far still reach the client.
+    let time_left = deadline.saturating_duration_since(Instant::now());
+    let timeout = TIME_MAX.min(time_left * 9 / 10);
+    let testing = worker.run(&job, definitions, deadline, &mut results);
+    let problem = match tokio::time::timeout(timeout, testing).await {
+        Ok(problem) => problem?,
+        Err(_) => format!("the tests took more than {} ms", timeout.as_millis()),
+    };
     Ok(TestLibraryResponse { results, problem })
 }
 
@@ -89,11 +84,8 @@ impl Worker {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
-        let (input, output) = process
-            .stdin
-            .take()
-            .zip(process.stdout.take())
-            .ok_or(io::ErrorKind::BrokenPipe)?;
+        let input = process.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
+        let output = process.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
         Ok(Worker {
             process,
             input,
@@ -130,29 +122,29 @@ impl Worker {
                      {REPORT_BYTES_MAX}"
                 ));
             }
+
             let mut encoded = vec![0; length as usize];
             self.output.read_exact(&mut encoded).await.map_err(broken)?;
-            match TestWorkerMessage::decode(&encoded[..])
-                .map_err(broken)?
-                .kind
-                .ok_or_else(|| broken("an empty message"))?
-            {
-                Kind::GetLibrary(request) => match definitions.get_library(request, deadline).await
-                {
-                    Err(Failure {
-                        reason: Reason::LibraryNotFound,
-                        ..
-                    }) => self.send(&GetLibraryResponse::default()).await?,
-                    found => self.send(&found?).await?,
-                },
+            let message = TestWorkerMessage::decode(&encoded[..]).map_err(broken)?;
+            match message.kind.ok_or_else(|| broken("an empty message"))? {
+                Kind::GetLibrary(request) => {
+                    let library = match definitions.get_library(request, deadline).await {
+                        Ok(library) => library,
+                        // An empty response tells the worker that there is no such library.
+                        Err(failure) if failure.reason == Reason::LibraryNotFound => {
+                            GetLibraryResponse::default()
+                        }
+                        Err(failure) => return Err(failure),
+                    };
+                    self.send(&library).await?;
+                }
                 Kind::Result(result) => results.push(result),
                 Kind::End(problem) => return Ok(problem),
             }
         }
-        Ok(format!(
-            "the tests' process ended with {}",
-            self.process.wait().await.map_err(broken)?
-        ))
+
+        let status = self.process.wait().await.map_err(broken)?;
+        Ok(format!("the tests' process ended with {status}"))
     }
 }
 

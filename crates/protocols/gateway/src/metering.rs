@@ -25,7 +25,8 @@ pub(crate) struct Meter {
 impl Meter {
     /// `user` owns the request's data; empty if there is no single one.
     pub(crate) fn new(evaluators: &Arc<Evaluators>, caller: &Caller, user: &[u8]) -> Meter {
-        // A request that was refused has an answer, too. Whom it has named must not pay for that.
+        // A token's own user always pays. Its request may name another user and be refused, and
+        // that user must not pay for the refusal.
         let user = if caller.only_user.is_empty() {
             user
         } else {
@@ -87,9 +88,10 @@ impl Meter {
 
     /// Charges the bytes of an answer.
     pub(crate) fn charge_answer(&self, bytes: usize) {
+        let is_written = false;
         self.evaluators
             .shares()
-            .charge_bytes(self.claim(), bytes, false);
+            .charge_bytes(self.claim(), bytes, is_written);
     }
 }
 
@@ -98,12 +100,12 @@ pub(crate) async fn charge_own_user(
     evaluators: &Arc<Evaluators>,
     context: &RequestContext,
 ) -> Result<(), Failure> {
-    if !context.caller.only_user.is_empty() {
-        drop(
-            Meter::new(evaluators, &context.caller, &context.caller.only_user)
-                .enter(context.deadline)
-                .await?,
-        );
+    let user = &context.caller.only_user;
+    if user.is_empty() {
+        return Ok(());
     }
+
+    let meter = Meter::new(evaluators, &context.caller, user);
+    drop(meter.enter(context.deadline).await?);
     Ok(())
 }

@@ -12,7 +12,7 @@ use cirrus_proto::v1::MetricsSample;
 use metrics::{Counter, Histogram};
 use tokio::time::Instant;
 
-const OK: i32 = 0;
+pub(crate) const OK: i32 = 0;
 const CANCELLED: i32 = 1;
 const UNKNOWN: usize = 2;
 /// UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE and DATA_LOSS.
@@ -70,16 +70,21 @@ impl MethodMetrics {
 
     /// Records an answer. `code` is a number of `google.rpc.Code`.
     pub(crate) fn record(&self, code: i32, took: Duration) {
-        let index = usize::try_from(code)
-            .ok()
-            .filter(|index| *index < CODE_NAMES.len())
-            .unwrap_or(UNKNOWN);
-        self.codes[index]
-            .get_or_init(|| metrics::counter!("cirrus_requests_total", "rpc" => self.name, "code" => CODE_NAMES[index]))
-            .increment(1);
+        let index = match usize::try_from(code) {
+            Ok(index) if index < CODE_NAMES.len() => index,
+            _ => UNKNOWN,
+        };
+        let requests = self.codes[index].get_or_init(|| {
+            let code_name = CODE_NAMES[index];
+            metrics::counter!("cirrus_requests_total", "rpc" => self.name, "code" => code_name)
+        });
+        requests.increment(1);
+
         self.seconds().record(took.as_secs_f64());
-        self.latency_counts[((took.as_micros() | 1).ilog2() as usize).min(LATENCY_BUCKETS - 1)]
-            .fetch_add(1, Relaxed);
+        // Bucket n begins at 2^n microseconds. Setting the lowest bit puts 0 into the first one.
+        let power_of_two = (took.as_micros() | 1).ilog2() as usize;
+        self.latency_counts[power_of_two.min(LATENCY_BUCKETS - 1)].fetch_add(1, Relaxed);
+
         if code != OK && code != CANCELLED {
             let errors = if SERVER_ERRORS.contains(&index) {
                 &self.server_errors
@@ -94,6 +99,7 @@ impl MethodMetrics {
     pub(crate) fn take_sample(&self) -> MetricsSample {
         let take = |count: &AtomicU64| count.swap(0, Relaxed);
         let counts = self.latency_counts.each_ref().map(take);
+        // The empty buckets at the end are left out.
         let used = counts
             .iter()
             .rposition(|count| *count > 0)
@@ -125,12 +131,11 @@ impl Observation<'_> {
     /// Records the answer.
     pub fn answer<T>(mut self, outcome: &Result<T, Failure>) {
         self.is_open = false;
-        self.metrics.record(
-            outcome
-                .as_ref()
-                .map_or_else(|failure| failure.code().into(), |_| OK),
-            self.started.elapsed(),
-        );
+        let code = match outcome {
+            Ok(_) => OK,
+            Err(failure) => failure.code().into(),
+        };
+        self.metrics.record(code, self.started.elapsed());
     }
 
     /// Records nothing, since the request is counted elsewhere.

@@ -69,6 +69,7 @@ impl ParserPool {
                 .memory
                 .try_acquire_many(client.tenant, bytes.div_ceil(1024))?;
             let meter = self.meter(&client.caller);
+            // This only waits and checks the quota. The request counts when it is served.
             meter.enter(deadline).await?.refund();
 
             let late = || {
@@ -101,7 +102,8 @@ impl ParserPool {
         })
     }
 
-    /// A request may name a user whom its caller does not reach, so only a token's own user pays.
+    /// Returns the meter for parsing. It names no user: a request may name one to whom its caller
+    /// has no right, so only a token's own user pays.
     fn meter(&self, caller: &Caller) -> Meter {
         Meter::new(&self.evaluators, caller, b"")
     }

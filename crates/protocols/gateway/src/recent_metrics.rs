@@ -25,27 +25,30 @@ struct Series(BTreeMap<u64, MetricsSample>);
 
 impl Series {
     /// Adds a sample to the one with the same time.
-    fn add(&mut self, more: MetricsSample) {
-        let sum = self.0.entry(more.at_ms).or_default();
-        sum.at_ms = more.at_ms;
-        sum.requests += more.requests;
-        sum.server_errors += more.server_errors;
-        sum.client_errors += more.client_errors;
-        sum.latency_counts
-            .resize(sum.latency_counts.len().max(more.latency_counts.len()), 0);
-        sum.latency_counts
-            .iter_mut()
-            .zip(more.latency_counts)
-            .for_each(|(sum, more)| *sum += more);
-        for more in more.calls {
-            match sum.calls.binary_search_by(|sum| {
-                (&sum.library, sum.version).cmp(&(&more.library, more.version))
-            }) {
+    fn add(&mut self, sample: MetricsSample) {
+        let sum = self.0.entry(sample.at_ms).or_default();
+        sum.at_ms = sample.at_ms;
+        sum.requests += sample.requests;
+        sum.server_errors += sample.server_errors;
+        sum.client_errors += sample.client_errors;
+
+        let buckets = sum.latency_counts.len().max(sample.latency_counts.len());
+        sum.latency_counts.resize(buckets, 0);
+        for (total, count) in sum.latency_counts.iter_mut().zip(sample.latency_counts) {
+            *total += count;
+        }
+
+        // The counts of calls are sorted by library and version.
+        for count in sample.calls {
+            let place = sum.calls.binary_search_by(|total| {
+                (&total.library, total.version).cmp(&(&count.library, count.version))
+            });
+            match place {
                 Ok(index) => {
-                    sum.calls[index].calls += more.calls;
-                    sum.calls[index].failures += more.failures;
+                    sum.calls[index].calls += count.calls;
+                    sum.calls[index].failures += count.failures;
                 }
-                Err(index) => sum.calls.insert(index, more),
+                Err(index) => sum.calls.insert(index, count),
             }
         }
     }
@@ -59,6 +62,7 @@ impl Series {
         });
     }
 
+    /// Returns the samples since the request's time, with only the calls of its library.
     fn select(&self, request: &GetMetricsRequest) -> Series {
         let copy = |sample: &MetricsSample| MetricsSample {
             calls: sample
@@ -105,20 +109,22 @@ impl RecentMetrics {
     pub(crate) async fn sample(&self, methods: Vec<&'static MethodMetrics>) {
         loop {
             let now_ms = self.cluster.now_ms();
+            // The next multiple of the interval that is strictly in the future.
             let at_ms = (now_ms + 1).next_multiple_of(INTERVAL_MS);
             tokio::time::sleep(Duration::from_millis(at_ms - now_ms)).await;
+
             let mut series = self.series.lock();
             series.add(MetricsSample {
                 at_ms,
                 calls: self.evaluators.take_call_counts(),
                 ..MetricsSample::default()
             });
-            methods.iter().for_each(|method| {
+            for method in &methods {
                 series.add(MetricsSample {
                     at_ms,
                     ..method.take_sample()
-                })
-            });
+                });
+            }
             series.prune(at_ms);
         }
     }
@@ -132,20 +138,22 @@ impl RecentMetrics {
         if !request.library.is_empty() {
             check_name("library", &request.library)?;
         }
+
         let others = if context.is_forwarded {
             Vec::new()
         } else {
             self.surveyor.metrics_of_others(&request).await
         };
+
         let mut sums = self.series.lock().select(&request);
         let mut unreachable_node_ids = Vec::new();
         for (node_id, answer) in others {
-            match answer {
-                Some(answer) => answer
-                    .samples
-                    .into_iter()
-                    .for_each(|sample| sums.add(sample)),
-                None => unreachable_node_ids.push(node_id),
+            let Some(answer) = answer else {
+                unreachable_node_ids.push(node_id);
+                continue;
+            };
+            for sample in answer.samples {
+                sums.add(sample);
             }
         }
         Ok(GetMetricsResponse {

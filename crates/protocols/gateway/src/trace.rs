@@ -20,14 +20,15 @@ impl TraceParent {
         if LevelFilter::current() < LevelFilter::DEBUG {
             return None;
         }
-        let found = |name: &'static str| Some((name.to_owned(), header(name)?.to_owned()));
-        let headers: HashMap<String, String> = ["traceparent", "tracestate"]
-            .into_iter()
-            .filter_map(found)
-            .collect();
-        Some(TraceParent(Box::new(get_text_map_propagator(
-            |propagator| propagator.extract(&headers),
-        ))))
+
+        let mut headers: HashMap<String, String> = HashMap::new();
+        for name in ["traceparent", "tracestate"] {
+            if let Some(value) = header(name) {
+                headers.insert(name.to_owned(), value.to_owned());
+            }
+        }
+        let parent = get_text_map_propagator(|propagator| propagator.extract(&headers));
+        Some(TraceParent(Box::new(parent)))
     }
 }
 

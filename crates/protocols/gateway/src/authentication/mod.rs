@@ -109,6 +109,12 @@ fn node_id_in(digits: &[u8]) -> Option<u64> {
     str::from_utf8(digits).ok()?.parse().ok()
 }
 
+/// Returns the rest of a header that begins with `scheme`, in upper or lower case.
+fn strip_scheme<'h>(header: &'h [u8], scheme: &[u8]) -> Option<&'h [u8]> {
+    let (start, value) = header.split_at_checked(scheme.len())?;
+    start.eq_ignore_ascii_case(scheme).then_some(value)
+}
+
 impl Authenticator {
     pub(crate) fn new(
         cluster: &Arc<ClusterView>,
@@ -135,53 +141,54 @@ impl Authenticator {
 
     /// Keeps the identity provider's keys current, until the node stops.
     pub(crate) async fn follow_provider(&self) {
-        if let Some(provider) = &self.provider {
-            provider
-                .follow(|| {
-                    self.verified
-                        .write()
-                        .retain(|_, caller| caller.kind() != CallerKind::Jwt)
-                })
-                .await;
-        }
+        let Some(provider) = &self.provider else {
+            return;
+        };
+
+        // A JWT may have been verified with a key that the provider has now withdrawn.
+        let forget_jwts = || {
+            let mut verified = self.verified.write();
+            verified.retain(|_, caller| caller.kind() != CallerKind::Jwt);
+        };
+        provider.follow(forget_jwts).await;
     }
 
     /// Returns `None` if a password must be verified.
     pub(crate) fn try_client(
         &self,
-        shown: &impl Credentials,
-        request: &str,
+        credentials: &impl Credentials,
+        request_name: &str,
     ) -> Result<Option<Authenticated>, Failure> {
-        self.noted(request, self.identify(shown))?
-            .map(|caller| self.accept(caller, request))
-            .transpose()
+        match self.audit_refusal(request_name, self.identify(credentials))? {
+            Some(caller) => Ok(Some(self.accept(caller, request_name)?)),
+            None => Ok(None),
+        }
     }
 
     pub(crate) async fn client(
         &self,
-        shown: &impl Credentials,
-        request: &str,
+        credentials: &impl Credentials,
+        request_name: &str,
     ) -> Result<Authenticated, Failure> {
-        if let Some(client) = self.try_client(shown, request)? {
+        if let Some(client) = self.try_client(credentials, request_name)? {
             return Ok(client);
         }
-        let header = shown.authorization().unwrap_or_default();
-        let caller = self.noted(
-            request,
-            self.passwords.verify(header, &self.rights().policy()).await,
-        )?;
-        self.accept(self.remember(header, caller), request)
+
+        // Only a header with a password gets this far.
+        let header = credentials.authorization().unwrap_or_default();
+        let verified = self.passwords.verify(header, &self.rights().policy()).await;
+        let caller = self.audit_refusal(request_name, verified)?;
+        self.accept(self.remember(header, caller), request_name)
     }
 
     pub(crate) fn authenticate_anonymous(
         &self,
-        shown: Option<&impl Credentials>,
-        request: &str,
+        credentials: Option<&impl Credentials>,
+        request_name: &str,
     ) -> Result<Authenticated, Failure> {
-        self.noted(
-            request,
-            shown.map_or(Ok(()), |shown| self.check_transport(shown)),
-        )?;
+        if let Some(credentials) = credentials {
+            self.audit_refusal(request_name, self.check_transport(credentials))?;
+        }
         Ok(Authenticated {
             caller: Caller::default(),
             tenant: Tenant::UNAUTHENTICATED,
@@ -190,17 +197,18 @@ impl Authenticator {
 
     pub(crate) fn peer(
         &self,
-        shown: &impl Credentials,
+        credentials: &impl Credentials,
         peer: Peer,
-        request: &str,
+        request_name: &str,
     ) -> Result<(), Failure> {
-        self.noted(request, self.check_node(shown, peer))
+        self.audit_refusal(request_name, self.check_node(credentials, peer))
     }
 
-    fn accept(&self, caller: Caller, request: &str) -> Result<Authenticated, Failure> {
+    /// Checks that an identified caller's credentials still count.
+    fn accept(&self, caller: Caller, request_name: &str) -> Result<Authenticated, Failure> {
         match self
             .rights()
-            .check_caller(&self.rights().policy(), &caller, request)
+            .check_caller(&self.rights().policy(), &caller, request_name)
         {
             // The operation decides: two of them work before the node has the cluster's roles.
             Err(failure) if failure.reason == Reason::NotReady && !caller.is_anonymous() => {}
@@ -212,15 +220,20 @@ impl Authenticator {
         })
     }
 
-    fn noted<T>(&self, request: &str, outcome: Result<T, Failure>) -> Result<T, Failure> {
+    /// Returns the outcome, after recording it in the audit log if it is a refusal.
+    fn audit_refusal<T>(
+        &self,
+        request_name: &str,
+        outcome: Result<T, Failure>,
+    ) -> Result<T, Failure> {
         outcome.inspect_err(|failure| {
             self.rights()
-                .note_refused(&Caller::default(), request, failure)
+                .note_refused(&Caller::default(), request_name, failure)
         })
     }
 
-    fn check_transport(&self, shown: &impl Credentials) -> Result<(), Failure> {
-        if self.config.needs_tls && !shown.is_encrypted() {
+    fn check_transport(&self, credentials: &impl Credentials) -> Result<(), Failure> {
+        if self.config.needs_tls && !credentials.is_encrypted() {
             return Err(unauthenticated(
                 "this node needs TLS. For `cirrus`, set CIRRUS_CREDENTIALS to a directory with \
                  the cluster's ca.crt",
@@ -230,9 +243,11 @@ impl Authenticator {
     }
 
     /// Returns the holder of the connection's certificate, if it belongs to this cluster.
-    fn holder<'c>(&self, shown: &'c impl Credentials) -> Result<Option<&'c Holder>, Failure> {
-        let Some((cluster_id, holder)) = shown.certificate().and_then(|own| own.names.as_ref())
-        else {
+    fn holder<'c>(&self, credentials: &'c impl Credentials) -> Result<Option<&'c Holder>, Failure> {
+        let Some(certificate) = credentials.certificate() else {
+            return Ok(None);
+        };
+        let Some((cluster_id, holder)) = &certificate.names else {
             return Ok(None);
         };
         if Some(cluster_id) != self.config.cluster_id.as_ref() {
@@ -244,9 +259,9 @@ impl Authenticator {
     }
 
     /// Checks that the sender is a node, and the one that it claims to be.
-    fn check_node(&self, shown: &impl Credentials, peer: Peer) -> Result<(), Failure> {
-        self.check_transport(shown)?;
-        let node_id = match self.holder(shown)? {
+    fn check_node(&self, credentials: &impl Credentials, peer: Peer) -> Result<(), Failure> {
+        self.check_transport(credentials)?;
+        let node_id = match self.holder(credentials)? {
             Some(Holder::Node(node_id)) => *node_id,
             _ if !self.config.needs_tls => return Ok(()),
             _ => {
@@ -256,15 +271,16 @@ impl Authenticator {
                 ));
             }
         };
-        if shown
-            .stated_node_id()
-            .is_some_and(|stated| node_id_in(stated) != Some(node_id))
+
+        if let Some(stated) = credentials.stated_node_id()
+            && node_id_in(stated) != Some(node_id)
         {
             return Err(Failure::new(
                 Reason::PermissionDenied,
                 format!("the certificate is that of node {node_id}, not of the sender"),
             ));
         }
+
         let passes = match peer {
             Peer::Candidate => true,
             Peer::Member => self.cluster.is_member(node_id),
@@ -282,67 +298,70 @@ impl Authenticator {
     }
 
     /// Returns `None` if a password must be verified.
-    fn identify(&self, shown: &impl Credentials) -> Result<Option<Caller>, Failure> {
-        self.check_transport(shown)?;
+    fn identify(&self, credentials: &impl Credentials) -> Result<Option<Caller>, Failure> {
+        self.check_transport(credentials)?;
+
         // Without a token, libSQL's driver for Python still sends the header.
-        if let Some(header) = shown
-            .authorization()
-            .filter(|header| header.trim_ascii() != b"Bearer")
+        if let Some(header) = credentials.authorization()
+            && header.trim_ascii() != b"Bearer"
         {
             return self.identify_by_header(header);
         }
-        let node_id = match self.holder(shown)? {
+
+        let node_id = match self.holder(credentials)? {
             Some(Holder::Account { name, epoch }) => {
-                let expires_at_ms = shown.certificate().map_or(0, |own| own.expires_at_ms);
+                let expires_at_ms = credentials
+                    .certificate()
+                    .map_or(0, |certificate| certificate.expires_at_ms);
                 return Ok(Some(Caller {
                     epoch: *epoch,
                     expires_at_ms,
                     ..Caller::account(name)
                 }));
             }
-            Some(Holder::Node(node_id)) => self
-                .check_node(shown, Peer::Member)
-                .map(|()| Some(*node_id))?,
+            Some(Holder::Node(node_id)) => {
+                self.check_node(credentials, Peer::Member)?;
+                Some(*node_id)
+            }
             _ if self.config.needs_tls => None,
-            _ => shown.stated_node_id().and_then(node_id_in),
+            // A node that does not demand TLS believes whoever says that it is a node.
+            _ => credentials.stated_node_id().and_then(node_id_in),
         };
         let Some(node_id) = node_id else {
-            return Ok(Some(Caller::default()));
+            let anonymous = Caller::default();
+            return Ok(Some(anonymous));
         };
-        Ok(Some(
-            shown
-                .forwarded_caller()?
-                .unwrap_or_else(|| Caller::node(node_id)),
-        ))
+
+        // Only a node may speak for another caller.
+        match credentials.forwarded_caller()? {
+            Some(caller) => Ok(Some(caller)),
+            None => Ok(Some(Caller::node(node_id))),
+        }
     }
 
+    /// Returns the caller of a token, or of a password that was verified before. Returns `None` if
+    /// a password must be verified.
     fn identify_by_header(&self, header: &[u8]) -> Result<Option<Caller>, Failure> {
-        let after = |scheme: &[u8]| {
-            header
-                .split_at_checked(scheme.len())
-                .filter(|(start, _)| start.eq_ignore_ascii_case(scheme))
-        };
-        let known = self.verified.read().get(&sha256(header)).cloned();
-        if after(b"basic ").is_some() {
-            // The account may have been given the same password again.
-            return Ok(
-                known.filter(|caller| self.rights().policy().check_caller(caller, || 0).is_ok())
-            );
+        let remembered = self.verified.read().get(&sha256(header)).cloned();
+
+        if strip_scheme(header, b"basic ").is_some() {
+            let Some(caller) = remembered else {
+                return Ok(None);
+            };
+            // If the caller no longer counts, the password is verified anew: the account may have
+            // been given the same one again. A password does not expire, so any time will do.
+            let still_counts = self.rights().policy().check_caller(&caller, || 0).is_ok();
+            return Ok(still_counts.then_some(caller));
         }
-        let (_, token) = after(b"bearer ").ok_or_else(|| {
+
+        let token = strip_scheme(header, b"bearer ").ok_or_else(|| {
             unauthenticated("the header authorization must begin with Bearer or Basic")
         })?;
-        known
-            .map_or_else(
-                || {
-                    Ok(self.remember(
-                        header,
-                        self.verify_token(String::from_utf8_lossy(token).trim())?,
-                    ))
-                },
-                Ok,
-            )
-            .map(Some)
+        if remembered.is_some() {
+            return Ok(remembered);
+        }
+        let caller = self.verify_token(String::from_utf8_lossy(token).trim())?;
+        Ok(Some(self.remember(header, caller)))
     }
 
     /// Returns the caller of one of the cluster's tokens, or of a JWT.
@@ -367,10 +386,11 @@ impl Authenticator {
         }
     }
 
+    /// Stores the caller of a verified header, and returns it.
     fn remember(&self, header: &[u8], caller: Caller) -> Caller {
         let mut verified = self.verified.write();
         if verified.len() >= VERIFIED_MAX {
-            // Tokens are quickly verified again, but passwords are not.
+            // Tokens are quickly verified again, but passwords, which never expire, are not.
             verified.retain(|_, caller| caller.expires_at_ms == 0);
         }
         if verified.len() >= VERIFIED_MAX {

@@ -15,8 +15,12 @@ const WAITING_MAX: usize = 64;
 /// After a wrong password, the next one waits this many times as long as verifying took.
 const PAUSE_FACTOR: u32 = 4;
 
-/// The hash of a header, and the caller that it identifies.
-type Verified = ([u8; 32], Caller);
+/// Credentials whose password was right.
+#[derive(PartialEq)]
+struct Verified {
+    header_hash: [u8; 32],
+    caller: Caller,
+}
 
 pub(super) struct Passwords {
     waiting: Limiter,
@@ -35,46 +39,58 @@ impl Passwords {
 
     /// Verifies the value of a header that begins with "Basic ".
     pub(super) async fn verify(&self, header: &[u8], policy: &Policy) -> Result<Caller, Failure> {
-        let decoded = header.get("Basic ".len()..).and_then(|text| {
-            String::from_utf8(BASE64_STANDARD.decode(text.trim_ascii()).ok()?).ok()
-        });
+        let decoded = decode_basic(header);
         let parts = decoded.as_ref().and_then(|decoded| decoded.split_once(':'));
         let (name, given) = parts.ok_or_else(|| {
             unauthenticated("Basic must be followed by ACCOUNT:PASSWORD in Base64")
         })?;
+
+        // An unknown account gets the same failure as a wrong password.
         let account = policy.account(name.as_bytes()).cloned().unwrap_or_default();
         let caller = Caller {
             epoch: account.epoch,
             password_epoch: account.password_epoch,
             ..Caller::account(name)
         };
+
         let _waiting = self.waiting.try_acquire(Tenant::NONE)?;
-        let right = Some((cirrus_auth::sha256(header), caller.clone()));
+        let candidate = Some(Verified {
+            header_hash: cirrus_auth::sha256(header),
+            caller: caller.clone(),
+        });
         let mut turn = self.turn.clone().lock_owned().await;
         let given = given.to_owned();
-        if *turn == right {
+        if *turn == candidate {
             return Ok(caller);
         }
+
         // The thread keeps the turn, even if the client leaves.
         let verify = move || {
             let began = Instant::now();
             let matches = password::matches(&given, &account.password_hash);
             if matches {
-                *turn = right
+                *turn = candidate;
             } else {
-                threads::sleep(began.elapsed() * PAUSE_FACTOR)
+                threads::sleep(began.elapsed() * PAUSE_FACTOR);
             }
             matches
         };
-        match threads::spawn_blocking(verify)
+        let is_right = threads::spawn_blocking(verify)
             .await
-            .map_err(Failure::internal)?
-        {
-            true => Ok(caller),
-            false => Err(unauthenticated(format!(
-                "the password is wrong, or there is no account {:?}",
-                format!("{name:.64}")
-            ))),
+            .map_err(Failure::internal)?;
+        if !is_right {
+            let shortened_name = format!("{name:.64}");
+            return Err(unauthenticated(format!(
+                "the password is wrong, or there is no account {shortened_name:?}"
+            )));
         }
+        Ok(caller)
     }
+}
+
+/// Returns the text after "Basic "; `None` unless it is UTF-8 in Base64.
+fn decode_basic(header: &[u8]) -> Option<String> {
+    let encoded = header.get("Basic ".len()..)?;
+    let decoded = BASE64_STANDARD.decode(encoded.trim_ascii()).ok()?;
+    String::from_utf8(decoded).ok()
 }

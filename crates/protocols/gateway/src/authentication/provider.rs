@@ -31,21 +31,20 @@ impl IdentityProvider {
     }
 
     pub(super) fn verify(&self, jwt: &str, now_ms: u64) -> Result<Caller, Failure> {
-        let waits = || {
-            Failure::new(
+        match &*self.keys.read() {
+            Some(keys) => self.provider.verify(keys, jwt, now_ms),
+            None => Err(Failure::new(
                 Reason::NotReady,
                 "this node has not read the identity provider's keys yet: see its log",
-            )
-        };
-        self.provider
-            .verify(self.keys.read().as_ref().ok_or_else(waits)?, jwt, now_ms)
+            )),
+        }
     }
 
     /// Reads the keys regularly, and calls `changed` after they have changed. If that fails, the
     /// earlier keys stay in use.
     pub(super) async fn follow(&self, changed: impl Fn()) {
         let is_url = self.source.contains("://");
-        let mut last = None;
+        let mut last_read = None;
         loop {
             let read = if is_url {
                 self.fetch().await
@@ -54,12 +53,14 @@ impl IdentityProvider {
                     .await
                     .map_err(|error| error.to_string())
             };
-            if last.as_ref() != Some(&read) {
-                match read
-                    .as_ref()
-                    .map_err(String::clone)
-                    .and_then(|json| PublicKeys::parse(json))
-                {
+
+            // The same keys are not parsed again, and the same problem is logged only once.
+            if last_read.as_ref() != Some(&read) {
+                let parsed = match &read {
+                    Ok(json) => PublicKeys::parse(json),
+                    Err(problem) => Err(problem.clone()),
+                };
+                match parsed {
                     Ok(keys) => {
                         *self.keys.write() = Some(keys);
                         changed();
@@ -67,6 +68,7 @@ impl IdentityProvider {
                     Err(problem) => tracing::warn!(problem, "cannot read the keys in jwt.keys"),
                 }
             }
+
             let pause = if !is_url {
                 FILE_INTERVAL
             } else if read.is_ok() {
@@ -74,27 +76,29 @@ impl IdentityProvider {
             } else {
                 RETRY_PAUSE
             };
-            last = Some(read);
+            last_read = Some(read);
             tokio::time::sleep(pause).await;
         }
     }
 
     async fn fetch(&self) -> Result<Vec<u8>, String> {
-        let text = |error: reqwest::Error| error.without_url().to_string();
+        let describe = |error: reqwest::Error| error.without_url().to_string();
         cirrus_tls::install_provider();
         let client = reqwest::Client::builder()
             .timeout(FETCH_BOUND)
             .https_only(true)
             .build()
-            .map_err(text)?;
+            .map_err(describe)?;
+
         let mut answer = client
             .get(&self.source)
             .send()
             .await
             .and_then(reqwest::Response::error_for_status)
-            .map_err(text)?;
+            .map_err(describe)?;
+
         let mut json = Vec::new();
-        while let Some(chunk) = answer.chunk().await.map_err(text)? {
+        while let Some(chunk) = answer.chunk().await.map_err(describe)? {
             json.extend_from_slice(&chunk);
             if json.len() > KEYS_BYTES_MAX {
                 return Err(format!("the answer has more than {KEYS_BYTES_MAX} bytes"));

@@ -43,10 +43,10 @@ impl CatalogWatch {
     ) -> bool {
         let was_unconfirmed = std::mem::take(&mut self.is_unconfirmed);
         if services.cluster.read_at() != self.read_at {
-            let now = CatalogWatch::new(services, call, databases);
+            let current = CatalogWatch::new(services, call, databases);
             *self = CatalogWatch {
-                is_unconfirmed: now.digest != self.digest,
-                ..now
+                is_unconfirmed: current.digest != self.digest,
+                ..current
             };
         }
         was_unconfirmed || self.is_unconfirmed
@@ -59,11 +59,11 @@ impl CatalogWatch {
         call: Option<&CallRequest>,
         databases: &[SqlDatabase],
     ) {
-        let now = CatalogWatch::new(services, call, databases);
+        let current = CatalogWatch::new(services, call, databases);
         // A change that was still to be noticed cannot be told from the new list's digest.
         *self = CatalogWatch {
-            is_unconfirmed: self.is_unconfirmed || now.read_at != self.read_at,
-            ..now
+            is_unconfirmed: self.is_unconfirmed || current.read_at != self.read_at,
+            ..current
         };
     }
 }

@@ -5,7 +5,7 @@ use cirrus_evaluator::databases::database_id;
 use cirrus_kv::describe_query;
 use cirrus_proto::internal::v1::{Caller, Command, Query, ReadSet, command, query};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::{CallRequest, LiveQuery, ReadConsistency, live_query};
+use cirrus_proto::v1::{CallRequest, LiveQuery, ReadConsistency, SqlQueryRequest, live_query};
 use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Suspect};
 use prost::Message as _;
@@ -24,51 +24,17 @@ impl Definition {
         shards: &Shards,
         limits: &SqlLimits,
     ) -> Result<Definition, Failure> {
-        let refused = |field| {
-            Err(Failure::invalid_field(
-                field,
-                "must not be set in a live query",
-            ))
-        };
         let kind = match &live.query {
+            Some(live_query::Query::Sql(request)) => validate_sql(request, shards, limits)?,
+            Some(live_query::Query::Call(request)) => validate_call(request, shards)?,
             None => return Err(Failure::invalid_field("query", "must be sql or call")),
-            Some(live_query::Query::Sql(request)) if request.consistency != 0 => {
-                return refused("consistency");
-            }
-            Some(live_query::Query::Sql(request)) => {
-                cirrus_kv::statements(&request.statements, &shards.limits())?;
-                database_id(cirrus_kv::named_database(request.database.as_ref())?).check(limits)?;
-                query::Kind::SqlQuery(request.clone())
-            }
-            Some(live_query::Query::Call(request)) => {
-                let others = [
-                    ("consistency", request.consistency != 0),
-                    ("request_id", request.request_id.is_some()),
-                    ("dry_run", request.dry_run),
-                    ("trace", request.trace),
-                    ("failure_in_response", request.failure_in_response),
-                ];
-                if let Some((field, _)) = others.into_iter().find(|(_, is_set)| *is_set) {
-                    return refused(field);
-                }
-                cirrus_kv::validate(
-                    &Command::own(command::Kind::Call(request.clone())),
-                    &shards.limits(),
-                )?;
-                // A procedure that fails has read something, too, and may succeed once that
-                // changes.
-                query::Kind::Call(CallRequest {
-                    failure_in_response: true,
-                    ..request.clone()
-                })
-            }
         };
         let mut query = Query::own(kind, ReadConsistency::Linearizable);
         query.reports_reads = true;
+
         // Decoded anew, since slices of the request would keep all its other queries in memory.
-        Ok(Definition {
-            query: Query::decode(&query.encode_to_vec()[..]).map_err(Failure::internal)?,
-        })
+        let query = Query::decode(&query.encode_to_vec()[..]).map_err(Failure::internal)?;
+        Ok(Definition { query })
     }
 
     /// Returns bytes that are equal for equal definitions.
@@ -120,19 +86,60 @@ impl Definition {
 
     /// Returns what the first run will probably read. For SQL, that is certain.
     pub(super) fn expected_reads(&self) -> ReadSet {
+        let mut reads = ReadSet::default();
         match &self.query.kind {
-            Some(query::Kind::SqlQuery(request)) => ReadSet {
-                databases: request.database.iter().cloned().collect(),
-                ..ReadSet::default()
-            },
-            _ => ReadSet {
-                keys: self
-                    .call()
-                    .map(|request| request.key.clone())
-                    .into_iter()
-                    .collect(),
-                ..ReadSet::default()
-            },
+            Some(query::Kind::SqlQuery(request)) => {
+                reads.databases = request.database.iter().cloned().collect();
+            }
+            Some(query::Kind::Call(request)) => reads.keys = vec![request.key.clone()],
+            _ => {}
+        }
+        reads
+    }
+}
+
+/// Validates live SQL, and returns the query for its shard.
+fn validate_sql(
+    request: &SqlQueryRequest,
+    shards: &Shards,
+    limits: &SqlLimits,
+) -> Result<query::Kind, Failure> {
+    if request.consistency != ReadConsistency::Unspecified as i32 {
+        return Err(forbidden_field("consistency"));
+    }
+    cirrus_kv::statements(&request.statements, &shards.limits())?;
+    let database = cirrus_kv::named_database(request.database.as_ref())?;
+    database_id(database).check(limits)?;
+
+    Ok(query::Kind::SqlQuery(request.clone()))
+}
+
+/// Validates a live call, and returns the query for its shard.
+fn validate_call(request: &CallRequest, shards: &Shards) -> Result<query::Kind, Failure> {
+    let has_consistency = request.consistency != ReadConsistency::Unspecified as i32;
+    let forbidden_fields = [
+        ("consistency", has_consistency),
+        ("request_id", request.request_id.is_some()),
+        ("dry_run", request.dry_run),
+        ("trace", request.trace),
+        ("failure_in_response", request.failure_in_response),
+    ];
+    for (field, is_set) in forbidden_fields {
+        if is_set {
+            return Err(forbidden_field(field));
         }
     }
+
+    let command = Command::own(command::Kind::Call(request.clone()));
+    cirrus_kv::validate(&command, &shards.limits())?;
+
+    // A procedure that fails has read something, too, and may succeed once that changes.
+    Ok(query::Kind::Call(CallRequest {
+        failure_in_response: true,
+        ..request.clone()
+    }))
+}
+
+fn forbidden_field(field: &'static str) -> Failure {
+    Failure::invalid_field(field, "must not be set in a live query")
 }

@@ -27,30 +27,30 @@ const OPENED_AT_ONCE: usize = 16;
 /// A run begins after this many messages were dropped, even if more keep coming.
 const SKIPPED_MAX: usize = 1000;
 
+/// The data whose changes one feed reports.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Source {
     User(Bytes),
     Prefix(Bytes),
-    Database(u32, Bytes, String),
+    Database {
+        dbfile: u32,
+        user: Bytes,
+        dbname: String,
+    },
 }
 
 impl Source {
+    /// Returns the user who has all keys of a range, or else the prefix that its bounds share.
     fn of_range(KeyRange { start, end }: &KeyRange) -> Source {
-        match Footprint::of_scan(start, Some(&end[..]).filter(|end| !end.is_empty()))
-            .users
-            .pop_first()
-        {
-            Some(user) => Source::User(user),
-            None => Source::Prefix(
-                start.slice(
-                    ..start
-                        .iter()
-                        .zip(end)
-                        .take_while(|(one, other)| one == other)
-                        .count(),
-                ),
-            ),
+        // An empty end means that the range has none.
+        let upper_bound = if end.is_empty() { None } else { Some(&end[..]) };
+        if let Some(user) = Footprint::of_scan(start, upper_bound).users.pop_first() {
+            return Source::User(user);
         }
+
+        let byte_pairs = start.iter().zip(end);
+        let common_length = byte_pairs.take_while(|(one, other)| one == other).count();
+        Source::Prefix(start.slice(..common_length))
     }
 
     fn request(&self) -> FollowRequest {
@@ -67,7 +67,11 @@ impl Source {
                 prefix,
                 ..FollowRequest::default()
             },
-            Source::Database(dbfile, user, dbname) => FollowRequest {
+            Source::Database {
+                dbfile,
+                user,
+                dbname,
+            } => FollowRequest {
                 database: Some(SqlDatabase {
                     dbfile,
                     user,
@@ -79,24 +83,23 @@ impl Source {
     }
 }
 
+/// Returns the feeds that together report every change of what was read.
 fn sources_of(reads: &ReadSet) -> BTreeSet<Source> {
-    let of_keys = reads
-        .keys
-        .iter()
-        .map(|key| Bytes::copy_from_slice(routing_key(key)));
-    let mut sources: BTreeSet<Source> = of_keys
-        .chain(reads.users.iter().cloned())
-        .map(Source::User)
-        .collect();
+    let mut sources = BTreeSet::new();
+    for key in &reads.keys {
+        sources.insert(Source::User(Bytes::copy_from_slice(routing_key(key))));
+    }
+    sources.extend(reads.users.iter().cloned().map(Source::User));
     sources.extend(reads.ranges.iter().map(Source::of_range));
-    for SqlDatabase {
-        dbfile,
-        user,
-        dbname,
-    } in &reads.databases
-    {
-        if !sources.contains(&Source::User(user.clone())) {
-            sources.insert(Source::Database(*dbfile, user.clone(), dbname.clone()));
+
+    for database in &reads.databases {
+        // A user's feed also reports the changes of that user's databases.
+        if !sources.contains(&Source::User(database.user.clone())) {
+            sources.insert(Source::Database {
+                dbfile: database.dbfile,
+                user: database.user.clone(),
+                dbname: database.dbname.clone(),
+            });
         }
     }
     sources
@@ -104,27 +107,37 @@ fn sources_of(reads: &ReadSet) -> BTreeSet<Source> {
 
 /// Whether a change touches what was read. The keys and users in `reads` are sorted.
 fn concerns(change: &Change, reads: &ReadSet) -> bool {
-    let has =
-        |sorted: &[Bytes], name: &[u8]| sorted.binary_search_by(|one| one[..].cmp(name)).is_ok();
-    let was_read = |key: &Bytes| {
-        has(&reads.keys, key)
-            || has(&reads.users, routing_key(key))
-            || reads
-                .ranges
-                .iter()
-                .any(|KeyRange { start, end }| start <= key && (end.is_empty() || key < end))
-    };
-    let mut databases = change
-        .databases
+    for changed in &change.keys {
+        if let Some(pair) = &changed.pair
+            && was_key_read(&pair.key, reads)
+        {
+            return true;
+        }
+    }
+    for changed in &change.databases {
+        if let Some(database) = &changed.database
+            && (reads.databases.contains(database) || is_among(&database.user, &reads.users))
+        {
+            return true;
+        }
+    }
+    false
+}
+
+/// Whether a key was read by itself, with all of its user's data, or in a range.
+fn was_key_read(key: &Bytes, reads: &ReadSet) -> bool {
+    if is_among(key, &reads.keys) || is_among(routing_key(key), &reads.users) {
+        return true;
+    }
+    // An empty end means that the range has none.
+    reads
+        .ranges
         .iter()
-        .filter_map(|changed| changed.database.as_ref());
-    change
-        .keys
-        .iter()
-        .filter_map(|changed| changed.pair.as_ref())
-        .any(|pair| was_read(&pair.key))
-        || databases
-            .any(|database| reads.databases.contains(database) || has(&reads.users, &database.user))
+        .any(|KeyRange { start, end }| start <= key && (end.is_empty() || key < end))
+}
+
+fn is_among(name: &[u8], sorted: &[Bytes]) -> bool {
+    sorted.binary_search_by(|entry| entry[..].cmp(name)).is_ok()
 }
 
 struct Feed {
@@ -167,12 +180,14 @@ impl Dependencies {
             .databases
             .retain(|database| database_id(database).check(limits).is_ok());
         reads.users.retain(|user| !user.is_empty());
+
         let sources = sources_of(&reads);
         // The last feeds stay, since their messages are also what makes the runner look at the
         // catalog.
         if sources.is_empty() {
             return true;
         }
+
         self.feeds.retain(|source, _| sources.contains(source));
         self.reads = reads;
         self.feeds.len() == sources.len()
@@ -196,10 +211,13 @@ impl Dependencies {
             );
             return Err(Failure::new(Reason::ResultTooLarge, text).with("limit", FEEDS_MAX));
         }
+
         let open = |source: Source| async move {
-            let following = services
-                .feed
-                .follow(source.request(), true, None, Box::new(|| true));
+            let has_databases = true;
+            let following =
+                services
+                    .feed
+                    .follow(source.request(), has_databases, None, Box::new(|| true));
             Ok::<_, Failure>((source, meter.measure_future(following).await?))
         };
         let missing: Vec<_> = sources
@@ -207,17 +225,23 @@ impl Dependencies {
             .filter(|source| !self.feeds.contains_key(source))
             .map(open)
             .collect();
+
         let mut opening = stream::iter(missing).buffer_unordered(OPENED_AT_ONCE);
         while let Some((source, subscription)) = opening.try_next().await? {
-            let _permit = (!self.feeds.is_empty())
-                .then(|| services.watchers.try_acquire(tenant))
-                .transpose()?;
-            let named = source.clone();
+            // The first feed counts together with the subscriber.
+            let _permit = if self.feeds.is_empty() {
+                None
+            } else {
+                Some(services.watchers.try_acquire(tenant)?)
+            };
+
+            // A feed that fails yields its source, so that `next` knows which one to remove.
+            let failed_source = source.clone();
             let messages = metered(subscription, meter.clone())
-                .map_ok(|(message, _)| message)
+                .map_ok(|metered| metered.message)
                 .map_err(move |failure| {
                     tracing::debug!(%failure, "a live query opens its feed again");
-                    named.clone()
+                    failed_source.clone()
                 });
             let (messages, stop) = stream::abortable(messages);
             self.messages.push(messages.boxed());
@@ -235,9 +259,11 @@ impl Dependencies {
                 .iter()
                 .any(|change| concerns(change, &self.reads)),
             Some(Err(failed)) => {
+                // A change may have been missed. The next run opens the feed again.
                 self.feeds.remove(&failed);
                 true
             }
+            // Without any feed, no change is ever reported.
             None => std::future::pending().await,
         }
     }
@@ -287,7 +313,11 @@ mod tests {
             Source::User("bob".into()),
             Source::User("eve".into()),
             Source::Prefix("order".into()),
-            Source::Database(0, "dan".into(), "notes".to_owned()),
+            Source::Database {
+                dbfile: 0,
+                user: "dan".into(),
+                dbname: "notes".to_owned(),
+            },
         ];
         assert!(sources_of(&reads()) == expected.into());
     }

@@ -35,6 +35,7 @@ use self::definition::Definition;
 use self::runner::Runners;
 use self::subscriber::{Subscriber, ended};
 use crate::authorization::Authorizer;
+use crate::capacity::Capacity;
 use crate::context::RequestContext;
 use crate::memory::answers::Origin;
 use crate::metering::Meter;
@@ -75,9 +76,10 @@ impl Services {
             .check(&definition.suspect(caller))
     }
 
+    /// Returns how often an idle stream gets a message: the more watchers, the more rarely.
     fn idle_interval(&self) -> Duration {
-        (IDLE_INTERVAL_EACH * self.watchers.in_use() as u32)
-            .clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX)
+        let interval = IDLE_INTERVAL_EACH * self.watchers.in_use() as u32;
+        interval.clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX)
     }
 }
 
@@ -95,32 +97,31 @@ struct Open {
     stopping: Stopping,
     origin: Option<Origin>,
     tenant: u64,
-    /// What the last message has promised.
-    due_after: Duration,
+    /// The time within which the last message has promised another.
+    next_within: Duration,
 }
 
 impl LiveQueries {
-    /// `memory` counts kibibytes.
     pub(crate) fn new(
-        (cluster, shards, feed): (&Arc<ClusterView>, &Arc<Shards>, &Arc<ChangeFeed>),
+        cluster: &Arc<ClusterView>,
+        shards: &Arc<Shards>,
+        feed: &Arc<ChangeFeed>,
         authorizer: Authorizer,
-        (watchers, memory): (Limiter, Limiter),
+        capacity: &Capacity,
         stopping: Stopping,
     ) -> LiveQueries {
         metrics::describe_counter!(
             "cirrus_live_query_runs_total",
             "Runs of live queries. Equal ones share a run"
         );
-        let cluster = cluster.clone();
-        let shards = shards.clone();
-        let feed = feed.clone();
+
         let services = Arc::new(Services {
-            cluster,
-            shards,
-            feed,
+            cluster: cluster.clone(),
+            shards: shards.clone(),
+            feed: feed.clone(),
             authorizer,
-            watchers,
-            memory,
+            watchers: capacity.watchers.clone(),
+            memory: capacity.live_results.clone(),
         });
         LiveQueries {
             services,
@@ -135,20 +136,60 @@ impl LiveQueries {
         context: &RequestContext,
         request: SubscribeRequest,
     ) -> Result<Messages<SubscribeResponse>, Failure> {
-        let Services {
-            cluster,
-            shards,
-            authorizer,
-            watchers,
-            ..
-        } = &*self.services;
-        if !(1..=QUERIES_MAX).contains(&request.queries.len()) {
-            let problem = format!(
-                "are {}, and must be 1 to {QUERIES_MAX}",
-                request.queries.len()
-            );
+        let services = &self.services;
+        self.check_request(&request)?;
+
+        let definitions: Vec<_> = request
+            .queries
+            .iter()
+            .map(|query| self.validate_and_authorize(context, query))
+            .collect();
+        let first_allowed = match definitions.iter().flatten().next() {
+            Some(definition) => definition,
+            // All queries were refused, so the request fails as the first one did.
+            None => definitions[0].as_ref().map_err(Failure::clone)?,
+        };
+        // Whoever is denied here must not make the catalog's leader work. Each subscriber checks
+        // again before its first result.
+        services.authorizer.learn_rights(&context.caller).await?;
+
+        // Opening the stream counts as one request, of the first allowed query's user.
+        let evaluators = services.shards.evaluators();
+        let meter = Meter::new(evaluators, &context.caller, first_allowed.user());
+        drop(meter.enter(context.deadline).await?);
+
+        let mut outcomes = SelectAll::new();
+        let queries = definitions.into_iter().zip(&request.queries);
+        for (index, (definition, query)) in (0..).zip(queries) {
+            match definition {
+                Ok(definition) => {
+                    let permit = services.watchers.try_acquire(context.tenant)?;
+                    let membership = self.runners.join(services, definition, context)?;
+                    let subscriber =
+                        Subscriber::new(services, membership, index, &query.known_digest, permit);
+                    outcomes.push(subscriber.into_stream());
+                }
+                Err(failure) => {
+                    let refusal = SubscribeResponse {
+                        index,
+                        ..ended(failure)
+                    };
+                    outcomes.push(stream::iter([refusal]).boxed());
+                }
+            }
+        }
+        Ok(self.open_stream(context, outcomes))
+    }
+
+    /// Checks the number of queries, and that the cluster can serve live queries.
+    fn check_request(&self, request: &SubscribeRequest) -> Result<(), Failure> {
+        let count = request.queries.len();
+        if !(1..=QUERIES_MAX).contains(&count) {
+            let problem = format!("are {count}, and must be 1 to {QUERIES_MAX}");
             return Err(Failure::invalid_field("queries", problem));
         }
+
+        let cluster = &self.services.cluster;
         cluster.check_speaks_for_cluster()?;
         // A new node assumes the first level until it has read the catalog. Its refusal must not
         // end a query for good.
@@ -156,70 +197,38 @@ impl LiveQueries {
             .check_feature_level(feature_level::LAYOUT)
             .map_err(|_| Failure::unknown_feature_level())?;
         cluster.check_feature_level(feature_level::TRANSACTIONS)?;
-        let definitions: Vec<_> = request
-            .queries
-            .iter()
-            .map(|query| self.allowed(context, query))
-            .collect();
-        let first = match definitions
-            .iter()
-            .find_map(|definition| definition.as_ref().ok())
-        {
-            Some(first) => first,
-            None => definitions[0].as_ref().map_err(Failure::clone)?,
-        };
-        // Whoever is denied here must not make the catalog's leader work. Each subscriber checks
-        // again before its first result.
-        authorizer.learn_rights(&context.caller).await?;
-        drop(
-            Meter::new(shards.evaluators(), &context.caller, first.user())
-                .enter(context.deadline)
-                .await?,
-        );
-        let mut outcomes = SelectAll::new();
-        for (index, (definition, query)) in (0..).zip(definitions.into_iter().zip(&request.queries))
-        {
-            outcomes.push(match definition {
-                Ok(definition) => {
-                    let permit = watchers.try_acquire(context.tenant)?;
-                    let membership = self.runners.join(&self.services, definition, context)?;
-                    Subscriber::new(
-                        &self.services,
-                        membership,
-                        (index, &query.known_digest),
-                        permit,
-                    )
-                    .into_stream()
-                }
-                Err(failure) => stream::iter([SubscribeResponse {
-                    index,
-                    ..ended(failure)
-                }])
-                .boxed(),
-            });
-        }
-        let services = self.services.clone();
-        let stopping = self.stopping.clone();
-        let origin = context.origin.clone();
-        let due_after = services.idle_interval();
+        Ok(())
+    }
+
+    /// Returns the client's stream: a message which says that it is open, and then the outcomes.
+    fn open_stream(
+        &self,
+        context: &RequestContext,
+        outcomes: SelectAll<BoxStream<'static, SubscribeResponse>>,
+    ) -> Messages<SubscribeResponse> {
+        let next_within = self.services.idle_interval();
         let established = SubscribeResponse {
-            next_within_ms: due_after.as_millis() as u32,
+            next_within_ms: next_within.as_millis() as u32,
             ..SubscribeResponse::default()
         };
         let open = Open {
             outcomes,
-            services,
-            stopping,
-            origin,
+            services: self.services.clone(),
+            stopping: self.stopping.clone(),
+            origin: context.origin.clone(),
             tenant: context.tenant.id(),
-            due_after,
+            next_within,
         };
-        Ok(stream::iter([Ok(established)])
+        stream::iter([Ok(established)])
             .chain(stream::try_unfold(open, next))
-            .boxed())
+            .boxed()
     }
 
-    fn allowed(&self, context: &RequestContext, query: &LiveQuery) -> Result<Definition, Failure> {
+    fn validate_and_authorize(
+        &self,
+        context: &RequestContext,
+        query: &LiveQuery,
+    ) -> Result<Definition, Failure> {
         let definition = Definition::new(
             query,
             &self.services.shards,
@@ -233,13 +242,15 @@ impl LiveQueries {
     }
 }
 
+/// Returns the next outcome of any query, or an empty message if none comes in the promised time.
+/// Returns `None` once all queries have ended.
 async fn next(mut open: Open) -> Result<Option<(SubscribeResponse, Open)>, Failure> {
     let Open {
         outcomes,
         origin,
         tenant,
         stopping,
-        due_after,
+        next_within,
         ..
     } = &mut open;
     let outcome = async move {
@@ -252,25 +263,25 @@ async fn next(mut open: Open) -> Result<Option<(SubscribeResponse, Open)>, Failu
         }
         outcomes.next().await
     };
+
+    // The jitter only shortens the wait, so that the promise is kept.
+    let silence_max = next_within.mul_f32(rand::random_range(0.75..=1.0));
     let message = tokio::select! {
         biased;
         failure = stopping.wait() => return Err(failure),
         message = outcome => message,
-        () = tokio::time::sleep(due_after.mul_f32(rand::random_range(0.75..=1.0))) => Some(SubscribeResponse::default()),
+        () = tokio::time::sleep(silence_max) => Some(SubscribeResponse::default()),
     };
-    open.due_after = open.services.idle_interval();
-    Ok(message.map(|message| {
-        (
-            SubscribeResponse {
-                next_within_ms: open.due_after.as_millis() as u32,
-                ..message
-            },
-            open,
-        )
-    }))
+
+    open.next_within = open.services.idle_interval();
+    let Some(mut message) = message else {
+        return Ok(None);
+    };
+    message.next_within_ms = open.next_within.as_millis() as u32;
+    Ok(Some((message, open)))
 }
 
 /// Returns the kibibytes that a message takes in memory, roughly.
-fn weight(message: &impl prost::Message) -> usize {
+fn size_kib(message: &impl prost::Message) -> usize {
     message.encoded_len().div_ceil(1024)
 }

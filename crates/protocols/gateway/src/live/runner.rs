@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_limiter::Permit;
+use cirrus_limiter::{Permit, Tenant};
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::internal::v1::{CallWithReads, Caller, ReadSet, query_result};
 use cirrus_proto::v1::subscribe_response::Outcome;
@@ -25,7 +25,7 @@ use super::catalog_watch::CatalogWatch;
 use super::definition::Definition;
 use super::dependencies::Dependencies;
 use super::subscriber::ended;
-use super::{Services, weight};
+use super::{Services, size_kib};
 use crate::context::RequestContext;
 use crate::metering::Meter;
 use crate::shards::mismatched_reply;
@@ -83,9 +83,19 @@ struct Handle {
     key: Arc<[u8]>,
 }
 
+impl Handle {
+    /// Whether the runner has published its last message.
+    fn has_ended(&self) -> bool {
+        let outcome = self.shared.outcome.borrow();
+        outcome.as_ref().is_some_and(|last| last.has_ended)
+    }
+}
+
 impl Drop for Handle {
     fn drop(&mut self) {
         self.task.abort();
+
+        // A new runner may have taken this key already. Its entry must stay.
         let mut runners = self.runners.0.lock();
         if runners
             .get(&self.key)
@@ -139,19 +149,14 @@ impl Runners {
             is_forwarded: false,
             ..context.clone()
         });
+
         // Declared before the guard, since dropping the last handle takes the lock.
         let found;
         let mut runners = self.0.lock();
         found = runners.get(&key).and_then(Weak::upgrade);
-        let has_ended = |handle: &Handle| {
-            handle
-                .shared
-                .outcome
-                .borrow()
-                .as_ref()
-                .is_some_and(|last| last.has_ended)
-        };
-        if let Some(handle) = found.as_ref().filter(|handle| !has_ended(handle)) {
+        if let Some(handle) = &found
+            && !handle.has_ended()
+        {
             handle.shared.subscribers.lock().push_back(context.clone());
             let runs_before = handle.shared.runs_begun.load(SeqCst);
             handle.shared.joined.notify_one();
@@ -161,21 +166,26 @@ impl Runners {
                 runs_before,
             });
         }
+
+        // The query is in memory twice: as the key, and as the definition.
+        let query_kib = (2 * key.len()).div_ceil(1024);
+        let memory = services
+            .memory
+            .try_acquire_many(context.tenant, query_kib)?;
         let shared = Arc::new(Shared {
             definition,
             outcome: watch::Sender::new(None),
             subscribers: Mutex::new([context.clone()].into()),
             runs_begun: AtomicU64::new(0),
             joined: Notify::new(),
-            _memory: services
-                .memory
-                .try_acquire_many(context.tenant, (2 * key.len()).div_ceil(1024))?,
+            _memory: memory,
         });
+
         // The runner is created in its task, since that reads the catalog, and other subscribers
         // wait for the lock.
         let services = services.clone();
-        let of_runner = shared.clone();
-        let task = tokio::spawn(async move { Runner::new(services, of_runner).serve().await })
+        let runner_shared = shared.clone();
+        let task = tokio::spawn(async move { Runner::new(services, runner_shared).serve().await })
             .abort_handle();
         let handle = Arc::new(Handle {
             shared,
@@ -210,6 +220,18 @@ enum Next {
     Retry,
 }
 
+impl Next {
+    /// Returns how long the query waits for a change before it runs anyway; `None` for no limit.
+    fn wait_max(&self, backoff: Duration, is_first_attempt: bool) -> Option<Duration> {
+        match self {
+            Next::AfterChange => None,
+            Next::Unsettled if is_first_attempt => Some(Duration::ZERO),
+            Next::Unsettled => Some(backoff.min(SHORT_BACKOFF_MAX)),
+            Next::Retry => Some(backoff.clamp(SHORT_BACKOFF_MAX, LONG_BACKOFF_MAX)),
+        }
+    }
+}
+
 /// Why a run has no outcome.
 enum Interrupted {
     Temporary(Failure),
@@ -238,15 +260,18 @@ impl Runner {
         }
     }
 
+    /// Runs the query again and again, until a failure ends it for good.
     async fn serve(&mut self) {
         let mut failing_since = None;
         // Counts the runs in a row that did not end with `Next::AfterChange`.
         let mut retries = RETRY.start();
         loop {
             let began = Instant::now();
+            // This run serves all changes and subscribers that have arrived so far.
             self.dependencies.skip_arrived();
             let _ = self.shared.joined.notified().now_or_never();
             let run = self.shared.runs_begun.fetch_add(1, SeqCst) + 1;
+
             let Some(context) = self.allowed_subscriber() else {
                 // This makes all subscribers check their rights.
                 self.shared.outcome.send_modify(|_| {});
@@ -254,6 +279,7 @@ impl Runner {
                     tokio::time::timeout(SHORT_BACKOFF_MAX, self.shared.joined.notified()).await;
                 continue;
             };
+
             let is_first_attempt = retries.attempt() == 1;
             let backoff = retries.next_pause();
             // Boxed, since each idle query would otherwise keep the memory for this future.
@@ -261,14 +287,9 @@ impl Runner {
                 Ok(next) => {
                     failing_since = None;
                     let pause_until = Instant::now() + began.elapsed().clamp(PAUSE_MIN, PAUSE_MAX);
-                    let patience = match next {
-                        Next::AfterChange => None,
-                        Next::Unsettled if is_first_attempt => Some(Duration::ZERO),
-                        Next::Unsettled => Some(backoff.min(SHORT_BACKOFF_MAX)),
-                        Next::Retry => Some(backoff.clamp(SHORT_BACKOFF_MAX, LONG_BACKOFF_MAX)),
-                    };
-                    if let Some(patience) = patience {
-                        let _ = tokio::time::timeout(patience, self.wait_for_change()).await;
+                    if let Some(wait_max) = next.wait_max(backoff, is_first_attempt) {
+                        // The query runs again whether or not a change comes in time.
+                        let _ = tokio::time::timeout(wait_max, self.wait_for_change()).await;
                     } else {
                         retries.reset();
                         self.wait_for_change().await;
@@ -278,17 +299,11 @@ impl Runner {
                 Err(Interrupted::Final(failure)) => return self.publish(run, ended(failure), None),
                 Err(Interrupted::Temporary(failure)) => {
                     // The failure may be this caller's alone.
-                    self.put_last(|other| other.tenant == context.tenant);
-                    let is_limit = matches!(
-                        failure.reason,
-                        Reason::QuotaExceeded | Reason::ShareExceeded | Reason::TooManyRequests
-                    );
-                    let pause = backoff.min(if is_limit {
-                        LONG_BACKOFF_MAX
-                    } else {
-                        SHORT_BACKOFF_MAX
-                    });
-                    let pause = pause.max(failure.retry_after.unwrap_or_default().min(FAILING_MAX));
+                    self.put_last(context.tenant);
+                    let pause = pause_after(&failure, backoff);
+
+                    // Subscribers only learn of a failure that lasts, and is not about one
+                    // caller's request.
                     if failure.advice() != Advice::FixRequest
                         && failing_since.get_or_insert(began).elapsed() >= FAILING_MAX
                     {
@@ -313,14 +328,16 @@ impl Runner {
         subscribers.front().cloned()
     }
 
-    fn put_last(&self, is_meant: impl Fn(&RequestContext) -> bool) {
-        self.shared
-            .subscribers
-            .lock()
+    /// Moves a tenant's subscribers to the end, so that the next run is made in another's name.
+    fn put_last(&self, tenant: Tenant) {
+        let mut subscribers = self.shared.subscribers.lock();
+        // The sort is stable, and `false` comes first.
+        subscribers
             .make_contiguous()
-            .sort_by_key(|context| is_meant(context));
+            .sort_by_key(|context| context.tenant == tenant);
     }
 
+    /// Waits until a subscriber joins, or the query's data or its entries in the catalog change.
     async fn wait_for_change(&mut self) {
         loop {
             let has_changed = tokio::select! {
@@ -342,53 +359,61 @@ impl Runner {
     /// Runs the query, and publishes its outcome.
     async fn run(&mut self, run: u64, context: &RequestContext) -> Result<Next, Interrupted> {
         let deadline = Instant::now() + self.services.shards.deadlines().default;
-        let opening = tokio::time::timeout_at(
-            deadline,
-            self.dependencies
-                .open(&self.services, &self.meter, context.tenant),
-        );
-        match opening.await.unwrap_or_else(|_| {
-            Err(Failure::new(
-                Reason::DeadlineExceeded,
-                "the feed did not open in time",
-            ))
-        }) {
-            Ok(()) => {}
-            Err(failure)
-                if matches!(
-                    failure.reason,
-                    Reason::ResultTooLarge | Reason::InvalidField
-                ) =>
-            {
-                return Err(Interrupted::Final(failure));
-            }
-            Err(failure) => return Err(Interrupted::Temporary(failure)),
-        }
+        self.open_feeds(context.tenant, deadline).await?;
+
         metrics::counter!("cirrus_live_query_runs_total").increment(1);
-        let (outcome, is_settled) = match self
-            .read(&RequestContext {
-                deadline,
-                ..context.clone()
-            })
-            .await
-        {
-            Ok(query_result::Kind::SqlQuery(response)) => (Outcome::Sql(response), true),
+        let read_context = RequestContext {
+            deadline,
+            ..context.clone()
+        };
+        let mut next = Next::AfterChange;
+        let outcome = match self.read(&read_context).await {
+            Ok(query_result::Kind::SqlQuery(response)) => Outcome::Sql(response),
             Ok(query_result::Kind::CallWithReads(CallWithReads {
                 response: Some(response),
                 reads,
-            })) => (
-                outcome_of(response),
-                self.depend_on(reads.unwrap_or_default()),
-            ),
+            })) => {
+                let is_settled = self.depend_on(reads.unwrap_or_default());
+                if !is_settled {
+                    next = Next::Unsettled;
+                }
+                outcome_of(response)
+            }
             Ok(_) => return Err(Interrupted::Final(mismatched_reply())),
-            Err(failure) => (self.outcome_of_failure(failure, context).await?, true),
+            Err(failure) => self.outcome_of_failure(failure, context).await?,
         };
-        let next = match &outcome {
-            Outcome::Failure(failure) => after_failure(failure.clone().into())?,
-            _ => None,
+        if let Outcome::Failure(failure) = &outcome {
+            next = after_failure(failure.clone().into())?.unwrap_or(next);
+        }
+
+        self.replace_outcome(run, outcome, context.tenant)?;
+        Ok(next)
+    }
+
+    /// Opens the missing feeds of what the last run has read.
+    async fn open_feeds(&mut self, tenant: Tenant, deadline: Instant) -> Result<(), Interrupted> {
+        let opening = self.dependencies.open(&self.services, &self.meter, tenant);
+        let failure = match tokio::time::timeout_at(deadline, opening).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(failure)) => failure,
+            Err(_) => Failure::new(Reason::DeadlineExceeded, "the feed did not open in time"),
         };
+        match failure.reason {
+            Reason::ResultTooLarge | Reason::InvalidField => Err(Interrupted::Final(failure)),
+            _ => Err(Interrupted::Temporary(failure)),
+        }
+    }
+
+    /// Publishes an outcome in place of the last one, and counts its memory for `tenant`.
+    fn replace_outcome(
+        &self,
+        run: u64,
+        outcome: Outcome,
+        tenant: Tenant,
+    ) -> Result<(), Interrupted> {
         let message = self.meter.measure(|| with_digest(outcome));
-        // The last outcome makes room first.
+
+        // The last outcome makes room first. Returning false wakes no subscriber for that.
         self.shared.outcome.send_if_modified(|last| {
             *last = None;
             false
@@ -396,14 +421,10 @@ impl Runner {
         let memory = self
             .services
             .memory
-            .try_acquire_many(context.tenant, weight(&message))
+            .try_acquire_many(tenant, size_kib(&message))
             .map_err(Interrupted::Temporary)?;
         self.publish(run, message, Some(memory));
-        Ok(next.unwrap_or(if is_settled {
-            Next::AfterChange
-        } else {
-            Next::Unsettled
-        }))
+        Ok(())
     }
 
     /// Takes what a call has read. Returns whether all of it had a feed.
@@ -423,17 +444,10 @@ impl Runner {
     }
 
     async fn read(&mut self, context: &RequestContext) -> Result<query_result::Kind, Failure> {
-        let (query, shard_id) = self
-            .shared
-            .definition
-            .routed(&context.caller, &self.services.shards)?;
-        self.services
-            .shards
-            .read(context, shard_id, &query)
-            .await?
-            .value
-            .kind
-            .ok_or_else(mismatched_reply)
+        let shards = &self.services.shards;
+        let (query, shard_id) = self.shared.definition.routed(&context.caller, shards)?;
+        let routed = shards.read(context, shard_id, &query).await?;
+        routed.value.kind.ok_or_else(mismatched_reply)
     }
 
     /// A failure is an outcome if another state of the data, or another version of the library, may
@@ -450,6 +464,9 @@ impl Runner {
                     .learn_rights(&context.caller)
                     .await
                     .map_err(Interrupted::Temporary)?;
+
+                // If the caller has lost its right, another subscriber can take over. If not, the
+                // query itself does something that is denied.
                 match self
                     .services
                     .check_right(&self.shared.definition, &context.caller)
@@ -480,25 +497,26 @@ impl Runner {
     }
 }
 
-/// Leaves out what differs from run to run.
-fn outcome_of(
-    CallResponse {
-        result,
-        value,
-        failure,
-        ..
-    }: CallResponse,
-) -> Outcome {
-    failure.map_or_else(
-        || {
-            Outcome::Call(CallResponse {
-                result,
-                value,
-                ..CallResponse::default()
-            })
-        },
-        Outcome::Failure,
-    )
+/// Returns how long to wait after a temporary failure.
+fn pause_after(failure: &Failure, backoff: Duration) -> Duration {
+    let backoff_max = match failure.reason {
+        Reason::QuotaExceeded | Reason::ShareExceeded | Reason::TooManyRequests => LONG_BACKOFF_MAX,
+        _ => SHORT_BACKOFF_MAX,
+    };
+    let advised_pause = failure.retry_after.unwrap_or_default().min(FAILING_MAX);
+    backoff.min(backoff_max).max(advised_pause)
+}
+
+/// Returns the outcome of a call, without the fields that differ from run to run.
+fn outcome_of(response: CallResponse) -> Outcome {
+    match response.failure {
+        Some(failure) => Outcome::Failure(failure),
+        None => Outcome::Call(CallResponse {
+            result: response.result,
+            value: response.value,
+            ..CallResponse::default()
+        }),
+    }
 }
 
 /// Returns what follows from a failure that does not simply depend on the data that was read.
@@ -516,15 +534,15 @@ fn after_failure(failure: Failure) -> Result<Option<Next>, Interrupted> {
     }
 }
 
+/// Returns the message for an outcome. Equal outcomes get equal digests.
 fn with_digest(outcome: Outcome) -> SubscribeResponse {
     let mut encoded = Vec::new();
     match &outcome {
-        // The metadata has no fixed order.
-        Outcome::Failure(failure) => encoded.extend(
-            [&failure.reason, &failure.message]
-                .into_iter()
-                .flat_map(|text| text.bytes()),
-        ),
+        // The metadata is left out, since it has no fixed order.
+        Outcome::Failure(failure) => {
+            encoded.extend_from_slice(failure.reason.as_bytes());
+            encoded.extend_from_slice(failure.message.as_bytes());
+        }
         other => other.encode(&mut encoded),
     }
     let digest = Bytes::copy_from_slice(&Sha256::digest(encoded)[..DIGEST_BYTES]);

@@ -43,11 +43,13 @@ impl Subscriber {
     pub(super) fn new(
         services: &Arc<Services>,
         membership: Membership,
-        (index, known_digest): (u32, &[u8]),
+        index: u32,
+        known_digest: &[u8],
         _permit: Permit,
     ) -> Subscriber {
-        let digest =
-            Bytes::copy_from_slice(&known_digest[..known_digest.len().min(DIGEST_BYTES_MAX)]);
+        // Copied and cut, so that the client's bytes take little memory.
+        let digest_length = known_digest.len().min(DIGEST_BYTES_MAX);
+        let digest = Bytes::copy_from_slice(&known_digest[..digest_length]);
         let outcomes = membership.shared().outcome.subscribe();
         Subscriber {
             services: services.clone(),
@@ -67,12 +69,16 @@ impl Subscriber {
                 index: subscriber.index,
                 ..subscriber.next().await
             };
-            let rest = (!message.has_ended).then_some(subscriber);
-            Some((message, rest))
+            if message.has_ended {
+                // The subscriber leaves its runner now, and not when the stream is polled again.
+                return Some((message, None));
+            }
+            Some((message, Some(subscriber)))
         };
         stream::unfold(Some(self), next).boxed()
     }
 
+    /// Waits for a new outcome. If the client loses its right, returns the last message.
     async fn next(&mut self) -> SubscribeResponse {
         loop {
             let published = self.outcomes.borrow_and_update().clone();
@@ -95,46 +101,41 @@ impl Subscriber {
         }
     }
 
-    /// Returns the message for an outcome, unless that is too old or nothing new.
-    fn take(
-        &mut self,
-        Published {
-            run,
-            digest,
-            has_ended,
-            message,
-            ..
-        }: &Published,
-    ) -> Option<SubscribeResponse> {
+    /// Returns the message for an outcome, and records and charges it as sent. Returns `None` if
+    /// the outcome is too old, or nothing new.
+    fn take(&mut self, published: &Published) -> Option<SubscribeResponse> {
         let decode = || {
-            SubscribeResponse::decode(message.clone())
+            SubscribeResponse::decode(published.message.clone())
                 .unwrap_or_else(|error| ended(Failure::internal(error)))
         };
-        if *has_ended {
+        if published.has_ended {
             return Some(decode());
         }
-        let is_known = *digest == self.digest;
-        if *run <= self.membership.runs_before || is_known && self.has_answered {
+
+        // A run that began before the client subscribed may be older than what it has seen.
+        if published.run <= self.membership.runs_before {
             return None;
         }
-        self.digest = digest.clone();
+        // The first outcome is always answered, if only to confirm the digest that the client has.
+        let is_known = published.digest == self.digest;
+        if is_known && self.has_answered {
+            return None;
+        }
+
+        self.digest = published.digest.clone();
         self.has_answered = true;
         if is_known {
-            let outcome = Some(Outcome::Unchanged(true));
-            let digest = self.digest.clone();
             return Some(SubscribeResponse {
-                outcome,
-                digest,
+                outcome: Some(Outcome::Unchanged(true)),
+                digest: self.digest.clone(),
                 ..SubscribeResponse::default()
             });
         }
+
+        let evaluators = self.services.shards.evaluators();
         let user = self.membership.shared().definition.user();
-        Meter::new(
-            self.services.shards.evaluators(),
-            self.membership.caller(),
-            user,
-        )
-        .charge_answer(message.len());
+        let meter = Meter::new(evaluators, self.membership.caller(), user);
+        meter.charge_answer(published.message.len());
         Some(decode())
     }
 }

@@ -107,20 +107,23 @@ impl ConnectionAnswers {
     /// connections at once, so only one of the tenant's connections at a time may exceed the node's
     /// limit.
     pub(crate) fn has_room_for_change(self: &Arc<Self>, tenant: u64) -> bool {
-        if self.is_full() || !self.answers.is_full() {
-            return !self.is_full();
+        if self.is_full() {
+            return false;
         }
+        if !self.answers.is_full() {
+            return true;
+        }
+
+        // A connection keeps its tenant's turn until it closes, or its client has read everything.
         let mut exceeding = self.answers.exceeding.lock();
-        exceeding.retain(|_, connection| {
-            connection
-                .upgrade()
-                .is_some_and(|connection| connection.bytes() > 0)
+        exceeding.retain(|_, connection| match connection.upgrade() {
+            Some(connection) => connection.bytes() > 0,
+            None => false,
         });
-        exceeding
+        let holder = exceeding
             .entry(tenant)
-            .or_insert_with(|| Arc::downgrade(self))
-            .as_ptr()
-            == Arc::as_ptr(self)
+            .or_insert_with(|| Arc::downgrade(self));
+        holder.as_ptr() == Arc::as_ptr(self)
     }
 
     /// Returns a failure if too many bytes are already waiting, so that an answer of this size must
@@ -129,17 +132,21 @@ impl ConnectionAnswers {
         if !self.is_full() {
             return None;
         }
-        let most = self.answers.connection_bytes_max;
+
+        // A command cannot run again for its answer, so it gets twice the limit while the node has
+        // room.
+        let connection_bytes_max = self.answers.connection_bytes_max;
         let limit = if self.answers.is_full() {
-            most
+            connection_bytes_max
         } else {
-            2 * most
+            2 * connection_bytes_max
         };
         let bytes = self.bytes();
         let answer_bytes = answer_bytes();
         if bytes <= limit || answer_bytes < COUNTED_FROM_BYTES {
             return None;
         }
+
         let message = format!(
             "the answer of {answer_bytes} bytes was dropped, since {bytes} bytes of answers wait \
              for the client of this connection, above the limit of {limit}; what the request \

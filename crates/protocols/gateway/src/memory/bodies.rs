@@ -35,6 +35,10 @@ const AGE_MAX: Duration = Duration::from_secs(10);
 /// How often waiting requests check for room.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The id of the tenant that stands for the other nodes, or for all clients of a cluster without
+/// accounts.
+const NO_TENANT: u64 = 0;
+
 /// Returns how long a body may take of which this many bytes have arrived.
 pub(crate) fn time_allowed(bytes: usize) -> Duration {
     GRACE + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN)
@@ -100,6 +104,7 @@ impl Bodies {
         let _permit = self.limiter.try_acquire(tenant)?;
         let tenant = tenant.id();
         let began = Instant::now();
+
         let mut requests = self.requests.lock();
         let number = requests.next_number;
         requests.next_number += 1;
@@ -113,15 +118,14 @@ impl Bodies {
                 reader: None,
             },
         );
-        let bodies = Arc::clone(self);
-        let waited = Duration::ZERO;
+
         Ok(ArrivingBody {
-            bodies,
+            bodies: Arc::clone(self),
             number,
             tenant,
             bytes: 0,
             began,
-            waited,
+            waited: Duration::ZERO,
             next_check: None,
             timer: None,
             _permit,
@@ -133,12 +137,13 @@ impl Requests {
     fn remove(&mut self, number: u64) -> Option<Request> {
         let request = self.by_number.remove(&number)?;
         self.bytes -= request.bytes;
-        if let Some(own) = self
-            .by_tenant
-            .remove(&request.tenant)
-            .filter(|own| *own > request.bytes)
+
+        // A tenant only has an entry while it holds any bytes.
+        if let Some(tenant_bytes) = self.by_tenant.remove(&request.tenant)
+            && tenant_bytes > request.bytes
         {
-            self.by_tenant.insert(request.tenant, own - request.bytes);
+            self.by_tenant
+                .insert(request.tenant, tenant_bytes - request.bytes);
         }
         Some(request)
     }
@@ -146,20 +151,19 @@ impl Requests {
     /// Returns the newest request of the heaviest tenant, if that holds more than twice as much as
     /// this one.
     fn of_heavier_than(&self, tenant: u64) -> Option<u64> {
-        let held = |tenant| self.by_tenant.get(&tenant).copied().unwrap_or(0);
-        // Tenant 0 stands for the other nodes, or for all clients of a cluster without accounts.
-        let heaviest = self
-            .by_tenant
-            .range(1..)
-            .map(|(_, bytes)| *bytes)
-            .max()
-            .filter(|most| *most > 2 * held(tenant))?;
-        let is_theirs = |request: &Request| {
-            request.tenant != 0 && request.bytes > 0 && held(request.tenant) == heaviest
+        let bytes_of = |tenant| self.by_tenant.get(&tenant).copied().unwrap_or(0);
+        let tenants = self.by_tenant.range(NO_TENANT + 1..);
+        let heaviest_bytes = tenants.map(|(_, bytes)| *bytes).max()?;
+        if heaviest_bytes <= 2 * bytes_of(tenant) {
+            return None;
+        }
+
+        let is_of_heaviest = |request: &Request| {
+            request.tenant != NO_TENANT && bytes_of(request.tenant) == heaviest_bytes
         };
         self.by_number
             .iter()
-            .rfind(|(_, request)| is_theirs(request))
+            .rfind(|(_, request)| request.bytes > 0 && is_of_heaviest(request))
             .map(|(number, _)| *number)
     }
 
@@ -169,11 +173,26 @@ impl Requests {
             .by_number
             .iter()
             .find(|(_, request)| request.bytes > 0 && request.active.elapsed() >= SILENCE_MAX);
-        let slow = || {
-            self.oldest()
-                .filter(|(_, request)| request.began.elapsed() >= AGE_MAX)
-        };
-        silent.or_else(slow).map(|(number, _)| *number)
+        if let Some((number, _)) = silent {
+            return Some(*number);
+        }
+
+        let (number, oldest) = self.oldest()?;
+        (oldest.began.elapsed() >= AGE_MAX).then_some(*number)
+    }
+
+    /// Cancels requests of heavier tenants, and then stalled ones, until the bytes are within
+    /// `limit` or no such request is left.
+    fn make_room(&mut self, tenant: u64, limit: usize) {
+        while self.bytes > limit
+            && let Some(number) = self.of_heavier_than(tenant).or_else(|| self.stalled())
+            && let Some(cancelled) = self.remove(number)
+        {
+            // The reader notices the cancellation when it next asks for room.
+            if let Some(reader) = cancelled.reader {
+                reader.wake();
+            }
+        }
     }
 
     /// Returns the oldest request that holds any memory.
@@ -206,42 +225,30 @@ impl ArrivingBody {
         loop {
             let limit = self.bodies.bytes_max;
             let mut requests = self.bodies.requests.lock();
-            while requests.bytes > limit
-                && let Some(cancelled) = requests
-                    .of_heavier_than(self.tenant)
-                    .or_else(|| requests.stalled())
-                && let Some(request) = requests.remove(cancelled)
-            {
-                if let Some(reader) = request.reader {
-                    reader.wake();
-                }
-            }
+            requests.make_room(self.tenant, limit);
+
+            // Above the limit, small bodies and the oldest one go on, so that some request ends.
             let may_read = requests.bytes <= limit
                 || self.bytes <= SMALL_BODY_BYTES
                 || requests
                     .oldest()
                     .is_some_and(|(number, _)| *number == self.number);
             let Some(request) = requests.by_number.get_mut(&self.number) else {
-                let message = format!(
-                    "the request made way for others before it was whole: large requests that are \
-                     arriving take more than {limit} bytes, the node's limit"
-                );
-                let failure = Failure::new(Reason::TooManyRequests, message).with("limit", limit);
-                return Poll::Ready(Err(failure.retry_after(SILENCE_MAX)));
+                return Poll::Ready(Err(cancellation(limit)));
             };
             request.reader = Some(context.waker().clone());
             if may_read {
                 self.next_check = None;
                 return Poll::Ready(Ok(()));
             }
+
+            // The client is not to blame for this wait, so it does not count as silence.
             request.active = Instant::now();
             drop(requests);
-            ready!(
-                self.next_check
-                    .get_or_insert_with(|| Box::pin(tokio::time::sleep(CHECK_INTERVAL)))
-                    .as_mut()
-                    .poll(context)
-            );
+            let next_check = self
+                .next_check
+                .get_or_insert_with(|| Box::pin(tokio::time::sleep(CHECK_INTERVAL)));
+            ready!(next_check.as_mut().poll(context));
             self.next_check = None;
             self.waited += CHECK_INTERVAL;
         }
@@ -259,12 +266,23 @@ impl ArrivingBody {
             timer.as_mut().reset(deadline);
         }
         ready!(timer.as_mut().poll(context));
+
         let bytes = self.bytes;
         let limit_ms = allowed.as_millis();
         let message =
             format!("only {bytes} bytes of the request arrived within {limit_ms} ms, the limit");
         Poll::Ready(Failure::new(Reason::DeadlineExceeded, message).with("limit", limit_ms))
     }
+}
+
+/// Returns the failure of a request that has made way for others.
+fn cancellation(limit: usize) -> Failure {
+    let message = format!(
+        "the request made way for others before it was whole: large requests that are arriving \
+         take more than {limit} bytes, the node's limit"
+    );
+    let failure = Failure::new(Reason::TooManyRequests, message).with("limit", limit);
+    failure.retry_after(SILENCE_MAX)
 }
 
 impl Drop for ArrivingBody {

@@ -97,6 +97,7 @@ impl ReadQueue {
             let is_next = {
                 let mut state = self.state();
                 let is_next = state.reads.keys().next() == Some(&queued.key);
+                // A client that reads in order waits for this answer before it frees any room.
                 let is_oldest = state
                     .answers
                     .keys()
@@ -108,7 +109,9 @@ impl ReadQueue {
                 }
                 is_next
             };
+
             if is_next {
+                // Nothing wakes it when another connection frees room, so it also looks regularly.
                 let _ = timeout(CHECK_INTERVAL, queued.woken.notified()).await;
             } else {
                 queued.woken.notified().await;

@@ -3,7 +3,7 @@
 use cirrus_auth::changes::no_account;
 use cirrus_auth::{Action, AuditLevel, Policy, Resource, SCRIPT_PROCEDURE, needs, token};
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::Caller;
+use cirrus_proto::internal::v1::{Caller, CallerKind};
 use cirrus_proto::v1::test_access_request::Subject;
 use cirrus_proto::v1::{self, Account, CallRequest};
 use tokio::sync::mpsc;
@@ -15,12 +15,17 @@ use crate::metering::charge_own_user;
 use crate::streams::messages_of;
 
 operations! {
-    "Access/GetAccess": v1::GetAccessRequest => one v1::GetAccessResponse, Need::RightToLook(Action::Access),
+    "Access/GetAccess": v1::GetAccessRequest => one v1::GetAccessResponse,
+        Need::RightToLook(Action::Access),
         |gateway, context, _| describe(gateway, context).await;
-    "Access/ChangeAccess": v1::ChangeAccessRequest => one v1::ChangeAccessResponse, Need::Right(Action::Access),
+    "Access/ChangeAccess": v1::ChangeAccessRequest => one v1::ChangeAccessResponse,
+        Need::Right(Action::Access),
         |gateway, context, request| {
-            let change = request.change.ok_or_else(|| Failure::invalid_field("change", "one must be set"))?;
-            gateway.node.security().access().change_access(&context.caller, change, context.deadline).await
+            let Some(change) = request.change else {
+                return Err(Failure::invalid_field("change", "one must be set"));
+            };
+            let access = gateway.node.security().access();
+            access.change_access(&context.caller, change, context.deadline).await
         };
     "Access/CreateToken": v1::CreateTokenRequest => one v1::CreateTokenResponse, Need::Credentials,
         |gateway, context, request| {
@@ -32,7 +37,8 @@ operations! {
             charge_own_user(gateway.node.evaluators(), context).await?;
             explain(gateway, context, request).await
         };
-    "Access/FollowAudit": v1::FollowAuditRequest => stream v1::FollowAuditResponse, Need::LocalRight(Action::Audit),
+    "Access/FollowAudit": v1::FollowAuditRequest => stream v1::FollowAuditResponse,
+        Need::LocalRight(Action::Audit),
         |gateway, context, request| {
             let permit = gateway.capacity.audit_subscribers.try_acquire(context.tenant)?;
             let (messages, stream) = mpsc::channel(1);
@@ -49,10 +55,14 @@ operations! {
             });
             Ok(messages_of(stream))
         };
-    "Access/GetUsage": v1::GetUsageRequest => one v1::GetUsageResponse, Need::RightToLook(Action::Cluster),
-        |gateway, context, request| gateway.node.security().usage().get_usage(request, context.deadline).await;
+    "Access/GetUsage": v1::GetUsageRequest => one v1::GetUsageResponse,
+        Need::RightToLook(Action::Cluster),
+        |gateway, context, request| {
+            gateway.node.security().usage().get_usage(request, context.deadline).await
+        };
 }
 
+/// Returns the roles, accounts and quotas, with all changes that have been acknowledged.
 async fn describe(
     gateway: &Gateway,
     context: &RequestContext,
@@ -63,6 +73,7 @@ async fn describe(
         .records()
         .learn_rights(context.deadline)
         .await?;
+
     let policy = gateway.authorizer.rights().policy();
     let accounts = policy
         .stored()
@@ -97,6 +108,7 @@ async fn impersonate(
             Resource::Request(&format!("{purpose} for {name}")),
         )
         .await?;
+
     let epoch = authorizer
         .rights()
         .policy()
@@ -109,6 +121,7 @@ async fn impersonate(
     })
 }
 
+/// Creates a token for the caller, or for the account that the request names.
 async fn sign(
     gateway: &Gateway,
     context: &RequestContext,
@@ -122,49 +135,35 @@ async fn sign(
     };
     // A certificate from another authority has no epoch, but its tokens must be revocable with the
     // account.
-    if parent.epoch == 0 && parent.kind() == cirrus_proto::internal::v1::CallerKind::Account {
+    if parent.epoch == 0 && parent.kind() == CallerKind::Account {
         parent.epoch = policy
             .account(&parent.name)
             .map_or(0, |account| account.epoch);
     }
+
+    // 0 stands for no token.
     let id = rand::random::<u64>().max(1);
     let caller = token::derive(&parent, &request, id, node.cluster().now_ms())?;
-    if let Some(role) = request.only_roles.iter().find(|role| {
-        !gateway
-            .authorizer
-            .rights()
-            .policy()
-            .roles_of(&parent)
-            .contains(role)
-    }) {
-        return Err(Failure::invalid_field(
-            "only_roles",
-            format!(
-                "{} does not have the role {:?}",
-                parent.label(),
-                format!("{role:.64}")
-            ),
-        ));
-    }
-    let token = token::sign(
-        &node
-            .security()
-            .access()
-            .signing_key(context.deadline)
-            .await?,
-        &caller,
-    );
+    check_roles(gateway, &parent, &request.only_roles)?;
+
+    let key = node
+        .security()
+        .access()
+        .signing_key(context.deadline)
+        .await?;
+    let token = token::sign(&key, &caller);
+
     let user = if caller.only_user.is_empty() {
         String::new()
     } else {
         format!(" for user {}", caller.only_user.escape_ascii())
     };
-    let made = format!("token {id:016x} of {}{user}", caller.label());
+    let description = format!("token {id:016x} of {}{user}", caller.label());
     gateway.authorizer.note(
         AuditLevel::Writes,
         &context.caller,
         "create",
-        Resource::Request(&made),
+        Resource::Request(&description),
     );
     Ok(v1::CreateTokenResponse {
         token,
@@ -173,6 +172,20 @@ async fn sign(
     })
 }
 
+/// Checks that a token is only restricted to roles that its parent has.
+fn check_roles(gateway: &Gateway, parent: &Caller, roles: &[String]) -> Result<(), Failure> {
+    for role in roles {
+        let policy = gateway.authorizer.rights().policy();
+        if !policy.roles_of(parent).contains(role) {
+            let shortened = format!("{role:.64}");
+            let problem = format!("{} does not have the role {shortened:?}", parent.label());
+            return Err(Failure::invalid_field("only_roles", problem));
+        }
+    }
+    Ok(())
+}
+
+/// Describes the request's subject, and says whether and why it may do the request's action.
 async fn explain(
     gateway: &Gateway,
     context: &RequestContext,
@@ -183,9 +196,11 @@ async fn explain(
         Some(Subject::Token(text)) => gateway.authenticator.verify_token(text.trim())?,
         Some(Subject::Account(name)) => impersonate(gateway, context, name, "a test").await?,
     };
+
     let policy = gateway.authorizer.rights().policy();
     let (allowed, rule) = match policy.check_caller(&subject, || gateway.node.cluster().now_ms()) {
         Err(failure) => (false, failure.message),
+        // Without an action, the request only asks whether the credentials count.
         Ok(()) if request.action.is_empty() => (true, String::new()),
         Ok(()) => decide(gateway, &policy, &subject, &request)?,
     };
@@ -202,6 +217,7 @@ async fn explain(
     })
 }
 
+/// Returns whether the subject may do the request's action, and the rule that says so.
 fn decide(
     gateway: &Gateway,
     policy: &Policy,
@@ -210,33 +226,49 @@ fn decide(
 ) -> Result<(bool, String), Failure> {
     let action = Action::parse(&request.action)
         .map_err(|problem| Failure::invalid_field("action", problem))?;
-    let resource = match &request.prefix {
-        _ if action.is_administration() => Resource::Request(""),
-        _ if action.is_implied() => needs::database(request.database.as_ref())?,
-        _ if request.database.is_some() && action != Action::Call => {
-            needs::database(request.database.as_ref())?
-        }
-        Some(prefix) if action == Action::Read => Resource::Prefix(prefix),
-        _ if request.key.is_empty() => return Err(Failure::invalid_field("key", "must be set")),
-        _ if action == Action::Call && request.procedure == SCRIPT_PROCEDURE => {
-            Resource::Script(&request.key)
-        }
-        _ if action == Action::Call => {
-            let call = CallRequest {
-                procedure: request.procedure.clone(),
-                key: request.key.clone(),
-                ..Default::default()
-            };
-            cirrus_proto::name::ProcedureName::parse(&call.procedure)?;
-            let read_only = gateway.node.evaluators().is_read_only(&call);
-            Resource::Call {
-                procedure: &request.procedure,
-                key: &request.key,
-                read_only,
-            }
-        }
-        _ => Resource::Key(&request.key),
-    };
+    let resource = resource_of(gateway, action, request)?;
     let decision = policy.decide(subject, action, &resource);
     Ok((decision.allowed, decision.to_string()))
+}
+
+/// Returns the resource that a test is about. The action determines which fields count.
+fn resource_of<'r>(
+    gateway: &Gateway,
+    action: Action,
+    request: &'r v1::TestAccessRequest,
+) -> Result<Resource<'r>, Failure> {
+    if action.is_administration() {
+        return Ok(Resource::Request(""));
+    }
+    let names_database = request.database.is_some() && action != Action::Call;
+    if action.is_implied() || names_database {
+        return needs::database(request.database.as_ref());
+    }
+    if let Some(prefix) = &request.prefix
+        && action == Action::Read
+    {
+        return Ok(Resource::Prefix(prefix));
+    }
+
+    if request.key.is_empty() {
+        return Err(Failure::invalid_field("key", "must be set"));
+    }
+    if action != Action::Call {
+        return Ok(Resource::Key(&request.key));
+    }
+    if request.procedure == SCRIPT_PROCEDURE {
+        return Ok(Resource::Script(&request.key));
+    }
+
+    let call = CallRequest {
+        procedure: request.procedure.clone(),
+        key: request.key.clone(),
+        ..Default::default()
+    };
+    cirrus_proto::name::ProcedureName::parse(&call.procedure)?;
+    Ok(Resource::Call {
+        procedure: &request.procedure,
+        key: &request.key,
+        read_only: gateway.node.evaluators().is_read_only(&call),
+    })
 }

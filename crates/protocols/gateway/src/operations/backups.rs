@@ -16,19 +16,33 @@ use crate::streams::{Messages, Stopping, messages_of};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 operations! {
-    "Backups/CreateBackup": v1::CreateBackupRequest => one v1::CreateBackupResponse, Need::Right(Action::Backup),
-        |gateway, context, request| gateway.node.backups().create_backup(request, context.deadline).await;
-    "Backups/GetBackupStatus": v1::GetBackupStatusRequest => one v1::GetBackupStatusResponse, Need::RightToLook(Action::Backup),
-        |gateway, context, request| gateway.node.backups().get_backup_status(request, context.deadline).await;
-    "Backups/ScheduleBackups": v1::ScheduleBackupsRequest => one v1::ScheduleBackupsResponse, Need::Right(Action::Backup),
-        |gateway, context, request| gateway.node.backups().schedule_backups(request, context.deadline).await;
-    "Backups/StopBackups": v1::StopBackupsRequest => one v1::StopBackupsResponse, Need::Right(Action::Backup),
-        |gateway, context, request| gateway.node.backups().stop_backups(request, context.deadline).await;
-    "Backups/Restore": v1::RestoreRequest => stream v1::RestoreResponse, Need::Right(Action::Backup),
+    "Backups/CreateBackup": v1::CreateBackupRequest => one v1::CreateBackupResponse,
+        Need::Right(Action::Backup),
+        |gateway, context, request| {
+            gateway.node.backups().create_backup(request, context.deadline).await
+        };
+    "Backups/GetBackupStatus": v1::GetBackupStatusRequest => one v1::GetBackupStatusResponse,
+        Need::RightToLook(Action::Backup),
+        |gateway, context, request| {
+            gateway.node.backups().get_backup_status(request, context.deadline).await
+        };
+    "Backups/ScheduleBackups": v1::ScheduleBackupsRequest => one v1::ScheduleBackupsResponse,
+        Need::Right(Action::Backup),
+        |gateway, context, request| {
+            gateway.node.backups().schedule_backups(request, context.deadline).await
+        };
+    "Backups/StopBackups": v1::StopBackupsRequest => one v1::StopBackupsResponse,
+        Need::Right(Action::Backup),
+        |gateway, context, request| {
+            gateway.node.backups().stop_backups(request, context.deadline).await
+        };
+    "Backups/Restore": v1::RestoreRequest => stream v1::RestoreResponse,
+        Need::Right(Action::Backup),
         |gateway, context, request| {
             gateway.node.cluster().check_speaks_for_cluster()?;
             let permit = gateway.capacity.restores.try_acquire(context.tenant)?;
-            Ok(start_restore(gateway.node.cluster_restore().clone(), gateway.stopping.clone(), permit, request))
+            let restore = gateway.node.cluster_restore().clone();
+            Ok(start_restore(restore, gateway.stopping.clone(), permit, request))
         };
 }
 
@@ -54,6 +68,7 @@ fn start_restore(
                 _ = stopping.wait() => {}
             }
         };
+
         let mut restoring = Box::pin(restore.restore(request, &progress, cancelled));
         let outcome = loop {
             match tokio::time::timeout(PROGRESS_INTERVAL, &mut restoring).await {
@@ -63,6 +78,7 @@ fn start_restore(
             }
         };
         drop(permit);
+
         if let Err(failure) = &outcome {
             tracing::warn!(%failure, "a restore failed");
         }

@@ -1,79 +1,138 @@
 //! The cluster's state, its nodes and its settings.
 
 use cirrus_auth::Action;
-use cirrus_proto::v1;
+use cirrus_proto::{Failure, v1};
 
 use crate::authorization::Need;
+use crate::context::RequestContext;
+use crate::gateway::Gateway;
 use crate::metering::charge_own_user;
 use crate::streams::verification;
 
 operations! {
     "Cluster/Status": v1::StatusRequest => one v1::StatusResponse, Need::Identity,
-        |gateway, context, request| {
-            gateway.node.cluster().check_speaks_for_cluster()?;
-            // Clients need the plain status to route their requests, so that is free. Details count
-            // for a token's user.
-            if request.scope() != v1::StatusScope::Unspecified && context.tenant.user_id() != 0 {
-                charge_own_user(gateway.node.evaluators(), context).await?;
-            }
-            let mut status = gateway.node.surveyor().status_in(request.scope()).await;
-            // As for usage, only those who look after the cluster learn the names of other users.
-            let names_users = status.shards.iter().any(|shard| !shard.hot_users.is_empty());
-            if names_users && !gateway.authorizer.allows(&context.caller, Action::Cluster, context.method) {
-                status.shards.iter_mut().for_each(|shard| shard.hot_users.clear());
-            }
-            if request.scope() == v1::StatusScope::Cluster {
-                let incidents = gateway.node.backstop().warnings();
-                if !incidents.is_empty() && gateway.authorizer.allows(&context.caller, Action::Cluster, context.method) {
-                    status.warnings.extend(incidents);
-                }
-            }
-            Ok(status)
-        };
+        |gateway, context, request| status(gateway, context, request).await;
     "Cluster/GetMetrics": v1::GetMetricsRequest => one v1::GetMetricsResponse, Need::Credentials,
         |gateway, context, request| {
             let action = if request.library.is_empty() { Action::Cluster } else { Action::Upload };
-            gateway.authorizer.check_method(&context.caller, context.method, Need::LocalRightToLook(action)).await?;
+            let need = Need::LocalRightToLook(action);
+            gateway.authorizer.check_method(&context.caller, context.method, need).await?;
             let _permit = gateway.capacity.metrics.try_acquire(context.tenant)?;
             gateway.recent_metrics.get(context, request).await
         };
     "Cluster/Verify": v1::VerifyRequest => stream v1::VerifyResponse, Need::Right(Action::Cluster),
         |gateway, context, request| {
             gateway.node.cluster().check_speaks_for_cluster()?;
-            let plan = verification::Plan::of(request, gateway.node.router().shard_map()?.shard_count())?;
-            Ok(verification::start(gateway.node.verifier(), &gateway.stopping, gateway.capacity.verifications.try_acquire(context.tenant)?, plan))
+            let shard_count = gateway.node.router().shard_map()?.shard_count();
+            let plan = verification::Plan::of(request, shard_count)?;
+            let permit = gateway.capacity.verifications.try_acquire(context.tenant)?;
+            Ok(verification::start(gateway.node.verifier(), &gateway.stopping, permit, plan))
         };
-    "Cluster/InitCluster": v1::InitClusterRequest => one v1::InitClusterResponse, Need::RightOrFirstAdministrator(Action::Cluster),
+    "Cluster/InitCluster": v1::InitClusterRequest => one v1::InitClusterResponse,
+        Need::RightOrFirstAdministrator(Action::Cluster),
         |gateway, _context, request| gateway.node.membership().init_cluster(request).await;
     "Cluster/AddNode": v1::AddNodeRequest => one v1::AddNodeResponse, Need::Right(Action::Cluster),
-        |gateway, context, request| gateway.node.placement().add_node(request, context.deadline).await;
-    "Cluster/DrainNode": v1::DrainNodeRequest => one v1::DrainNodeResponse, Need::Right(Action::Cluster),
-        |gateway, context, request| gateway.node.placement().drain_node(request, context.deadline).await;
-    "Cluster/RemoveNode": v1::RemoveNodeRequest => one v1::RemoveNodeResponse, Need::Right(Action::Cluster),
-        |gateway, context, request| gateway.node.placement().remove_node(request, context.deadline).await;
-    "Cluster/SplitShards": v1::SplitShardsRequest => one v1::SplitShardsResponse, Need::Right(Action::Cluster),
-        |gateway, context, request| gateway.node.placement().split_shards(request, context.deadline).await;
-    "Cluster/GetPlan": v1::GetPlanRequest => one v1::GetPlanResponse, Need::RightToLook(Action::Cluster),
-        |gateway, context, request| gateway.node.placement().get_plan(request, context.deadline).await;
-    "Cluster/PauseMoves": v1::PauseMovesRequest => one v1::PauseMovesResponse, Need::Right(Action::Cluster),
-        |gateway, context, request| gateway.node.placement().pause_moves(request, context.deadline).await;
-    "Cluster/ListEvents": v1::ListEventsRequest => one v1::ListEventsResponse, Need::RightToLook(Action::Cluster),
-        |gateway, context, request| gateway.node.placement().list_events(request, context.deadline).await;
-    "Cluster/GetSettings": v1::GetSettingsRequest => one v1::GetSettingsResponse, Need::RightToLook(Action::Cluster),
-        |gateway, context, request| gateway.node.placement().get_settings(request, context.deadline).await;
-    "Cluster/ChangeSettings": v1::ChangeSettingsRequest => one v1::ChangeSettingsResponse, Need::Right(Action::Cluster),
-        |gateway, context, request| gateway.node.placement().change_settings(request, context.deadline).await;
-    "Cluster/FinalizeUpgrade": v1::FinalizeUpgradeRequest => one v1::FinalizeUpgradeResponse, Need::RightOrFirstAdministrator(Action::Cluster),
-        |gateway, context, request| gateway.node.placement().finalize_upgrade(request, context.deadline).await;
-    "Cluster/LiftQuarantine": v1::LiftQuarantineRequest => one v1::LiftQuarantineResponse, Need::Right(Action::Cluster),
+        |gateway, context, request| {
+            gateway.node.placement().add_node(request, context.deadline).await
+        };
+    "Cluster/DrainNode": v1::DrainNodeRequest => one v1::DrainNodeResponse,
+        Need::Right(Action::Cluster),
+        |gateway, context, request| {
+            gateway.node.placement().drain_node(request, context.deadline).await
+        };
+    "Cluster/RemoveNode": v1::RemoveNodeRequest => one v1::RemoveNodeResponse,
+        Need::Right(Action::Cluster),
+        |gateway, context, request| {
+            gateway.node.placement().remove_node(request, context.deadline).await
+        };
+    "Cluster/SplitShards": v1::SplitShardsRequest => one v1::SplitShardsResponse,
+        Need::Right(Action::Cluster),
+        |gateway, context, request| {
+            gateway.node.placement().split_shards(request, context.deadline).await
+        };
+    "Cluster/GetPlan": v1::GetPlanRequest => one v1::GetPlanResponse,
+        Need::RightToLook(Action::Cluster),
+        |gateway, context, request| {
+            gateway.node.placement().get_plan(request, context.deadline).await
+        };
+    "Cluster/PauseMoves": v1::PauseMovesRequest => one v1::PauseMovesResponse,
+        Need::Right(Action::Cluster),
+        |gateway, context, request| {
+            gateway.node.placement().pause_moves(request, context.deadline).await
+        };
+    "Cluster/ListEvents": v1::ListEventsRequest => one v1::ListEventsResponse,
+        Need::RightToLook(Action::Cluster),
+        |gateway, context, request| {
+            gateway.node.placement().list_events(request, context.deadline).await
+        };
+    "Cluster/GetSettings": v1::GetSettingsRequest => one v1::GetSettingsResponse,
+        Need::RightToLook(Action::Cluster),
+        |gateway, context, request| {
+            gateway.node.placement().get_settings(request, context.deadline).await
+        };
+    "Cluster/ChangeSettings": v1::ChangeSettingsRequest => one v1::ChangeSettingsResponse,
+        Need::Right(Action::Cluster),
+        |gateway, context, request| {
+            gateway.node.placement().change_settings(request, context.deadline).await
+        };
+    "Cluster/FinalizeUpgrade": v1::FinalizeUpgradeRequest => one v1::FinalizeUpgradeResponse,
+        Need::RightOrFirstAdministrator(Action::Cluster),
+        |gateway, context, request| {
+            gateway.node.placement().finalize_upgrade(request, context.deadline).await
+        };
+    "Cluster/LiftQuarantine": v1::LiftQuarantineRequest => one v1::LiftQuarantineResponse,
+        Need::Right(Action::Cluster),
         |gateway, _context, request| gateway.node.backstop().lift(request).await;
-    "Cluster/Recover": v1::RecoverRequest => one v1::RecoverResponse, Need::LocalRight(Action::Cluster),
+    "Cluster/Recover": v1::RecoverRequest => one v1::RecoverResponse,
+        Need::LocalRight(Action::Cluster),
         |gateway, context, request| {
             let has_consent = request.accept_data_loss;
             let mut response = gateway.node.recovery().recover(request, context.deadline).await?;
             if has_consent && (response.was_interrupted || !response.shards.is_empty()) {
-                response.torn = Some(gateway.node.torn_search().find(&response, context.deadline).await);
+                let torn = gateway.node.torn_search().find(&response, context.deadline).await;
+                response.torn = Some(torn);
             }
             Ok(response)
         };
+}
+
+/// Returns the status, without the parts that the caller may not see.
+async fn status(
+    gateway: &Gateway,
+    context: &RequestContext,
+    request: v1::StatusRequest,
+) -> Result<v1::StatusResponse, Failure> {
+    gateway.node.cluster().check_speaks_for_cluster()?;
+
+    // Clients need the plain status to route their requests, so that is free. Details count for a
+    // token's user.
+    let scope = request.scope();
+    let has_user = context.tenant.user_id() != 0;
+    if scope != v1::StatusScope::Unspecified && has_user {
+        charge_own_user(gateway.node.evaluators(), context).await?;
+    }
+    let mut status = gateway.node.surveyor().status_in(scope).await;
+
+    // As for usage, only those who look after the cluster learn the names of other users.
+    let is_operator = || {
+        let authorizer = &gateway.authorizer;
+        authorizer.allows(&context.caller, Action::Cluster, context.method)
+    };
+    let names_users = status
+        .shards
+        .iter()
+        .any(|shard| !shard.hot_users.is_empty());
+    if names_users && !is_operator() {
+        for shard in &mut status.shards {
+            shard.hot_users.clear();
+        }
+    }
+
+    if scope == v1::StatusScope::Cluster {
+        let incidents = gateway.node.backstop().warnings();
+        if !incidents.is_empty() && is_operator() {
+            status.warnings.extend(incidents);
+        }
+    }
+    Ok(status)
 }

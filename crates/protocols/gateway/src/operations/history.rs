@@ -11,8 +11,10 @@ use cirrus_limiter::Permit;
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{self, RestoreUsersRequest, RestoreUsersResponse};
+use futures::future::join;
 use prost::Message as _;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use crate::authorization::Need;
 use crate::context::RequestContext;
@@ -27,28 +29,42 @@ const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(1);
 operations! {
     "History/Get": v1::HistoryGetRequest => one v1::HistoryGetResponse, Need::Data,
         |gateway, context, request| {
-            let (meter, _held) = begin_read(gateway, context, Resource::Key(&request.key)).await?;
-            let answer = gateway.stopping.or(meter.measure_future(gateway.node.past().get_past(request))).await?;
+            let resource = Resource::Key(&request.key);
+            let (meter, _permits) = begin_read(gateway, context, resource).await?;
+            let reading = meter.measure_future(gateway.node.past().get_past(request));
+            let answer = gateway.stopping.or(reading).await?;
             meter.charge_answer(answer.encoded_len());
             Ok(answer)
         };
     "History/Query": v1::HistoryQueryRequest => one v1::HistoryQueryResponse, Need::Data,
         |gateway, context, request| {
-            let (meter, held) = begin_read(gateway, context, needs::database(request.database.as_ref())?).await?;
-            let query = gateway.stopping.or(meter.measure_future(gateway.node.past().prepare_query(request))).await?;
+            let resource = needs::database(request.database.as_ref())?;
+            let (meter, permits) = begin_read(gateway, context, resource).await?;
+            let preparing = meter.measure_future(gateway.node.past().prepare_query(request));
+            let query = gateway.stopping.or(preparing).await?;
+
             let run = move || {
-                // The thread keeps the permit, even if the client leaves.
-                let _held = held;
+                // The thread keeps the permits, even if the client leaves.
+                let _permits = permits;
                 meter.run_sql(query).inspect(|answer| meter.charge_answer(answer.encoded_len()))
             };
-            gateway.stopping.or(async { threads::spawn_blocking(run).await.map_err(Failure::internal)? }).await
+            let running = async { threads::spawn_blocking(run).await.map_err(Failure::internal)? };
+            gateway.stopping.or(running).await
         };
-    "History/RestoreUsers": v1::RestoreUsersRequest => stream v1::RestoreUsersResponse, Need::Right(Action::Backup),
+    "History/RestoreUsers": v1::RestoreUsersRequest => stream v1::RestoreUsersResponse,
+        Need::Right(Action::Backup),
         |gateway, context, request| {
             gateway.node.cluster().check_speaks_for_cluster()?;
             let permit = gateway.capacity.past.try_acquire(context.tenant)?;
-            Ok(start_restore(gateway.node.user_restore().clone(), gateway.stopping.clone(), permit, request))
+            let restore = gateway.node.user_restore().clone();
+            Ok(start_restore(restore, gateway.stopping.clone(), permit, request))
         };
+}
+
+/// Counts a read of the past as running, until it is dropped.
+struct ReadPermits {
+    _running: Running,
+    _capacity: Permit,
 }
 
 /// Authorizes a read of the past, and counts it like a read of the present.
@@ -56,7 +72,7 @@ async fn begin_read(
     gateway: &Gateway,
     context: &RequestContext,
     resource: Resource<'_>,
-) -> Result<(Meter, (Running, Permit)), Failure> {
+) -> Result<(Meter, ReadPermits), Failure> {
     gateway
         .authorizer
         .check_with_latest(&context.caller, Action::Read, resource)
@@ -69,6 +85,7 @@ async fn begin_read(
             .check(&context.caller, |check| check(Action::Sql, resource))?;
     }
     gateway.node.cluster().check_speaks_for_cluster()?;
+
     let meter = Meter::new(
         gateway.node.evaluators(),
         &context.caller,
@@ -76,12 +93,14 @@ async fn begin_read(
     );
     // A user who waits for its debt to be paid holds none of the few permits meanwhile.
     let running = meter.enter(context.deadline).await?;
-    Ok((
-        meter,
-        (running, gateway.capacity.past.try_acquire(context.tenant)?),
-    ))
+    let permits = ReadPermits {
+        _running: running,
+        _capacity: gateway.capacity.past.try_acquire(context.tenant)?,
+    };
+    Ok((meter, permits))
 }
 
+/// Runs the restore in a task of its own, and sends a message for each user that it finishes.
 fn start_restore(
     restore: Arc<UserRestore>,
     mut stopping: Stopping,
@@ -94,16 +113,26 @@ fn start_restore(
         // Ends when the restore has dropped `finished`, or the client has left or does not read.
         // The restore then stops.
         let forwarding = async {
-            let sign_of_life = |_| Some(RestoreUsersResponse::default());
-            while let Some(user) = tokio::time::timeout(SIGN_OF_LIFE_INTERVAL, users.recv())
-                .await
-                .unwrap_or_else(sign_of_life)
-                && messages.send_timeout(Ok(user), UNREAD_MAX).await.is_ok()
-            {}
+            loop {
+                let message = match timeout(SIGN_OF_LIFE_INTERVAL, users.recv()).await {
+                    Ok(Some(user)) => user,
+                    Ok(None) => break,
+                    // An empty message shows the client that the restore is still running.
+                    Err(_) => RestoreUsersResponse::default(),
+                };
+                if messages
+                    .send_timeout(Ok(message), UNREAD_MAX)
+                    .await
+                    .is_err()
+                {
+                    break;
+                }
+            }
             users.close();
         };
+
         let outcome = tokio::select! {
-            (outcome, ()) = futures::future::join(restore.restore_users(request, finished), forwarding) => outcome,
+            (outcome, ()) = join(restore.restore_users(request, finished), forwarding) => outcome,
             () = messages.closed() => return,
             failure = stopping.wait() => Err(failure),
         };

@@ -16,22 +16,46 @@ operations! {
         |gateway, context, request| {
             let shard_id = gateway.shards.validate_get(&request)?;
             let consistency = request.consistency;
-            answer_of!(query_result::Kind::Get, gateway.shards.query(context, shard_id, query::Kind::Get(request), consistency).await?)
+            answer_of!(
+                query_result::Kind::Get,
+                gateway
+                    .shards
+                    .query(context, shard_id, query::Kind::Get(request), consistency)
+                    .await?
+            )
         };
     "KeyValue/Put": v1::PutRequest => routed v1::PutResponse, Need::Data,
-        |gateway, context, request| answer_of!(reply::Kind::Put, gateway.shards.command(context, Kind::Put(request)).await?);
+        |gateway, context, request| answer_of!(
+            reply::Kind::Put,
+            gateway.shards.command(context, Kind::Put(request)).await?
+        );
     "KeyValue/Delete": v1::DeleteRequest => routed v1::DeleteResponse, Need::Data,
-        |gateway, context, request| answer_of!(reply::Kind::Delete, gateway.shards.command(context, Kind::Delete(request)).await?);
+        |gateway, context, request| answer_of!(
+            reply::Kind::Delete,
+            gateway.shards.command(context, Kind::Delete(request)).await?
+        );
     "KeyValue/Increment": v1::IncrementRequest => routed v1::IncrementResponse, Need::Data,
-        |gateway, context, request| answer_of!(reply::Kind::Increment, gateway.shards.command(context, Kind::Increment(request)).await?);
+        |gateway, context, request| answer_of!(
+            reply::Kind::Increment,
+            gateway.shards.command(context, Kind::Increment(request)).await?
+        );
     "KeyValue/Batch": v1::BatchRequest => routed v1::BatchResponse, Need::Data,
-        |gateway, context, request| answer_of!(reply::Kind::Batch, gateway.shards.command(context, Kind::Batch(request)).await?);
+        |gateway, context, request| answer_of!(
+            reply::Kind::Batch,
+            gateway.shards.command(context, Kind::Batch(request)).await?
+        );
     "KeyValue/Transact": v1::TransactRequest => routed v1::TransactResponse, Need::Data,
-        |gateway, context, request| answer_of!(reply::Kind::Transact, gateway.shards.command(context, Kind::Transact(request)).await?);
+        |gateway, context, request| answer_of!(
+            reply::Kind::Transact,
+            gateway.shards.command(context, Kind::Transact(request)).await?
+        );
     "memcached": ChangeItem => routed ItemOutcome, Need::Data,
         |gateway, context, request| {
             gateway.node.cluster().check_feature_level(feature_level::TRANSACTIONS)?;
-            answer_of!(reply::Kind::Item, gateway.shards.command(context, Kind::ChangeItem(Box::new(request))).await?)
+            answer_of!(
+                reply::Kind::Item,
+                gateway.shards.command(context, Kind::ChangeItem(Box::new(request))).await?
+            )
         };
     "KeyValue/Scan": v1::ScanRequest => finite v1::ScanResponse, Need::Data,
         |gateway, context, request| {
@@ -47,8 +71,13 @@ operations! {
     "KeyValue/Pipeline": Pipeline => stream v1::PipelineResponse, Need::Data,
         |gateway, context, Pipeline(requests)| {
             gateway.node.cluster().check_speaks_for_cluster()?;
-            gateway.pipelines.open(context, gateway.capacity.pipelines.try_acquire(context.tenant)?, requests)
+            let permit = gateway.capacity.pipelines.try_acquire(context.tenant)?;
+            gateway.pipelines.open(context, permit, requests)
         };
     "Changes/Follow": v1::FollowRequest => stream v1::FollowResponse, Need::Data,
-        |gateway, context, request| gateway.watchers.follow(context, gateway.capacity.watchers.try_acquire(context.tenant)?, request, true).await;
+        |gateway, context, request| {
+            let permit = gateway.capacity.watchers.try_acquire(context.tenant)?;
+            let has_databases = true;
+            gateway.watchers.follow(context, permit, request, has_databases).await
+        };
 }

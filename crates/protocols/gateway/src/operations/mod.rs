@@ -1,7 +1,8 @@
 //! Everything that a client can ask for. Each file has a table with one row for each operation:
 //!
 //! ```text
-//! "Service/Method": Request => shape Response, what it needs, |gateway, context, request| what runs it;
+//! "Service/Method": Request => shape Response, what it needs,
+//!     |gateway, context, request| what runs it;
 //! ```
 //!
 //! | shape | what runs the operation returns |
@@ -58,8 +59,12 @@ pub struct Method {
 }
 
 macro_rules! operations {
-    ($($name:literal: $request:ty => $shape:ident $response:ty, $need:expr, |$gateway:pat_param, $context:pat_param, $message:pat_param| $run:expr;)*) => {
-        pub(super) const METHODS: &[fn() -> &'static super::Method] = &[$(<$request as super::Operation>::method),*];
+    ($(
+        $name:literal: $request:ty => $shape:ident $response:ty, $need:expr,
+        |$gateway:pat_param, $context:pat_param, $message:pat_param| $run:expr;
+    )*) => {
+        pub(super) const METHODS: &[fn() -> &'static super::Method] =
+            &[$(<$request as super::Operation>::method),*];
 
         $(impl super::Operation for $request {
             operations!(@items $shape $response);
@@ -67,7 +72,10 @@ macro_rules! operations {
 
             #[inline]
             fn method() -> &'static super::Method {
-                static METHOD: super::Method = super::Method { metrics: crate::observation::MethodMetrics::new($name), need: $need };
+                static METHOD: super::Method = super::Method {
+                    metrics: crate::observation::MethodMetrics::new($name),
+                    need: $need,
+                };
                 &METHOD
             }
 
@@ -75,7 +83,9 @@ macro_rules! operations {
                 self,
                 $gateway: &'a crate::gateway::Gateway,
                 $context: &'a crate::context::RequestContext,
-            ) -> impl Future<Output = Result<cirrus_routing::Routed<Self::Response>, cirrus_proto::Failure>> + Send {
+            ) -> impl Future<
+                Output = Result<cirrus_routing::Routed<Self::Response>, cirrus_proto::Failure>,
+            > + Send {
                 let $message = self;
                 operations!(@future $shape $run)
             }

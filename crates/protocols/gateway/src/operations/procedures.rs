@@ -19,60 +19,109 @@ use crate::streams::logs;
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 operations! {
-    "Procedures/UploadLibrary": v1::UploadLibraryRequest => one v1::UploadLibraryResponse, Need::Right(Action::Upload),
-        |gateway, context, request| gateway.node.definitions().upload_library(request, context.deadline).await;
-    "Procedures/LintLibrary": v1::LintLibraryRequest => one v1::LintLibraryResponse, Need::RightToLook(Action::Upload),
-        |gateway, context, request| gateway.node.definitions().lint_library(request, context.deadline).await;
-    "Procedures/TestLibrary": v1::TestLibraryRequest => one v1::TestLibraryResponse, Need::Right(Action::Upload),
+    "Procedures/UploadLibrary": v1::UploadLibraryRequest => one v1::UploadLibraryResponse,
+        Need::Right(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.definitions().upload_library(request, context.deadline).await
+        };
+    "Procedures/LintLibrary": v1::LintLibraryRequest => one v1::LintLibraryResponse,
+        Need::RightToLook(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.definitions().lint_library(request, context.deadline).await
+        };
+    "Procedures/TestLibrary": v1::TestLibraryRequest => one v1::TestLibraryResponse,
+        Need::Right(Action::Upload),
         |gateway, context, request| {
             let _permit = gateway.capacity.library_tests.try_acquire(context.tenant)?;
-            gateway.stopping.or(library_tests::run(gateway.node.definitions(), gateway.limits(), request, context.deadline)).await
+            let definitions = gateway.node.definitions();
+            let run = library_tests::run(definitions, gateway.limits(), request, context.deadline);
+            gateway.stopping.or(run).await
         };
-    "Procedures/ActivateLibrary": v1::ActivateLibraryRequest => one v1::ActivateLibraryResponse, Need::Right(Action::Upload),
-        |gateway, context, request| gateway.node.definitions().activate_library(request, context.deadline).await;
-    "Procedures/RollbackLibrary": v1::RollbackLibraryRequest => one v1::RollbackLibraryResponse, Need::Right(Action::Upload),
-        |gateway, context, request| gateway.node.definitions().rollback_library(request, context.deadline).await;
-    "Procedures/SetLibraryLimits": v1::SetLibraryLimitsRequest => one v1::SetLibraryLimitsResponse, Need::Right(Action::Upload),
-        |gateway, context, request| gateway.node.definitions().set_library_limits(request, context.deadline).await;
-    "Procedures/ListLibraries": v1::ListLibrariesRequest => one v1::ListLibrariesResponse, Need::RightToLook(Action::Upload),
-        |gateway, context, request| gateway.node.definitions().list_libraries(request, context.deadline).await;
-    "Procedures/ListLibraryVersions": v1::ListLibraryVersionsRequest => one v1::ListLibraryVersionsResponse, Need::RightToLook(Action::Upload),
-        |gateway, context, request| gateway.node.definitions().list_library_versions(request, context.deadline).await;
-    "Procedures/GetLibrary": v1::GetLibraryRequest => one v1::GetLibraryResponse, Need::RightToLook(Action::Upload),
-        |gateway, context, request| gateway.node.definitions().get_library(request, context.deadline).await;
-    "Procedures/DeleteLibrary": v1::DeleteLibraryRequest => one v1::DeleteLibraryResponse, Need::Right(Action::Upload),
-        |gateway, context, request| gateway.node.definitions().delete_library(request, context.deadline).await;
+    "Procedures/ActivateLibrary": v1::ActivateLibraryRequest => one v1::ActivateLibraryResponse,
+        Need::Right(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.definitions().activate_library(request, context.deadline).await
+        };
+    "Procedures/RollbackLibrary": v1::RollbackLibraryRequest => one v1::RollbackLibraryResponse,
+        Need::Right(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.definitions().rollback_library(request, context.deadline).await
+        };
+    "Procedures/SetLibraryLimits": v1::SetLibraryLimitsRequest => one v1::SetLibraryLimitsResponse,
+        Need::Right(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.definitions().set_library_limits(request, context.deadline).await
+        };
+    "Procedures/ListLibraries": v1::ListLibrariesRequest => one v1::ListLibrariesResponse,
+        Need::RightToLook(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.definitions().list_libraries(request, context.deadline).await
+        };
+    "Procedures/ListLibraryVersions": v1::ListLibraryVersionsRequest
+        => one v1::ListLibraryVersionsResponse,
+        Need::RightToLook(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.definitions().list_library_versions(request, context.deadline).await
+        };
+    "Procedures/GetLibrary": v1::GetLibraryRequest => one v1::GetLibraryResponse,
+        Need::RightToLook(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.definitions().get_library(request, context.deadline).await
+        };
+    "Procedures/DeleteLibrary": v1::DeleteLibraryRequest => one v1::DeleteLibraryResponse,
+        Need::Right(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.definitions().delete_library(request, context.deadline).await
+        };
     "Procedures/Call": v1::CallRequest => routed v1::CallResponse, Need::Data,
         |gateway, context, request| call(&gateway.shards, context, request).await;
-    "Procedures/ListRunningCalls": v1::ListRunningCallsRequest => one v1::ListRunningCallsResponse, Need::RightToLook(Action::Upload),
+    "Procedures/ListRunningCalls": v1::ListRunningCallsRequest => one v1::ListRunningCallsResponse,
+        Need::RightToLook(Action::Upload),
         |gateway, context, _| {
             // A node that does not answer must not use up the whole deadline.
-            let timeout = NODE_TIMEOUT.min(context.deadline.saturating_duration_since(Instant::now()) / 2);
+            let time_left = context.deadline.saturating_duration_since(Instant::now());
+            let timeout = NODE_TIMEOUT.min(time_left / 2);
             Ok(gateway.node.calls().list_running_calls(Instant::now() + timeout).await)
         };
-    "Procedures/FollowLogs": v1::FollowLogsRequest => stream v1::FollowLogsResponse, Need::Right(Action::Upload),
+    "Procedures/FollowLogs": v1::FollowLogsRequest => stream v1::FollowLogsResponse,
+        Need::Right(Action::Upload),
         |gateway, context, request| {
             gateway.node.cluster().check_speaks_for_cluster()?;
             let permit = gateway.capacity.log_subscribers.try_acquire(context.tenant)?;
-            logs::follow(gateway.node.calls(), &gateway.authorizer, &gateway.stopping, context, permit, request)
+            let calls = gateway.node.calls();
+            logs::follow(calls, &gateway.authorizer, &gateway.stopping, context, permit, request)
         };
-    "Procedures/KillCall": v1::KillCallRequest => one v1::KillCallResponse, Need::Right(Action::Upload),
-        |gateway, context, request| gateway.node.calls().kill_call(request, context.deadline, true).await;
-    "Procedures/ScheduleProcedure": v1::ScheduleProcedureRequest => one v1::ScheduleProcedureResponse, Need::Right(Action::Upload),
+    "Procedures/KillCall": v1::KillCallRequest => one v1::KillCallResponse,
+        Need::Right(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.calls().kill_call(request, context.deadline, true).await
+        };
+    "Procedures/ScheduleProcedure": v1::ScheduleProcedureRequest
+        => one v1::ScheduleProcedureResponse,
+        Need::Right(Action::Upload),
         |gateway, context, request| {
             // Check the call now, for example whether all its keys are in one shard. Otherwise its
             // errors would only appear when the call is due. Nobody may schedule a call that it
             // could not make itself.
-            gateway.shards.check_command(&context.caller, &Command::of(&context.caller, command::Kind::Call(schedules::call(&request))))?;
+            let call = command::Kind::Call(schedules::call(&request));
+            gateway.shards.check_command(&context.caller, &Command::of(&context.caller, call))?;
             gateway.node.definitions().schedule_procedure(request, context.deadline).await
         };
-    "Procedures/ListSchedules": v1::ListSchedulesRequest => one v1::ListSchedulesResponse, Need::RightToLook(Action::Upload),
-        |gateway, context, request| gateway.node.definitions().list_schedules(request, context.deadline).await;
-    "Procedures/DeleteSchedule": v1::DeleteScheduleRequest => one v1::DeleteScheduleResponse, Need::Right(Action::Upload),
-        |gateway, context, request| gateway.node.definitions().delete_schedule(request, context.deadline).await;
-    "Procedures/ListTimers": v1::ListTimersRequest => one v1::ListTimersResponse, Need::RightToLook(Action::Upload),
+    "Procedures/ListSchedules": v1::ListSchedulesRequest => one v1::ListSchedulesResponse,
+        Need::RightToLook(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.definitions().list_schedules(request, context.deadline).await
+        };
+    "Procedures/DeleteSchedule": v1::DeleteScheduleRequest => one v1::DeleteScheduleResponse,
+        Need::Right(Action::Upload),
+        |gateway, context, request| {
+            gateway.node.definitions().delete_schedule(request, context.deadline).await
+        };
+    "Procedures/ListTimers": v1::ListTimersRequest => one v1::ListTimersResponse,
+        Need::RightToLook(Action::Upload),
         |gateway, context, request| gateway.node.timers().list(request, context.deadline).await;
-    "Procedures/ChangeTimers": v1::ChangeTimersRequest => one v1::ChangeTimersResponse, Need::Right(Action::Upload),
+    "Procedures/ChangeTimers": v1::ChangeTimersRequest => one v1::ChangeTimersResponse,
+        Need::Right(Action::Upload),
         |gateway, context, request| gateway.node.timers().change(request, context.deadline).await;
 }
 
@@ -84,7 +133,8 @@ async fn call(
     mut request: v1::CallRequest,
 ) -> Result<Routed<v1::CallResponse>, Failure> {
     let consistency = request.consistency;
-    if !request.dry_run && (consistency != 0 || shards.evaluators().is_read_only(&request)) {
+    let has_consistency = consistency != v1::ReadConsistency::Unspecified as i32;
+    if !request.dry_run && (has_consistency || shards.evaluators().is_read_only(&request)) {
         // A read is validated and routed like the command, but needs fewer rights. This command is
         // never sent.
         let command = Command::own(command::Kind::Call(request));
@@ -94,6 +144,7 @@ async fn call(
             unreachable!("it was made from a call")
         };
         request = validated;
+
         match shards
             .query(
                 context,
@@ -105,10 +156,11 @@ async fn call(
         {
             // This node's catalog is outdated: in the current version, the procedure is not
             // declared read-only.
-            Err(failure) if failure.reason == Reason::NotReadOnly && consistency == 0 => {}
+            Err(failure) if failure.reason == Reason::NotReadOnly && !has_consistency => {}
             read => return answer_of!(query_result::Kind::Call, read?),
         }
     }
+
     answer_of!(
         reply::Kind::Call,
         shards

@@ -7,46 +7,69 @@ use cirrus_proto::{Failure, v1};
 use crate::authorization::{Authorizer, Need};
 
 operations! {
-    "Security/GetSecurityStatus": v1::GetSecurityStatusRequest => one v1::GetSecurityStatusResponse, Need::LocalRightToLook(Action::Cluster),
-        |gateway, context, request| gateway.node.security().peers().get_security_status(request, context.deadline).await;
-    "Security/InviteNode": v1::InviteNodeRequest => one v1::InviteNodeResponse, Need::Right(Action::Access),
+    "Security/GetSecurityStatus": v1::GetSecurityStatusRequest => one v1::GetSecurityStatusResponse,
+        Need::LocalRightToLook(Action::Cluster),
         |gateway, context, request| {
-            note(&gateway.authorizer, &context.caller, &format!("invite node {}", request.node_id))?;
+            gateway.node.security().peers().get_security_status(request, context.deadline).await
+        };
+    "Security/InviteNode": v1::InviteNodeRequest => one v1::InviteNodeResponse,
+        Need::Right(Action::Access),
+        |gateway, context, request| {
+            let description = format!("invite node {}", request.node_id);
+            note(&gateway.authorizer, &context.caller, &description)?;
             gateway.node.security().certificates().invite_node(request, context.deadline).await
         };
     "Security/Enroll": v1::EnrollRequest => one v1::EnrollResponse, Need::Nothing,
         |gateway, context, request| {
-            let enrolled = gateway.node.security().certificates().enroll(request, context.deadline).await;
-            let refused = |failure: &Failure| gateway.authorizer.rights().note_refused(&context.caller, context.method, failure);
-            let (node_id, issued) = enrolled.inspect_err(refused)?;
+            let certificates = gateway.node.security().certificates();
+            let enrolled = certificates.enroll(request, context.deadline).await;
+            let (node_id, issued) = enrolled.inspect_err(|failure: &Failure| {
+                gateway.authorizer.rights().note_refused(&context.caller, context.method, failure)
+            })?;
             note(&gateway.authorizer, &Caller::node(node_id), "use an invitation")?;
             Ok(v1::EnrollResponse { certificate: Some(issued) })
         };
-    "Security/IssueCertificate": v1::IssueCertificateRequest => one v1::IssueCertificateResponse, Need::Right(Action::Access),
+    "Security/IssueCertificate": v1::IssueCertificateRequest => one v1::IssueCertificateResponse,
+        Need::Right(Action::Access),
         |gateway, context, request| {
-            note(&gateway.authorizer, &context.caller, &format!("a certificate for {}", request.account))?;
-            Ok(v1::IssueCertificateResponse { certificate: Some(gateway.node.security().certificates().issue_certificate(request)?) })
+            let description = format!("a certificate for {}", request.account);
+            note(&gateway.authorizer, &context.caller, &description)?;
+            let issued = gateway.node.security().certificates().issue_certificate(request)?;
+            Ok(v1::IssueCertificateResponse { certificate: Some(issued) })
         };
-    "Security/RotateAuthority": v1::RotateAuthorityRequest => one v1::RotateAuthorityResponse, Need::Right(Action::Access),
-        |gateway, context, request| gateway.node.security().certificates().rotate_authority(request, context.deadline).await;
-    "Security/RotateClusterKeys": v1::RotateClusterKeysRequest => one v1::RotateClusterKeysResponse, Need::Right(Action::Access),
-        |gateway, context, request| gateway.node.security().key_rings().rotate_cluster_keys(request, context.deadline).await;
-    "Security/ForgetClusterKey": v1::ForgetClusterKeyRequest => one v1::ForgetClusterKeyResponse, Need::Right(Action::Access),
-        |gateway, context, request| gateway.node.security().key_rings().forget_cluster_key(request, context.deadline).await;
-    "Security/EraseUsers": v1::EraseUsersRequest => one v1::EraseUsersResponse, Need::Right(Action::Access),
+    "Security/RotateAuthority": v1::RotateAuthorityRequest => one v1::RotateAuthorityResponse,
+        Need::Right(Action::Access),
+        |gateway, context, request| {
+            gateway.node.security().certificates().rotate_authority(request, context.deadline).await
+        };
+    "Security/RotateClusterKeys": v1::RotateClusterKeysRequest => one v1::RotateClusterKeysResponse,
+        Need::Right(Action::Access),
+        |gateway, context, request| {
+            gateway.node.security().key_rings().rotate_cluster_keys(request, context.deadline).await
+        };
+    "Security/ForgetClusterKey": v1::ForgetClusterKeyRequest => one v1::ForgetClusterKeyResponse,
+        Need::Right(Action::Access),
+        |gateway, context, request| {
+            gateway.node.security().key_rings().forget_cluster_key(request, context.deadline).await
+        };
+    "Security/EraseUsers": v1::EraseUsersRequest => one v1::EraseUsersResponse,
+        Need::Right(Action::Access),
         |gateway, context, request| {
             for user in &request.users {
-                note(&gateway.authorizer, &context.caller, &format!("erase user {}", String::from_utf8_lossy(user)))?;
+                let description = format!("erase user {}", String::from_utf8_lossy(user));
+                note(&gateway.authorizer, &context.caller, &description)?;
             }
             // In a task of its own, so that the users' names are deleted even if the client leaves.
             let erasure = gateway.node.security().erasure().clone();
-            tokio::spawn(async move { erasure.erase_users(request).await }).await.map_err(Failure::internal)?
+            let erasing = tokio::spawn(async move { erasure.erase_users(request).await });
+            erasing.await.map_err(Failure::internal)?
         };
 }
 
-/// Records what exactly a request does. The check of its right has recorded only its method.
-fn note(authorizer: &Authorizer, caller: &Caller, what: &str) -> Result<(), Failure> {
+/// Records in the audit log what exactly a request does, by checking its right again under this
+/// description. The first check has recorded only the method.
+fn note(authorizer: &Authorizer, caller: &Caller, description: &str) -> Result<(), Failure> {
     authorizer.rights().check(caller, |check| {
-        check(Action::Access, Resource::Request(what))
+        check(Action::Access, Resource::Request(description))
     })
 }

@@ -27,13 +27,18 @@ pub struct Import(pub Messages<v1::SqlImportRequest>);
 
 operations! {
     "Sql/Execute": v1::SqlExecuteRequest => routed v1::SqlExecuteResponse, Need::Data,
-        |gateway, context, request| execute(&gateway.shards, context, request, false).await;
+        |gateway, context, request| {
+            execute(&gateway.shards, context, request, Dialect::Native).await
+        };
     "Sql/Query": v1::SqlQueryRequest => routed v1::SqlQueryResponse, Need::Data,
         |gateway, context, request| {
             cirrus_kv::statements(&request.statements, &gateway.shards.limits())?;
-            let shard_id = shard_of(&gateway.shards, request.database.as_ref(), request.consistency)?;
             let consistency = request.consistency;
-            let routed = gateway.shards.query(context, shard_id, query::Kind::SqlQuery(request), consistency).await?;
+            let shard_id = shard_of(&gateway.shards, request.database.as_ref(), consistency)?;
+            let routed = gateway
+                .shards
+                .query(context, shard_id, query::Kind::SqlQuery(request), consistency)
+                .await?;
             answer_of!(query_result::Kind::SqlQuery, routed)
         };
     "Sql/QueryStream": v1::SqlQueryStreamRequest => stream v1::SqlQueryStreamResponse, Need::Data,
@@ -46,52 +51,84 @@ operations! {
     "Sql/QueryAll": v1::SqlQueryAllRequest => stream v1::SqlQueryAllResponse, Need::Data,
         |gateway, context, request| {
             let permit = gateway.capacity.fleet_queries.try_acquire(context.tenant)?;
-            fleet::start(gateway.node.cluster(), &gateway.shards, &gateway.stopping, permit, context, request)
+            let cluster = gateway.node.cluster();
+            fleet::start(cluster, &gateway.shards, &gateway.stopping, permit, context, request)
         };
     "Sql/Remove": v1::SqlRemoveRequest => routed v1::SqlRemoveResponse, Need::Data,
         |gateway, context, request| remove(gateway, context, request).await;
     "Sql/Describe": v1::SqlDescribeRequest => routed v1::SqlDescribeResponse, Need::Data,
         |gateway, context, request| {
-            let shard_id = shard_of(&gateway.shards, request.database.as_ref(), request.consistency)?;
             let consistency = request.consistency;
-            let routed = gateway.shards.query(context, shard_id, query::Kind::SqlDescribe(request), consistency).await?;
+            let shard_id = shard_of(&gateway.shards, request.database.as_ref(), consistency)?;
+            let routed = gateway
+                .shards
+                .query(context, shard_id, query::Kind::SqlDescribe(request), consistency)
+                .await?;
             answer_of!(query_result::Kind::SqlDescribe, routed)
         };
     "Sql/List": v1::SqlListRequest => one v1::SqlListResponse, Need::Data,
         |gateway, context, request| {
             check_consistency(request.consistency)?;
-            gateway.shards.rights().check(&context.caller, |check| check(Action::Read, Resource::Databases(request.dbname.as_deref())))?;
-            gateway.node.databases().list_databases(Principal::Client(&context.caller), request, context.deadline).await
+            let resource = Resource::Databases(request.dbname.as_deref());
+            gateway.shards.rights().check(&context.caller, |check| check(Action::Read, resource))?;
+            let principal = Principal::Client(&context.caller);
+            gateway.node.databases().list_databases(principal, request, context.deadline).await
         };
     "Sql/Export": v1::SqlExportRequest => stream v1::SqlExportResponse, Need::Data,
-        |gateway, context, request| gateway.database_streams.start(context, gateway.capacity.exports.try_acquire(context.tenant)?, request).await;
+        |gateway, context, request| {
+            let permit = gateway.capacity.exports.try_acquire(context.tenant)?;
+            gateway.database_streams.start(context, permit, request).await
+        };
     "Sql/Import": Import => one v1::SqlImportResponse, Need::Data,
         |gateway, context, Import(messages)| {
             let limits = *gateway.sql_limits();
-            import::run(&gateway.shards, gateway.node.databases(), &gateway.capacity.imports, limits, context, messages).await
+            let databases = gateway.node.databases();
+            let imports = &gateway.capacity.imports;
+            import::run(&gateway.shards, databases, imports, limits, context, messages).await
         };
-    "Sql/PutSchema": v1::SqlPutSchemaRequest => one v1::SqlPutSchemaResponse, Need::Right(Action::Schema),
-        |gateway, context, request| gateway.node.definitions().put_schema(request, context.deadline).await;
-    "Sql/TrySchema": v1::SqlTrySchemaRequest => one v1::SqlTrySchemaResponse, Need::Right(Action::Schema),
+    "Sql/PutSchema": v1::SqlPutSchemaRequest => one v1::SqlPutSchemaResponse,
+        Need::Right(Action::Schema),
+        |gateway, context, request| {
+            gateway.node.definitions().put_schema(request, context.deadline).await
+        };
+    "Sql/TrySchema": v1::SqlTrySchemaRequest => one v1::SqlTrySchemaResponse,
+        Need::Right(Action::Schema),
         |gateway, context, request| {
             let _permit = gateway.capacity.migrations.try_acquire(context.tenant)?;
-            gateway.node.rollouts().try_schema(request, context.long_deadline(&gateway.shards.deadlines())).await
+            let deadline = context.long_deadline(&gateway.shards.deadlines());
+            gateway.node.rollouts().try_schema(request, deadline).await
         };
-    "Sql/ChangeRollout": v1::SqlChangeRolloutRequest => one v1::SqlChangeRolloutResponse, Need::Right(Action::Schema),
+    "Sql/ChangeRollout": v1::SqlChangeRolloutRequest => one v1::SqlChangeRolloutResponse,
+        Need::Right(Action::Schema),
         |gateway, context, request| gateway.node.rollouts().change(request, context.deadline).await;
-    "Sql/GetSchema": v1::SqlGetSchemaRequest => one v1::SqlGetSchemaResponse, Need::RightToLook(Action::Schema),
-        |gateway, context, request| gateway.node.definitions().get_schema(request, context.deadline).await;
-    "Sql/ListSchemas": v1::SqlListSchemasRequest => one v1::SqlListSchemasResponse, Need::RightToLook(Action::Schema),
-        |gateway, context, request| gateway.node.definitions().list_schemas(request, context.deadline).await;
-    "Sql/SchemaStatus": v1::SqlSchemaStatusRequest => one v1::SqlSchemaStatusResponse, Need::Right(Action::Schema),
-        |gateway, context, request| gateway.node.definitions().schema_status(request, context.deadline).await;
-    "Sql/MigrateDatabases": v1::SqlMigrateDatabasesRequest => stream v1::SqlMigrateDatabasesResponse, Need::Right(Action::Schema),
+    "Sql/GetSchema": v1::SqlGetSchemaRequest => one v1::SqlGetSchemaResponse,
+        Need::RightToLook(Action::Schema),
+        |gateway, context, request| {
+            gateway.node.definitions().get_schema(request, context.deadline).await
+        };
+    "Sql/ListSchemas": v1::SqlListSchemasRequest => one v1::SqlListSchemasResponse,
+        Need::RightToLook(Action::Schema),
+        |gateway, context, request| {
+            gateway.node.definitions().list_schemas(request, context.deadline).await
+        };
+    "Sql/SchemaStatus": v1::SqlSchemaStatusRequest => one v1::SqlSchemaStatusResponse,
+        Need::Right(Action::Schema),
+        |gateway, context, request| {
+            gateway.node.definitions().schema_status(request, context.deadline).await
+        };
+    "Sql/MigrateDatabases": v1::SqlMigrateDatabasesRequest
+        => stream v1::SqlMigrateDatabasesResponse,
+        Need::Right(Action::Schema),
         |gateway, context, request| {
             let permit = gateway.capacity.migrations.try_acquire(context.tenant)?;
             migration::start(gateway.node.definitions(), permit, request)
         };
-    "Sql/PutSphivedbSettings": v1::SqlPutSphivedbSettingsRequest => one v1::SqlPutSphivedbSettingsResponse, Need::Right(Action::Schema),
-        |gateway, context, request| gateway.node.definitions().put_sphivedb_settings(request, context.deadline).await;
+    "Sql/PutSphivedbSettings": v1::SqlPutSphivedbSettingsRequest
+        => one v1::SqlPutSphivedbSettingsResponse,
+        Need::Right(Action::Schema),
+        |gateway, context, request| {
+            gateway.node.definitions().put_sphivedb_settings(request, context.deadline).await
+        };
 }
 
 /// Validates a read of one database, and returns its shard.
@@ -106,12 +143,21 @@ fn shard_of(
         .shard_of_user(&cirrus_kv::named_database(database)?.user)
 }
 
+/// How statements are understood.
+#[derive(Clone, Copy)]
+enum Dialect {
+    Native,
+    /// Each statement may be a script, and the types of columns are reported as they were written.
+    Sphivedb,
+}
+
 async fn execute(
     shards: &Shards,
     context: &RequestContext,
     request: v1::SqlExecuteRequest,
-    is_like_sphivedb: bool,
+    dialect: Dialect,
 ) -> Result<Routed<v1::SqlExecuteResponse>, Failure> {
+    let is_like_sphivedb = matches!(dialect, Dialect::Sphivedb);
     let execute = SqlExecute {
         request: Some(request),
         scripts: is_like_sphivedb,
@@ -125,8 +171,8 @@ async fn execute(
     )
 }
 
-/// An ORM does not retry, so this node finds out what has become of a statement whose leader has
-/// failed.
+/// Runs the statement of `Sql.Run`, and repeats it while its outcome is unknown. An ORM does not
+/// retry, so this node finds out what has become of a statement whose leader has failed.
 async fn run_on_connection(
     gateway: &Gateway,
     context: &RequestContext,
@@ -134,6 +180,8 @@ async fn run_on_connection(
 ) -> Result<Routed<v1::SqlRunResponse>, Failure> {
     let cluster = gateway.node.cluster();
     cluster.check_feature_level(feature_level::TRANSACTIONS)?;
+
+    // With an id, the statement takes effect at most once, however often it is sent.
     request.request_id.get_or_insert_with(|| {
         let client_id = rand::random::<[u8; 16]>().to_vec().into();
         v1::RequestId {
@@ -147,8 +195,9 @@ async fn run_on_connection(
         deadline: context.long_deadline(&gateway.shards.deadlines()),
         ..context.clone()
     };
+
     let mut retries = RETRY.start_until(context.deadline);
-    let mut unknown = None;
+    let mut unknown_outcome = None;
     loop {
         match gateway
             .shards
@@ -159,10 +208,10 @@ async fn run_on_connection(
                 return Ok(answer_of!(reply::Kind::SqlRun, routed)?.map(|response| *response));
             }
             Err(failure) if failure.reason == Reason::OutcomeUnknown && retries.can_retry() => {
-                unknown = Some(failure)
+                unknown_outcome = Some(failure)
             }
             // This only proves that the last attempt had no effect.
-            Err(failure) => return Err(unknown.unwrap_or(failure)),
+            Err(failure) => return Err(unknown_outcome.unwrap_or(failure)),
         }
         retries.pause().await;
     }
@@ -215,85 +264,82 @@ impl Operation for SphivedbCall {
         gateway: &Gateway,
         context: &RequestContext,
     ) -> Result<Routed<Answer>, Failure> {
-        let call = &self.0;
-        let id = self.0.database();
-        let rights = gateway.shards.rights();
+        let SphivedbCall(call) = self;
+        let id = call.database();
         let database = v1::SqlDatabase {
             dbfile: id.dbfile,
             user: id.user.clone(),
             dbname: id.dbname.to_ascii_lowercase(),
         };
-        if gateway
-            .node
-            .evaluators()
-            .sphivedb_offers(id.dbfile, &database.dbname)
-            != Ok((true, true))
-        {
-            // This node's catalog may lag. Asking the catalog's leader is work, so it needs a right
-            // and is charged.
-            rights.check(&context.caller, |check| {
-                check(
-                    Action::Write,
-                    Resource::Database(&database.user, &database.dbname),
-                )
-            })?;
-            let running = Meter::new(gateway.node.evaluators(), &context.caller, &id.user)
-                .enter(context.deadline)
-                .await?;
-            let (has_dbfile, has_dbname) = gateway
-                .node
-                .definitions()
-                .sphivedb_offers(id.dbfile, &database.dbname, context.deadline)
-                .await?;
-            // `check_offered` expects the range of dbfiles that may be used: here only the
-            // request's, or only a different one.
-            let offered = if has_dbfile { id.dbfile } else { !id.dbfile };
-            check_offered(call, &(offered..=offered), |_| has_dbname)?;
-            running.refund();
+
+        // This node's catalog may lag, so only the catalog's leader can refuse a database.
+        let evaluators = gateway.node.evaluators();
+        let is_offered = matches!(
+            evaluators.sphivedb_offers(database.dbfile, &database.dbname),
+            Ok((has_dbfile, has_dbname)) if has_dbfile && has_dbname
+        );
+        if !is_offered {
+            check_offered_at_leader(gateway, context, &call, &database).await?;
         }
-        let answer = match self.0 {
+
+        let answer = match call {
             Call::Execute { statements, .. } => {
-                let statements = statements
-                    .into_iter()
-                    .map(|one| v1::SqlStatement {
-                        sql: one.sql,
-                        ..Default::default()
-                    })
-                    .collect();
+                let statements = statements.into_iter().map(|statement| v1::SqlStatement {
+                    sql: statement.sql,
+                    ..Default::default()
+                });
                 let request = v1::SqlExecuteRequest {
                     database: Some(database),
-                    statements,
+                    statements: statements.collect(),
                     request_id: None,
                 };
-                Answer::Executed(result_sets(
-                    execute(&gateway.shards, context, request, true)
-                        .await?
-                        .value
-                        .results,
-                )?)
+                let routed = execute(&gateway.shards, context, request, Dialect::Sphivedb).await?;
+                Answer::Executed(result_sets(routed.value.results)?)
             }
             Call::Remove { .. } => {
-                match remove(
-                    gateway,
-                    context,
-                    v1::SqlRemoveRequest {
-                        database: Some(database),
-                        request_id: None,
-                    },
-                )
-                .await
-                {
+                let request = v1::SqlRemoveRequest {
+                    database: Some(database),
+                    request_id: None,
+                };
+                match remove(gateway, context, request).await {
+                    Ok(_) => Answer::Removed,
                     // SPHiveDB also reported success if the database did not exist, and its Java
                     // client relies on that.
-                    Ok(_)
-                    | Err(Failure {
-                        reason: Reason::DatabaseNotFound,
-                        ..
-                    }) => Answer::Removed,
+                    Err(failure) if failure.reason == Reason::DatabaseNotFound => Answer::Removed,
                     Err(failure) => return Err(failure),
                 }
             }
         };
         Ok(Routed::anywhere(answer))
     }
+}
+
+/// Asks the catalog's leader whether the dbfile and the dbname of a call are offered.
+async fn check_offered_at_leader(
+    gateway: &Gateway,
+    context: &RequestContext,
+    call: &Call,
+    database: &v1::SqlDatabase,
+) -> Result<(), Failure> {
+    // Asking is work, so it needs a right and is charged.
+    let resource = Resource::Database(&database.user, &database.dbname);
+    let rights = gateway.shards.rights();
+    rights.check(&context.caller, |check| check(Action::Write, resource))?;
+    let meter = Meter::new(gateway.node.evaluators(), &context.caller, &database.user);
+    let running = meter.enter(context.deadline).await?;
+
+    let dbfile = database.dbfile;
+    let (has_dbfile, has_dbname) = gateway
+        .node
+        .definitions()
+        .sphivedb_offers(dbfile, &database.dbname, context.deadline)
+        .await?;
+    // `check_offered` expects the range of dbfiles that may be used: here only the request's, or
+    // only a different one.
+    let offered = if has_dbfile { dbfile } else { !dbfile };
+    check_offered(call, &(offered..=offered), |_| has_dbname)?;
+
+    // The call goes on, and will count at its shard.
+    running.refund();
+    Ok(())
 }

@@ -8,18 +8,30 @@
 /// With hashed keys, about ten answers remain.
 const KEPT_MAX: usize = 64;
 
-/// Pairs of a slot and a request's number.
+/// The answers that may have overtaken a request.
 #[derive(Debug, Default)]
-pub(super) struct Answered(Vec<(u32, u64)>);
+pub(super) struct Answered(Vec<Answer>);
+
+#[derive(Debug)]
+struct Answer {
+    slot: u32,
+    /// The request's place in the pipeline.
+    number: u64,
+}
 
 impl Answered {
+    /// Records an answer, and forgets those that are neither for a higher slot nor later.
     pub(super) fn record(&mut self, slot: u32, number: u64) {
         self.0
-            .retain(|(other_slot, other)| *other_slot > slot || *other > number);
+            .retain(|answer| answer.slot > slot || answer.number > number);
+
         match self.0.get_mut(KEPT_MAX - 1) {
-            // Merging two pairs may fail a request, but never reorders one.
-            Some(last) => *last = (slot.max(last.0), number.max(last.1)),
-            None => self.0.push((slot, number)),
+            // The list is full. Merging two answers may fail a request, but never reorders one.
+            Some(last) => {
+                last.slot = last.slot.max(slot);
+                last.number = last.number.max(number);
+            }
+            None => self.0.push(Answer { slot, number }),
         }
     }
 
@@ -27,7 +39,7 @@ impl Answered {
     pub(super) fn overtakes(&self, number: u64, first_slot: u32) -> bool {
         self.0
             .iter()
-            .any(|(slot, answered)| *slot >= first_slot && *answered > number)
+            .any(|answer| answer.slot >= first_slot && answer.number > number)
     }
 }
 

@@ -20,6 +20,7 @@ struct Footprint {
 }
 
 impl Footprint {
+    /// Returns the request's shards in `map`. They are looked up again only after a split.
     fn shard_ids(&mut self, map: &ShardMap) -> &BTreeSet<u32> {
         if self.shard_count != map.shard_count() {
             self.shard_ids = self.slots.iter().map(|slot| map.find(*slot).0).collect();
@@ -59,18 +60,14 @@ impl<T> Barriers<T> {
         let place = self
             .waiting
             .partition_point(|(earlier, _)| earlier.number < number);
-        self.waiting.insert(
-            place,
-            (
-                Footprint {
-                    number,
-                    slots,
-                    shard_ids: BTreeSet::new(),
-                    shard_count: 0,
-                },
-                request,
-            ),
-        );
+        // No map is without shards, so the ids are looked up when they are first needed.
+        let footprint = Footprint {
+            number,
+            slots,
+            shard_ids: BTreeSet::new(),
+            shard_count: 0,
+        };
+        self.waiting.insert(place, (footprint, request));
     }
 
     /// Lets requests pass the one with this number, if it is a barrier that has begun.
@@ -81,35 +78,37 @@ impl<T> Barriers<T> {
     /// Returns the requests that may begin now, in their order. `is_idle` says whether all requests
     /// to a shard that have begun were answered.
     pub(super) fn take_ready(&mut self, map: &ShardMap, is_idle: impl Fn(u32) -> bool) -> Vec<T> {
-        let mut closed: BTreeSet<u32> = self
-            .running
-            .iter_mut()
-            .flat_map(|barrier| barrier.shard_ids(map))
-            .copied()
-            .collect();
+        // The shards of barriers and of requests that go on waiting. No later request may use them.
+        let mut closed: BTreeSet<u32> = BTreeSet::new();
+        for barrier in &mut self.running {
+            closed.extend(barrier.shard_ids(map));
+        }
+        // The shards of the other ready requests, which `is_idle` does not know of yet.
+        let mut entered: BTreeSet<u32> = BTreeSet::new();
+
         let mut ready = Vec::new();
-        let mut entered = BTreeSet::new();
         let mut place = 0;
         while closed.len() < map.shard_count() as usize
             && let Some((footprint, _)) = self.waiting.get_mut(place)
         {
             let shard_ids = footprint.shard_ids(map);
             let is_barrier = shard_ids.len() > 1;
-            let must_wait = !shard_ids.is_disjoint(&closed)
-                || is_barrier
-                    && shard_ids
-                        .iter()
-                        .any(|id| entered.contains(id) || !is_idle(*id));
+            let is_busy = |shard_id: &u32| entered.contains(shard_id) || !is_idle(*shard_id);
+            let is_blocked = !shard_ids.is_disjoint(&closed);
+            let must_wait = is_blocked || (is_barrier && shard_ids.iter().any(is_busy));
+
             if must_wait || is_barrier {
-                &mut closed
+                closed.extend(shard_ids);
             } else {
-                &mut entered
+                entered.extend(shard_ids);
             }
-            .extend(shard_ids.iter().copied());
+
             if must_wait {
                 place += 1;
             } else if let Some((footprint, request)) = self.waiting.remove(place) {
-                self.running.extend(is_barrier.then_some(footprint));
+                if is_barrier {
+                    self.running.push(footprint);
+                }
                 ready.push(request);
             }
         }

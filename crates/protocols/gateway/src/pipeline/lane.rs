@@ -21,7 +21,8 @@ use cirrus_replication::Recipient;
 
 use super::answered::Answered;
 
-const ANY_SLOT: u32 = 0;
+/// The lowest slot, from which on the answers for all slots count.
+pub(super) const ANY_SLOT: u32 = 0;
 
 /// How a request accesses the shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +51,14 @@ pub(super) enum Step<T> {
     Overtaken(T),
 }
 
+/// A request that was refused without effect.
+#[derive(Debug)]
+struct Refused<T> {
+    number: u64,
+    access: Access,
+    request: T,
+}
+
 /// The state of one shard's requests on one pipeline. Requests are numbered in the order in which
 /// they were sent.
 #[derive(Debug)]
@@ -69,7 +78,7 @@ pub(super) struct Lane<T> {
     paused: bool,
     /// Requests that were refused because this node does not lead the shard. They are sent again
     /// before all others, in their original order.
-    refused: Vec<(u64, Access, T)>,
+    refused: Vec<Refused<T>>,
     answered: Answered,
 }
 
@@ -101,50 +110,70 @@ impl<T> Lane<T> {
         if self.paused {
             return None;
         }
-        let idle = self.reads + self.commands == 0;
+
+        let is_idle_here = self.reads + self.commands == 0;
         if !self.refused.is_empty() {
-            if !idle || self.relayed > 0 {
+            // The requests under way may be refused too, or may overtake the refused ones.
+            if !is_idle_here || self.relayed > 0 {
                 return None;
             }
-            if let Some(overtaken) = self
-                .refused
-                .iter()
-                .position(|(number, ..)| self.is_overtaken(*number, ANY_SLOT))
-            {
-                return Some(Step::Overtaken(self.refused.swap_remove(overtaken).2));
+            if let Some(request) = self.take_overtaken() {
+                return Some(Step::Overtaken(request));
             }
-            self.refused.sort_by_key(|(number, ..)| *number);
-            for (_, access, request) in self.refused.drain(..).rev() {
-                self.waiting.push_front((access, request));
-            }
+            self.requeue_refused();
         }
+
         let (access, _) = self.waiting.front()?;
-        let runner = match (&self.leader, access) {
-            (Some(_), _) if idle && (self.relayed == 0 || self.accepting == self.leader) => None,
-            (Some(_), _) => return None,
-            (None, _) if !idle && !self.is_accepting_here => return None,
-            (None, Access::Read) if self.commands == 0 => Some(Runner::Reader),
-            (None, Access::Write) if self.reads > 0 => return None,
-            (None, _) => Some(Runner::Executor),
+        if let Some(leader) = &self.leader {
+            // A new leader gets a single request until it has accepted one.
+            let may_relay = is_idle_here && (self.relayed == 0 || self.accepting == self.leader);
+            if !may_relay {
+                return None;
+            }
+            let (_, request) = self.waiting.pop_front()?;
+            self.relayed += 1;
+            return Some(Step::Relay(leader.clone(), request));
+        }
+
+        // This node, too, gets a single request until it has accepted one.
+        if !is_idle_here && !self.is_accepting_here {
+            return None;
+        }
+        let runner = match access {
+            Access::Read if self.commands == 0 => Runner::Reader,
+            // An earlier read must not see this write.
+            Access::Write if self.reads > 0 => return None,
+            Access::Read | Access::Write => Runner::Executor,
         };
         let (_, request) = self.waiting.pop_front()?;
         match runner {
-            Some(Runner::Reader) => self.reads += 1,
-            Some(Runner::Executor) => self.commands += 1,
-            None => {
-                self.relayed += 1;
-                return self
-                    .leader
-                    .clone()
-                    .map(|leader| Step::Relay(leader, request));
-            }
+            Runner::Reader => self.reads += 1,
+            Runner::Executor => self.commands += 1,
         }
-        runner.map(|runner| Step::Run(runner, request))
+        Some(Step::Run(runner, request))
+    }
+
+    /// Takes out a refused request that a later one has overtaken, if there is one.
+    fn take_overtaken(&mut self) -> Option<T> {
+        let place = self
+            .refused
+            .iter()
+            .position(|refused| self.is_overtaken(refused.number, ANY_SLOT))?;
+        Some(self.refused.swap_remove(place).request)
+    }
+
+    /// Puts the refused requests before all that wait, in their original order.
+    fn requeue_refused(&mut self) {
+        self.refused.sort_by_key(|refused| refused.number);
+        for refused in self.refused.drain(..).rev() {
+            self.waiting.push_front((refused.access, refused.request));
+        }
     }
 
     /// Records that a request that ran here has been answered.
     pub(super) fn answered(&mut self, runner: Runner, number: u64, slot: u32) {
-        self.leave(runner, true);
+        self.leave(runner);
+        self.is_accepting_here = true;
         self.accepting = None;
         self.answered.record(slot, number);
     }
@@ -160,13 +189,18 @@ impl<T> Lane<T> {
         request: T,
         leader: Option<Recipient>,
     ) -> Result<(), T> {
-        self.leave(runner, false);
+        self.leave(runner);
+        self.is_accepting_here = false;
         if self.is_overtaken(number, ANY_SLOT) {
             return Err(request);
         }
         self.paused = leader.is_none();
         self.leader = leader;
-        self.refused.push((number, access, request));
+        self.refused.push(Refused {
+            number,
+            access,
+            request,
+        });
         Ok(())
     }
 
@@ -192,14 +226,21 @@ impl<T> Lane<T> {
         self.leader = None;
         self.accepting = None;
         self.paused = true;
-        self.refused.push((number, access, request));
+        self.refused.push(Refused {
+            number,
+            access,
+            request,
+        });
     }
 
     /// Takes out a request that this lane will not send again. It had no effect here, in `runner`,
     /// or else on another node.
     pub(super) fn withdraw(&mut self, runner: Option<Runner>) {
         match runner {
-            Some(runner) => self.leave(runner, false),
+            Some(runner) => {
+                self.leave(runner);
+                self.is_accepting_here = false;
+            }
             None => self.leave_relay(),
         }
     }
@@ -220,8 +261,7 @@ impl<T> Lane<T> {
         self.paused = false;
     }
 
-    fn leave(&mut self, runner: Runner, was_accepted: bool) {
-        self.is_accepting_here = was_accepted;
+    fn leave(&mut self, runner: Runner) {
         match runner {
             Runner::Reader => self.reads -= 1,
             Runner::Executor => self.commands -= 1,

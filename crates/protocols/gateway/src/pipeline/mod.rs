@@ -79,6 +79,7 @@ impl Pipelines {
     ) -> Result<Messages<PipelineResponse>, Failure> {
         let rights = self.shards.rights();
         rights.check_caller(&rights.policy(), &context.caller, context.method)?;
+
         let shards = self.shards.clone();
         let caller = context.caller.clone();
         let pipeline = PipelineId::unique();
@@ -93,6 +94,7 @@ impl Pipelines {
             context: context.clone(),
             _permit,
         };
+
         let mut stopping = self.stopping.clone();
         let stopped = async move { drop(stopping.wait().await) };
         Ok(Box::pin(OpenPipeline::new(
@@ -203,25 +205,21 @@ fn run(
         operation,
         deadline,
     } = job;
-    let kept = runner.map(|_| operation.clone());
+    // A request in a lane is sent again if this node refuses it.
+    let for_retry = runner.map(|_| operation.clone());
     let shard_id = pending.shard_id;
     let shards = Arc::clone(shards);
+
     let running = match (operation, runner) {
-        (Operation::Command(command), _) => Running::Submitted(
-            submit(&shards, rpc, shard_id, command, deadline, pipeline),
-            response_of_reply,
-        ),
-        (Operation::Get(get), Some(Runner::Executor)) => Running::Submitted(
-            submit(
-                &shards,
-                rpc,
-                shard_id,
-                Arc::new(ordered_read(caller, get)),
-                deadline,
-                pipeline,
-            ),
-            response_of_ordered_read,
-        ),
+        (Operation::Command(command), _) => {
+            let submitted = submit(&shards, rpc, shard_id, command, deadline, pipeline);
+            Running::Submitted(submitted, response_of_reply)
+        }
+        (Operation::Get(get), Some(Runner::Executor)) => {
+            let command = Arc::new(ordered_read(caller, get));
+            let submitted = submit(&shards, rpc, shard_id, command, deadline, pipeline);
+            Running::Submitted(submitted, response_of_ordered_read)
+        }
         (Operation::Get(get), _) => {
             // Requests that must stay in order are not forwarded here, since they could overtake
             // each other. The pipeline itself sends them to the leader.
@@ -240,6 +238,7 @@ fn run(
             )))
         }
     };
+
     async move {
         let result = match running {
             Running::Read(read) => read.await,
@@ -260,17 +259,20 @@ fn run(
             pending,
             runner,
             result,
-            operation: kept,
+            operation: for_retry,
         }
     }
 }
 
+/// A job that has been started.
 enum Running {
+    /// A command in its shard's mailbox, and the function that converts its reply.
     Submitted(Result<Queued, Failure>, fn(reply::Kind) -> Option<Response>),
     Read(BoxFuture<'static, Result<Response, Failure>>),
 }
 
-/// The only way of a pipeline's command to its shard.
+/// Puts a command into its shard's mailbox on this node, or fails with where the leader is. This is
+/// the only way of a pipeline's command to its shard.
 fn submit(
     shards: &Shards,
     rpc: &'static str,
@@ -294,14 +296,12 @@ async fn read(
     deadline: Instant,
     may_forward: bool,
 ) -> Result<Response, Failure> {
-    match shards
+    let routed = shards
         .router()
         .query_inline(shard_id, &query, deadline, may_forward)
         .instrument(read_span(rpc, shard_id))
-        .await?
-        .value
-        .kind
-    {
+        .await?;
+    match routed.value.kind {
         Some(query_result::Kind::Get(get)) => Ok(Response::Get(get)),
         _ => Err(mismatched_reply()),
     }

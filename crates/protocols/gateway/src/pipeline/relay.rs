@@ -30,12 +30,18 @@ pub(super) struct Relay<T> {
     state: State,
     /// The deadlines and data of unanswered requests, by the requests' numbers. A higher number
     /// never has an earlier deadline.
-    outstanding: BTreeMap<u64, (Instant, T)>,
-    /// Whether an answer has arrived since `answered` was set.
+    outstanding: BTreeMap<u64, Outstanding<T>>,
+    /// Whether an answer has arrived since `last_answer_at` was set.
     has_new_answers: bool,
-    answered: Option<Instant>,
+    last_answer_at: Option<Instant>,
     /// Fires no later than the first request is overdue.
     timer: Pin<Box<Sleep>>,
+}
+
+/// A request that has not been answered.
+struct Outstanding<T> {
+    deadline: Instant,
+    data: T,
 }
 
 enum State {
@@ -63,7 +69,7 @@ impl<T> Relay<T> {
             state: State::Opening(open(receiver)),
             outstanding: BTreeMap::new(),
             has_new_answers: false,
-            answered: None,
+            last_answer_at: None,
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
         }
     }
@@ -74,9 +80,10 @@ impl<T> Relay<T> {
         number: u64,
         request: PipelineRequest,
         deadline: Instant,
-        kept: T,
+        data: T,
     ) {
-        self.outstanding.insert(number, (deadline, kept));
+        self.outstanding
+            .insert(number, Outstanding { deadline, data });
         let _ = self.requests.send(PipelineRequest {
             id: number,
             ..request
@@ -91,73 +98,76 @@ impl<T> Relay<T> {
         }
     }
 
+    /// Waits until the oldest request is past its deadline, and the other node has fallen silent.
     fn poll_overdue(&mut self, context: &mut Context<'_>) -> Poll<Event<T>> {
+        // The clock is read here, and not for each answer.
         if std::mem::take(&mut self.has_new_answers) {
-            self.answered = Some(Instant::now());
+            self.last_answer_at = Some(Instant::now());
         }
-        let Some(first) = self.outstanding.first_entry() else {
+
+        let Some(oldest) = self.outstanding.first_entry() else {
             return Poll::Pending;
         };
-        let due = self.answered.map_or(first.get().0, |answered| {
-            first.get().0.max(answered + SILENCE_MIN)
-        });
-        // Setting the timer costs time, so it may fire early.
-        while Instant::now() < due {
-            if self.timer.is_elapsed() || due < self.timer.deadline() {
-                self.timer.as_mut().reset(due);
+        let mut overdue_at = oldest.get().deadline;
+        if let Some(last_answer_at) = self.last_answer_at {
+            overdue_at = overdue_at.max(last_answer_at + SILENCE_MIN);
+        }
+
+        // Setting the timer costs time, so one that will fire too early is left as it is.
+        while Instant::now() < overdue_at {
+            if self.timer.is_elapsed() || overdue_at < self.timer.deadline() {
+                self.timer.as_mut().reset(overdue_at);
             }
             ready!(self.timer.as_mut().poll(context));
         }
-        Poll::Ready(Event::Overdue(first.remove().1))
+        Poll::Ready(Event::Overdue(oldest.remove().data))
     }
 
+    /// Waits until a request is answered, or the stream breaks.
     fn poll_stream(&mut self, context: &mut Context<'_>) -> Poll<Event<T>> {
-        loop {
-            match &mut self.state {
-                State::Opening(opening) => match Pin::new(opening).poll(context) {
-                    Poll::Pending => return Poll::Pending,
-                    Poll::Ready(Ok(answers)) => self.state = State::Open(answers),
-                    Poll::Ready(Err(cause)) => return Poll::Ready(self.broken(cause)),
+        let cause = loop {
+            let answers = match &mut self.state {
+                State::Open(answers) => answers,
+                State::Opening(opening) => match ready!(Pin::new(opening).poll(context)) {
+                    Ok(answers) => {
+                        self.state = State::Open(answers);
+                        continue;
+                    }
+                    Err(cause) => break cause,
                 },
-                State::Open(answers) => match answers.poll_next_unpin(context) {
-                    Poll::Pending => return Poll::Pending,
-                    Poll::Ready(Some(Ok(PipelineResponse {
-                        id,
-                        response: Some(response),
-                    }))) => {
-                        self.has_new_answers = true;
-                        // Ignore an answer that belongs to no request, or comes too late.
-                        if let Some((_, kept)) = self.outstanding.remove(&id) {
-                            return Poll::Ready(Event::Answered(kept, response));
-                        }
-                    }
-                    Poll::Ready(Some(Ok(PipelineResponse { id, response: None }))) => {
-                        let cause = BrokenStream {
-                            failure: None,
-                            message: format!("the leader's answer {id} is empty"),
-                        };
-                        return Poll::Ready(self.broken(cause));
-                    }
-                    Poll::Ready(Some(Err(cause))) => return Poll::Ready(self.broken(cause)),
-                    Poll::Ready(None) => {
-                        return Poll::Ready(self.broken(BrokenStream {
-                            failure: None,
-                            message: "the leader ended the stream".to_owned(),
-                        }));
-                    }
-                },
+            };
+
+            let PipelineResponse { id, response } = match ready!(answers.poll_next_unpin(context)) {
+                Some(Ok(answer)) => answer,
+                Some(Err(cause)) => break cause,
+                None => {
+                    break BrokenStream {
+                        failure: None,
+                        message: "the leader ended the stream".to_owned(),
+                    };
+                }
+            };
+            let Some(response) = response else {
+                break BrokenStream {
+                    failure: None,
+                    message: format!("the leader's answer {id} is empty"),
+                };
+            };
+
+            self.has_new_answers = true;
+            // Ignore an answer that belongs to no request, or comes too late.
+            if let Some(request) = self.outstanding.remove(&id) {
+                return Poll::Ready(Event::Answered(request.data, response));
             }
-        }
+        };
+        Poll::Ready(self.broken(cause))
     }
 
+    /// Gives up all unanswered requests.
     fn broken(&mut self, cause: BrokenStream) -> Event<T> {
-        Event::Broken(
-            std::mem::take(&mut self.outstanding)
-                .into_values()
-                .map(|(_, kept)| kept)
-                .collect(),
-            cause,
-        )
+        let outstanding = std::mem::take(&mut self.outstanding);
+        let unanswered = outstanding.into_values().map(|request| request.data);
+        Event::Broken(unanswered.collect(), cause)
     }
 }
 
@@ -172,6 +182,7 @@ pub(super) fn failure_of_broken(cause: &BrokenStream, is_read: bool) -> Failure 
     {
         return failure.clone();
     }
+
     let message = format!(
         "the connection to the shard's leader broke: {}",
         cause.message
@@ -180,6 +191,7 @@ pub(super) fn failure_of_broken(cause: &BrokenStream, is_read: bool) -> Failure 
         .failure
         .as_ref()
         .is_some_and(|failure| matches!(failure.reason, Reason::NoLeader | Reason::NotReady));
+    // NO_LEADER tells the client that nothing has changed, so that it may try again.
     let reason = if is_read || was_turned_away {
         Reason::NoLeader
     } else {

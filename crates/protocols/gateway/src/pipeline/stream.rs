@@ -37,6 +37,7 @@ use super::lane::{Access, Lane, Runner, Step};
 use super::relay::Relay;
 use super::translate::{METRICS, Operation, response_of_failure};
 use crate::forwarder::Opening;
+use crate::observation::OK;
 
 /// Maximum number of requests that are read before answers are collected again.
 const READ_AT_ONCE: usize = 256;
@@ -89,9 +90,11 @@ pub(super) struct Pending {
     pub(super) shard_id: u32,
     /// From the lowest slot that the request names to the highest.
     span: SlotRange,
+    /// The index in [`METRICS`].
     kind: usize,
     size: usize,
     started: Instant,
+    /// `None` for a read that may overtake other requests, and so enters no lane.
     access: Option<Access>,
 }
 
@@ -174,6 +177,7 @@ enum Closed {
     ByClient,
     /// The stream ends with this failure.
     With(Failure),
+    /// The stream has ended.
     Answered,
 }
 
@@ -217,45 +221,42 @@ where
         }
     }
 
+    /// Checks a request that has just been read, and sends it on its way or refuses it.
     fn accept(&mut self, request: PipelineRequest, now: Instant) {
         let number = self.next_number;
         self.next_number += 1;
-        let routed = Operation::of(self.shards.caller(), request.request).and_then(|operation| {
-            match self.shards.check(&operation) {
-                Ok(shard_id) => Ok((operation, shard_id)),
-                Err(failure) => {
-                    METRICS[operation.kind()].record(failure.code().into(), Duration::ZERO);
-                    Err(failure)
-                }
-            }
-        });
-        let (operation, shard_id) = match routed {
-            Ok(routed) => routed,
+
+        let operation = match Operation::of(self.shards.caller(), request.request) {
+            Ok(operation) => operation,
+            Err(failure) => return self.refuse(request.id, failure),
+        };
+        let shard_id = match self.shards.check(&operation) {
+            Ok(shard_id) => shard_id,
             Err(failure) => {
-                let response = Some(response_of_failure(failure));
-                return self.ready.push_back(PipelineResponse {
-                    id: request.id,
-                    response,
-                });
+                METRICS[operation.kind()].record(failure.code().into(), Duration::ZERO);
+                return self.refuse(request.id, failure);
             }
         };
-        let access = operation.access();
-        let span = operation.slot_span();
-        let kind = operation.kind();
-        let size = operation.size();
+
         let pending = Pending {
             number,
             id: request.id,
             shard_id,
-            span,
-            kind,
-            size,
+            span: operation.slot_span(),
+            kind: operation.kind(),
+            size: operation.size(),
             started: now,
-            access,
+            access: operation.access(),
         };
         self.in_flight += 1;
-        self.in_flight_bytes += size;
+        self.in_flight_bytes += pending.size;
         self.admit(pending, operation);
+    }
+
+    /// Answers a request that has never been in flight.
+    fn refuse(&mut self, id: u64, failure: Failure) {
+        let response = Some(response_of_failure(failure));
+        self.ready.push_back(PipelineResponse { id, response });
     }
 
     fn lane(&mut self, shard_id: u32) -> &mut Lane<(Pending, Operation)> {
@@ -266,7 +267,8 @@ where
         &mut self.lanes[index]
     }
 
-    /// Starts all requests in a shard's lane that need not wait.
+    /// Starts all requests in a shard's lane that need not wait. Those that a split has moved to
+    /// another shard are held instead.
     fn advance(&mut self, shard_id: u32) {
         while let Some(step) = self.lane(shard_id).next() {
             match step {
@@ -277,8 +279,8 @@ where
                     self.hold(None, pending, operation)
                 }
                 Step::Relay(leader, (pending, operation)) => self.relay(leader, pending, operation),
-                Step::Overtaken(request) if self.has_moved(&request.0, &request.1) => {
-                    self.held.push(request)
+                Step::Overtaken((pending, operation)) if self.has_moved(&pending, &operation) => {
+                    self.held.push((pending, operation))
                 }
                 Step::Overtaken((pending, _)) => self.answer_overtaken(pending),
             }
@@ -323,6 +325,8 @@ where
         progress
     }
 
+    /// Handles the outcome of a request that ran here: answers the request, or arranges for another
+    /// attempt. Then lets its lane go on.
     fn settle(&mut self, outcome: Outcome) {
         let Outcome {
             pending,
@@ -331,10 +335,12 @@ where
             operation,
         } = outcome;
         let shard_id = pending.shard_id;
+
+        // A read that may overtake other requests is in no lane.
         let (Some(runner), Some(access)) = (runner, pending.access) else {
             return self.answer(pending, result.unwrap_or_else(response_of_failure));
         };
-        let number = pending.number;
+
         let response = match (result, operation) {
             (Ok(response), _) => response,
             (Err(failure), Some(operation))
@@ -346,13 +352,10 @@ where
             (Err(failure), Some(operation)) if self.may_try_again(&failure, &pending) => {
                 let leader = leader_of(&failure);
                 let leaderless = leader.is_none();
-                match self.lane(shard_id).refused(
-                    runner,
-                    number,
-                    access,
-                    (pending, operation),
-                    leader,
-                ) {
+                let number = pending.number;
+                let lane = self.lane(shard_id);
+                match lane.refused(runner, number, access, (pending, operation), leader) {
+                    // A later request has overtaken it, so it must not be sent again.
                     Err((pending, _)) => self.answer(pending, response_of_failure(failure)),
                     Ok(()) if leaderless => self.pause(shard_id),
                     Ok(()) => {}
@@ -395,6 +398,7 @@ where
         }
     }
 
+    /// Whether a request has time for another pause, and its shard may soon have a leader.
     fn may_wait(&self, pending: &Pending) -> bool {
         pending.started.elapsed() + LEADER_PAUSE < self.bounds.deadline
             && self.shards.awaits_leader(pending.shard_id)
@@ -418,6 +422,7 @@ where
         }
         self.pause = None;
         for shard_id in std::mem::take(&mut self.paused) {
+            // With its outdated map, this node would only be refused again.
             if self.awaits_map() {
                 self.pause(shard_id);
                 continue;
@@ -428,16 +433,19 @@ where
         true
     }
 
+    /// Queues the answer for the client, and frees the request's place in the pipeline.
     fn answer(&mut self, pending: Pending, mut response: Response) {
         self.add_shard_count(&mut response);
         let code = match &response {
             Response::Failure(failure) => failure.code,
-            _ => 0,
+            _ => OK,
         };
         METRICS[pending.kind].record(code, pending.started.elapsed());
+
         self.barriers.lift(pending.number);
         self.in_flight -= 1;
         self.in_flight_bytes -= pending.size;
+
         self.ready_bytes += value_bytes(&response);
         self.ready.push_back(PipelineResponse {
             id: pending.id,
@@ -471,9 +479,14 @@ where
                 this.ready_bytes -= response.response.as_ref().map_or(0, value_bytes);
                 return Poll::Ready(Some(Ok(response)));
             }
-            let mut progress = this.poll_room(context)
-                && (this.collect_local(context) | this.collect_relayed(context));
-            progress |= this.end_pause(context) | this.release_held();
+
+            let mut progress = false;
+            if this.poll_room(context) {
+                progress |= this.collect_local(context);
+                progress |= this.collect_relayed(context);
+            }
+            progress |= this.end_pause(context);
+            progress |= this.release_held();
             // Send the answers before reading more requests.
             if this.ready.is_empty() {
                 progress |= this.read(context);
@@ -481,12 +494,15 @@ where
             if progress {
                 this.pass_barriers();
             }
+
             if progress || !this.ready.is_empty() {
                 continue;
             }
             if this.in_flight > 0 || this.closed.is_none() {
                 return Poll::Pending;
             }
+
+            // Everything is answered. A failure is reported once, and then the stream ends.
             return Poll::Ready(match this.closed.replace(Closed::Answered) {
                 Some(Closed::With(failure)) => Some(Err(failure)),
                 _ => None,
@@ -503,6 +519,7 @@ fn leader_of(failure: &Failure) -> Option<Recipient> {
     Recipient::leader_in(failure)
 }
 
+/// Whether a node has turned the request away without effect, because it does not serve the shard.
 fn is_refusal(response: &Response) -> bool {
     has_reason(
         response,
@@ -511,5 +528,10 @@ fn is_refusal(response: &Response) -> bool {
 }
 
 fn has_reason(response: &Response, reasons: &[Reason]) -> bool {
-    matches!(response, Response::Failure(failure) if reasons.iter().any(|reason| reason.as_str() == failure.reason))
+    let Response::Failure(failure) = response else {
+        return false;
+    };
+    reasons
+        .iter()
+        .any(|reason| reason.as_str() == failure.reason)
 }

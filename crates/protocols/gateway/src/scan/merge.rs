@@ -102,14 +102,16 @@ impl<S: PageSource> Merge<S> {
             while self.empty_cursors > 0 {
                 self.refill().await?;
             }
-            let Some(Reverse((_, index))) = self.heads.peek() else {
+
+            let Some(&Reverse((_, index))) = self.heads.peek() else {
                 break;
             };
-            let index = *index;
             let size = self.cursors[index].pairs.front().map_or(0, size_of_pair);
+            // The first pair is always taken, however large it is, so that the scan advances.
             if !pairs.is_empty() && bytes + size > self.page.bytes {
                 break;
             }
+
             self.heads.pop();
             pairs.extend(self.cursors[index].pairs.pop_front());
             bytes += size;
@@ -156,13 +158,15 @@ impl<S: PageSource> Merge<S> {
         let mut pages = Vec::new();
         let mut reads = FuturesUnordered::new();
         for (index, cursor) in self.cursors.iter().enumerate() {
-            if cursor.pairs.len() > size.pairs / 4 {
+            let runs_low = cursor.pairs.len() <= size.pairs / 4;
+            if !runs_low {
                 continue;
             }
             let Some(start) = cursor.next_start.clone() else {
                 continue;
             };
             if reads.len() == CONCURRENT_PAGES {
+                // One read must end before the next begins.
                 pages.extend(reads.next().await);
             }
             reads.push(read(&self.source, index, cursor.shard_id, start, size));
@@ -171,6 +175,7 @@ impl<S: PageSource> Merge<S> {
             pages.push(page);
         }
         drop(reads);
+
         for (index, page) in pages {
             match page {
                 Ok(page) => self.accept(index, page)?,
@@ -191,7 +196,9 @@ impl<S: PageSource> Merge<S> {
                 .iter()
                 .find(|cursor| cursor.shard_id == parent)
                 .and_then(|cursor| cursor.next_start.clone());
-            self.empty_cursors += usize::from(next_start.is_some());
+            if next_start.is_some() {
+                self.empty_cursors += 1;
+            }
             self.cursors.push(Cursor {
                 shard_id,
                 pairs: VecDeque::new(),
@@ -201,8 +208,10 @@ impl<S: PageSource> Merge<S> {
         Ok(())
     }
 
+    /// Adds a shard's page to the cursor with this index.
     fn accept(&mut self, index: usize, page: ShardScanResult) -> Result<(), Failure> {
         let cursor = &mut self.cursors[index];
+        // The last page has an empty `next_start`. Any other must advance, or the scan never ends.
         let next_start = Some(page.next_start).filter(|next| !next.is_empty());
         if next_start.is_some() && next_start <= cursor.next_start {
             return Err(Failure::internal(format!(
@@ -210,6 +219,7 @@ impl<S: PageSource> Merge<S> {
                 cursor.shard_id
             )));
         }
+
         cursor.next_start = next_start;
         let was_empty = cursor.pairs.is_empty();
         cursor.pairs.extend(page.pairs);
@@ -244,10 +254,8 @@ async fn read<S: PageSource>(
     start: Bytes,
     size: PageSize,
 ) -> (usize, Result<ShardScanResult, Failure>) {
-    (
-        index,
-        source.page(shard_id, start, size.pairs, size.bytes).await,
-    )
+    let page = source.page(shard_id, start, size.pairs, size.bytes).await;
+    (index, page)
 }
 
 fn size_of_pair(pair: &KeyValuePair) -> usize {

@@ -51,16 +51,33 @@ struct ReadAhead {
     shares: Limiter,
 }
 
+/// Lets one scan keep the pairs that it has read ahead, until it is dropped.
+struct ReadAheadPermit {
+    /// `None` for [`Tenant::NONE`], which has no share.
+    _share: Option<Permit>,
+    _place: Option<OwnedSemaphorePermit>,
+}
+
 impl ReadAhead {
-    async fn acquire(&self, tenant: Tenant) -> (Option<Permit>, Option<OwnedSemaphorePermit>) {
-        let mut own = None;
-        while tenant != Tenant::NONE && own.is_none() {
-            own = self.shares.try_acquire(tenant).ok();
-            if own.is_none() {
+    /// Waits for room in the tenant's share, and then for a place among all scans.
+    async fn acquire(&self, tenant: Tenant) -> ReadAheadPermit {
+        let mut share = None;
+        if tenant != Tenant::NONE {
+            loop {
+                share = self.shares.try_acquire(tenant).ok();
+                if share.is_some() {
+                    break;
+                }
                 tokio::time::sleep(SHARE_POLL).await;
             }
         }
-        (own, self.queue.clone().acquire_owned().await.ok())
+
+        // This cannot fail, since the semaphore is never closed.
+        let place = self.queue.clone().acquire_owned().await.ok();
+        ReadAheadPermit {
+            _share: share,
+            _place: place,
+        }
     }
 
     /// Whether another scan may be waiting for this one's permit.
@@ -109,19 +126,13 @@ impl Scans {
         let merge = self.prepare(context, request)?;
         let (pages, stream) = mpsc::channel(1);
         let span = tracing::debug_span!("request", rpc = context.method);
-        tokio::spawn(
-            send_pages(
-                merge,
-                pages,
-                (self.ahead.clone(), context.tenant),
-                metrics,
-                permit,
-            )
-            .instrument(span),
-        );
+        let ahead = self.ahead.clone();
+        let sending = send_pages(merge, pages, ahead, context.tenant, metrics, permit);
+        tokio::spawn(sending.instrument(span));
         Ok(messages_of(stream))
     }
 
+    /// Validates, authorizes and counts a scan, and chooses the shards that it reads.
     fn prepare(
         &self,
         context: &RequestContext,
@@ -130,30 +141,37 @@ impl Scans {
         check_consistency(request.consistency)?;
         let limits = &self.shards.limits();
         let range = KeyRange::of(&request, limits)?;
+
         let rights = self.shards.rights();
         let prefix = needs::common_prefix(&range.start, &range.end);
         rights.check(&context.caller, |check| {
             check(Action::Read, Resource::Prefix(prefix))
         })?;
+
         let user = Resource::Prefix(prefix).user();
         // A scan of one user counts towards the user's quota. With a token for that user, the
         // replica counts each page instead.
-        if let Some(user) = user.filter(|_| context.caller.only_user.is_empty()) {
+        if let Some(user) = user
+            && context.caller.only_user.is_empty()
+        {
             let claim = Claim::of_caller(&context.caller, user);
-            drop(
-                self.shards
-                    .evaluators()
-                    .shares()
-                    .enter_now(claim, &rights.policy())?,
-            );
+            let shares = self.shards.evaluators().shares();
+            drop(shares.enter_now(claim, &rights.policy())?);
         }
+
         let map = self.shards.router().shard_map()?;
-        let shard_ids = match user {
-            _ if range.is_empty() => Vec::new(),
-            Some(_) => vec![map.find(SlotRange::of_key(prefix).first).0],
-            None if !request.user.is_empty() => vec![map.shard_of(&request.user)],
-            None => (1..=map.shard_count()).collect(),
+        let shard_ids = if range.is_empty() {
+            Vec::new()
+        } else if user.is_some() {
+            // All keys with this prefix belong to one user, and so to one shard.
+            let (shard_id, _) = map.find(SlotRange::of_key(prefix).first);
+            vec![shard_id]
+        } else if !request.user.is_empty() {
+            vec![map.shard_of(&request.user)]
+        } else {
+            (1..=map.shard_count()).collect()
         };
+
         let page = PageSize {
             pairs: limits.scan_page_pairs,
             bytes: limits.scan_page_bytes,
@@ -181,10 +199,12 @@ impl Scans {
     }
 }
 
+/// Reads each page once the client has room for it, until the scan ends or the client leaves.
 async fn send_pages(
     mut merge: Merge<ShardPages>,
     pages: mpsc::Sender<Result<ScanResponse, Failure>>,
-    (ahead, tenant): (ReadAhead, Tenant),
+    ahead: ReadAhead,
+    tenant: Tenant,
     metrics: &'static MethodMetrics,
     _permit: Permit,
 ) {
@@ -195,6 +215,7 @@ async fn send_pages(
         let slot = match tokio::time::timeout(UNREAD_MAX, pages.reserve()).await {
             Ok(slot) => slot,
             Err(_) => {
+                // A client that does not read must not hold the pairs that were read ahead.
                 merge.release();
                 permit = None;
                 pages.reserve().await
@@ -202,21 +223,46 @@ async fn send_pages(
         };
         // This fails if the client has left.
         let Ok(slot) = slot else { return };
+
         if permit.is_none() {
             permit = Some(ahead.acquire(tenant).await);
         }
         let page = merge.next_page().await;
         if ahead.is_scarce(tenant) {
+            // Other scans get their turn between two pages.
             merge.release();
             permit = None;
         }
+
         match page {
             Ok(Some(page)) => slot.send(Ok(page)),
             ended => {
                 observation.answer(&ended);
-                return ended.map_or_else(|failure| slot.send(Err(failure)), drop);
+                if let Err(failure) = ended {
+                    slot.send(Err(failure));
+                }
+                return;
             }
         }
+    }
+}
+
+impl ShardPages {
+    /// Returns the deadline of a page that begins now. Fails if that of the whole scan has passed.
+    fn page_deadline(&self) -> Result<Instant, Failure> {
+        let now = Instant::now();
+        let default_deadline = now + self.shards.deadlines().default;
+        if !self.context.has_stated_deadline {
+            return Ok(default_deadline);
+        }
+
+        if self.context.deadline <= now {
+            return Err(Failure::new(
+                Reason::DeadlineExceeded,
+                "the scan did not end before its deadline",
+            ));
+        }
+        Ok(self.context.deadline.min(default_deadline))
     }
 }
 
@@ -225,11 +271,15 @@ impl PageSource for ShardPages {
         if !self.shards.router().has_newer_map(&self.map, &failure) {
             return Err(failure);
         }
-        let before = std::mem::replace(&mut self.map, self.shards.router().shard_map()?);
-        let new = self.map.shards().skip(before.shard_count() as usize);
-        Ok(new
-            .map(|(shard_id, slots)| (before.find(slots.first).0, shard_id))
-            .collect())
+
+        let old_map = std::mem::replace(&mut self.map, self.shards.router().shard_map()?);
+        let mut splits = Vec::new();
+        // New shards come after all old ones.
+        for (shard_id, slots) in self.map.shards().skip(old_map.shard_count() as usize) {
+            let (parent_id, _) = old_map.find(slots.first);
+            splits.push((parent_id, shard_id));
+        }
+        Ok(splits)
     }
 
     async fn page(
@@ -239,27 +289,16 @@ impl PageSource for ShardPages {
         pairs_max: usize,
         bytes_max: usize,
     ) -> Result<ShardScanResult, Failure> {
-        let now = Instant::now();
-        let stated = self
-            .context
-            .has_stated_deadline
-            .then_some(self.context.deadline);
-        if stated.is_some_and(|deadline| deadline <= now) {
-            return Err(Failure::new(
-                Reason::DeadlineExceeded,
-                "the scan did not end before its deadline",
-            ));
-        }
-        let page_deadline = now + self.shards.deadlines().default;
-        let deadline = stated.map_or(page_deadline, |deadline| deadline.min(page_deadline));
-        let slots = match self.user.is_empty() {
-            true => self.map.slots_of(shard_id),
-            false if self.map.shard_of(&self.user) == shard_id => {
-                Some(SlotRange::of_key(&self.user))
-            }
-            // A split adds both halves of the user's shard to the scan.
-            false => return Ok(ShardScanResult::default()),
+        let deadline = self.page_deadline()?;
+        let slots = if self.user.is_empty() {
+            self.map.slots_of(shard_id)
+        } else if self.map.shard_of(&self.user) == shard_id {
+            Some(SlotRange::of_key(&self.user))
+        } else {
+            // A split adds both halves of the user's shard to the scan. This is the other half.
+            return Ok(ShardScanResult::default());
         };
+
         let scan = ShardScan {
             start,
             prefix: self.prefix.clone(),
@@ -275,20 +314,16 @@ impl PageSource for ShardPages {
         };
         // The scan was allowed when it began, and the replica decides again for each page.
         let query = Query::of(&context.caller, query::Kind::Scan(scan), self.consistency);
-        match self
-            .shards
-            .read(&context, shard_id, &query)
-            .await?
-            .value
-            .kind
-        {
-            Some(query_result::Kind::Scan(mut result)) => {
-                result
-                    .pairs
-                    .retain(|pair| self.user.is_empty() || routing_key(&pair.key) == self.user);
-                Ok(result)
-            }
-            _ => Err(mismatched_reply()),
+        let routed = self.shards.read(&context, shard_id, &query).await?;
+        let Some(query_result::Kind::Scan(mut page)) = routed.value.kind else {
+            return Err(mismatched_reply());
+        };
+
+        // Other users may have the same slot.
+        if !self.user.is_empty() {
+            page.pairs
+                .retain(|pair| routing_key(&pair.key) == self.user);
         }
+        Ok(page)
     }
 }

@@ -39,11 +39,13 @@ impl KeyRange {
                 ));
             }
         }
+
         let start = request.start.clone().max(request.prefix.clone());
-        let end = match (request.end.is_empty(), prefix_successor(&request.prefix)) {
-            (true, successor) => successor.unwrap_or_default(),
-            (false, None) => request.end.clone(),
-            (false, Some(successor)) => request.end.clone().min(successor),
+        // An empty end means that the range has none.
+        let end = match prefix_successor(&request.prefix) {
+            None => request.end.clone(),
+            Some(successor) if request.end.is_empty() => successor,
+            Some(successor) => request.end.clone().min(successor),
         };
         Ok(KeyRange { start, end })
     }

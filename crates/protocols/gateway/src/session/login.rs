@@ -26,9 +26,14 @@ pub trait Transport: Sync {
 
 impl Transport for () {}
 
-struct Login<'t>(&'t dyn Transport, Option<Vec<u8>>);
+struct Login<'t> {
+    transport: &'t dyn Transport,
+    /// The secret, in the form of the header `authorization`.
+    header: Option<Vec<u8>>,
+}
 
-/// The account `_token`, and Redis's `default`, take a token in place of a password.
+/// Authenticates a connection, and tells its transport whose it is. `secret` is an account and its
+/// password. The account `_token`, and Redis's `default`, take a token in place of a password.
 pub(super) async fn log_in(
     gateway: &Gateway,
     transport: &dyn Transport,
@@ -39,23 +44,23 @@ pub(super) async fn log_in(
         [b"_token" | b"default", token] => [b"Bearer ", token].concat(),
         pair => format!("Basic {}", BASE64_STANDARD.encode(pair.join(&b':'))).into_bytes(),
     });
-    gateway
-        .authenticate(&Login(transport, header), protocol)
-        .await
-        .inspect(|client| transport.authenticated(client.tenant()))
+    let login = Login { transport, header };
+    let client = gateway.authenticate(&login, protocol).await?;
+    transport.authenticated(client.tenant());
+    Ok(client)
 }
 
 impl Credentials for Login<'_> {
     fn is_encrypted(&self) -> bool {
-        self.0.is_encrypted()
+        self.transport.is_encrypted()
     }
 
     fn certificate(&self) -> Option<&Certificate> {
-        self.0.certificate()
+        self.transport.certificate()
     }
 
     fn authorization(&self) -> Option<&[u8]> {
-        self.1.as_deref()
+        self.header.as_deref()
     }
 
     fn stated_node_id(&self) -> Option<&[u8]> {

@@ -52,14 +52,8 @@ impl Sessions {
         let names_caller = transport
             .certificate()
             .is_some_and(|certificate| certificate.names.is_some());
-        !names_caller
-            && self
-                .gateway
-                .node
-                .evaluators()
-                .rights()
-                .policy()
-                .is_enforced()
+        let rights = self.gateway.node.evaluators().rights();
+        !names_caller && rights.policy().is_enforced()
     }
 
     /// `secret` is an account and its password, or `_token` and a token. Without one, the caller is
@@ -121,12 +115,8 @@ impl Session {
             self.check_caller()?;
             // It needs no shard, so it does not queue behind requests that wait for one.
             self.shares().await_credit(self.claim(), deadline).await?;
-            self.shares()
-                .enter_now(
-                    self.claim(),
-                    &self.shared.gateway.authorizer.rights().policy(),
-                )
-                .map(drop)
+            let policy = self.shared.gateway.authorizer.rights().policy();
+            self.shares().enter_now(self.claim(), &policy).map(drop)
         })
         .await
     }
@@ -193,38 +183,44 @@ impl Session {
         &self,
         make: impl Fn(RequestId, bool) -> O + Sync,
     ) -> Result<O::Response, Failure> {
-        let new = || RequestId {
-            client_id: Bytes::copy_from_slice(&rand::random::<[u8; 16]>()),
-            ..Default::default()
-        };
-        let last = self.shared.idle_ids.lock().pop().unwrap_or_else(new);
-        let sequence = last.sequence + 1;
-        let id = RequestId {
-            sequence,
-            acknowledged_below: sequence,
-            sent_at_ms: self.shared.gateway.now_ms(),
-            ..last
-        };
+        let id = self.take_request_id();
         let outcome = retrying(|is_first| self.serve(make(id.clone(), is_first))).await;
         self.shared.idle_ids.lock().push(id);
         outcome
     }
 
+    /// Returns the next request id of an idle client id, or the first of a new one.
+    fn take_request_id(&self) -> RequestId {
+        let new_client = || RequestId {
+            client_id: Bytes::copy_from_slice(&rand::random::<[u8; 16]>()),
+            ..Default::default()
+        };
+        let last = self.shared.idle_ids.lock().pop().unwrap_or_else(new_client);
+
+        let sequence = last.sequence + 1;
+        RequestId {
+            sequence,
+            // A client id has one request at a time, so no earlier one is repeated.
+            acknowledged_below: sequence,
+            sent_at_ms: self.shared.gateway.now_ms(),
+            ..last
+        }
+    }
+
     async fn serve<O: Operation>(&self, operation: O) -> Result<O::Response, Failure> {
         // Boxed, so that an idle connection stays small.
-        Ok(
-            Box::pin(self.shared.gateway.serve(self.head.clone(), operation))
-                .await?
-                .value,
-        )
+        let routed = Box::pin(self.shared.gateway.serve(self.head.clone(), operation)).await?;
+        Ok(routed.value)
     }
 }
 
+/// Repeats `attempt`, which is told whether it is the first, until it succeeds, fails for good, or
+/// runs out of time. Once an attempt has had an unknown outcome, so has the whole.
 async fn retrying<T, F: Future<Output = Result<T, Failure>>>(
     attempt: impl Fn(bool) -> F,
 ) -> Result<T, Failure> {
     let mut retries = RETRY.start_until(Instant::now() + RETRIES_TIMEOUT);
-    let mut unknown = None;
+    let mut unknown_outcome = None;
     loop {
         let is_first = retries.attempt() == 1;
         let failure = match attempt(is_first).await {
@@ -233,14 +229,14 @@ async fn retrying<T, F: Future<Output = Result<T, Failure>>>(
         };
         // After a later failure, the earlier attempt may still take effect.
         if failure.advice() == Advice::OutcomeUnknown {
-            unknown = Some(Failure::new(Reason::OutcomeUnknown, &failure.message));
+            unknown_outcome = Some(Failure::new(Reason::OutcomeUnknown, &failure.message));
         }
 
         let usual_pause = retries.next_pause();
         let pause = failure.retry_after.unwrap_or(usual_pause);
         let is_final = failure.is_permanent() || failure.reason == Reason::DiskFull;
         if is_final || !retries.has_time_for(pause) {
-            return Err(unknown.unwrap_or(failure));
+            return Err(unknown_outcome.unwrap_or(failure));
         }
         tokio::time::sleep(pause).await;
     }

@@ -51,14 +51,20 @@ pub(crate) struct Watchers {
 
 /// The state of an open stream.
 struct Open {
-    /// Each comes with the time after which the next one is due.
-    messages: Messages<(FollowResponse, Duration)>,
-    due_after: Duration,
+    messages: Messages<MeteredMessage>,
+    next_within: Duration,
     watched: Watched,
     meter: Meter,
     position: String,
     stopping: Stopping,
     _permit: Permit,
+}
+
+/// A message of a subscription.
+pub(crate) struct MeteredMessage {
+    pub(crate) message: FollowResponse,
+    /// The time within which the next message is expected.
+    next_within: Duration,
 }
 
 /// Reads a subscription, at its watcher's cost.
@@ -69,16 +75,24 @@ struct Reader {
 }
 
 impl Reader {
+    /// Waits for the next message, and charges the processor time that this takes.
     async fn next(&mut self) -> Result<Option<FollowResponse>, Failure> {
         let read_time = self.subscription.take_read_time();
         self.meter.charge_time(read_time);
         self.uncounted_cpu += read_time;
+
+        // The stream counts as another request now and then. A refusal that names a delay only
+        // makes it wait.
         while self.uncounted_cpu >= CPU_PER_REQUEST {
             match Box::pin(self.meter.enter(Instant::now() + DEBT_WAIT_MAX)).await {
                 Ok(_) => self.uncounted_cpu = Duration::ZERO,
-                Err(failure) => tokio::time::sleep(failure.retry_after.ok_or(failure)?).await,
+                Err(failure) => match failure.retry_after {
+                    Some(delay) => tokio::time::sleep(delay).await,
+                    None => return Err(failure),
+                },
             }
         }
+
         let mut next = pin!(self.meter.measure_future(self.subscription.next()));
         poll_fn(|context| {
             let before = threads::cpu_time();
@@ -90,22 +104,22 @@ impl Reader {
     }
 }
 
-/// Reads a subscription at a meter's cost. Each message comes with the time after which the next
-/// one is due.
-pub(crate) fn metered(
-    subscription: Subscription,
-    meter: Meter,
-) -> Messages<(FollowResponse, Duration)> {
+/// Reads a subscription at a meter's cost.
+pub(crate) fn metered(subscription: Subscription, meter: Meter) -> Messages<MeteredMessage> {
     let reader = Reader {
         subscription,
         meter,
         uncounted_cpu: Duration::ZERO,
     };
     let next = |mut reader: Reader| async move {
-        Ok(reader
-            .next()
-            .await?
-            .map(|message| ((message, reader.subscription.progress_interval()), reader)))
+        let Some(message) = reader.next().await? else {
+            return Ok(None);
+        };
+        let metered = MeteredMessage {
+            message,
+            next_within: reader.subscription.progress_interval(),
+        };
+        Ok(Some((metered, reader)))
     };
     stream::try_unfold(reader, next).boxed()
 }
@@ -130,15 +144,17 @@ impl Watched {
         }
     }
 
-    /// Returns the watched user, unless the caller may read everybody's data. A right to one name
-    /// is none to its former holder's history.
+    /// Returns the watched user, so that the feed leaves out everything from before that name's
+    /// last erasure: a right to a name does not cover its former holder's history. Returns `None`
+    /// if no single user is watched, or if the caller may read everybody's data.
     fn holder_of(&self) -> Option<&[u8]> {
         let policy = self.authorizer.rights().policy();
-        self.resource().user().filter(|_| {
-            !policy
-                .decide(&self.caller, Action::Read, &Resource::Prefix(b""))
-                .allowed
-        })
+        let user = self.resource().user()?;
+        let all_data = Resource::Prefix(b"");
+        if policy.decide(&self.caller, Action::Read, &all_data).allowed {
+            return None;
+        }
+        Some(user)
     }
 
     /// Leaves out what the caller may not read. Fails if it has lost its right to the whole stream.
@@ -148,6 +164,7 @@ impl Watched {
         rights.check_quietly(&policy, &self.caller, |check| {
             check(Action::Read, self.resource())
         })?;
+
         let may_read =
             |resource: Resource<'_>| policy.decide(&self.caller, Action::Read, &resource).allowed;
         message.changes.retain_mut(|change| {
@@ -159,7 +176,9 @@ impl Watched {
             change
                 .databases
                 .retain(|changed| needs::database(changed.database.as_ref()).is_ok_and(may_read));
-            // The command may have begun with somebody else's key.
+
+            // The command may have begun with somebody else's key. Its routing key is hidden,
+            // unless the caller may read that user, or sees it in one of the keys anyway.
             let routing_key = &change.routing_key;
             let is_shown = |key: &ChangedKey| {
                 key.pair
@@ -169,7 +188,8 @@ impl Watched {
             if !may_read(Resource::User(routing_key)) && !change.keys.iter().any(is_shown) {
                 change.routing_key.clear();
             }
-            change.keys.len() + change.databases.len() > 0
+
+            !change.keys.is_empty() || !change.databases.is_empty()
         });
         Ok(message)
     }
@@ -212,14 +232,13 @@ impl Watchers {
             batch_size,
             ..Default::default()
         };
-        let messages = self.follow(context, permit, request, false).await?;
-        Ok(messages
-            .map_ok(
-                |FollowResponse {
-                     changes, position, ..
-                 }| WatchResponse { changes, position },
-            )
-            .boxed())
+        let has_databases = false;
+        let messages = self.follow(context, permit, request, has_databases).await?;
+        let convert = |message: FollowResponse| WatchResponse {
+            changes: message.changes,
+            position: message.position,
+        };
+        Ok(messages.map_ok(convert).boxed())
     }
 
     /// Opens a stream of changes. Without `has_databases`, it has only those of keys.
@@ -230,36 +249,27 @@ impl Watchers {
         mut request: FollowRequest,
         has_databases: bool,
     ) -> Result<Messages<FollowResponse>, Failure> {
-        // These stay for as long as the stream does, and would keep the whole request in memory.
-        let names = [&mut request.prefix, &mut request.user].into_iter();
-        for name in names.chain(request.database.as_mut().map(|database| &mut database.user)) {
-            *name = Bytes::copy_from_slice(name);
-        }
-        let authorizer = self.authorizer.clone();
-        let caller = context.caller.clone();
-        let FollowRequest {
-            prefix,
-            user,
-            database,
-            ..
-        } = request.clone();
+        copy_names(&mut request);
         let watched = Watched {
-            authorizer,
-            caller,
-            prefix,
-            user,
-            database,
+            authorizer: self.authorizer.clone(),
+            caller: context.caller.clone(),
+            prefix: request.prefix.clone(),
+            user: request.user.clone(),
+            database: request.database.clone(),
         };
         self.authorizer
             .check_with_latest(&watched.caller, Action::Read, watched.resource())
             .await?;
         self.cluster.check_speaks_for_cluster()?;
+
+        // Opening the stream counts as one request.
         let meter = Meter::new(
             &self.evaluators,
             &watched.caller,
             watched.resource().user().unwrap_or_default(),
         );
         drop(meter.enter(context.deadline).await?);
+
         let answers = context.origin.as_ref().map(|origin| origin.answers.clone());
         let tenant = context.tenant.id();
         let has_room = Box::new(move || {
@@ -281,11 +291,12 @@ impl Watchers {
             )
         };
         let subscription = opening.await.map_err(late)??;
-        let due_after = subscription.progress_interval();
+
+        let next_within = subscription.progress_interval();
         let messages = metered(subscription, meter.clone());
         let open = Open {
             messages,
-            due_after,
+            next_within,
             watched,
             meter,
             position: String::new(),
@@ -296,24 +307,35 @@ impl Watchers {
     }
 }
 
+/// Gives the request's names their own memory. They stay for as long as the stream does, and as
+/// slices they would keep the whole request in memory.
+fn copy_names(request: &mut FollowRequest) {
+    request.prefix = Bytes::copy_from_slice(&request.prefix);
+    request.user = Bytes::copy_from_slice(&request.user);
+    if let Some(database) = &mut request.database {
+        database.user = Bytes::copy_from_slice(&database.user);
+    }
+}
+
+/// Returns what the caller may read of the next message, or the last position if that is late.
 async fn next(mut open: Open) -> Result<Option<(FollowResponse, Open)>, Failure> {
     let message = tokio::select! {
         biased;
         failure = open.stopping.wait() => return Err(failure),
-        message = open.messages.try_next() => message?.map(|(message, due_after)| {
-            open.due_after = due_after;
-            message
-        }),
-        () = tokio::time::sleep(open.due_after + LATE_AFTER) => {
-            Some(FollowResponse { position: open.position.clone(), ..Default::default() })
+        received = open.messages.try_next() => {
+            let Some(metered) = received? else {
+                return Ok(None);
+            };
+            open.next_within = metered.next_within;
+            metered.message
+        }
+        () = tokio::time::sleep(open.next_within + LATE_AFTER) => {
+            FollowResponse { position: open.position.clone(), ..Default::default() }
         }
     };
-    let message = message
-        .map(|message| open.watched.allowed_part(message))
-        .transpose()?;
-    Ok(message.map(|message| {
-        open.meter.charge_answer(message.encoded_len());
-        open.position.clone_from(&message.position);
-        (message, open)
-    }))
+
+    let message = open.watched.allowed_part(message)?;
+    open.meter.charge_answer(message.encoded_len());
+    open.position.clone_from(&message.position);
+    Ok(Some((message, open)))
 }

@@ -33,23 +33,32 @@ impl ColumnSample {
         self.pages.iter().flatten().count() >= SAMPLE_DATABASES || bytes >= SAMPLE_BYTES
     }
 
-    /// Returns `user`, and the columns that most databases have. Empty if all have failed.
+    /// Returns a column named `user`, followed by the columns that most databases have. Returns no
+    /// columns if all databases have failed.
     pub(super) fn usual_columns(&self) -> Vec<SqlColumn> {
-        let all = || {
-            self.pages
+        let databases = self.pages.iter().flatten();
+        let results: Vec<_> = databases
+            .filter_map(|database| database.result.as_ref())
+            .collect();
+        let count_alike = |columns: &[SqlColumn]| {
+            results
                 .iter()
-                .flatten()
-                .filter_map(|one| Some(&one.result.as_ref()?.columns[..]))
+                .filter(|other| are_alike(columns, &other.columns))
+                .count()
         };
-        let usual = all().max_by_key(|one| all().filter(|other| are_alike(one, other)).count());
+        let Some(usual) = results
+            .iter()
+            .max_by_key(|result| count_alike(&result.columns))
+        else {
+            return Vec::new();
+        };
 
-        let user = [SqlColumn {
+        let mut columns = vec![SqlColumn {
             name: "user".to_owned(),
             declared_type: String::new(),
         }];
-        usual
-            .map(|columns| [&user, columns].concat())
-            .unwrap_or_default()
+        columns.extend_from_slice(&usual.columns);
+        columns
     }
 
     pub(super) fn take_pages(&mut self) -> Vec<Vec<SqlUserResult>> {

@@ -40,12 +40,13 @@ const MESSAGES_AHEAD: usize = 2;
 /// The sending side of a client's stream.
 pub(crate) struct StreamSender<T> {
     /// The name of the streamed data in messages to clients, for example "export".
-    what: &'static str,
+    subject: &'static str,
     messages: mpsc::Sender<Result<T, Failure>>,
     deadline: Instant,
     /// Maximum time that the client may take to read the next message.
     idle: Duration,
     runtime: Handle,
+    /// A failure if the client did not read a message in time.
     ended: Result<(), Failure>,
     /// Set once the client has left.
     killed: Arc<AtomicBool>,
@@ -54,7 +55,7 @@ pub(crate) struct StreamSender<T> {
 
 impl<T: Send + 'static> StreamSender<T> {
     fn new(
-        what: &'static str,
+        subject: &'static str,
         deadline: Instant,
         idle: Duration,
         permit: Permit,
@@ -64,7 +65,7 @@ impl<T: Send + 'static> StreamSender<T> {
         let guard = KillOnDrop::default();
         let killed = guard.flag();
         let sender = StreamSender {
-            what,
+            subject,
             messages,
             deadline,
             idle,
@@ -85,7 +86,7 @@ impl<T: Send + 'static> StreamSender<T> {
     fn late(&self) -> Failure {
         Failure::new(
             Reason::DeadlineExceeded,
-            format!("the {} did not end before its deadline", self.what),
+            format!("the {} did not end before its deadline", self.subject),
         )
     }
 
@@ -97,7 +98,7 @@ impl<T: Send + 'static> StreamSender<T> {
         let limit_ms = self.idle.as_millis();
         let problem = format!(
             "the client took nothing of the {} for more than {limit_ms} ms",
-            self.what
+            self.subject
         );
         Failure::new(Reason::StreamIdle, problem).with("limit", limit_ms)
     }
@@ -110,13 +111,13 @@ impl<T: Send + 'static> StreamSender<T> {
     /// Sends a message, after waiting for room. Returns `Break` if the client has left, or has read
     /// nothing for too long.
     fn send(&mut self, message: T) -> ControlFlow<()> {
-        match self
+        let sent = self
             .runtime
-            .block_on(timeout_at(self.taken_by(), self.messages.send(Ok(message))))
-        {
+            .block_on(timeout_at(self.taken_by(), self.messages.send(Ok(message))));
+        match sent {
             Ok(Ok(())) => ControlFlow::Continue(()),
-            Ok(Err(_)) => ControlFlow::Break(()),
-            Err(_) => {
+            Ok(Err(_client_left)) => ControlFlow::Break(()),
+            Err(_timed_out) => {
                 self.ended = Err(self.not_taken());
                 ControlFlow::Break(())
             }
@@ -146,13 +147,15 @@ impl<T: Send + 'static> StreamSender<T> {
             let message = match next {
                 Ok(Ok(Some(message))) => Ok(message),
                 Ok(Ok(None)) => return,
-                Ok(Err(stream)) => Err(broken(self.what, stream)),
+                Ok(Err(stream)) => Err(broken(self.subject, stream)),
                 Err(_) => Err(self.late()),
             };
-            let ends = message.is_err();
+
+            let is_last = message.is_err();
             let sent = timeout_at(self.taken_by(), self.messages.send(message)).await;
             match sent {
-                Ok(Ok(())) if !ends => {}
+                Ok(Ok(())) if !is_last => {}
+                // The failure was sent, or the client has left.
                 Ok(_) => return,
                 Err(_) => {
                     let failure = self.not_taken();
@@ -173,7 +176,7 @@ pub(crate) trait Streamed: Send + Sized + 'static {
     type Message: Send + 'static;
 
     /// The name of the streamed data in messages to clients, for example "export".
-    const WHAT: &'static str;
+    const SUBJECT: &'static str;
     /// Whether SQLite runs. If not, the request also works in quarantine.
     const RUNS_SQL: bool;
 
@@ -242,25 +245,30 @@ impl DatabaseStreams {
         permit: Permit,
         request: R,
     ) -> Result<Messages<R::Message>, Failure> {
+        let caller = &context.caller;
         // As long as the stream is open, it keeps a snapshot of the shard's state. So it ends at
         // the maximum deadline at the latest.
-        let caller = &context.caller;
         let deadline = context.long_deadline(&self.shards.deadlines());
         let consistency = check_consistency(request.consistency())?;
         request.check(&self.shards.limits())?;
+
         let rights = self.shards.rights();
         let resource = needs::database(request.database())?;
         rights.check(caller, |check| R::needs(resource, check))?;
+
         let user = resource.user().unwrap_or_default();
+        let may_forward = !context.is_forwarded;
         let readable = self
             .databases
-            .readable(user, consistency, deadline, !context.is_forwarded)
+            .readable(user, consistency, deadline, may_forward)
             .await?;
-        let (mut sender, stream) = StreamSender::new(R::WHAT, deadline, self.idle, permit);
+        let (mut sender, stream) = StreamSender::new(R::SUBJECT, deadline, self.idle, permit);
         match readable {
             Route::Here(shard) => {
+                // As for any read, the replica decides again.
                 let policy = rights.for_read(&shard, consistency, deadline).await?;
                 rights.check_quietly(&policy, caller, |check| R::needs(resource, check))?;
+
                 let evaluators = self.shards.evaluators().clone();
                 let limits = self.limits;
                 let meter = Meter::new(&evaluators, caller, user);
@@ -277,16 +285,13 @@ impl DatabaseStreams {
                 });
             }
             Route::Leader(leader) => {
-                let opening = request.forward(
-                    &*self.forwarder,
-                    &leader,
-                    caller,
-                    deadline.saturating_duration_since(Instant::now()),
-                );
-                let relayed = timeout_at(deadline, opening)
+                let timeout = deadline.saturating_duration_since(Instant::now());
+                let opening = request.forward(&*self.forwarder, &leader, caller, timeout);
+                let from_leader = timeout_at(deadline, opening)
                     .await
-                    .map_err(|_| sender.late())?;
-                tokio::spawn(sender.relay(relayed.map_err(|stream| broken(R::WHAT, stream))?));
+                    .map_err(|_| sender.late())?
+                    .map_err(|cause| broken(R::SUBJECT, cause))?;
+                tokio::spawn(sender.relay(from_leader));
             }
         }
         Ok(stream)
@@ -294,11 +299,11 @@ impl DatabaseStreams {
 }
 
 /// Returns the failure for a broken stream. A read changes nothing, so the client may start again.
-fn broken(what: &str, BrokenStream { failure, message }: BrokenStream) -> Failure {
+fn broken(subject: &str, BrokenStream { failure, message }: BrokenStream) -> Failure {
     failure.unwrap_or_else(|| {
         Failure::new(
             Reason::NoLeader,
-            format!("the connection to the shard's leader broke during the {what}: {message}"),
+            format!("the connection to the shard's leader broke during the {subject}: {message}"),
         )
     })
 }
@@ -306,7 +311,7 @@ fn broken(what: &str, BrokenStream { failure, message }: BrokenStream) -> Failur
 impl Streamed for SqlExportRequest {
     type Message = SqlExportResponse;
 
-    const WHAT: &'static str = "export";
+    const SUBJECT: &'static str = "export";
     const RUNS_SQL: bool = false;
 
     fn needs(database: Resource<'_>, check: Check<'_>) -> Result<(), Failure> {
@@ -370,7 +375,7 @@ impl Streamed for SqlExportRequest {
 impl Streamed for SqlQueryStreamRequest {
     type Message = SqlQueryStreamResponse;
 
-    const WHAT: &'static str = "query";
+    const SUBJECT: &'static str = "query";
     const RUNS_SQL: bool = true;
 
     fn needs(database: Resource<'_>, check: Check<'_>) -> Result<(), Failure> {

@@ -15,7 +15,8 @@ use cirrus_proto::internal::v1::{
     query_result,
 };
 use cirrus_proto::v1::{
-    SlotRange, SqlCell, SqlColumn, SqlQueryAllRequest, SqlQueryAllResponse, SqlResult, sql_cell,
+    SlotRange, SqlCell, SqlColumn, SqlDatabase, SqlQueryAllRequest, SqlQueryAllResponse, SqlResult,
+    sql_cell,
 };
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_routing::ClusterView;
@@ -44,6 +45,14 @@ struct FleetQuery {
     messages: mpsc::Sender<Result<SqlQueryAllResponse, Failure>>,
 }
 
+/// Slots whose databases have not all been queried yet.
+struct Unread {
+    slots: SlotRange,
+    /// The last database that was queried; `None` at the beginning.
+    after: Option<SqlDatabase>,
+}
+
+/// Authorizes and validates the request, and runs it in a task of its own.
 pub(crate) fn start(
     cluster: &Arc<ClusterView>,
     shards: &Arc<Shards>,
@@ -57,9 +66,13 @@ pub(crate) fn start(
     })?;
     cluster.check_feature_level(feature_level::TRANSACTIONS)?;
     check_consistency(request.consistency)?;
+    // Any valid user will do to check the dbfile and the dbname.
     DatabaseId::new(request.dbfile, "user", request.dbname.clone()).check(cluster.sql_limits())?;
     cirrus_kv::statements(request.statement.as_slice(), &shards.limits())?;
-    let summary = statements(request.summary.take().as_slice(), false)?.pop();
+    // The summary runs on this node, so the shards do not get it.
+    let is_script = false;
+    let summary = statements(request.summary.take().as_slice(), is_script)?.pop();
+
     let (messages, stream) = mpsc::channel(1);
     let query = FleetQuery {
         cluster: cluster.clone(),
@@ -82,71 +95,54 @@ pub(crate) fn start(
 }
 
 impl FleetQuery {
+    /// Queries all slots page by page, and sends the rows, or at the end their summary.
     async fn run(&self) -> Result<(), Failure> {
-        let mut left = vec![(SlotRange::ALL, None)];
+        let mut unread = vec![Unread {
+            slots: SlotRange::ALL,
+            after: None,
+        }];
         let mut pages = FuturesUnordered::new();
+        let pages_max = PAGES_PER_NODE * self.cluster.members().len().max(1);
+        let mut sample = ColumnSample::default();
+        // Empty until the sample has decided.
         let mut columns = Vec::new();
         let mut table = None;
         let mut databases = 0;
         let mut done_slots = 0;
-        let mut sample = ColumnSample::default();
-        let at_once = PAGES_PER_NODE * self.cluster.members().len().max(1);
+
         loop {
-            while pages.len() < at_once
-                && let Some((range, after)) = left.pop()
+            while pages.len() < pages_max
+                && let Some(range) = self.take_range_of_one_shard(&mut unread)?
             {
-                let last = self
-                    .shards
-                    .router()
-                    .shard_map()?
-                    .find(range.first)
-                    .1
-                    .last
-                    .min(range.last);
-                left.extend((last < range.last).then(|| {
-                    (
-                        SlotRange {
-                            first: last + 1,
-                            ..range
-                        },
-                        Option::clone(&after),
-                    )
-                }));
-                let slots = SlotRange { last, ..range };
                 pages.push(async move {
-                    (
-                        slots,
-                        after.clone(),
-                        self.page(SqlListRange {
-                            slots: Some(slots),
-                            after,
-                        })
-                        .await,
-                    )
+                    let page = self.page(&range).await;
+                    (range, page)
                 });
             }
+
             // Dropping the pages stops their queries.
             let next = tokio::select! {
                 biased;
                 () = self.messages.closed() => return Ok(()),
                 next = pages.next() => next,
             };
-            let Some((slots, after, page)) = next else {
+            let Some((range, page)) = next else {
                 break;
             };
-            let Some(SqlShardQueryResult {
-                results,
-                next_after,
-            }) = page?
-            else {
-                left.push((slots, after));
+            let Some(page) = page? else {
+                // The shard has been split, so the range must be divided again.
+                unread.push(range);
                 continue;
             };
-            match next_after {
-                Some(after) => left.push((slots, Some(after))),
-                None => done_slots += slots.last + 1 - slots.first,
+
+            match page.next_after {
+                Some(after) => unread.push(Unread {
+                    slots: range.slots,
+                    after: Some(after),
+                }),
+                None => done_slots += range.slots.last + 1 - range.slots.first,
             }
-            databases += results.len() as u64;
+            databases += page.results.len() as u64;
             let done_percent = done_slots * 100 / (SlotRange::ALL.last + 1);
             let progress = SqlQueryAllResponse {
                 databases,
@@ -154,41 +150,87 @@ impl FleetQuery {
                 ..Default::default()
             };
 
-            let will_fail = !self.request.skip_failures
-                && results.iter().any(|result| result.failure.is_some());
-            let is_last = will_fail || left.is_empty() && pages.is_empty();
-            sample.push(results);
+            // The first pages are held back until there are enough to choose the columns.
+            let has_failure = page.results.iter().any(|result| result.failure.is_some());
+            let will_fail = has_failure && !self.request.skip_failures;
+            let is_last = will_fail || (unread.is_empty() && pages.is_empty());
+            sample.push(page.results);
             if columns.is_empty() && !sample.is_full() && !is_last {
                 self.send(progress).await?;
                 continue;
             }
 
-            let mut unsent_columns = Vec::new();
-            if columns.is_empty() {
-                columns = sample.usual_columns();
-                unsent_columns.clone_from(&columns);
-            }
-            for results in sample.take_pages() {
-                let mut message = progress.clone();
-                message.columns.append(&mut unsent_columns);
-                results
-                    .into_iter()
-                    .try_for_each(|result| self.add(result, &columns, &mut message))?;
-                if let Some(summary) = self.summary.as_ref().filter(|_| !columns.is_empty()) {
-                    table = Some(self.collect(table, summary.clone(), &mut message).await?);
-                }
-                self.send(message).await?;
-            }
+            self.pass_on(&mut sample, &mut columns, &mut table, &progress)
+                .await?;
         }
-        let (Some(table), Some(summary)) = (table, self.summary.clone()) else {
-            let none = || {
-                Failure::new(
-                    Reason::DatabaseNotFound,
-                    format!("no user has a database {:?}", self.request.dbname),
-                )
-            };
-            return if databases == 0 { Err(none()) } else { Ok(()) };
+
+        self.finish(table, databases).await
+    }
+
+    /// Takes the next unread range, as far as it belongs to one shard. The rest stays in `unread`.
+    fn take_range_of_one_shard(&self, unread: &mut Vec<Unread>) -> Result<Option<Unread>, Failure> {
+        let Some(mut range) = unread.pop() else {
+            return Ok(None);
         };
+
+        let (_, shard_slots) = self.shards.router().shard_map()?.find(range.slots.first);
+        if shard_slots.last < range.slots.last {
+            unread.push(Unread {
+                slots: SlotRange {
+                    first: shard_slots.last + 1,
+                    last: range.slots.last,
+                },
+                after: range.after.clone(),
+            });
+            range.slots.last = shard_slots.last;
+        }
+        Ok(Some(range))
+    }
+
+    /// Sends one message for each page in the sample, after choosing the columns if there are none
+    /// yet. With a summary, the rows go into its table instead of the messages.
+    async fn pass_on(
+        &self,
+        sample: &mut ColumnSample,
+        columns: &mut Vec<SqlColumn>,
+        table: &mut Option<Summary>,
+        progress: &SqlQueryAllResponse,
+    ) -> Result<(), Failure> {
+        // Only the first message after the choice has the columns.
+        let mut unsent_columns = Vec::new();
+        if columns.is_empty() {
+            *columns = sample.usual_columns();
+            unsent_columns.clone_from(columns);
+        }
+
+        for page in sample.take_pages() {
+            let mut message = progress.clone();
+            message.columns.append(&mut unsent_columns);
+            for result in page {
+                self.add(result, columns, &mut message)?;
+            }
+
+            if let Some(summary) = &self.summary
+                && !columns.is_empty()
+            {
+                let collected = self.collect(table.take(), summary.clone(), &mut message);
+                *table = Some(collected.await?);
+            }
+            self.send(message).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends the summary's result, if there is one. Fails if no database was found at all.
+    async fn finish(&self, table: Option<Summary>, databases: u64) -> Result<(), Failure> {
+        let (Some(table), Some(summary)) = (table, self.summary.clone()) else {
+            if databases == 0 {
+                let problem = format!("no user has a database {:?}", self.request.dbname);
+                return Err(Failure::new(Reason::DatabaseNotFound, problem));
+            }
+            return Ok(());
+        };
+
         let Some(SqlResult { columns, rows, .. }) = self.run_summary(table, summary).await? else {
             return Ok(());
         };
@@ -204,30 +246,33 @@ impl FleetQuery {
 
     /// Returns `None` if the range's shard has been split. Waits out elections and the caller's
     /// debts.
-    async fn page(&self, range: SqlListRange) -> Result<Option<SqlShardQueryResult>, Failure> {
+    async fn page(&self, range: &Unread) -> Result<Option<SqlShardQueryResult>, Failure> {
         let router = self.shards.router();
-        let slots = range.slots.unwrap_or_default();
+        let slots = range.slots;
         let page = Box::new(SqlShardQuery {
             request: Some(self.request.clone()),
-            range: Some(range),
+            range: Some(SqlListRange {
+                slots: Some(slots),
+                after: range.after.clone(),
+            }),
         });
         let query = Query::of(
             &self.caller,
             query::Kind::SqlQueryAll(page),
             self.request.consistency,
         );
+
         let deadline = Instant::now() + self.shards.deadlines().longest;
         let mut retries = RETRY.start_until(deadline);
         loop {
-            let (shard_id, has) = router.shard_map()?.find(slots.first);
-            if !has.covers(slots) {
+            let (shard_id, shard_slots) = router.shard_map()?.find(slots.first);
+            if !shard_slots.covers(slots) {
                 return Ok(None);
             }
-            match router
-                .query(shard_id, &query, deadline, true)
-                .await
-                .map(|routed| routed.value.kind)
-            {
+
+            let may_forward = true;
+            let answer = router.query(shard_id, &query, deadline, may_forward).await;
+            match answer.map(|routed| routed.value.kind) {
                 Ok(Some(query_result::Kind::SqlQueryAll(page))) => return Ok(Some(page)),
                 Ok(_) => return Err(mismatched_reply()),
                 Err(failure) if failure.is_safe_to_retry() && retries.can_retry() => {
@@ -238,7 +283,8 @@ impl FleetQuery {
         }
     }
 
-    /// Adds one database's rows to a message.
+    /// Adds one database's rows to a message, each with its user in front. If the database has
+    /// failed or has other columns, fails too, unless the request skips failures.
     fn add(
         &self,
         of_user: SqlUserResult,
@@ -247,16 +293,18 @@ impl FleetQuery {
     ) -> Result<(), Failure> {
         let user = of_user.user;
         let result = of_user.result.unwrap_or_default();
-        let differs = !are_alike(columns.get(1..).unwrap_or_default(), &result.columns);
-        let other_columns = || {
-            differs.then(|| {
-                Failure::new(
-                    Reason::SqlInvalid,
-                    "the columns differ from those in other databases",
-                )
-            })
+
+        // The first of `columns` is the user, which the database does not return.
+        let expected_columns = columns.get(1..).unwrap_or_default();
+        let failure = match of_user.failure {
+            Some(failure) => Some(Failure::from(failure)),
+            None if are_alike(expected_columns, &result.columns) => None,
+            None => Some(Failure::new(
+                Reason::SqlInvalid,
+                "the columns differ from those in other databases",
+            )),
         };
-        if let Some(failure) = of_user.failure.map(Failure::from).or_else(other_columns) {
+        if let Some(failure) = failure {
             let name = user.escape_ascii();
             let failure = Failure {
                 message: format!("user {name}: {}", failure.message),
@@ -269,12 +317,14 @@ impl FleetQuery {
             message.failures.push(failure.into());
             return Ok(());
         }
-        let kind = Some(
-            String::from_utf8(user.to_vec())
-                .map_or(sql_cell::Kind::Blob(user), sql_cell::Kind::Text),
-        );
+
+        let user_value = match String::from_utf8(user.to_vec()) {
+            Ok(text) => sql_cell::Kind::Text(text),
+            Err(_) => sql_cell::Kind::Blob(user),
+        };
         for mut row in result.rows {
-            row.cells.insert(0, SqlCell { kind: kind.clone() });
+            let kind = Some(user_value.clone());
+            row.cells.insert(0, SqlCell { kind });
             message.rows.push(row);
         }
         Ok(())
@@ -292,26 +342,24 @@ impl FleetQuery {
         let rows = std::mem::take(&mut message.rows);
         let limits = *self.cluster.sql_limits();
         let now_ms = self.cluster.now_ms();
-        self.sum(move || {
-            let new = || {
-                Summary::new(
-                    columns.iter().map(|column| &column.name[..]),
-                    limits,
-                    now_ms,
-                )
+        self.work_on_summary(move || {
+            let mut table = match table {
+                Some(table) => table,
+                None => {
+                    let names = columns.iter().map(|column| &column.name[..]);
+                    let mut table = Summary::new(names, limits, now_ms)?;
+                    table.check(&summary)?;
+                    table
+                }
             };
-            let mut table = table.map_or_else(
-                || new().and_then(|mut table| table.check(&summary).map(|()| table)),
-                Ok,
-            )?;
-            table.add(
-                result_sets(vec![SqlResult {
-                    rows,
-                    ..Default::default()
-                }])?
-                .remove(0)
-                .rows,
-            )?;
+
+            // Rows can only be converted as part of a list of results.
+            let result = SqlResult {
+                rows,
+                ..Default::default()
+            };
+            let converted = result_sets(vec![result])?.remove(0);
+            table.add(converted.rows)?;
             Ok(table)
         })
         .await
@@ -325,7 +373,7 @@ impl FleetQuery {
     ) -> Result<Option<SqlResult>, Failure> {
         let guard = KillOnDrop::default();
         let killed = guard.flag();
-        let query = self.sum(move || table.query(&summary, &killed));
+        let query = self.work_on_summary(move || table.query(&summary, &killed));
 
         tokio::select! {
             found = query => Ok(results(vec![found?]).pop()),
@@ -334,7 +382,7 @@ impl FleetQuery {
     }
 
     /// Works on the summary, on another thread and at the caller's cost.
-    async fn sum<T: Send + 'static>(
+    async fn work_on_summary<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use cirrus_auth::{Action, needs};
 use cirrus_evaluator::databases::database_id;
 use cirrus_limiter::Limiter;
@@ -19,6 +20,7 @@ use crate::memory::bodies::time_allowed;
 use crate::metering::Meter;
 use crate::shards::Shards;
 
+/// Receives the file, and stores it as the database that the first message names.
 pub(crate) async fn run(
     shards: &Shards,
     databases: &Arc<Databases>,
@@ -28,13 +30,11 @@ pub(crate) async fn run(
     mut messages: Messages<SqlImportRequest>,
 ) -> Result<SqlImportResponse, Failure> {
     let deadline = context.long_deadline(&shards.deadlines());
-    let first = next(
-        &mut messages,
-        deadline.min(context.started + time_allowed(0)),
-        0,
-    )
-    .await?
-    .unwrap_or_default();
+    let first_deadline = deadline.min(context.started + time_allowed(0));
+    // A stream without any message fails below, like one that names no database.
+    let first = next(&mut messages, first_deadline, 0)
+        .await?
+        .unwrap_or_default();
     let SqlImportRequest {
         database,
         chunk,
@@ -42,52 +42,21 @@ pub(crate) async fn run(
     } = first;
     let database = database
         .ok_or_else(|| Failure::invalid_field("database", "must be set in the first message"))?;
+
     shards.rights().check(&context.caller, |check| {
         let resource = needs::database(Some(&database))?;
         check(Action::Write, resource)?;
         check(Action::Ddl, resource)
     })?;
     database_id(&database).check(&limits)?;
+
     // A user who is above its quota, or in debt, must not make the node receive and convert a file.
     // The first stored part will count.
     let meter = Meter::new(shards.evaluators(), &context.caller, &database.user);
     meter.enter(deadline).await?.refund();
     let permit = imports.try_acquire(context.tenant)?;
-    let began = Instant::now();
-    let mut file = Vec::new();
-    let mut chunk = chunk;
-    loop {
-        let bytes = file.len() + chunk.len();
-        if bytes > limits.database_bytes {
-            return Err(Failure::too_large(
-                Reason::DatabaseTooLarge,
-                "file",
-                bytes,
-                limits.database_bytes,
-            ));
-        }
-        file.extend_from_slice(&chunk);
-        chunk = match next(
-            &mut messages,
-            deadline.min(began + time_allowed(bytes)),
-            bytes,
-        )
-        .await?
-        {
-            None => break,
-            Some(SqlImportRequest {
-                database: None,
-                chunk,
-                ..
-            }) => chunk,
-            Some(_) => {
-                return Err(Failure::invalid_field(
-                    "database",
-                    "belongs in the first message only",
-                ));
-            }
-        };
-    }
+    let file = receive_file(chunk, &mut messages, limits.database_bytes, deadline).await?;
+
     // If the client disconnects, this future is dropped. A separate task therefore stores the
     // database, so that it is stored completely or not at all.
     let databases = Arc::clone(databases);
@@ -98,22 +67,53 @@ pub(crate) async fn run(
         let prepared = threads::spawn_blocking(move || {
             meter.run_sql(|| cirrus_sql::Import::prepare(&file, &limits))
         })
-        .await;
+        .await
+        .map_err(Failure::internal)??;
         databases
-            .import_database(
-                &caller,
-                database,
-                prepared.map_err(Failure::internal)??,
-                migration,
-                deadline,
-            )
+            .import_database(&caller, database, prepared, migration, deadline)
             .await
     });
-    Ok(SqlImportResponse {
-        size_bytes: storing.await.map_err(failed)??,
-    })
+    let size_bytes = storing.await.map_err(failed)??;
+    Ok(SqlImportResponse { size_bytes })
 }
 
+/// Returns the whole file: the first message's `chunk`, and those of the remaining messages.
+async fn receive_file(
+    mut chunk: Bytes,
+    messages: &mut Messages<SqlImportRequest>,
+    bytes_max: usize,
+    deadline: Instant,
+) -> Result<Vec<u8>, Failure> {
+    let began = Instant::now();
+    let mut file = Vec::new();
+    loop {
+        let bytes = file.len() + chunk.len();
+        if bytes > bytes_max {
+            return Err(Failure::too_large(
+                Reason::DatabaseTooLarge,
+                "file",
+                bytes,
+                bytes_max,
+            ));
+        }
+        file.extend_from_slice(&chunk);
+
+        // Like any body, the file must keep arriving at a minimum rate.
+        let chunk_deadline = deadline.min(began + time_allowed(bytes));
+        let Some(message) = next(messages, chunk_deadline, bytes).await? else {
+            return Ok(file);
+        };
+        if message.database.is_some() {
+            return Err(Failure::invalid_field(
+                "database",
+                "belongs in the first message only",
+            ));
+        }
+        chunk = message.chunk;
+    }
+}
+
+/// Waits for the next message. `bytes` is how much of the file has arrived so far.
 async fn next(
     messages: &mut Messages<SqlImportRequest>,
     deadline: Instant,

@@ -36,21 +36,18 @@ pub(crate) fn follow(
     request: FollowLogsRequest,
 ) -> Result<Messages<FollowLogsResponse>, Failure> {
     check(&request)?;
-    let authorizer = authorizer.clone();
-    let context = context.clone();
-    let stopping = stopping.clone();
-    Ok(Box::pin(stream::try_unfold(
-        Open {
-            events: calls.follow_logs(request),
-            authorizer,
-            context,
-            stopping,
-            _permit,
-        },
-        next,
-    )))
+
+    let open = Open {
+        events: calls.follow_logs(request),
+        authorizer: authorizer.clone(),
+        context: context.clone(),
+        stopping: stopping.clone(),
+        _permit,
+    };
+    Ok(Box::pin(stream::try_unfold(open, next)))
 }
 
+/// Waits for the next event, and checks that the caller still has the right to it.
 async fn next(mut open: Open) -> Result<Option<(FollowLogsResponse, Open)>, Failure> {
     let event = tokio::select! {
         event = open.events.recv() => event,

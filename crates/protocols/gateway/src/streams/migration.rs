@@ -14,6 +14,7 @@ use super::{Messages, messages_of};
 const RATE_DEFAULT: u32 = 100;
 const RATE_MAX: u32 = 10_000;
 
+/// Runs the migration in a task of its own. A rate of 0 stands for the default.
 pub(crate) fn start(
     definitions: &Arc<Definitions>,
     permit: Permit,
@@ -30,30 +31,32 @@ pub(crate) fn start(
             format!("{rate} is above the limit of {RATE_MAX}"),
         )),
     }?;
+
     let (messages, stream) = mpsc::channel(1);
     let definitions = Arc::clone(definitions);
     tokio::spawn(async move {
         let _permit = permit;
-        let progress = |made| {
+        // Returns whether the client is still there.
+        let report = |progress| {
             let messages = messages.clone();
-            async move { messages.send(Ok(message(made, false))).await.is_ok() }.boxed()
+            async move { messages.send(Ok(message(progress, false))).await.is_ok() }.boxed()
         };
         let last = definitions
-            .migrate_databases(&dbname, rate, progress)
+            .migrate_databases(&dbname, rate, report)
             .await
-            .map(|made| message(made, true));
+            .map(|progress| message(progress, true));
         // If this fails, the client has left and needs no answer.
         let _ = messages.send(last).await;
     });
     Ok(messages_of(stream))
 }
 
-fn message(made: MigrationProgress, done: bool) -> SqlMigrateDatabasesResponse {
+fn message(progress: MigrationProgress, done: bool) -> SqlMigrateDatabasesResponse {
     let MigrationProgress {
         examined,
         upgraded,
         failed,
-    } = made;
+    } = progress;
     SqlMigrateDatabasesResponse {
         examined,
         upgraded,

@@ -28,35 +28,36 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// Validates a request. `last` is the highest id of a shard.
+    /// Validates a request. Without ids, it is for all shards, and a rate of 0 stands for the
+    /// default. `last` is the highest id of a shard.
     pub(crate) fn of(request: VerifyRequest, last: u32) -> Result<Plan, Failure> {
-        let shard_ids: Vec<u32> = match &request.shard_ids[..] {
-            [] => (cirrus_catalog::CATALOG_SHARD..=last).collect(),
-            some if some.len() > last as usize + 1 => {
-                let problem = format!(
-                    "has {} ids, and the limit is {}, the number of shards",
-                    some.len(),
-                    last + 1
-                );
-                return Err(Failure::invalid_field("shard_ids", problem));
-            }
-            some => some.to_vec(),
-        };
-        if let Some(unknown) = shard_ids.iter().find(|asked| **asked > last) {
+        let mut shard_ids = request.shard_ids;
+        // The catalog's shard counts too.
+        if shard_ids.len() > last as usize + 1 {
+            let problem = format!(
+                "has {} ids, and the limit is {}, the number of shards",
+                shard_ids.len(),
+                last + 1
+            );
+            return Err(Failure::invalid_field("shard_ids", problem));
+        }
+        if let Some(unknown) = shard_ids.iter().find(|shard_id| **shard_id > last) {
             let problem = format!("there is no shard {unknown}; the last is {last}");
             return Err(Failure::invalid_field("shard_ids", problem));
         }
-        match request.bytes_per_second {
-            0 => Ok(Plan {
-                shard_ids,
-                rate: RATE_DEFAULT,
-            }),
+        if shard_ids.is_empty() {
+            shard_ids = (cirrus_catalog::CATALOG_SHARD..=last).collect();
+        }
+
+        let rate = match request.bytes_per_second {
+            0 => RATE_DEFAULT,
             rate if rate < RATE_MIN => {
                 let problem = format!("{rate} is below the least, {RATE_MIN}");
-                Err(Failure::invalid_field("bytes_per_second", problem))
+                return Err(Failure::invalid_field("bytes_per_second", problem));
             }
-            rate => Ok(Plan { shard_ids, rate }),
-        }
+            rate => rate,
+        };
+        Ok(Plan { shard_ids, rate })
     }
 }
 
@@ -93,18 +94,20 @@ pub(crate) fn start(
 
 /// Reports periodically that the shard is being verified, until the client leaves.
 async fn show_life(shard_id: u32, messages: &mpsc::Sender<Result<VerifyResponse, Failure>>) {
-    let under_way = || VerifyResponse {
-        shard_id,
-        outcome: VerifyOutcome::UnderWay.into(),
-        ..Default::default()
-    };
-    let send = async || {
-        tokio::time::sleep(SIGN_OF_LIFE_INTERVAL).await;
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(SIGN_OF_LIFE_INTERVAL) => {}
+            () = messages.closed() => return,
+        }
+
+        let under_way = VerifyResponse {
+            shard_id,
+            outcome: VerifyOutcome::UnderWay.into(),
+            ..Default::default()
+        };
         // If the channel is full, the client is slow, and still has an earlier message to read.
-        !matches!(
-            messages.try_send(Ok(under_way())),
-            Err(mpsc::error::TrySendError::Closed(_))
-        )
-    };
-    while tokio::select! { listened = send() => listened, () = messages.closed() => false } {}
+        if let Err(mpsc::error::TrySendError::Closed(_)) = messages.try_send(Ok(under_way)) {
+            return;
+        }
+    }
 }

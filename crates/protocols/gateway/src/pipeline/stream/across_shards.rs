@@ -1,7 +1,7 @@
 //! Takes a pipeline's requests through its [`barriers`](crate::pipeline::barriers), to their lanes.
 
 use cirrus_proto::Failure;
-use cirrus_proto::v1::PipelineRequest;
+use cirrus_proto::v1::{PipelineRequest, SlotRange};
 use futures::Stream;
 
 use super::{Job, OpenPipeline, Outcome, Pending, Routing};
@@ -18,16 +18,22 @@ where
     /// Dispatches a request that has just been routed, unless it is a barrier or may be behind one.
     pub(super) fn admit(&mut self, pending: Pending, operation: Operation) {
         let span = pending.span;
-        let is_barrier = span.first != span.last
-            && self
-                .shards
-                .map()
-                .is_some_and(|map| !map.find(span.first).1.covers(span));
-        if !is_barrier && self.barriers.is_empty() || pending.access.is_none() {
+        let is_barrier = span.first != span.last && self.crosses_shards(span);
+        let may_overtake = pending.access.is_none();
+        if may_overtake || (!is_barrier && self.barriers.is_empty()) {
             return self.dispatch(pending, operation);
         }
         self.barriers
             .arrive(pending.number, operation.slots(), (pending, operation));
+    }
+
+    /// Whether the slots belong to more than one shard.
+    fn crosses_shards(&self, span: SlotRange) -> bool {
+        let Some(map) = self.shards.map() else {
+            return false;
+        };
+        let (_, shard_slots) = map.find(span.first);
+        !shard_slots.covers(span)
     }
 
     /// Dispatches the requests that no longer have to wait.
@@ -36,25 +42,22 @@ where
             return;
         }
         let Some(map) = self.shards.map() else { return };
+
         // During a split, an earlier request may be held, or be in the lane of another shard than
         // the one that has its key now.
-        let is_stale = |(lane, shard_id): (&Lane<_>, u32)| {
-            !lane.is_empty() && self.differs_in(Some(&map), shard_id)
-        };
-        let is_settled = self.held.is_empty()
-            && !(self.has_newer_map() && self.lanes.iter().zip(0..).any(is_stale));
+        let is_splitting = !self.held.is_empty()
+            || (self.has_newer_map() && self.has_requests_in_split_lanes(Some(&map)));
         let lanes = &self.lanes;
-        let is_idle =
-            |shard_id: u32| is_settled && lanes.get(shard_id as usize).is_none_or(Lane::is_empty);
-        for (pending, operation) in self.barriers.take_ready(&map, is_idle) {
+        let is_idle = |shard_id: u32| {
+            !is_splitting && lanes.get(shard_id as usize).is_none_or(Lane::is_empty)
+        };
+
+        for (mut pending, operation) in self.barriers.take_ready(&map, is_idle) {
             match self.shards.route(&operation) {
-                Ok(shard_id) => self.dispatch(
-                    Pending {
-                        shard_id,
-                        ..pending
-                    },
-                    operation,
-                ),
+                Ok(shard_id) => {
+                    pending.shard_id = shard_id;
+                    self.dispatch(pending, operation);
+                }
                 Err(failure) => self.answer(pending, response_of_failure(failure)),
             }
         }

@@ -34,9 +34,12 @@ where
                 "the node is stopping",
             )));
         }
-        let mut read = 0;
+
+        let mut count = 0;
+        // The clock is read at most once for all requests that have arrived together.
         let mut now = None;
 
+        // A request that waits for its turn comes first. The turn lasts until reading ends.
         let mut turn = None;
         if self.closed.is_none()
             && let Some(mut queued) = self.queued.take()
@@ -51,29 +54,26 @@ where
                     return false;
                 }
             }
-            read += 1;
+            count += 1;
             self.accept(queued.request, Instant::now());
         }
 
-        while self.closed.is_none()
-            && read < READ_AT_ONCE
-            && self.in_flight < self.bounds.requests
-            && self.in_flight_bytes < self.bounds.bytes
-        {
+        while self.closed.is_none() && count < READ_AT_ONCE {
+            let is_full =
+                self.in_flight >= self.bounds.requests || self.in_flight_bytes >= self.bounds.bytes;
+            if is_full {
+                break;
+            }
+
             match self.requests.poll_next_unpin(context) {
                 Poll::Pending => break,
                 Poll::Ready(Some(Ok(request))) => {
                     // Requests that have arrived together share a turn, as far as the share
                     // reaches.
-                    let has_turn = read > 0 || self.shards.waiting() == 0;
-                    read += 1;
+                    let has_turn = count > 0 || self.shards.waiting() == 0;
+                    count += 1;
                     if !has_turn || !self.shards.has_share() {
-                        let is_first = self.shards.waiting() == 0;
-                        self.queued = Some(Box::new(Queued {
-                            request,
-                            is_first,
-                            turn: self.shards.queue_for_turn(),
-                        }));
+                        self.wait_for_turn(request);
                         break;
                     }
                     self.accept(request, *now.get_or_insert_with(Instant::now));
@@ -83,6 +83,16 @@ where
             }
         }
         drop(turn);
-        read > 0
+        count > 0
+    }
+
+    /// Puts a request behind the caller's others that wait for its share.
+    fn wait_for_turn(&mut self, request: PipelineRequest) {
+        let is_first = self.shards.waiting() == 0;
+        self.queued = Some(Box::new(Queued {
+            request,
+            is_first,
+            turn: self.shards.queue_for_turn(),
+        }));
     }
 }

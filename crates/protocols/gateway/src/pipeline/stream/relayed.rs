@@ -22,24 +22,24 @@ where
     R: Fn(Job) -> F,
     F: Future<Output = Outcome>,
 {
+    /// Sends a request to its shard's leader, unless its deadline has passed.
     pub(super) fn relay(&mut self, leader: Recipient, pending: Pending, operation: Operation) {
         if pending.started.elapsed() >= self.bounds.deadline {
             let text = format!(
                 "the deadline passed while the request waited for shard {}",
                 pending.shard_id
             );
-            return self.conclude(
-                None,
-                pending,
-                response_of_failure(Failure::new(Reason::DeadlineExceeded, text)),
-            );
+            let failure = Failure::new(Reason::DeadlineExceeded, text);
+            return self.conclude(None, pending, response_of_failure(failure));
         }
+
         let shards = &self.shards;
         let relay = self
             .relays
             .entry(leader)
             .or_insert_with_key(|leader| Relay::new(|requests| shards.open(leader, requests)));
         let request = PipelineRequest {
+            // The relay sets the id.
             id: 0,
             request: operation.clone().into_request(),
         };
@@ -56,57 +56,20 @@ where
         if self.relays.is_empty() {
             return false;
         }
-        let mut events = Vec::new();
-        let mut bytes = 0;
-        self.relays.retain(|_, relay| {
-            loop {
-                if bytes >= READY_BYTES_MAX {
-                    return true;
-                }
-                match relay.poll(context) {
-                    Poll::Pending => return true,
-                    Poll::Ready(event) => {
-                        let broken = matches!(event, Event::Broken(..));
-                        bytes += if let Event::Answered(_, response) = &event {
-                            value_bytes(response)
-                        } else {
-                            0
-                        };
-                        events.push(event);
-                        if broken {
-                            return false;
-                        }
-                    }
-                }
-            }
-        });
+
+        let events = self.poll_relays(context);
         let progress = !events.is_empty();
         for event in events {
             match event {
-                Event::Answered(request, response) => self.settle_relayed(request, response),
-                Event::Overdue((pending, _)) => {
-                    let is_read = pending.access == Some(Access::Read);
-                    let reason = if is_read {
-                        Reason::DeadlineExceeded
-                    } else {
-                        Reason::OutcomeUnknown
-                    };
-                    let shard_id = pending.shard_id;
-                    let text = format!(
-                        "the leader of shard {shard_id} did not answer before the deadline"
-                    );
-                    self.conclude(
-                        None,
-                        pending,
-                        response_of_failure(Failure::new(reason, text)),
-                    );
-                    self.advance(shard_id);
+                Event::Answered((pending, operation), response) => {
+                    self.settle_relayed(pending, operation, response);
                 }
+                Event::Overdue((pending, _)) => self.answer_overdue(pending),
                 Event::Broken(unanswered, cause) => {
-                    for request in unanswered {
-                        let failure =
-                            failure_of_broken(&cause, request.0.access == Some(Access::Read));
-                        self.settle_relayed(request, response_of_failure(failure));
+                    for (pending, operation) in unanswered {
+                        let is_read = pending.access == Some(Access::Read);
+                        let failure = failure_of_broken(&cause, is_read);
+                        self.settle_relayed(pending, operation, response_of_failure(failure));
                     }
                 }
             }
@@ -114,22 +77,64 @@ where
         progress
     }
 
-    fn settle_relayed(&mut self, (pending, operation): (Pending, Operation), response: Response) {
+    /// Takes the events of all relays, up to [`READY_BYTES_MAX`] of values, and drops the relays
+    /// that have broken.
+    fn poll_relays(&mut self, context: &mut Context<'_>) -> Vec<Event<(Pending, Operation)>> {
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        self.relays.retain(|_, relay| {
+            let mut is_broken = false;
+            while !is_broken
+                && bytes < READY_BYTES_MAX
+                && let Poll::Ready(event) = relay.poll(context)
+            {
+                match &event {
+                    Event::Answered(_, response) => bytes += value_bytes(response),
+                    Event::Overdue(_) => {}
+                    Event::Broken(..) => is_broken = true,
+                }
+                events.push(event);
+            }
+            !is_broken
+        });
+        events
+    }
+
+    /// Fails a request that its leader has not answered in time. A write may still take effect.
+    fn answer_overdue(&mut self, pending: Pending) {
+        let shard_id = pending.shard_id;
+        let reason = if pending.access == Some(Access::Read) {
+            Reason::DeadlineExceeded
+        } else {
+            Reason::OutcomeUnknown
+        };
+        let text = format!("the leader of shard {shard_id} did not answer before the deadline");
+        let failure = Failure::new(reason, text);
+
+        self.conclude(None, pending, response_of_failure(failure));
+        self.advance(shard_id);
+    }
+
+    /// Passes on another node's response. A request that it has refused is tried again instead, if
+    /// a split has moved it or there is time to wait for a leader.
+    fn settle_relayed(&mut self, pending: Pending, operation: Operation, response: Response) {
         let shard_id = pending.shard_id;
         let number = pending.number;
         if is_refusal(&response) && self.has_moved(&pending, &operation) {
             self.hold(None, pending, operation);
             return self.advance(shard_id);
         }
-        if let Some(access) = pending
-            .access
-            .filter(|_| is_refusal(&response) && self.may_wait(&pending))
+
+        if let Some(access) = pending.access
+            && is_refusal(&response)
+            && self.may_wait(&pending)
         {
             self.note_map_of(&response, &pending);
             self.lane(shard_id)
                 .relay_refused(number, access, (pending, operation));
             return self.pause(shard_id);
         }
+
         self.conclude(None, pending, response);
         self.advance(shard_id);
     }

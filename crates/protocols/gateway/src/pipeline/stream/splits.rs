@@ -14,7 +14,7 @@ use futures::Stream;
 use tokio::time::Instant;
 
 use super::{Job, OpenPipeline, Outcome, Pending, Routing, is_refusal};
-use crate::pipeline::lane::Runner;
+use crate::pipeline::lane::{ANY_SLOT, Runner};
 use crate::pipeline::translate::{Operation, response_of_failure};
 
 impl<I, S, R, F> OpenPipeline<I, S, R, F>
@@ -27,21 +27,23 @@ where
     /// Starts a request that has just been routed, or makes it wait for its turn.
     pub(super) fn dispatch(&mut self, pending: Pending, operation: Operation) {
         let shard_id = pending.shard_id;
-        match pending.access {
-            None => self.run(None, pending, operation),
-            Some(_)
-                if self.has_newer_map()
-                    && self.differs_in(self.shards.map().as_deref(), shard_id) =>
-            {
-                self.held.push((pending, operation))
-            }
-            Some(access) => {
-                self.lane(shard_id).arrive(access, (pending, operation));
-                self.advance(shard_id);
-            }
+        let Some(access) = pending.access else {
+            // This read may overtake other requests, so it needs no lane.
+            return self.run(None, pending, operation);
+        };
+
+        // After a split, it could overtake a request for the same key in the old shard's lane.
+        if self.has_newer_map() && self.differs_in(self.shards.map().as_deref(), shard_id) {
+            self.held.push((pending, operation));
+            return;
         }
+
+        self.lane(shard_id).arrive(access, (pending, operation));
+        self.advance(shard_id);
     }
 
+    /// Whether the node's map is newer than the one that the lanes follow. Each split adds a shard,
+    /// so the counts tell.
     pub(super) fn has_newer_map(&self) -> bool {
         self.shards.shard_count() != self.map.as_ref().map_or(0, |map| map.shard_count())
     }
@@ -50,6 +52,14 @@ where
     pub(super) fn differs_in(&self, newer: Option<&ShardMap>, shard_id: u32) -> bool {
         newer.and_then(|map| map.slots_of(shard_id))
             != self.map.as_ref().and_then(|map| map.slots_of(shard_id))
+    }
+
+    /// Whether any lane whose shard differs in a newer map still has requests.
+    pub(super) fn has_requests_in_split_lanes(&self, newer: Option<&ShardMap>) -> bool {
+        self.lanes
+            .iter()
+            .zip(0..)
+            .any(|(lane, shard_id)| !lane.is_empty() && self.differs_in(newer, shard_id))
     }
 
     /// Whether a request no longer belongs to the shard to which it was routed.
@@ -67,6 +77,7 @@ where
     /// If the response refuses a request that another node has relayed, adds the size of this
     /// node's map.
     pub(super) fn add_shard_count(&self, response: &mut Response) {
+        // Only the pipelines that other nodes have opened may not relay.
         if !self.bounds.may_relay
             && is_refusal(response)
             && let Response::Failure(failure) = response
@@ -84,16 +95,22 @@ where
         let Response::Failure(failure) = refusal else {
             return;
         };
-        let shard_count = failure
-            .metadata
-            .get(SHARD_COUNT_METADATA)
-            .and_then(|count| count.parse().ok());
-        if shard_count > self.awaited_map.map(|(awaited, _)| awaited) {
-            // The request needs the other half of its time to run.
-            self.awaited_map = shard_count.zip(Some(pending.started + self.bounds.deadline / 2));
+        let stated = failure.metadata.get(SHARD_COUNT_METADATA);
+        let Some(shard_count) = stated.and_then(|count| count.parse::<u32>().ok()) else {
+            return;
+        };
+        if let Some((awaited_count, _)) = self.awaited_map
+            && awaited_count >= shard_count
+        {
+            return;
         }
+
+        // The request needs the other half of its time to run.
+        let until = pending.started + self.bounds.deadline / 2;
+        self.awaited_map = Some((shard_count, until));
     }
 
+    /// Whether paused lanes should go on waiting for a newer map that another node has.
     pub(super) fn awaits_map(&self) -> bool {
         self.awaited_map.is_some_and(|(count, until)| {
             self.shards.shard_count() < count && Instant::now() < until
@@ -103,10 +120,13 @@ where
     /// Whether a held request has been overtaken in its old lane, by one for a shard that it uses
     /// now.
     fn is_overtaken(&mut self, pending: &Pending) -> bool {
-        let first_slot = self
-            .shards
-            .map()
-            .map_or(0, |map| map.find(pending.span.first).1.first);
+        let first_slot = match self.shards.map() {
+            Some(map) => {
+                let (_, shard_slots) = map.find(pending.span.first);
+                shard_slots.first
+            }
+            None => ANY_SLOT,
+        };
         self.lane(pending.shard_id)
             .is_overtaken(pending.number, first_slot)
     }
@@ -129,30 +149,21 @@ where
             return false;
         }
         let newer = self.shards.map();
-        if self
-            .lanes
-            .iter()
-            .zip(0..)
-            .any(|(lane, shard_id)| !lane.is_empty() && self.differs_in(newer.as_deref(), shard_id))
-        {
+        if self.has_requests_in_split_lanes(newer.as_deref()) {
             return false;
         }
+
         self.map = newer;
         self.held.sort_by_key(|(pending, _)| pending.number);
-        for (pending, operation) in std::mem::take(&mut self.held) {
+        for (mut pending, operation) in std::mem::take(&mut self.held) {
             match self.shards.route(&operation) {
                 Ok(_) if self.is_overtaken(&pending) => self.answer_overtaken(pending),
                 Ok(shard_id) => {
                     // The split may have separated the request's keys, so it passes the barriers
                     // again.
                     self.barriers.lift(pending.number);
-                    self.admit(
-                        Pending {
-                            shard_id,
-                            ..pending
-                        },
-                        operation,
-                    );
+                    pending.shard_id = shard_id;
+                    self.admit(pending, operation);
                 }
                 Err(failure) => self.answer(pending, response_of_failure(failure)),
             }
