@@ -17,10 +17,10 @@ pub(crate) fn sync_directory(disk: &dyn Disk, directory: &Path) -> Result<(), St
 
 /// Makes a directory and all files in it durable. The directory must not contain subdirectories.
 pub(crate) fn sync_files_in(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
-    for entry in disk
+    let entries = disk
         .list(directory)
-        .map_err(StorageError::file("list", directory))?
-    {
+        .map_err(StorageError::file("list", directory))?;
+    for entry in entries {
         let path = directory.join(entry.name);
         disk.open(&path, OpenMode::Existing)
             .and_then(|file| file.sync_all())
@@ -37,22 +37,21 @@ pub fn create_directory(disk: &dyn Disk, directory: &Path) -> Result<(), Storage
     if disk.is_directory(directory) {
         return Ok(());
     }
-    if let Some(parent) = directory
-        .parent()
-        .filter(|parent| !parent.as_os_str().is_empty())
+
+    // The parent of a relative path with one component is the empty path.
+    if let Some(parent) = directory.parent()
+        && !parent.as_os_str().is_empty()
     {
         create_directory(disk, parent)?;
     }
-    match disk.create_directory(directory) {
-        // Another thread has created it in the meantime.
-        Err(error)
-            if error.kind() == std::io::ErrorKind::AlreadyExists
-                && disk.is_directory(directory) =>
-        {
-            Ok(())
+
+    if let Err(error) = disk.create_directory(directory) {
+        let was_created_meanwhile =
+            error.kind() == std::io::ErrorKind::AlreadyExists && disk.is_directory(directory);
+        if !was_created_meanwhile {
+            return Err(StorageError::file("create", directory)(error));
         }
-        other => other.map_err(StorageError::file("create", directory)),
-    }?;
+    }
     sync_parent(disk, directory)
 }
 
@@ -83,15 +82,17 @@ pub(crate) fn sync_parent(disk: &dyn Disk, path: &Path) -> Result<(), StorageErr
 /// `Failed` if a file operation fails. The file still has either the old or the new contents.
 pub fn replace_file(disk: &dyn Disk, path: &Path, contents: &[u8]) -> Result<(), StorageError> {
     let temporary = path.with_extension("tmp");
-    disk.open(&temporary, OpenMode::Empty)
-        .and_then(|file| {
-            file.write_all_at(contents, 0)?;
-            file.sync_all()
-        })
+    let written = disk.open(&temporary, OpenMode::Empty).and_then(|file| {
+        file.write_all_at(contents, 0)?;
+        file.sync_all()
+    });
+    if let Err(error) = written {
         // The caller gets the first error. If the file cannot be removed either, the next attempt
         // overwrites it.
-        .inspect_err(|_| drop(disk.remove_file(&temporary)))
-        .map_err(StorageError::file("write", &temporary))?;
+        let _ = disk.remove_file(&temporary);
+        return Err(StorageError::file("write", &temporary)(error));
+    }
+
     disk.rename(&temporary, path)
         .map_err(StorageError::file("replace", path))?;
     sync_parent(disk, path)

@@ -149,23 +149,30 @@ impl RocksDbResources {
         let mut options = Options::default();
         options.set_env(&env);
         options.set_max_background_jobs(threads);
+
         // Do not stall writes when the write buffers reach their limit: one shard's writes would
         // have to wait for another shard's flush. The limit only triggers flushes.
         let write_buffers =
             WriteBufferManager::new_write_buffer_manager(config.write_buffer_bytes, false);
         options.set_write_buffer_manager(&write_buffers);
+
         let rate =
             i64::try_from(config.background_bytes_per_second.max(1 << 20)).unwrap_or(i64::MAX);
-        options.set_ratelimiter(rate, 100_000, 10);
+        // These two are RocksDB's defaults.
+        let refill_period_us = 100_000;
+        let fairness = 10;
+        options.set_ratelimiter(rate, refill_period_us, fairness);
 
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_paranoid_checks(true);
         options.set_is_fd_close_on_exec(true);
+
         // Every instance has only one writing thread, so concurrent inserts and spinning before a
         // write would have no benefit.
         options.set_allow_concurrent_memtable_write(false);
         options.set_enable_write_thread_adaptive_yield(false);
+
         // There are dozens of instances on one machine, so avoid statistics threads and log files,
         // and keep manifests and table caches small.
         options.set_stats_dump_period_sec(0);
@@ -185,6 +192,7 @@ impl RocksDbResources {
                 _ => {}
             },
         ));
+
         Ok(Self {
             block_cache: Cache::new_lru_cache(config.block_cache_bytes),
             options,

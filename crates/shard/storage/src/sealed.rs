@@ -36,6 +36,8 @@ pub fn unseal<M: Message + Default>(bytes: &[u8]) -> Result<M, StorageError> {
             "the contents do not match their checksum".to_owned(),
         ));
     }
+
+    // The decoder skips the checksum as an unknown field.
     M::decode(bytes).map_err(|error| StorageError::Damaged(error.to_string()))
 }
 
@@ -53,8 +55,11 @@ const TEXT_KEY: &str = " crc32c=";
 pub(crate) fn unseal_text(bytes: &[u8]) -> Result<String, StorageError> {
     let sealed = String::from_utf8_lossy(bytes);
     let sealed = sealed.trim_end();
-    let text = sealed.split_once(TEXT_KEY).map_or(sealed, |(text, _)| text);
-    if text != sealed && seal_text(text) != sealed {
+    let Some((text, _checksum)) = sealed.split_once(TEXT_KEY) else {
+        return Ok(sealed.to_owned());
+    };
+
+    if seal_text(text) != sealed {
         return Err(StorageError::Damaged(format!(
             "{sealed:?} does not match its checksum"
         )));

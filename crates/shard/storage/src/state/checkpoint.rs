@@ -37,8 +37,8 @@ impl Checkpoint {
     /// # Errors
     /// `Refused`, with a description of the problem.
     pub fn open(directory: &Path, resources: &SharedResources) -> Result<Self, StorageError> {
-        let refused = |what: String| {
-            StorageError::Refused(format!("checkpoint {}: {what}", directory.display()))
+        let refused = |problem: String| {
+            StorageError::Refused(format!("checkpoint {}: {problem}", directory.display()))
         };
         let files = list(&**resources.disk(), directory).map_err(&refused)?;
         let applied = backend::applied_of_checkpoint(directory, resources)
@@ -59,6 +59,7 @@ impl Checkpoint {
     }
 }
 
+/// Returns a checkpoint's files, or the reason why the directory cannot be a checkpoint.
 fn list(disk: &dyn Disk, directory: &Path) -> Result<Vec<CheckpointFile>, String> {
     let mut files = Vec::new();
     for entry in disk.list(directory).map_err(|error| error.to_string())? {
@@ -66,10 +67,8 @@ fn list(disk: &dyn Disk, directory: &Path) -> Result<Vec<CheckpointFile>, String
         let Kind::File(bytes) = entry.kind else {
             return Err(format!("{} is not a file", entry.name));
         };
-        if Path::new(&entry.name)
-            .extension()
-            .is_some_and(|extension| extension == LOG)
-        {
+        let extension = Path::new(&entry.name).extension();
+        if extension.is_some_and(|extension| extension == LOG) {
             return Err(format!(
                 "{} is a write-ahead log, which a state does not have",
                 entry.name

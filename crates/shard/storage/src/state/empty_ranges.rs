@@ -33,6 +33,7 @@ pub(super) struct EmptyRanges {
     /// By their first keys. They do not overlap.
     ranges: RedBlackTreeMapSync<Arc<[u8]>, Range>,
     bytes: usize,
+    /// Counts the calls of [`Self::insert`], so that the ranges can be ordered by age.
     inserted: u64,
 }
 
@@ -44,6 +45,7 @@ struct Range {
     noted: u64,
     /// About how many tombstones it has, or had before it was cut.
     tombstones: usize,
+    /// How often a new key has cut it since a scan last noted it.
     cuts: u8,
     /// Whether the last cut has left this part above the key. Queues keep growing in one direction,
     /// so that side is then kept.
@@ -53,6 +55,11 @@ struct Range {
 impl Range {
     fn bytes(&self, start: &[u8]) -> usize {
         RANGE_BYTES + start.len() + self.end.as_ref().map_or(0, |end| end.len())
+    }
+
+    /// Whether the range ends before `key`, with a gap in between.
+    fn ends_before(&self, key: &[u8]) -> bool {
+        self.end.as_deref().is_some_and(|end| end < key)
     }
 }
 
@@ -68,23 +75,27 @@ pub(super) fn set_to_successor(target: &mut Vec<u8>, key: &[u8]) {
     target.push(0);
 }
 
-/// Whether `key` comes before the end of a range.
+/// Whether `key` comes before the end of a range. `None` stands for the end of the table.
 pub(super) fn is_before(key: &[u8], end: Option<&[u8]>) -> bool {
     end.is_none_or(|end| key < end)
 }
 
+/// Returns `[start, end)` as bounds for a lookup in a sorted map.
 pub(super) fn bounds<'k>(
     start: &'k [u8],
     end: Option<&'k [u8]>,
 ) -> (Bound<&'k [u8]>, Bound<&'k [u8]>) {
-    (
-        Bound::Included(start),
-        end.map_or(Bound::Unbounded, |end| Bound::Excluded(end.max(start))),
-    )
+    let upper = match end {
+        // A map panics if a range ends before it starts, so such a range is made empty.
+        Some(end) => Bound::Excluded(end.max(start)),
+        None => Bound::Unbounded,
+    };
+    (Bound::Included(start), upper)
 }
 
 impl EmptyRanges {
-    /// Returns the last range that begins at or before a key.
+    /// Returns the last range that begins at or before a key, with its first key. `None` stands for
+    /// the end of the table.
     fn at_or_before(&self, key: Option<&[u8]>) -> Option<(Arc<[u8]>, Range)> {
         let up_to = (
             Bound::Unbounded,
@@ -96,6 +107,7 @@ impl EmptyRanges {
             .map(|(start, range)| (start.clone(), range.clone()))
     }
 
+    /// Stores a range, unless it has no room for any key. It must not overlap another one.
     fn add(&mut self, start: Arc<[u8]>, range: Range) {
         if is_before(&start, range.end.as_deref()) {
             self.bytes += range.bytes(&start);
@@ -113,19 +125,24 @@ impl EmptyRanges {
         if !is_before(start, end) {
             return;
         }
+
+        // Absorb the ranges that overlap or touch the new one, from the last to the first.
         let mut start = Arc::<[u8]>::from(start);
         let mut end = end.map(Arc::<[u8]>::from);
-        while let Some((other_start, other)) = self.at_or_before(end.as_deref())
-            && other
-                .end
-                .as_ref()
-                .is_none_or(|other_end| *other_end >= start)
-        {
+        while let Some((other_start, other)) = self.at_or_before(end.as_deref()) {
+            if other.ends_before(&start) {
+                break;
+            }
             self.remove(&other_start, &other);
             tombstones = tombstones.max(other.tombstones);
             start = start.min(other_start);
-            end = end.zip(other.end).map(|(one, other)| one.max(other));
+            end = match (end, other.end) {
+                (Some(end), Some(other_end)) => Some(end.max(other_end)),
+                // One of them reaches to the table's end.
+                _ => None,
+            };
         }
+
         self.inserted += 1;
         self.add(
             start,
@@ -140,29 +157,42 @@ impl EmptyRanges {
         self.evict();
     }
 
-    /// Keeps the newest ranges, and those that save the most for their memory. A user's many small
-    /// ranges cannot push out a large one.
+    /// Forgets about half of the ranges if they take too much memory.
     fn evict(&mut self) {
         if self.bytes <= BYTES_MAX {
             return;
         }
-        let mut all: Vec<_> = self
+
+        let mut candidates: Vec<_> = self
             .ranges
             .iter()
             .map(|(start, range)| (start.clone(), range.clone()))
             .collect();
-        (self.ranges, self.bytes) = Default::default();
-        all.sort_by_key(|(start, range)| range.tombstones * RANGE_BYTES / range.bytes(start));
-        while let Some((start, range)) = all.pop_if(|_| self.bytes < BYTES_MAX / 4) {
-            self.add(start, range);
-        }
-        all.sort_by_key(|(_, range)| range.noted);
-        while let Some((start, range)) = all.pop_if(|_| self.bytes < BYTES_MAX / 2) {
+        self.ranges = Default::default();
+        self.bytes = 0;
+
+        // A quarter of the memory goes to the ranges with the most tombstones for their size, so
+        // that a user's many small ranges cannot push out a large one.
+        candidates
+            .sort_by_key(|(start, range)| range.tombstones * RANGE_BYTES / range.bytes(start));
+        self.refill(&mut candidates, BYTES_MAX / 4);
+
+        // Another quarter goes to the newest ones.
+        candidates.sort_by_key(|(_, range)| range.noted);
+        self.refill(&mut candidates, BYTES_MAX / 2);
+    }
+
+    /// Moves ranges here from the end of `candidates`, until all together take `target_bytes`.
+    fn refill(&mut self, candidates: &mut Vec<(Arc<[u8]>, Range)>, target_bytes: usize) {
+        while self.bytes < target_bytes {
+            let Some((start, range)) = candidates.pop() else {
+                break;
+            };
             self.add(start, range);
         }
     }
 
-    /// Takes into account that a key gets a value.
+    /// Cuts a key that gets a value out of the range that contains it, if there is one.
     #[inline]
     pub(super) fn exclude(&mut self, key: &[u8]) {
         if self.ranges.is_empty() {
@@ -174,29 +204,28 @@ impl EmptyRanges {
         if !is_before(key, range.end.as_deref()) {
             return;
         }
+
         self.remove(&start, &range);
+
+        // After many cuts, only one part stays: the one on the same side as at the last cut.
         let keeps_both = range.cuts < CUTS_MAX;
         let cuts = range.cuts.saturating_add(1);
         if keeps_both || !range.is_upper {
-            self.add(
-                start,
-                Range {
-                    end: Some(key.into()),
-                    cuts,
-                    is_upper: false,
-                    ..range
-                },
-            );
+            let lower = Range {
+                end: Some(key.into()),
+                cuts,
+                is_upper: false,
+                ..range
+            };
+            self.add(start, lower);
         }
         if keeps_both || range.is_upper {
-            self.add(
-                successor(key).into(),
-                Range {
-                    cuts,
-                    is_upper: true,
-                    ..range
-                },
-            );
+            let upper = Range {
+                cuts,
+                is_upper: true,
+                ..range
+            };
+            self.add(successor(key).into(), upper);
         }
         self.evict();
     }
@@ -207,23 +236,31 @@ impl EmptyRanges {
         start: &'k [u8],
         end: Option<&'k [u8]>,
     ) -> impl Iterator<Item = (&'k [u8], Option<&'k [u8]>)> {
+        // The last range that begins before `start` may reach beyond it.
         let earlier = self
             .ranges
             .range::<[u8], _>((Bound::Unbounded, Bound::Excluded(start)))
             .next_back();
-        let mut ranges = earlier
-            .into_iter()
-            .chain(self.ranges.range::<[u8], _>(bounds(start, end)));
-        let mut next = Some(start);
+        let within = self.ranges.range::<[u8], _>(bounds(start, end));
+        let mut empty_ranges = earlier.into_iter().chain(within);
+
+        // Each part reaches from the end of one empty range to the start of the next.
+        let mut next_start = Some(start);
         let parts = std::iter::from_fn(move || {
-            let from = next.take()?;
-            let Some((empty_start, empty)) = ranges.next() else {
-                return Some((from, end));
+            let part_start = next_start.take()?;
+            let Some((empty_start, empty)) = empty_ranges.next() else {
+                return Some((part_start, end));
             };
-            next = empty.end.as_deref().map(|empty_end| empty_end.max(from));
-            Some((from, Some(&empty_start[..])))
+            // No part follows a range that reaches to the table's end.
+            if let Some(empty_end) = empty.end.as_deref() {
+                // The earlier range may end before `start`.
+                next_start = Some(empty_end.max(part_start));
+            }
+            Some((part_start, Some(&empty_start[..])))
         });
-        parts.filter(|(from, to)| is_before(from, *to))
+
+        // A part has no room for a key if an empty range covers its start.
+        parts.filter(|(part_start, part_end)| is_before(part_start, *part_end))
     }
 }
 

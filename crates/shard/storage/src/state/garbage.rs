@@ -4,6 +4,7 @@
 //! of a megabyte each cause neither.
 
 use bytes::Bytes;
+use cirrus_proto::internal::v1::Table;
 use parking_lot::Mutex;
 
 use super::recent::Buffer;
@@ -25,39 +26,56 @@ const BYTES_MIN: u64 = 1 << 20;
 #[derive(Default)]
 pub(super) struct Garbage {
     bytes: Mutex<u64>,
-    /// While a compaction runs: the position of its table in [`TABLES`], and its next key.
-    next: Mutex<Option<(usize, Vec<u8>)>>,
+    /// Where the running compaction goes on; `None` if there is none.
+    next: Mutex<Option<Cursor>>,
+}
+
+/// A place in the state.
+struct Cursor {
+    /// The table's position in [`TABLES`].
+    table: usize,
+    key: Vec<u8>,
+}
+
+impl Cursor {
+    fn start_of(table: usize) -> Cursor {
+        Cursor {
+            table,
+            key: Vec::new(),
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ChangeKind {
+    Deletion,
+    Put,
+}
+
+impl ChangeKind {
+    fn of(value: Option<&[u8]>) -> ChangeKind {
+        match value {
+            Some(_) => ChangeKind::Put,
+            None => ChangeKind::Deletion,
+        }
+    }
+
+    fn samples_max(self) -> usize {
+        match self {
+            ChangeKind::Deletion => SAMPLED_DELETIONS,
+            ChangeKind::Put => SAMPLED_PUTS,
+        }
+    }
 }
 
 impl Garbage {
     /// Adds what a buffer will free. Call this before the store gets the buffer.
     pub(super) fn estimate(&self, buffer: &Buffer, store: &dyn Store) -> Result<(), StorageError> {
         for table in TABLES {
-            for (are_deletions, most) in [(true, SAMPLED_DELETIONS), (false, SAMPLED_PUTS)] {
-                let changes = || {
-                    buffer
-                        .unordered(table)
-                        .filter(|(_, value)| value.is_none() == are_deletions)
-                };
-                let mut sampled = 0;
-                let mut read = 0;
-                let mut freed = 0;
-                for (key, value) in changes().take(most) {
-                    let old = store
-                        .get(table_name(table)?, key)?
-                        .as_ref()
-                        .map_or(0, Bytes::len);
-                    sampled += 1;
-                    read += old;
-                    // A value that was replaced by one of about its size brings enough new data for
-                    // RocksDB's own compactions.
-                    freed += old.saturating_sub(2 * value.map_or(0, <[u8]>::len)) as u64;
-                    if read >= SAMPLED_BYTES {
-                        break;
-                    }
-                }
-                if freed > 0 {
-                    *self.bytes.lock() += freed * changes().count() as u64 / sampled;
+            for kind in [ChangeKind::Deletion, ChangeKind::Put] {
+                let freed_bytes = estimate_freed_bytes(buffer, store, table, kind)?;
+                if freed_bytes > 0 {
+                    *self.bytes.lock() += freed_bytes;
                 }
             }
         }
@@ -67,23 +85,66 @@ impl Garbage {
     /// Compacts the next part of the state, if that is worth it. Returns whether more parts follow.
     pub(super) fn collect(&self, store: &dyn Store) -> Result<bool, StorageError> {
         let mut next = self.next.lock();
-        if next.is_none() {
-            let worthwhile = (store.statistics().disk_bytes / STATE_PART_MIN).max(BYTES_MIN);
-            let mut bytes = self.bytes.lock();
-            if *bytes >= worthwhile {
-                *bytes = 0;
-                *next = Some((0, Vec::new()));
+
+        // The cursor is taken out, so an error ends the compaction.
+        let mut cursor = match next.take() {
+            Some(cursor) => cursor,
+            None => {
+                let worthwhile = (store.statistics().disk_bytes / STATE_PART_MIN).max(BYTES_MIN);
+                let mut garbage_bytes = self.bytes.lock();
+                if *garbage_bytes < worthwhile {
+                    return Ok(false);
+                }
+                *garbage_bytes = 0;
+                Cursor::start_of(0)
             }
-        }
-        while let Some((position, start)) =
-            next.take().filter(|(position, _)| *position < TABLES.len())
-        {
-            if let Some(rest) = store.compact(table_name(TABLES[position])?, &start)? {
-                *next = Some((position, rest));
+        };
+
+        while let Some(table) = TABLES.get(cursor.table) {
+            if let Some(next_key) = store.compact(table_name(*table)?, &cursor.key)? {
+                cursor.key = next_key;
+                *next = Some(cursor);
                 return Ok(true);
             }
-            *next = Some((position + 1, Vec::new()));
+            cursor = Cursor::start_of(cursor.table + 1);
         }
         Ok(false)
     }
+}
+
+/// Estimates what a buffer's changes of one kind free in a table, from the old values of a sample.
+fn estimate_freed_bytes(
+    buffer: &Buffer,
+    store: &dyn Store,
+    table: Table,
+    kind: ChangeKind,
+) -> Result<u64, StorageError> {
+    let changes = || {
+        buffer
+            .unordered(table)
+            .filter(move |(_, value)| ChangeKind::of(*value) == kind)
+    };
+
+    let mut samples = 0;
+    let mut read_bytes = 0;
+    let mut freed_bytes = 0;
+    for (key, value) in changes().take(kind.samples_max()) {
+        let old_value = store.get(table_name(table)?, key)?;
+        let old_bytes = old_value.as_ref().map_or(0, Bytes::len);
+        let new_bytes = value.map_or(0, <[u8]>::len);
+
+        samples += 1;
+        read_bytes += old_bytes;
+        // A value that was replaced by one of about its size brings enough new data for RocksDB's
+        // own compactions.
+        freed_bytes += old_bytes.saturating_sub(2 * new_bytes) as u64;
+        if read_bytes >= SAMPLED_BYTES {
+            break;
+        }
+    }
+
+    if freed_bytes == 0 {
+        return Ok(0);
+    }
+    Ok(freed_bytes * changes().count() as u64 / samples)
 }

@@ -22,6 +22,8 @@ use crate::sealed::{seal_text, unseal_text};
 
 const POINTER: &str = "LIVE";
 const PREFIX: &str = "state-";
+/// The number of a new state's generation.
+const FIRST: u64 = 1;
 
 pub(super) struct Generations {
     disk: Arc<dyn Disk>,
@@ -37,31 +39,32 @@ impl Generations {
             disk,
             root: root.to_owned(),
         };
+
         let pointer = root.join(POINTER);
         let live = match generations.disk.read(&pointer) {
             Ok(sealed) => named_by(&pointer, &sealed)?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                // `LIVE` is written before a new state's data, so data without this file means
-                // damage.
-                if let Some(number) = generations.numbers()?.first() {
-                    return Err(StorageError::Damaged(format!(
-                        "{} is missing, but {} is there",
-                        pointer.display(),
-                        name_of(*number)
-                    )));
-                }
-                replace_file(
-                    &*generations.disk,
-                    &pointer,
-                    seal_text(&name_of(1)).as_bytes(),
-                )?;
-                1
+                generations.publish_first(&pointer)?;
+                FIRST
             }
             Err(error) => return Err(StorageError::file("read", &pointer)(error)),
         };
+
         generations.remove_leftovers(live)?;
-        let live = root.join(name_of(live));
-        Ok((generations, live))
+        Ok((generations, root.join(name_of(live))))
+    }
+
+    /// Writes the missing `pointer` of a new state.
+    fn publish_first(&self, pointer: &Path) -> Result<(), StorageError> {
+        // `LIVE` is written before a new state's data, so data without this file means damage.
+        if let Some(number) = self.numbers()?.first() {
+            return Err(StorageError::Damaged(format!(
+                "{} is missing, but {} is there",
+                pointer.display(),
+                name_of(*number)
+            )));
+        }
+        replace_file(&*self.disk, pointer, seal_text(&name_of(FIRST)).as_bytes())
     }
 
     fn remove_leftovers(&self, live: u64) -> Result<(), StorageError> {
@@ -76,6 +79,7 @@ impl Generations {
         sync_directory(&*self.disk, &self.root)
     }
 
+    /// Returns the numbers of the generations on the disk, in ascending order.
     fn numbers(&self) -> Result<Vec<u64>, StorageError> {
         let entries = self
             .disk
@@ -157,7 +161,11 @@ impl Drop for Directory {
 
 fn remove(disk: &dyn Disk, path: &Path) {
     if let Err(error) = disk.remove_directory(path) {
-        tracing::warn!(%error, path = %path.display(), "a replaced state's directory stays until the next start");
+        tracing::warn!(
+            %error,
+            path = %path.display(),
+            "a replaced state's directory stays until the next start"
+        );
     }
 }
 
@@ -170,6 +178,7 @@ pub(super) fn live_directory(disk: &dyn Disk, root: &Path) -> Result<PathBuf, St
     Ok(root.join(name_of(named_by(&pointer, &sealed)?)))
 }
 
+/// Returns the number of the generation that the contents of the file `pointer` name.
 fn named_by(pointer: &Path, sealed: &[u8]) -> Result<u64, StorageError> {
     let damaged = |problem| StorageError::Damaged(format!("{}: {problem}", pointer.display()));
     let name = unseal_text(sealed).map_err(|error| damaged(error.to_string()))?;
@@ -180,6 +189,7 @@ fn name_of(number: u64) -> String {
     format!("{PREFIX}{number:06}")
 }
 
+/// Returns the number in a generation's name. Only the exact spelling of [`name_of`] counts.
 fn parse(name: &str) -> Option<u64> {
     let number = name.strip_prefix(PREFIX)?.parse().ok()?;
     (name_of(number) == name).then_some(number)

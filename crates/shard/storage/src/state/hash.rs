@@ -41,9 +41,10 @@ impl StateSnapshot<'_> {
         let mut hasher = Sha256::new();
         let mut keys = 0;
         let mut bytes = 0;
-        let mut step = 0;
+        let mut reported_steps = 0;
+
         for table in TABLES {
-            let mut broken = false;
+            let mut flow = ControlFlow::Continue(());
             let mut add = |key: &[u8], value: &[u8]| {
                 hasher.update((table as u32).to_le_bytes());
                 hasher.update((key.len() as u32).to_le_bytes());
@@ -52,22 +53,22 @@ impl StateSnapshot<'_> {
                 hasher.update(value);
                 keys += 1;
                 bytes += (key.len() + value.len()) as u64;
-                if bytes / STEP_BYTES > step {
-                    step = bytes / STEP_BYTES;
-                    broken = go_on(bytes).is_break();
+
+                let steps = bytes / STEP_BYTES;
+                if steps > reported_steps {
+                    reported_steps = steps;
+                    flow = go_on(bytes);
                 }
-                if broken {
-                    ControlFlow::Break(())
-                } else {
-                    ControlFlow::Continue(())
-                }
+                flow
             };
+
             // Hashing reads each block only once, so it must not fill the cache.
             self.scan_once(table, &[], &mut add)?;
-            if broken {
+            if flow.is_break() {
                 return Ok(None);
             }
         }
+
         Ok(Some(StateHash {
             applied: self.applied()?,
             hash: hasher.finalize().into(),

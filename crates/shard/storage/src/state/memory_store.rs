@@ -20,6 +20,8 @@ use crate::StorageError;
 use crate::durable_files::{create_directory, replace_file};
 
 const FILE_NAME: &str = "TABLES";
+/// The file begins with a checksum of the rest.
+const CHECKSUM_BYTES: usize = 4;
 
 /// The tables, in the order of [`NAMES`].
 type Tables = [BTreeMap<Bytes, Bytes>; NAMES.len()];
@@ -36,10 +38,12 @@ struct Snapshot(Arc<Tables>);
 impl MemoryStore {
     pub(super) fn open(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self, StorageError> {
         create_directory(&*disk, directory)?;
-        let tables = match disk.exists(&directory.join(FILE_NAME)) {
-            true => Arc::new(read(&*disk, directory)?),
-            false => Arc::default(),
+        let tables = if disk.exists(&directory.join(FILE_NAME)) {
+            Arc::new(read(&*disk, directory)?)
+        } else {
+            Arc::default()
         };
+
         let newest = RwLock::new(tables.clone());
         let flushed = RwLock::new(tables);
         Ok(MemoryStore {
@@ -81,7 +85,7 @@ impl Store for MemoryStore {
         let mut newest = self.newest.write();
         let tables = Arc::make_mut(&mut newest);
         for table in TABLES {
-            let contents = &mut tables[place(table_name(table)?)?];
+            let contents = &mut tables[position_of(table_name(table)?)?];
             for (key, value) in buffer.sorted(table) {
                 match value {
                     Some(value) => {
@@ -91,7 +95,8 @@ impl Store for MemoryStore {
                 };
             }
         }
-        let applied = &mut tables[place(APPLIED)?];
+
+        let applied = &mut tables[position_of(APPLIED)?];
         if let Some(log_id) = &buffer.applied {
             applied.insert(
                 Bytes::from_static(APPLIED_LOG_ID),
@@ -136,11 +141,12 @@ impl Store for MemoryStore {
             .flatten()
             .map(|(key, value)| key.len() + value.len())
             .sum::<usize>() as u64;
+        let data_table = &tables[0];
         let entries_estimate = tables.iter().map(BTreeMap::len).sum::<usize>() as u64;
         StateStatistics {
             disk_bytes: bytes,
             memory_bytes: bytes,
-            keys_estimate: tables[0].len() as u64,
+            keys_estimate: data_table.len() as u64,
             entries_estimate,
         }
     }
@@ -152,22 +158,27 @@ impl StoreSnapshot for Snapshot {
     }
 
     fn scan(&self, scan: &StoreScan<'_>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
-        let mut pairs = self.0[place(scan.table)?].range::<[u8], _>(bounds(scan.start, scan.end));
-        let _ = pairs.try_for_each(|(key, value)| visit(key, value));
+        let Snapshot(tables) = self;
+        let table = &tables[position_of(scan.table)?];
+        for (key, value) in table.range::<[u8], _>(bounds(scan.start, scan.end)) {
+            if visit(key, value).is_break() {
+                break;
+            }
+        }
         Ok(())
     }
 }
 
-fn place(table: &str) -> Result<usize, StorageError> {
+fn position_of(table: &str) -> Result<usize, StorageError> {
     let found = NAMES.iter().position(|name| *name == table);
     found.ok_or_else(|| StorageError::Damaged(format!("the state has no table {table}")))
 }
 
 fn get(tables: &Tables, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-    Ok(tables[place(table)?].get(key).cloned())
+    Ok(tables[position_of(table)?].get(key).cloned())
 }
 
-/// Writes the tables as a list of effects. Each names its table by the place in [`NAMES`].
+/// Writes the tables as a list of effects. Each names its table by its position in [`NAMES`].
 fn write(disk: &dyn Disk, directory: &Path, tables: &Tables) -> Result<(), StorageError> {
     let effects = tables.iter().zip(0..).flat_map(|(contents, table)| {
         contents.iter().map(move |(key, value)| Effect {
@@ -176,6 +187,7 @@ fn write(disk: &dyn Disk, directory: &Path, tables: &Tables) -> Result<(), Stora
             change: Some(effect::Change::Put(value.clone())),
         })
     });
+
     let list = Proposal {
         effects: effects.collect(),
         ..Proposal::default()
@@ -192,15 +204,16 @@ fn read(disk: &dyn Disk, directory: &Path) -> Result<Tables, StorageError> {
         disk.read(&path)
             .map_err(StorageError::file("read", &path))?,
     );
-    let crc = bytes.first_chunk::<4>().ok_or_else(damaged)?;
-    if crc32c::crc32c(&bytes[4..]) != u32::from_le_bytes(*crc) {
+
+    let checksum = bytes.first_chunk::<CHECKSUM_BYTES>().ok_or_else(damaged)?;
+    let encoded = bytes.slice(CHECKSUM_BYTES..);
+    if crc32c::crc32c(&encoded) != u32::from_le_bytes(*checksum) {
         return Err(damaged());
     }
+    let list = Proposal::decode(encoded).map_err(|_| damaged())?;
+
     let mut tables = Tables::default();
-    for effect in Proposal::decode(bytes.slice(4..))
-        .map_err(|_| damaged())?
-        .effects
-    {
+    for effect in list.effects {
         let contents = tables.get_mut(effect.table as usize).ok_or_else(damaged)?;
         if let Some(effect::Change::Put(value)) = effect.change {
             contents.insert(effect.key, value);

@@ -140,12 +140,12 @@ impl Live {
             directory: Directory::new(resources.disk().clone(), directory),
         })
     }
-}
 
-impl Live {
+    /// Moves the buffered effects to the store.
     fn write_back(&self) -> Result<(), StorageError> {
         self.recent.write_back(|buffer| {
             let started = Instant::now();
+            // The estimate only decides when to compact, so its failure must not stop the write.
             if let Err(error) = self.garbage.estimate(buffer, &*self.store) {
                 tracing::warn!(%error, "the size of deleted values is unknown");
             }
@@ -174,8 +174,8 @@ impl ShardState {
     /// # Errors
     /// `Damaged`, `Failed`.
     pub fn open(directory: &Path, resources: &SharedResources) -> Result<Self, StorageError> {
-        let (generations, live) = Generations::open(resources.disk().clone(), directory)?;
-        let live = Arc::new(Live::open(live, resources)?);
+        let (generations, live_directory) = Generations::open(resources.disk().clone(), directory)?;
+        let live = Arc::new(Live::open(live_directory, resources)?);
         Ok(Self {
             resources: resources.clone(),
             generations,
@@ -215,11 +215,10 @@ impl ShardState {
     pub fn apply(&self, batch: &ApplyBatch) -> Result<(), StorageError> {
         let _ordered = self.writes.lock();
         let live = self.live();
-        if let Some(applied) = live
-            .applied
-            .read()
-            .log_id
-            .filter(|applied| applied.index >= batch.applied.index)
+
+        let last_applied = live.applied.read().log_id;
+        if let Some(applied) = last_applied
+            && applied.index >= batch.applied.index
         {
             return Err(StorageError::Refused(format!(
                 "apply up to index {}, but {} is applied already",
@@ -231,10 +230,12 @@ impl ShardState {
             .iter()
             .map(change_of)
             .collect::<Result<Vec<_>, _>>()?;
+
         if self.is_write_back_overdue() {
             metrics::counter!("cirrus_state_write_stalls_total").increment(1);
             live.write_back()?;
         }
+
         let mut bytes = 0;
         let mut deletions = 0;
         // Hold this lock while the effects become readable, so that `applied` includes every effect
@@ -253,6 +254,7 @@ impl ShardState {
             applied.membership = membership.clone();
         }
         drop(applied);
+
         // Add one for the entry itself, since its applied id must be flushed even if it has no
         // effects.
         live.applied_bytes.fetch_add(bytes + 1, Ordering::Relaxed);
@@ -272,13 +274,13 @@ impl ShardState {
 
     /// Whether the buffer with the latest effects is full, and not being written back yet.
     pub fn is_write_back_due(&self) -> bool {
-        let (bytes, nothing_leaves) = self.live().recent.filling();
-        nothing_leaves && bytes >= self.buffer_bytes()
+        let filling = self.live().recent.filling();
+        !filling.is_another_leaving && filling.bytes >= self.buffer_bytes()
     }
 
     /// Whether [`Self::apply`] would have to write back the buffer itself.
     pub fn is_write_back_overdue(&self) -> bool {
-        self.live().recent.filling().0 >= self.buffer_bytes().saturating_mul(2)
+        self.live().recent.filling().bytes >= self.buffer_bytes().saturating_mul(2)
     }
 
     /// Writes the buffer with the latest effects to RocksDB's memtables. This takes milliseconds,
@@ -343,6 +345,7 @@ impl ShardState {
     pub fn checkpoint(&self, directory: &Path) -> Result<Checkpoint, StorageError> {
         let started = Instant::now();
         let live = self.live();
+        // Read this first: what is applied from now on may miss the checkpoint.
         let applied_bytes = live.applied_bytes.load(Ordering::Relaxed);
         if self.disk().exists(directory) {
             return Err(StorageError::Refused(format!(
@@ -350,10 +353,12 @@ impl ShardState {
                 directory.display()
             )));
         }
+
         live.write_back()?;
         live.store.checkpoint(directory)?;
         live.flushed_bytes
             .fetch_max(applied_bytes, Ordering::Relaxed);
+
         let checkpoint = Checkpoint::open(directory, &self.resources)?;
         metrics::histogram!("cirrus_state_checkpoint_seconds").record(started.elapsed());
         Ok(checkpoint)
@@ -425,8 +430,11 @@ impl ShardState {
 
 fn flush(live: &Live) -> Result<(), StorageError> {
     let started = Instant::now();
+
+    // These come first: what is applied from now on may miss this flush.
     let applied_bytes = live.applied_bytes.load(Ordering::Relaxed);
     live.deletions.store(0, Ordering::Relaxed);
+
     live.write_back()?;
     live.store.flush()?;
     live.flushed_bytes
@@ -441,7 +449,9 @@ type Change<'effect> = (Table, &'effect [u8], Option<&'effect [u8]>);
 fn change_of(effect: &Effect) -> Result<Change<'_>, StorageError> {
     let table = Table::try_from(effect.table)
         .map_err(|_| StorageError::Refused(format!("table {} is unknown", effect.table)))?;
+    // This refuses the unspecified table.
     table_name(table)?;
+
     match &effect.change {
         Some(effect::Change::Put(value)) => Ok((table, &effect.key, Some(value))),
         Some(effect::Change::Delete(true)) => Ok((table, &effect.key, None)),

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_proto::cipher::Cipher;
-use cirrus_proto::internal::v1::{LogId, StoredMembership, Table};
+use cirrus_proto::internal::v1::Table;
 
-use super::recent::{BufferedTable, Recent};
+use super::recent::{BufferedApplied, BufferedTable, Recent};
 use super::scan::TableScan;
 use super::store::{self, InMemory, StoreSnapshot};
 use super::tables::{TABLES, table_name};
@@ -32,10 +32,10 @@ impl ShardState {
         let live = self.live();
         let name = table_name(table)?;
         // Look in the buffer first. Effects that leave it in the meantime are already in RocksDB.
-        match live
+        let buffered = live
             .recent
-            .get(table, key, |value| value.map(Bytes::copy_from_slice))
-        {
+            .get(table, key, |value| value.map(Bytes::copy_from_slice));
+        match buffered {
             Some(value) => Ok(value),
             None => live.store.get(name, key),
         }
@@ -49,10 +49,10 @@ impl ShardState {
     pub fn get_in_memory(&self, table: Table, key: &[u8]) -> Result<InMemory, StorageError> {
         let live = self.live();
         let name = table_name(table)?;
-        match live
+        let buffered = live
             .recent
-            .get(table, key, |value| value.map(Bytes::copy_from_slice))
-        {
+            .get(table, key, |value| value.map(Bytes::copy_from_slice));
+        match buffered {
             Some(value) => Ok(InMemory::Found(value)),
             None => live.store.get_in_memory(name, key),
         }
@@ -117,13 +117,14 @@ impl PinnedState {
 pub struct StateSnapshot<'pin> {
     /// In the order of [`TABLES`].
     buffered: [BufferedTable; TABLES.len()],
-    buffered_applied: (Option<LogId>, Option<Arc<StoredMembership>>),
+    buffered_applied: BufferedApplied,
     stored: Box<dyn StoreSnapshot + 'pin>,
     recent: &'pin Recent,
 }
 
 impl StateSnapshot<'_> {
-    fn table(&self, table: Table, fills_cache: bool) -> Result<TableScan<'_>, StorageError> {
+    /// Returns the view of one table. Its scans fill the block cache.
+    fn table(&self, table: Table) -> Result<TableScan<'_>, StorageError> {
         let found = TABLES
             .iter()
             .zip(&self.buffered)
@@ -135,7 +136,7 @@ impl StateSnapshot<'_> {
             buffered,
             stored: &*self.stored,
             recent: self.recent,
-            fills_cache,
+            fills_cache: true,
         })
     }
 
@@ -144,7 +145,7 @@ impl StateSnapshot<'_> {
     /// # Errors
     /// The same as for [`ShardState::get`].
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        match self.table(table, true)?.buffered.get(key) {
+        match self.table(table)?.buffered.get(key) {
             Some(value) => Ok(value.map(Bytes::copy_from_slice)),
             None => self.stored.get(table_name(table)?, key),
         }
@@ -161,7 +162,7 @@ impl StateSnapshot<'_> {
         end: Option<&[u8]>,
         visit: &mut Visit<'_>,
     ) -> Result<(), StorageError> {
-        self.table(table, true)?.run(start, end, visit)
+        self.table(table)?.run(start, end, visit)
     }
 
     /// Visits a table's pairs from `start` on, without filling the cache. This suits a reader of
@@ -175,7 +176,11 @@ impl StateSnapshot<'_> {
         start: &[u8],
         visit: &mut Visit<'_>,
     ) -> Result<(), StorageError> {
-        self.table(table, false)?.run(start, None, visit)
+        let scan = TableScan {
+            fills_cache: false,
+            ..self.table(table)?
+        };
+        scan.run(start, None, visit)
     }
 
     /// Returns the applied id and the membership of this snapshot.
@@ -184,7 +189,7 @@ impl StateSnapshot<'_> {
     /// `Damaged`, `Failed`.
     pub fn applied(&self) -> Result<Applied, StorageError> {
         let stored = store::applied(|table, key| self.stored.get(table, key))?;
-        let (log_id, membership) = &self.buffered_applied;
+        let BufferedApplied { log_id, membership } = &self.buffered_applied;
         let membership = membership.as_deref().cloned().unwrap_or(stored.membership);
         Ok(Applied {
             log_id: log_id.or(stored.log_id),

@@ -75,28 +75,28 @@ pub(super) struct Buffer {
 }
 
 impl Buffer {
+    /// Records a key's newest value, or its deletion if there is none.
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
         let Changes { by_key, sorted } = &mut self.changes[table as usize];
         let change = value.map(Arc::<[u8]>::from);
         self.bytes += value.map_or(0, <[u8]>::len);
-        let (key, held) = match by_key.get_key_value_mut(key) {
-            Some((key, held)) => {
-                self.bytes -= std::mem::replace(held, change).map_or(0, |old| old.len());
-                (key, &*held)
+
+        // Both maps share one allocation of the key.
+        if let Some((shared_key, buffered)) = by_key.get_key_value_mut(key) {
+            let replaced = std::mem::replace(buffered, change);
+            self.bytes -= replaced.map_or(0, |old| old.len());
+            if let Some(sorted) = sorted.get_mut() {
+                sorted.insert_mut(shared_key.clone(), buffered.clone());
             }
-            None => {
-                self.bytes += ENTRY_BYTES + key.len();
-                let key = Arc::<[u8]>::from(key);
-                if let Some(sorted) = sorted.get_mut() {
-                    sorted.insert_mut(key.clone(), change.clone());
-                }
-                by_key.insert(key, change);
-                return;
-            }
-        };
-        if let Some(sorted) = sorted.get_mut() {
-            sorted.insert_mut(key.clone(), held.clone());
+            return;
         }
+
+        self.bytes += ENTRY_BYTES + key.len();
+        let shared_key = Arc::<[u8]>::from(key);
+        if let Some(sorted) = sorted.get_mut() {
+            sorted.insert_mut(shared_key.clone(), change.clone());
+        }
+        by_key.insert(shared_key, change);
     }
 
     /// Returns the number of keys that this buffer changes in a table.
@@ -130,7 +130,8 @@ pub(super) struct BufferedTable {
 }
 
 impl BufferedTable {
-    /// Returns a key's newest change, like [`Recent::get`].
+    /// Returns a key's newest change: `Some(None)` if it was deleted, and `None` if the buffers do
+    /// not change it.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
         self.layers
             .iter()
@@ -164,6 +165,7 @@ impl Buffers {
         self.filling.set(table, key, value);
     }
 
+    /// Returns a snapshot of what the buffers hold of a table.
     pub(super) fn table(&self, table: Table) -> BufferedTable {
         let sorted = |buffer: &Buffer| buffer.changes[table as usize].sorted().clone();
         BufferedTable {
@@ -177,15 +179,26 @@ impl Buffers {
     }
 
     /// Returns the newest applied id and membership, as far as the buffers have them.
-    pub(super) fn applied(&self) -> (Option<LogId>, Option<Arc<StoredMembership>>) {
+    pub(super) fn applied(&self) -> BufferedApplied {
+        let log_id = self.newest_first().find_map(|buffer| buffer.applied);
         let membership = self
             .newest_first()
             .find_map(|buffer| buffer.membership.clone());
-        (
-            self.newest_first().find_map(|buffer| buffer.applied),
-            membership,
-        )
+        BufferedApplied { log_id, membership }
     }
+}
+
+/// A state's position in the log. A field is `None` if only RocksDB has it.
+pub(super) struct BufferedApplied {
+    pub(super) log_id: Option<LogId>,
+    pub(super) membership: Option<Arc<StoredMembership>>,
+}
+
+/// The progress of the buffer that is being filled.
+pub(super) struct Filling {
+    pub(super) bytes: usize,
+    /// Whether the buffer before it is still being written to RocksDB.
+    pub(super) is_another_leaving: bool,
 }
 
 /// The buffer of one state.
@@ -213,8 +226,8 @@ impl Recent {
         }
     }
 
-    /// Keeps the buffers as they are while `read` runs. A snapshot of RocksDB that it takes lacks
-    /// nothing but what they hold.
+    /// Keeps the buffers unchanged while `read` runs. If `read` takes a snapshot of RocksDB, that
+    /// snapshot and the buffers together are the whole state.
     pub(super) fn freeze<R>(&self, read: impl FnOnce(&Buffers) -> R) -> R {
         read(&self.buffers.read())
     }
@@ -234,23 +247,32 @@ impl Recent {
         if buffers.epoch != epoch {
             return;
         }
-        let mut stored = Vec::new();
+
+        // Each buffer's first and last key in the range that has a value.
+        let mut outer_keys = Vec::new();
         for buffer in buffers.newest_first() {
             let changes = buffer.changes[table as usize]
                 .sorted()
                 .range::<[u8], _>(bounds(start, end));
-            let mut values = changes
+            let mut keys_with_values = changes
                 .filter(|(_, change)| change.is_some())
                 .map(|(key, _)| key.clone());
-            stored.extend(values.next().into_iter().chain(values.next_back()));
+            if let Some(first) = keys_with_values.next() {
+                outer_keys.push(first);
+            }
+            if let Some(last) = keys_with_values.next_back() {
+                outer_keys.push(last);
+            }
         }
+
+        // Only the parts before and after all of these keys are certain to be empty.
         let ranges = &mut buffers.empty_ranges[table as usize];
-        match stored.iter().min().zip(stored.iter().max()) {
-            None => ranges.insert(start, end, tombstones),
-            Some((first, last)) => {
+        match (outer_keys.iter().min(), outer_keys.iter().max()) {
+            (Some(first), Some(last)) => {
                 ranges.insert(start, Some(first), tombstones);
                 ranges.insert(&successor(last), end, tombstones);
             }
+            _ => ranges.insert(start, end, tombstones),
         }
     }
 
@@ -288,11 +310,13 @@ impl Recent {
             .sum()
     }
 
-    /// Returns the size of the buffer that is being filled, in bytes, and whether no other buffer
-    /// is being written to RocksDB.
-    pub(super) fn filling(&self) -> (usize, bool) {
+    /// Describes the buffer that is being filled.
+    pub(super) fn filling(&self) -> Filling {
         let buffers = self.buffers.read();
-        (buffers.filling.bytes, buffers.leaving.is_none())
+        Filling {
+            bytes: buffers.filling.bytes,
+            is_another_leaving: buffers.leaving.is_some(),
+        }
     }
 
     /// Passes all buffered effects to `write`, in the order in which they were applied.
@@ -303,28 +327,38 @@ impl Recent {
         &self,
         mut write: impl FnMut(&Buffer) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let _one = self.writing.lock();
+        let _writing = self.writing.lock();
+
         // If an earlier write has failed, write its buffer first.
         if let Some(leaving) = self.leaving() {
             self.write_out(&leaving, &mut write)?;
         }
-        let leaving = {
-            let mut buffers = self.buffers.write();
-            if buffers.filling.applied.is_none() {
-                return Ok(());
-            }
-            let leaving = Arc::new(std::mem::take(&mut buffers.filling));
-            buffers.leaving = Some(leaving.clone());
-            buffers.epoch += 1;
-            leaving
-        };
-        self.write_out(&leaving, &mut write)
+
+        match self.begin_leaving() {
+            Some(leaving) => self.write_out(&leaving, &mut write),
+            None => Ok(()),
+        }
+    }
+
+    /// Makes the filling buffer the leaving one, and returns it; `None` if it is empty.
+    fn begin_leaving(&self) -> Option<Arc<Buffer>> {
+        let mut buffers = self.buffers.write();
+        let is_empty = buffers.filling.applied.is_none();
+        if is_empty {
+            return None;
+        }
+
+        let leaving = Arc::new(std::mem::take(&mut buffers.filling));
+        buffers.leaving = Some(leaving.clone());
+        buffers.epoch += 1;
+        Some(leaving)
     }
 
     fn leaving(&self) -> Option<Arc<Buffer>> {
         self.buffers.read().leaving.clone()
     }
 
+    /// Writes the leaving buffer, and forgets it only once that has succeeded.
     fn write_out(
         &self,
         leaving: &Arc<Buffer>,

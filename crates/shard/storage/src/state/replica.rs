@@ -33,31 +33,10 @@ impl ShardState {
         resources: &SharedResources,
     ) -> Result<Self, StorageError> {
         let disk = &**resources.disk();
-        let path = directory.join(FILE_NAME);
-        match disk.read(&path).map(named_replica) {
-            Ok(Some(found)) if found == replica_id => {}
-            Ok(found) if begins || found.is_some() => begin(disk, directory, replica_id)?,
-            Ok(_) => {
-                return Err(StorageError::Damaged(format!(
-                    "{}: does not name a replica",
-                    path.display()
-                )));
-            }
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                if !begins
-                    && disk
-                        .list(directory)
-                        .is_ok_and(|entries| !entries.is_empty())
-                {
-                    return Err(StorageError::Damaged(format!(
-                        "{} is missing",
-                        path.display()
-                    )));
-                }
-                begin(disk, directory, replica_id)?;
-            }
-            Err(error) => return Err(StorageError::file("read", &path)(error)),
+        if !belongs_to_replica(disk, directory, replica_id, begins)? {
+            start_empty(disk, directory, replica_id)?;
         }
+
         Self::open(directory, resources).map_err(|error| match error {
             // RocksDB reports a missing file as if the disk had failed.
             StorageError::Failed(text) if text.contains("No such file") => {
@@ -77,21 +56,16 @@ impl ShardState {
     ) -> Result<InspectedState, StorageError> {
         let disk = &**resources.disk();
         let path = directory.join(FILE_NAME);
-        let replica_id = named_replica(
-            disk.read(&path)
-                .map_err(StorageError::file("read", &path))?,
-        )
-        .ok_or_else(|| {
-            StorageError::Damaged(format!("{}: does not name a replica", path.display()))
-        })?;
+        let sealed = disk
+            .read(&path)
+            .map_err(StorageError::file("read", &path))?;
+        let replica_id = named_replica(&sealed).ok_or_else(|| names_no_replica(&path))?;
+
         let rocksdb = resources
             .rocksdb()
             .ok_or_else(|| StorageError::Refused("the disk is simulated".to_owned()))?;
-        let (applied, keys) = RocksDbStore::inspect(
-            &live_directory(disk, directory)?,
-            resources.config(),
-            rocksdb,
-        )?;
+        let live = live_directory(disk, directory)?;
+        let (applied, keys) = RocksDbStore::inspect(&live, resources.config(), rocksdb)?;
         Ok(InspectedState {
             replica_id,
             applied: applied.log_id,
@@ -115,27 +89,71 @@ impl ShardState {
         let live = self.live();
         live.write_back()?;
         live.store.checkpoint(&generation)?;
+
         let forked = Self::open(directory, &self.resources)?;
         forked.apply(batch)?;
         forked.flush()?;
+
         // This comes last, so that a directory which a crash has left incomplete belongs to no
         // replica.
-        name(&**self.disk(), directory, replica_id)?;
+        write_replica_id(&**self.disk(), directory, replica_id)?;
         Ok(forked)
     }
 }
 
-fn named_replica(sealed: Vec<u8>) -> Option<u64> {
-    unseal_text(&sealed).ok()?.parse().ok()
+/// Whether the file REPLICA in `directory` names this replica. If not, the directory's contents may
+/// be removed. See [`ShardState::open_replica`] for `log_is_empty`, and for what counts as damage.
+fn belongs_to_replica(
+    disk: &dyn Disk,
+    directory: &Path,
+    replica_id: u64,
+    log_is_empty: bool,
+) -> Result<bool, StorageError> {
+    let path = directory.join(FILE_NAME);
+    match disk.read(&path) {
+        Ok(sealed) => match named_replica(&sealed) {
+            Some(found) => Ok(found == replica_id),
+            None if log_is_empty => Ok(false),
+            None => Err(names_no_replica(&path)),
+        },
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            if log_is_empty {
+                return Ok(false);
+            }
+            let has_data = disk
+                .list(directory)
+                .is_ok_and(|entries| !entries.is_empty());
+            if has_data {
+                let problem = format!("{} is missing", path.display());
+                return Err(StorageError::Damaged(problem));
+            }
+            Ok(false)
+        }
+        Err(error) => Err(StorageError::file("read", &path)(error)),
+    }
 }
 
-fn begin(disk: &dyn Disk, directory: &Path, replica_id: u64) -> Result<(), StorageError> {
+/// Returns the id in the contents of a file REPLICA; `None` if they are invalid.
+fn named_replica(sealed: &[u8]) -> Option<u64> {
+    unseal_text(sealed).ok()?.parse().ok()
+}
+
+fn names_no_replica(path: &Path) -> StorageError {
+    StorageError::Damaged(format!("{}: does not name a replica", path.display()))
+}
+
+/// Empties the directory, and gives it to a replica.
+fn start_empty(disk: &dyn Disk, directory: &Path, replica_id: u64) -> Result<(), StorageError> {
     remove_directory(disk, directory)?;
     create_directory(disk, directory)?;
-    name(disk, directory, replica_id)
+    write_replica_id(disk, directory, replica_id)
 }
 
-fn name(disk: &dyn Disk, directory: &Path, replica_id: u64) -> Result<(), StorageError> {
+fn write_replica_id(
+    disk: &dyn Disk,
+    directory: &Path,
+    replica_id: u64,
+) -> Result<(), StorageError> {
     replace_file(
         disk,
         &directory.join(FILE_NAME),

@@ -31,7 +31,9 @@ pub(super) const LOG: &str = "log";
 /// After giving up among tombstones, a scan steps over this many times as many.
 const TOMBSTONES_STEP: usize = 16;
 
-pub(super) struct RocksDbStore(DB);
+pub(super) struct RocksDbStore {
+    db: DB,
+}
 
 struct Snapshot<'store> {
     db: &'store DB,
@@ -44,16 +46,12 @@ impl RocksDbStore {
         config: &StorageConfig,
         resources: &RocksDbResources,
     ) -> Result<Self, StorageError> {
-        DB::open_cf_descriptors(
-            &options(config, resources),
-            directory,
-            column_families(config, resources),
-        )
-        .map(RocksDbStore)
-        .map_err(StorageError::rocksdb(format_args!(
-            "open the state in {}",
-            directory.display()
-        )))
+        let options = options(config, resources);
+        let families = column_families(config, resources);
+        let db = DB::open_cf_descriptors(&options, directory, families).map_err(
+            StorageError::rocksdb(format_args!("open the state in {}", directory.display())),
+        )?;
+        Ok(RocksDbStore { db })
     }
 
     /// Opens all files of a checkpoint, which checks them, and returns the checkpoint's position in
@@ -75,11 +73,13 @@ impl RocksDbStore {
         resources: &RocksDbResources,
     ) -> Result<(Applied, u64), StorageError> {
         let db = Self::open_to_read(directory, config, resources)?;
+
         let mut keys = 0;
-        for table in NAMES
-            .into_iter()
-            .filter(|table| *table != APPLIED && db.cf_handle(table).is_some())
-        {
+        for table in NAMES {
+            // A state from an older version does not have the newer tables.
+            if table == APPLIED || db.cf_handle(table).is_none() {
+                continue;
+            }
             let mut count = |_: &[u8], _: &[u8]| {
                 keys += 1;
                 std::ops::ControlFlow::Continue(())
@@ -88,10 +88,9 @@ impl RocksDbStore {
             iterator.seek_to_first();
             visit_all(iterator, &mut count).map_err(StorageError::rocksdb("scan the state"))?;
         }
-        Ok((
-            applied(|table, key| get(&db, table, key, &ReadOptions::default()))?,
-            keys,
-        ))
+
+        let position = applied(|table, key| get(&db, table, key, &ReadOptions::default()))?;
+        Ok((position, keys))
     }
 
     fn open_to_read(
@@ -102,16 +101,19 @@ impl RocksDbStore {
         let mut options = options(config, resources);
         options.create_if_missing(false);
         options.create_missing_column_families(false);
+        // Without a limit, RocksDB opens all table files at once, and thereby checks them.
         options.set_max_open_files(-1);
+
+        // A checkpoint from an older version does not have the newer tables. They are created
+        // when the state is opened.
         let present =
             DB::list_cf(&options, directory).map_err(StorageError::rocksdb("list its tables"))?;
-        let families = column_families(config, resources)
-            .into_iter()
-            // A checkpoint from an older version does not have the newer tables. They are created
-            // when the state is opened.
-            .filter(|family| {
-                !NEWER.contains(&family.name()) || present.iter().any(|name| name == family.name())
-            });
+        let mut families = column_families(config, resources);
+        families.retain(|family| {
+            let is_present = present.iter().any(|name| name == family.name());
+            is_present || !NEWER.contains(&family.name())
+        });
+
         DB::open_cf_descriptors_read_only(&options, directory, families, false)
             .map_err(StorageError::rocksdb("open it"))
     }
@@ -119,16 +121,15 @@ impl RocksDbStore {
 
 impl Store for RocksDbStore {
     fn get(&self, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        get(&self.0, table, key, &ReadOptions::default())
+        get(&self.db, table, key, &ReadOptions::default())
     }
 
     fn get_in_memory(&self, table: &str, key: &[u8]) -> Result<InMemory, StorageError> {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::BlockCache);
-        match self
-            .0
-            .get_pinned_cf_opt(column_family(&self.0, table)?, key, &options)
-        {
+
+        let family = column_family(&self.db, table)?;
+        match self.db.get_pinned_cf_opt(family, key, &options) {
             Ok(value) => Ok(InMemory::Found(
                 value.map(|value| Bytes::copy_from_slice(&value)),
             )),
@@ -142,15 +143,15 @@ impl Store for RocksDbStore {
         // since it uses a table file only once the file is durable.
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
-        get(&self.0, APPLIED, key, &options)
+        get(&self.db, APPLIED, key, &options)
     }
 
     fn write(&self, buffer: &Buffer) -> Result<u64, StorageError> {
-        let writes = write_batch(&self.0, buffer)?;
+        let writes = write_batch(&self.db, buffer)?;
         let bytes = writes.size_in_bytes() as u64;
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.0
+        self.db
             .write_opt(writes, &options)
             .map_err(StorageError::rocksdb("write the state back"))?;
         Ok(bytes)
@@ -159,36 +160,40 @@ impl Store for RocksDbStore {
     fn flush(&self) -> Result<(), StorageError> {
         let column_families = NAMES
             .iter()
-            .map(|name| column_family(&self.0, name))
+            .map(|name| column_family(&self.db, name))
             .collect::<Result<Vec<_>, _>>()?;
         let references: Vec<_> = column_families.iter().collect();
-        self.0
+        self.db
             .flush_cfs_opt(&references, &FlushOptions::default())
             .map_err(StorageError::rocksdb("flush the state"))
     }
 
     fn compact(&self, table: &str, start: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         let mut files = self
-            .0
+            .db
             .live_files()
             .map_err(StorageError::rocksdb("list the state's files"))?;
         files.retain(|file| file.column_family_name == table);
-        let deepest = files.iter().map(|file| file.level).max();
-        let ends = files
+
+        // The step ends where the next file of the deepest level does. Without such a file, it
+        // reaches to the table's end.
+        let deepest_level = files.iter().map(|file| file.level).max();
+        let file_ends = files
             .into_iter()
-            .filter(|file| Some(file.level) == deepest)
+            .filter(|file| Some(file.level) == deepest_level)
             .filter_map(|file| file.end_key);
-        let end = ends.filter(|end| &end[..] >= start).min();
+        let end = file_ends.filter(|end| &end[..] >= start).min();
+
         // This reports no errors. After one, RocksDB logs it and refuses the next write.
-        self.0
-            .compact_range_cf(column_family(&self.0, table)?, Some(start), end.as_ref());
+        self.db
+            .compact_range_cf(column_family(&self.db, table)?, Some(start), end.as_ref());
         Ok(end.map(|end| successor(&end)))
     }
 
     fn snapshot(&self) -> Box<dyn StoreSnapshot + '_> {
         Box::new(Snapshot {
-            db: &self.0,
-            snapshot: self.0.snapshot(),
+            db: &self.db,
+            snapshot: self.db.snapshot(),
         })
     }
 
@@ -198,7 +203,7 @@ impl Store for RocksDbStore {
         if let Some(parent) = directory.parent() {
             create_directory(&SystemDisk, parent)?;
         }
-        rocksdb::checkpoint::Checkpoint::new(&self.0)
+        rocksdb::checkpoint::Checkpoint::new(&self.db)
             .and_then(|checkpoint| checkpoint.create_checkpoint(directory))
             .map_err(StorageError::rocksdb("make a checkpoint"))?;
         remove_empty_log(directory)?;
@@ -207,12 +212,12 @@ impl Store for RocksDbStore {
     }
 
     fn statistics(&self) -> StateStatistics {
-        let property = |name: &str, property| {
-            self.0
-                .property_int_value_cf(self.0.cf_handle(name)?, property)
-                .ok()?
+        let property = |table: &str, name| {
+            let family = self.db.cf_handle(table)?;
+            self.db.property_int_value_cf(family, name).ok()?
         };
-        let sum = |of| NAMES.iter().filter_map(|name| property(name, of)).sum();
+        let sum = |name| NAMES.iter().filter_map(|table| property(table, name)).sum();
+
         StateStatistics {
             disk_bytes: sum(rocksdb::properties::LIVE_SST_FILES_SIZE),
             memory_bytes: sum(rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES),
@@ -242,27 +247,33 @@ impl StoreSnapshot for Snapshot<'_> {
             iterator.seek(start);
             iterator
         };
+
         // RocksDB tells of tombstones only by giving up among them. The scan then goes on after the
         // last key that it has visited, and gives up later each time, which shows roughly how many
         // there are.
         let mut unseen = scan.start.to_vec();
-        let mut passed = 0;
-        let scanned = loop {
-            let skipped_max = TOMBSTONES_MAX.max(passed * TOMBSTONES_STEP);
+        let mut tombstones_min = 0;
+        loop {
+            let skipped_max = TOMBSTONES_MAX.max(tombstones_min * TOMBSTONES_STEP);
             let iterator = seek(&unseen, skipped_max);
-            if passed > 0 && iterator.status().is_ok() {
-                (scan.note_empty)(&unseen, iterator.key().or(scan.end), passed);
+
+            let has_given_up_before = tombstones_min > 0;
+            if has_given_up_before && iterator.status().is_ok() {
+                // This seek has got past the tombstones.
+                let empty_end = iterator.key().or(scan.end);
+                (scan.note_empty)(&unseen, empty_end, tombstones_min);
             }
+
             let scanned = visit_all(iterator, &mut |key, value| {
                 set_to_successor(&mut unseen, key);
                 visit(key, value)
             });
             match scanned {
-                Err(error) if error.kind() == ErrorKind::Incomplete => passed = skipped_max,
-                ended => break ended,
+                Ok(()) => return Ok(()),
+                Err(error) if error.kind() == ErrorKind::Incomplete => tombstones_min = skipped_max,
+                Err(error) => return Err(StorageError::rocksdb("scan the state")(error)),
             }
-        };
-        scanned.map_err(StorageError::rocksdb("scan the state"))
+        }
     }
 }
 
@@ -312,6 +323,7 @@ fn write_batch(db: &DB, buffer: &Buffer) -> Result<WriteBatch, StorageError> {
             }
         }
     }
+
     let applied = column_family(db, APPLIED)?;
     if let Some(log_id) = &buffer.applied {
         writes.put_cf(applied, APPLIED_LOG_ID, log_id.encode_to_vec());
@@ -326,12 +338,13 @@ fn write_batch(db: &DB, buffer: &Buffer) -> Result<WriteBatch, StorageError> {
 fn remove_empty_log(directory: &Path) -> Result<(), StorageError> {
     for entry in fs::read_dir(directory).map_err(StorageError::file("list", directory))? {
         let path = entry.map_err(StorageError::file("list", directory))?.path();
-        if path.extension().is_some_and(|extension| extension == LOG)
-            && fs::metadata(&path)
-                .map_err(StorageError::file("inspect", &path))?
-                .len()
-                == 0
-        {
+        let is_log = path.extension().is_some_and(|extension| extension == LOG);
+        if !is_log {
+            continue;
+        }
+
+        let metadata = fs::metadata(&path).map_err(StorageError::file("inspect", &path))?;
+        if metadata.len() == 0 {
             fs::remove_file(&path).map_err(StorageError::file("remove", &path))?;
         }
     }
@@ -351,9 +364,11 @@ fn options(config: &StorageConfig, resources: &RocksDbResources) -> Options {
     options.set_max_open_files(i32::from(config.state_open_files_max));
     options.set_write_buffer_size(config.state_memtable_bytes);
     options.set_max_write_buffer_number(3);
+
     // Most tables of most shards are nearly empty; the default would reserve 1 MiB for each.
     options.set_arena_block_size(64 << 10);
     options.set_avoid_unnecessary_blocking_io(true);
+
     options.set_bottommost_compression_type(DBCompressionType::Zstd);
     // At its default level of 3, Zstandard took two fifths of the compactions' time. The first
     // argument is only for zlib.
@@ -369,21 +384,28 @@ fn column_families(
     NAMES
         .iter()
         .chain(&[rocksdb::DEFAULT_COLUMN_FAMILY_NAME])
-        .map(|name| {
-            let mut options = options(config, resources);
-            // Filters only speed up lookups of single keys. The expiry table is only scanned, and
-            // the other tables without a filter are small.
-            resources.set_table_format(&mut options, matches!(*name, "data" | "sessions" | "sql"));
-            if *name == "data" {
-                // In a large state, few keys are in the memtable, and searching it costs a dozen
-                // cache misses. This filter has 80 KiB.
-                options.set_memtable_whole_key_filtering(true);
-                options.set_memtable_prefix_bloom_ratio(0.005);
-            }
-            if config.compacts_deletions {
-                options.add_compact_on_deletion_collector_factory(4096, 1024, 0.25);
-            }
-            ColumnFamilyDescriptor::new(*name, options)
-        })
+        .map(|name| ColumnFamilyDescriptor::new(*name, table_options(name, config, resources)))
         .collect()
+}
+
+fn table_options(name: &str, config: &StorageConfig, resources: &RocksDbResources) -> Options {
+    let mut options = options(config, resources);
+
+    // Filters only speed up lookups of single keys. The expiry table is only scanned, and the other
+    // tables without a filter are small.
+    let has_filter = matches!(name, "data" | "sessions" | "sql");
+    resources.set_table_format(&mut options, has_filter);
+    if name == "data" {
+        // In a large state, few keys are in the memtable, and searching it costs a dozen cache
+        // misses. This filter has 80 KiB.
+        options.set_memtable_whole_key_filtering(true);
+        options.set_memtable_prefix_bloom_ratio(0.005);
+    }
+
+    if config.compacts_deletions {
+        // A file is compacted if 1024 of any 4096 consecutive entries are deletions, or a quarter
+        // of all its entries.
+        options.add_compact_on_deletion_collector_factory(4096, 1024, 0.25);
+    }
+    options
 }

@@ -37,45 +37,47 @@ impl TableScan<'_> {
             self.recent
                 .note_empty(self.table, self.buffered.epoch, start, end, tombstones);
         };
-        let first = start;
-        let last = end;
-        for (start, end) in self.buffered.empty_ranges.remainder(start, end) {
-            // The buffers' tombstones since the last visited key, and the first key after that one.
-            let tombstones = Cell::new(0);
-            let mut unseen = start.to_vec();
-            let mut flow = ControlFlow::Continue(());
+
+        for (part_start, part_end) in self.buffered.empty_ranges.remainder(start, end) {
             let scan = StoreScan {
                 table,
-                start,
-                end,
+                start: part_start,
+                end: part_end,
                 fills_cache: self.fills_cache,
                 note_empty: &note_empty,
             };
-            self.merge(
-                &self.buffered.layers,
-                &scan,
-                &tombstones,
-                &mut |key, value| {
-                    if let many @ TOMBSTONES_MAX.. = tombstones.take() {
-                        note_empty(&unseen, Some(key), many);
-                    }
-                    set_to_successor(&mut unseen, key);
-                    flow = visit(key, value);
-                    flow
-                },
-            )?;
+
+            // The buffers' tombstones since the last visited key, and the first key after that one.
+            let tombstones = Cell::new(0);
+            let mut unseen = part_start.to_vec();
+            let mut flow = ControlFlow::Continue(());
+            let mut visit_and_note = |key: &[u8], value: &[u8]| {
+                let skipped = tombstones.take();
+                if skipped >= TOMBSTONES_MAX {
+                    note_empty(&unseen, Some(key), skipped);
+                }
+                set_to_successor(&mut unseen, key);
+                flow = visit(key, value);
+                flow
+            };
+            let layers = &self.buffered.layers;
+            self.merge(layers, &scan, &tombstones, &mut visit_and_note)?;
             if flow.is_break() {
                 break;
             }
-            // A key that has cut a range is gone again, so the parts can be joined.
-            let is_empty_gap = unseen == start && end != last && start != first;
-            if tombstones.get() >= TOMBSTONES_MAX || is_empty_gap {
-                note_empty(&unseen, end, tombstones.get());
+
+            // If a key that has cut an empty range is gone again, the two halves can be joined.
+            let found_no_key = unseen == part_start;
+            let is_between_empty_ranges = part_end != end && part_start != start;
+            if tombstones.get() >= TOMBSTONES_MAX || (found_no_key && is_between_empty_ranges) {
+                note_empty(&unseen, part_end, tombstones.get());
             }
         }
         Ok(())
     }
 
+    /// Visits the stored pairs as changed by `layers`, of which the first is the newest. Counts the
+    /// layers' deletions that it passes in `tombstones`.
     fn merge(
         &self,
         layers: &[Option<SortedChanges>],
@@ -86,10 +88,13 @@ impl TableScan<'_> {
         let [Some(newest), older @ ..] = layers else {
             return self.stored.scan(scan, visit);
         };
+
         let changes = newest
             .range::<[u8], _>(bounds(scan.start, scan.end))
             .map(|(key, change)| {
-                tombstones.set(tombstones.get() + usize::from(change.is_none()));
+                if change.is_none() {
+                    tombstones.set(tombstones.get() + 1);
+                }
                 (&key[..], change.as_deref())
             });
         scan_merged(
