@@ -31,14 +31,31 @@ pub struct KeyRing {
     version: u64,
     salt: SecretKey,
     leaves: hmac::Key,
-    /// The subtrees that are left, by their first leaves, with their depths.
-    subtrees: BTreeMap<u64, (u8, SecretKey)>,
-    /// The keys of erased users, and how often these were erased.
-    renewed: BTreeMap<u64, (u32, SecretKey)>,
+    /// The subtrees that are left, by their first leaves.
+    subtrees: BTreeMap<u64, Subtree>,
+    /// The erased users, by their leaves.
+    renewed: BTreeMap<u64, Renewed>,
     cached: Mutex<HashMap<u64, SecretKey>>,
 }
 
-fn next(key: &SecretKey, purpose: u8) -> SecretKey {
+/// The root of a subtree.
+#[derive(Clone, Copy)]
+struct Subtree {
+    /// 0 for the whole tree, and [`DEPTH`] for a single leaf.
+    depth: u8,
+    key: SecretKey,
+}
+
+/// The present key of an erased user.
+#[derive(Clone, Copy)]
+struct Renewed {
+    /// How often the user was erased.
+    generation: u32,
+    key: SecretKey,
+}
+
+/// Derives a key from another: a child's if `purpose` is its [`side`], or else for a [`RENEWAL`].
+fn derive(key: &SecretKey, purpose: u8) -> SecretKey {
     let mut input = [purpose; 33];
     input[..32].copy_from_slice(key);
     digest(&SHA256, &input)
@@ -52,30 +69,47 @@ fn bit(depth: u8) -> u64 {
     1 << (DEPTH - 1 - depth)
 }
 
+/// Returns which child leads to `leaf` at this depth: 0 for the left one, 1 for the right one.
+fn side(leaf: u64, depth: u8) -> u8 {
+    u8::from(leaf & bit(depth) != 0)
+}
+
 /// Returns the first leaf of the subtree of this depth that contains `leaf`.
 fn first_leaf(leaf: u64, depth: u8) -> u64 {
-    leaf & !u64::MAX.checked_shr(depth.into()).unwrap_or(0)
+    // At the depth of the leaves, the shift would overflow, and no bits are left.
+    let bits_within_subtree = u64::MAX.checked_shr(depth.into()).unwrap_or(0);
+    leaf & !bits_within_subtree
+}
+
+/// Reads a stored subtree, and returns it with its first leaf.
+fn parse_subtree(bytes: &[u8]) -> Option<(u64, Subtree)> {
+    let (first, depth_and_key) = bytes.split_first_chunk::<8>()?;
+    let (&depth, key) = depth_and_key.split_first()?;
+    if depth > DEPTH {
+        return None;
+    }
+    let key = key.try_into().ok()?;
+    Some((u64::from_be_bytes(*first), Subtree { depth, key }))
 }
 
 impl KeyRing {
     /// Creates a key ring with random keys.
     pub fn generate() -> KeyRing {
         let id = format!("{:016x}", rand::random::<u64>());
-        KeyRing::new(
-            id,
-            0,
-            rand::random(),
-            [(0, (0, rand::random()))].into(),
-            BTreeMap::new(),
-        )
+        let salt = rand::random();
+        let root = Subtree {
+            depth: 0,
+            key: rand::random(),
+        };
+        KeyRing::new(id, 0, salt, BTreeMap::from([(0, root)]), BTreeMap::new())
     }
 
     fn new(
         id: String,
         version: u64,
         salt: SecretKey,
-        subtrees: BTreeMap<u64, (u8, SecretKey)>,
-        renewed: BTreeMap<u64, (u32, SecretKey)>,
+        subtrees: BTreeMap<u64, Subtree>,
+        renewed: BTreeMap<u64, Renewed>,
     ) -> KeyRing {
         let leaves = hmac::Key::new(hmac::HMAC_SHA256, &salt);
         KeyRing {
@@ -94,48 +128,46 @@ impl KeyRing {
     /// # Errors
     /// INTERNAL if it is malformed.
     pub fn from_stored(stored: &StoredKeyRing) -> Result<KeyRing, Failure> {
-        let subtree = |bytes: &[u8]| {
-            let (first, rest) = bytes.split_first_chunk::<8>()?;
-            let (depth, key) = rest.split_first().filter(|(depth, _)| **depth <= DEPTH)?;
-            Some((u64::from_be_bytes(*first), (*depth, key.try_into().ok()?)))
-        };
-        let renewed =
-            |user: &RenewedKey| Some((user.leaf, (user.generation, user.key[..].try_into().ok()?)));
-        let read = || {
-            let subtrees = stored
-                .subtrees
-                .chunks(SUBTREE_BYTES)
-                .map(subtree)
-                .collect::<Option<_>>()?;
-            let renewed = stored.renewed.iter().map(renewed).collect::<Option<_>>()?;
-            Some(KeyRing::new(
-                stored.id.clone(),
-                stored.version,
-                stored.salt[..].try_into().ok()?,
-                subtrees,
-                renewed,
-            ))
-        };
-        read().ok_or_else(|| Failure::internal("the key ring is malformed"))
+        let malformed = || Failure::internal("the key ring is malformed");
+
+        let mut subtrees = BTreeMap::new();
+        for bytes in stored.subtrees.chunks(SUBTREE_BYTES) {
+            let (first, subtree) = parse_subtree(bytes).ok_or_else(malformed)?;
+            subtrees.insert(first, subtree);
+        }
+
+        let mut renewed = BTreeMap::new();
+        for user in &stored.renewed {
+            let generation = user.generation;
+            let key = SecretKey::try_from(&user.key[..]).map_err(|_| malformed())?;
+            renewed.insert(user.leaf, Renewed { generation, key });
+        }
+
+        let id = stored.id.clone();
+        let salt = SecretKey::try_from(&stored.salt[..]).map_err(|_| malformed())?;
+        Ok(KeyRing::new(id, stored.version, salt, subtrees, renewed))
     }
 
     /// Returns the form in which the key ring is stored and sent.
     pub fn to_stored(&self) -> StoredKeyRing {
         let mut subtrees = Vec::with_capacity(self.subtrees.len() * SUBTREE_BYTES);
-        for (first, (depth, key)) in &self.subtrees {
-            subtrees.extend(first.to_be_bytes().iter().chain([depth]).chain(key));
+        for (first, subtree) in &self.subtrees {
+            subtrees.extend_from_slice(&first.to_be_bytes());
+            subtrees.push(subtree.depth);
+            subtrees.extend_from_slice(&subtree.key);
         }
-        let renewed = |(leaf, (generation, key)): (&u64, &(u32, SecretKey))| RenewedKey {
+
+        let renewed = self.renewed.iter().map(|(leaf, user)| RenewedKey {
             leaf: *leaf,
-            generation: *generation,
-            key: key.to_vec().into(),
-        };
+            generation: user.generation,
+            key: user.key.to_vec().into(),
+        });
         StoredKeyRing {
             id: self.id.clone(),
             version: self.version,
             salt: self.salt.to_vec().into(),
             subtrees: subtrees.into(),
-            renewed: self.renewed.iter().map(renewed).collect(),
+            renewed: renewed.collect(),
         }
     }
 
@@ -151,26 +183,21 @@ impl KeyRing {
 
     /// Returns a user's leaf.
     pub fn leaf(&self, user: &[u8]) -> u64 {
-        u64::from_be_bytes(
-            *hmac::sign(&self.leaves, user)
-                .as_ref()
-                .first_chunk()
-                .expect("an HMAC has 32 bytes"),
-        )
+        let hash = hmac::sign(&self.leaves, user);
+        let first_bytes = hash.as_ref().first_chunk().expect("an HMAC has 32 bytes");
+        u64::from_be_bytes(*first_bytes)
     }
 
     /// Returns how often a leaf's key was destroyed.
     pub fn generation(&self, leaf: u64) -> u32 {
-        self.renewed
-            .get(&leaf)
-            .map_or(0, |(generation, _)| *generation)
+        self.renewed.get(&leaf).map_or(0, |user| user.generation)
     }
 
     /// Returns the leaves of all erased users, and their generations.
     pub fn generations(&self) -> impl Iterator<Item = (u64, u32)> {
         self.renewed
             .iter()
-            .map(|(leaf, (generation, _))| (*leaf, *generation))
+            .map(|(leaf, user)| (*leaf, user.generation))
     }
 
     /// Returns a key ring without the keys below these generations.
@@ -187,69 +214,80 @@ impl KeyRing {
             self.subtrees.clone(),
             self.renewed.clone(),
         );
-        for (leaf, wanted) in generations {
-            let present = ring.generation(leaf);
-            if wanted <= present || wanted > GENERATION_MAX {
-                continue;
-            }
-            let Some(key) = ring
-                .renewed
-                .get(&leaf)
-                .map(|(_, key)| *key)
-                .or_else(|| ring.cut_out(leaf))
-            else {
-                continue;
-            };
-            ring.renewed.insert(
-                leaf,
-                (
-                    wanted,
-                    (present..wanted).fold(key, |key, _| next(&key, RENEWAL)),
-                ),
-            );
+        for (leaf, generation) in generations {
+            ring.renew(leaf, generation);
         }
         ring
     }
 
-    fn subtree(&self, leaf: u64) -> Option<(u64, u8, SecretKey)> {
-        let (first, (depth, key)) = self.subtrees.range(..=leaf).next_back()?;
-        (first_leaf(leaf, *depth) == *first).then_some((*first, *depth, *key))
+    /// Destroys a leaf's keys below a generation, if that has not happened yet.
+    fn renew(&mut self, leaf: u64, generation: u32) {
+        let present = self.generation(leaf);
+        if generation <= present || generation > GENERATION_MAX {
+            return;
+        }
+
+        let present_key = match self.renewed.get(&leaf) {
+            Some(user) => Some(user.key),
+            None => self.cut_out(leaf),
+        };
+        // Only a damaged key ring has none.
+        let Some(mut key) = present_key else { return };
+
+        for _ in present..generation {
+            key = derive(&key, RENEWAL);
+        }
+        self.renewed.insert(leaf, Renewed { generation, key });
+    }
+
+    /// Returns the subtree that contains a leaf; `None` if the leaf was cut out.
+    fn subtree(&self, leaf: u64) -> Option<Subtree> {
+        let (first, subtree) = self.subtrees.range(..=leaf).next_back()?;
+        let contains_leaf = first_leaf(leaf, subtree.depth) == *first;
+        contains_leaf.then_some(*subtree)
     }
 
     /// Removes a leaf from the tree, and returns its key.
     fn cut_out(&mut self, leaf: u64) -> Option<SecretKey> {
-        let (first, from, mut key) = self.subtree(leaf)?;
-        self.subtrees.remove(&first);
-        for depth in from..DEPTH {
-            let side = u8::from(leaf & bit(depth) != 0);
-            self.subtrees.insert(
-                first_leaf(leaf, depth + 1) ^ bit(depth),
-                (depth + 1, next(&key, 1 - side)),
-            );
-            key = next(&key, side);
+        let subtree = self.subtree(leaf)?;
+        self.subtrees.remove(&first_leaf(leaf, subtree.depth));
+
+        // Walk down to the leaf, and keep the sibling of each node on the way.
+        let mut key = subtree.key;
+        for depth in subtree.depth..DEPTH {
+            let leaf_side = side(leaf, depth);
+            let sibling = Subtree {
+                depth: depth + 1,
+                key: derive(&key, 1 - leaf_side),
+            };
+            let sibling_first_leaf = first_leaf(leaf, depth + 1) ^ bit(depth);
+            self.subtrees.insert(sibling_first_leaf, sibling);
+            key = derive(&key, leaf_side);
         }
         Some(key)
     }
 
     /// Returns a leaf's present key. Only a damaged key ring has none.
     pub(crate) fn key(&self, leaf: u64) -> Option<SecretKey> {
-        let known = self
-            .renewed
-            .get(&leaf)
-            .map(|(_, key)| *key)
-            .or_else(|| self.cached.lock().get(&leaf).copied());
-        known.or_else(|| {
-            let (_, from, key) = self.subtree(leaf)?;
-            let key = (from..DEPTH).fold(key, |key, depth| {
-                next(&key, u8::from(leaf & bit(depth) != 0))
-            });
-            let mut cached = self.cached.lock();
-            if cached.len() >= CACHED_MAX {
-                cached.clear();
-            }
-            cached.insert(leaf, key);
-            Some(key)
-        })
+        if let Some(user) = self.renewed.get(&leaf) {
+            return Some(user.key);
+        }
+        if let Some(key) = self.cached.lock().get(&leaf) {
+            return Some(*key);
+        }
+
+        let subtree = self.subtree(leaf)?;
+        let mut key = subtree.key;
+        for depth in subtree.depth..DEPTH {
+            key = derive(&key, side(leaf, depth));
+        }
+
+        let mut cached = self.cached.lock();
+        if cached.len() >= CACHED_MAX {
+            cached.clear();
+        }
+        cached.insert(leaf, key);
+        Some(key)
     }
 }
 

@@ -16,24 +16,36 @@ use crate::KeyRing;
 
 /// A handle; cheap to clone. The default belongs to a node that does not encrypt.
 #[derive(Clone, Default)]
-pub struct Keys(Option<Arc<Shared>>);
+pub struct Keys {
+    /// `None` if the node does not encrypt.
+    shared: Option<Arc<Shared>>,
+}
 
 #[derive(Default)]
 struct Shared {
-    /// The key ring that the node has, and the catalog's latest record.
-    known: Mutex<(Option<Arc<KeyRing>>, StoredEncryption)>,
+    known: Mutex<Known>,
     in_force: RwLock<Option<Arc<KeyRing>>>,
+}
+
+#[derive(Default)]
+struct Known {
+    /// The key ring that the node has, even if it is not in force.
+    held: Option<Arc<KeyRing>>,
+    /// The catalog's latest record.
+    record: StoredEncryption,
 }
 
 impl Keys {
     /// Creates the handle of a node that encrypts. It has no key ring yet.
     pub fn encrypting() -> Keys {
-        Keys(Some(Arc::default()))
+        Keys {
+            shared: Some(Arc::default()),
+        }
     }
 
     /// Whether the node encrypts.
     pub fn encrypts(&self) -> bool {
-        self.0.is_some()
+        self.shared.is_some()
     }
 
     /// Returns the keys as storage and replication see them; `None` if the node does not encrypt.
@@ -43,37 +55,42 @@ impl Keys {
 
     /// Takes a key ring from the node's disk or from another node.
     pub fn hold(&self, ring: KeyRing) {
-        self.change(|held, _| *held = Some(Arc::new(ring)));
+        self.change(|known| known.held = Some(Arc::new(ring)));
     }
 
     /// Takes the catalog's record, unless a newer one is known.
     pub fn follow(&self, newer: StoredEncryption) {
-        self.change(|_, record| {
-            if newer.version >= record.version {
-                *record = newer;
+        self.change(|known| {
+            if newer.version >= known.record.version {
+                known.record = newer;
             }
         });
     }
 
-    fn change(&self, change: impl FnOnce(&mut Option<Arc<KeyRing>>, &mut StoredEncryption)) {
-        let Some(shared) = &self.0 else { return };
-        let (held, record) = &mut *shared.known.lock();
-        change(held, record);
-        let Some(ring) = held
-            .as_mut()
-            .filter(|ring| ring.id() == record.key_ring_id && record.version > 0)
-        else {
+    /// Changes what the node knows. If the catalog then confirms the node's key ring, applies the
+    /// catalog's erasures to it, and puts it into force.
+    fn change(&self, change: impl FnOnce(&mut Known)) {
+        let Some(shared) = &self.shared else { return };
+        let mut known = shared.known.lock();
+        change(&mut known);
+
+        let Known { held, record } = &mut *known;
+        let Some(ring) = held else { return };
+        // The version is 0 until every node has the key ring.
+        let is_confirmed = ring.id() == record.key_ring_id && record.version > 0;
+        if !is_confirmed {
             return;
-        };
+        }
+
         let generations = || {
             record
                 .generations
                 .iter()
                 .map(|(leaf, generation)| (*leaf, *generation))
         };
-        if ring.version() != record.version
-            || generations().any(|(leaf, wanted)| ring.generation(leaf) < wanted)
-        {
+        let is_outdated = ring.version() != record.version
+            || generations().any(|(leaf, wanted)| ring.generation(leaf) < wanted);
+        if is_outdated {
             *ring = Arc::new(ring.advanced(record.version, generations()));
         }
         *shared.in_force.write() = Some(ring.clone());
@@ -81,7 +98,7 @@ impl Keys {
 
     /// Returns the key ring that the node has, even if it is not in force.
     pub fn held(&self) -> Option<Arc<KeyRing>> {
-        self.0.as_ref()?.known.lock().0.clone()
+        self.shared.as_ref()?.known.lock().held.clone()
     }
 
     /// Returns the key ring that is in force; `None` if the node does not encrypt.
@@ -89,17 +106,17 @@ impl Keys {
     /// # Errors
     /// NOT_READY if the node encrypts, and still waits for its key ring.
     pub fn ring(&self) -> Result<Option<Arc<KeyRing>>, Failure> {
-        let waits = || {
-            Failure::new(
-                Reason::NotReady,
-                "this node does not have the cluster's key ring yet",
-            )
-            .retry_after(Duration::from_millis(100))
+        let Some(shared) = &self.shared else {
+            return Ok(None);
         };
-        self.0
-            .as_ref()
-            .map(|shared| shared.in_force.read().clone().ok_or_else(waits))
-            .transpose()
+
+        let in_force = shared.in_force.read().clone();
+        if in_force.is_none() {
+            let text = "this node does not have the cluster's key ring yet";
+            let failure = Failure::new(Reason::NotReady, text);
+            return Err(failure.retry_after(Duration::from_millis(100)));
+        }
+        Ok(in_force)
     }
 
     /// Opens a sealed value. Returns `None` if its key was destroyed.
@@ -138,7 +155,7 @@ impl Cipher for Keys {
     }
 
     fn sealer(&self) -> Option<Arc<dyn Sealer>> {
-        Some(self.0.as_ref()?.in_force.read().clone()?)
+        Some(self.shared.as_ref()?.in_force.read().clone()?)
     }
 }
 
@@ -151,10 +168,11 @@ impl Sealer for KeyRing {
         // Saves the hash if nobody was erased.
         self.generations().next()?;
         let leaf = self.leaf(user);
-        Some(UserGeneration {
-            leaf,
-            generation: self.generation(leaf),
-        })
-        .filter(|holder| holder.generation > 0)
+        let generation = self.generation(leaf);
+        if generation == 0 {
+            // This user was never erased.
+            return None;
+        }
+        Some(UserGeneration { leaf, generation })
     }
 }

@@ -26,11 +26,12 @@ const TAG_BYTES: usize = 16;
 
 /// Returns the size that a stored value has once it is opened.
 pub fn plain_bytes(stored: &[u8]) -> usize {
-    stored.len().saturating_sub(if is_sealed(stored) {
-        HEADER_BYTES + SALT_BYTES + TAG_BYTES
-    } else {
-        0
-    })
+    if !is_sealed(stored) {
+        return stored.len();
+    }
+    stored
+        .len()
+        .saturating_sub(HEADER_BYTES + SALT_BYTES + TAG_BYTES)
 }
 
 fn cipher(key: &SecretKey, salt: &[u8]) -> (LessSafeKey, Nonce) {
@@ -45,36 +46,35 @@ fn cipher(key: &SecretKey, salt: &[u8]) -> (LessSafeKey, Nonce) {
 pub fn wrap(key: &SecretKey, header: &[u8], context: &[u8], plain: &[u8]) -> Vec<u8> {
     let salt: [u8; SALT_BYTES] = rand::random();
     let mut sealed = Vec::with_capacity(header.len() + SALT_BYTES + plain.len() + TAG_BYTES);
-    [header, &salt, plain]
-        .iter()
-        .for_each(|part| sealed.extend_from_slice(part));
+    sealed.extend_from_slice(header);
+    sealed.extend_from_slice(&salt);
+    sealed.extend_from_slice(plain);
+
     let (cipher, nonce) = cipher(key, &salt);
-    let tag = cipher.seal_in_place_separate_tag(
-        nonce,
-        Aad::from(context),
-        &mut sealed[header.len() + SALT_BYTES..],
-    );
-    sealed.extend_from_slice(
-        tag.expect("no value is near the cipher's limit of 256 GB")
-            .as_ref(),
-    );
+    let payload = &mut sealed[header.len() + SALT_BYTES..];
+    let tag = cipher
+        .seal_in_place_separate_tag(nonce, Aad::from(context), payload)
+        .expect("no value is near the cipher's limit of 256 GB");
+    sealed.extend_from_slice(tag.as_ref());
     sealed
 }
 
 /// Decrypts what follows the header in the result of [`wrap`]. Returns `None` if the key is wrong
 /// or anything was changed.
 pub fn unwrap(key: &SecretKey, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-    let (salt, rest) = sealed.split_at_checked(SALT_BYTES)?;
+    let (salt, encrypted) = sealed.split_at_checked(SALT_BYTES)?;
     let (cipher, nonce) = cipher(key, salt);
-    let mut plain = rest.to_vec();
-    let bytes = cipher
+
+    let mut plain = encrypted.to_vec();
+    let length_without_tag = cipher
         .open_in_place(nonce, Aad::from(context), &mut plain)
         .ok()?
         .len();
-    plain.truncate(bytes);
+    plain.truncate(length_without_tag);
     Some(plain)
 }
 
+/// Returns the place of a value, which its tag covers.
 fn context(table: Table, key: &[u8]) -> Vec<u8> {
     [&[table as u8], key].concat()
 }
@@ -112,23 +112,24 @@ impl KeyRing {
     pub fn open(&self, table: Table, key: &[u8], sealed: &[u8]) -> Result<Option<Bytes>, Failure> {
         let unreadable =
             || Failure::internal("a value was encrypted with another key ring, or is damaged");
-        let (leaf, rest) = sealed
-            .strip_prefix(SEALED_MARK)
-            .and_then(<[u8]>::split_first_chunk)
-            .ok_or_else(unreadable)?;
-        let (generation, rest) = rest.split_first_chunk().ok_or_else(unreadable)?;
+        let unmarked = sealed.strip_prefix(SEALED_MARK).ok_or_else(unreadable)?;
+        let (leaf, after_leaf) = unmarked.split_first_chunk().ok_or_else(unreadable)?;
+        let (generation, wrapped) = after_leaf.split_first_chunk().ok_or_else(unreadable)?;
         let leaf = u64::from_be_bytes(*leaf);
-        match u32::from_be_bytes(*generation).cmp(&self.generation(leaf)) {
+        let generation = u32::from_be_bytes(*generation);
+
+        match generation.cmp(&self.generation(leaf)) {
+            // The user has been erased since.
             std::cmp::Ordering::Less => Ok(None),
             std::cmp::Ordering::Greater => Err(Failure::new(
                 Reason::NotReady,
                 "a value was written after an erasure that this key ring lacks",
             )),
             std::cmp::Ordering::Equal => {
-                let plain = self
-                    .key(leaf)
-                    .and_then(|secret| unwrap(&secret, &context(table, key), rest));
-                plain.map(|plain| Some(plain.into())).ok_or_else(unreadable)
+                let secret = self.key(leaf).ok_or_else(unreadable)?;
+                let plain =
+                    unwrap(&secret, &context(table, key), wrapped).ok_or_else(unreadable)?;
+                Ok(Some(plain.into()))
             }
         }
     }
