@@ -51,13 +51,11 @@ impl Incidents {
     /// Lifts an incident, and those that the same request has caused on other nodes. Does nothing
     /// unless it is active.
     pub fn lift(&mut self, id: &str) {
-        let Some(lifted) = self
-            .active()
-            .find(|incident| incident.id == id)
-            .map(fingerprints)
-        else {
+        let Some(named) = self.active().find(|incident| incident.id == id) else {
             return;
         };
+        let lifted = fingerprints(named);
+
         for incident in &mut self.sorted {
             incident.is_lifted |= blocks_directly(&fingerprints(incident), &lifted);
         }
@@ -100,6 +98,8 @@ impl Incidents {
     }
 }
 
+/// Whether one incident is enough to block work: the same caller runs the same code, for the same
+/// subject or with the same request.
 fn blocks_directly(known: &Fingerprints, work: &Fingerprints) -> bool {
     let is_same_request = known.request.is_some() && known.request == work.request;
     known.code == work.code

@@ -107,13 +107,15 @@ impl Quarantine {
         if !self.has_active.load(Ordering::Acquire) {
             return Ok(());
         }
+
+        // The fingerprints hash the whole request, so look at the name of the code first.
         let code = suspect.code.name();
-        if self
+        let has_incident = self
             .incidents
             .borrow()
             .active()
-            .all(|incident| incident.code != code)
-        {
+            .any(|incident| incident.code == code);
+        if !has_incident {
             return Ok(());
         }
 
@@ -153,8 +155,8 @@ impl Quarantine {
         })
     }
 
-    /// Runs on the watchdog's thread, while the suspect's thread waits. Returns the request's
-    /// answer.
+    /// Records an incident, and returns the request's answer. Runs on the watchdog's thread, while
+    /// the suspect's thread waits.
     #[cold]
     fn record(&self, suspect: &Suspect<'_>, cause: Cause) -> Failure {
         // Copies of a request may have begun on many threads before the first one was aborted.
@@ -174,6 +176,7 @@ impl Quarantine {
     }
 
     fn new_incident(&self, suspect: &Suspect<'_>, cause: Cause) -> Incident {
+        // Nothing may name a user who can be erased, and the subject of a JWT is such a user.
         let names_users = !self.settings.encrypts;
         let caller = match suspect.principal {
             Principal::Client(caller) if names_users || caller.kind() != CallerKind::Jwt => {
@@ -181,6 +184,7 @@ impl Quarantine {
             }
             Principal::Client(_) | Principal::Cluster => String::new(),
         };
+
         // Whatever the clocks say, a new incident must not be the first to be forgotten.
         let latest_ms = self
             .incidents
@@ -245,7 +249,8 @@ impl Quarantine {
     }
 }
 
-/// Names neither the caller nor the user, who may be somebody else.
+/// Returns the failure for a blocked request. It names neither the incident's caller nor its user,
+/// who may be somebody else.
 fn quarantined(incident: &Incident) -> Failure {
     let Incident {
         id, code, cause, ..

@@ -121,12 +121,17 @@ fn caller_hash(caller: &Caller) -> u64 {
     ])
 }
 
-/// If a stranger can become such a caller by signing up, identifies all who have done so.
+/// Identifies the group of end users to which a caller belongs: all who have signed up in the same
+/// way. Returns `None` if a stranger cannot become such a caller.
 fn end_users_hash(caller: &Caller) -> Option<u64> {
     if caller.kind() == CallerKind::Jwt {
         return Some(hash(&[b"jwt"]));
     }
-    (!caller.only_user.is_empty()).then(|| hash(&[&b"account"[..], &caller.name[..]]))
+    if caller.only_user.is_empty() {
+        return None;
+    }
+    // An account gives its end users tokens that reach only one user each.
+    Some(hash(&[&b"account"[..], &caller.name[..]]))
 }
 
 fn without_version(procedure: &str) -> String {
@@ -148,6 +153,7 @@ pub(crate) fn printable(name: &[u8]) -> String {
         .to_string()
 }
 
+/// Hashes the parts with their lengths, so that moving a border between them changes the result.
 fn hash(parts: &[impl AsRef<[u8]>]) -> u64 {
     let mut hasher = Sha256::new();
     for part in parts {
