@@ -89,13 +89,9 @@ impl Authority {
             )));
         }
         let key = KeyPair::generate().map_err(invalid)?;
-        let certificate = parameters(
-            cluster_id,
-            &Holder::Authority(1),
-            now_ms,
-            AUTHORITY_LIFETIME_MS,
-        )?;
-        let certificate = certificate.self_signed(&key).map_err(invalid)?.pem();
+        let holder = Holder::Authority(1);
+        let unsigned = parameters(cluster_id, &holder, now_ms, AUTHORITY_LIFETIME_MS)?;
+        let certificate = unsigned.self_signed(&key).map_err(invalid)?.pem();
         Authority::from_stored(StoredAuthority {
             certificate,
             key: key.serialize_pem(),
@@ -148,18 +144,13 @@ impl Authority {
         let key = KeyPair::generate().map_err(invalid)?;
         let holder = Holder::Authority(self.number + 1);
         let next = parameters(&self.cluster_id, &holder, now_ms, AUTHORITY_LIFETIME_MS)?;
-        let mut cross_certificates = vec![
-            next.signed_by(&key, &self.issuer()?)
-                .map_err(invalid)?
-                .pem(),
-        ];
-        cross_certificates.extend(
-            self.stored
-                .cross_certificates
-                .iter()
-                .take(CROSS_CERTIFICATES_MAX - 1)
-                .cloned(),
-        );
+
+        // This authority signs the next one, so that whoever trusts only this one accepts both.
+        let cross_certificate = next.signed_by(&key, &self.issuer()?).map_err(invalid)?;
+        let mut cross_certificates = vec![cross_certificate.pem()];
+        cross_certificates.extend_from_slice(&self.stored.cross_certificates);
+        cross_certificates.truncate(CROSS_CERTIFICATES_MAX);
+
         Authority::from_stored(StoredAuthority {
             certificate: next.self_signed(&key).map_err(invalid)?.pem(),
             key: key.serialize_pem(),
@@ -179,6 +170,7 @@ impl Authority {
                 order.hosts.len()
             )));
         }
+
         let mut certificate = parameters(
             &self.cluster_id,
             &order.holder,
@@ -186,21 +178,11 @@ impl Authority {
             order.lifetime_ms,
         )?;
         for host in order.hosts {
-            certificate.subject_alt_names.push(match host.parse() {
-                Ok(address) => SanType::IpAddress(address),
-                Err(_) if is_host_name(host) => {
-                    SanType::DnsName(host.as_str().try_into().map_err(invalid)?)
-                }
-                Err(_) => {
-                    return Err(invalid(format!(
-                        "{:?} is no host name or IP address",
-                        format!("{host:.80}")
-                    )));
-                }
-            });
+            certificate.subject_alt_names.push(alternative_name(host)?);
         }
-        let key = SubjectPublicKeyInfo::from_pem(order.public_key);
-        let key = key.map_err(|error| invalid(format!("the public key is unreadable: {error}")))?;
+
+        let key = SubjectPublicKeyInfo::from_pem(order.public_key)
+            .map_err(|error| invalid(format!("the public key is unreadable: {error}")))?;
         let signed = certificate
             .signed_by(&key, &self.issuer()?)
             .map_err(invalid)?;
@@ -217,6 +199,19 @@ impl Authority {
     }
 }
 
+/// Returns the entry with which a certificate names a host name or an IP address.
+fn alternative_name(host: &str) -> io::Result<SanType> {
+    if let Ok(address) = host.parse() {
+        return Ok(SanType::IpAddress(address));
+    }
+    if !is_host_name(host) {
+        let shortened = format!("{host:.80}");
+        let problem = format!("{shortened:?} is no host name or IP address");
+        return Err(invalid(problem));
+    }
+    Ok(SanType::DnsName(host.try_into().map_err(invalid)?))
+}
+
 fn is_host_name(host: &str) -> bool {
     (1..=HOST_BYTES_MAX).contains(&host.len())
         && host
@@ -224,6 +219,7 @@ fn is_host_name(host: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
 
+/// Returns an unsigned certificate for a holder, without any hosts.
 fn parameters(
     cluster_id: &str,
     holder: &Holder,
@@ -233,6 +229,7 @@ fn parameters(
     let time = |unix_ms: u64| {
         date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_ms.min(TIME_MAX_MS).div_ceil(1000))
     };
+
     let mut parameters = CertificateParams::default();
     parameters.not_before = time(now_ms.saturating_sub(BACKDATED_MS));
     parameters.not_after = time(now_ms.saturating_add(lifetime_ms));
@@ -244,6 +241,7 @@ fn parameters(
     parameters
         .distinguished_name
         .push(DnType::OrganizationName, cluster_id);
+
     if let Holder::Authority(number) = holder {
         parameters
             .distinguished_name
@@ -252,6 +250,8 @@ fn parameters(
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         return Ok(parameters);
     }
+
+    // X.509 limits a common name to 64 characters.
     parameters
         .distinguished_name
         .push(DnType::CommonName, format!("{:.64}", holder.to_string()));

@@ -1,5 +1,6 @@
 //! Reads what a certificate says about its holder. Nothing here checks signatures.
 
+use std::net::IpAddr;
 use std::{fmt, io};
 
 use rustls::pki_types::CertificateDer;
@@ -51,9 +52,15 @@ impl Holder {
         }
     }
 
+    /// Returns the cluster's id and the holder in a URI; `None` if it is no URI of Cirrus.
     fn parse(uri: &str) -> Option<(String, Holder)> {
         let parts: Vec<&str> = uri.strip_prefix("cirrus://")?.split('/').collect();
-        let holder = match parts[1..] {
+        let (cluster_id, path) = parts.split_first()?;
+        if !is_cluster_id(cluster_id) {
+            return None;
+        }
+
+        let holder = match *path {
             ["node", node_id] => Holder::Node(node_id.parse().ok()?),
             ["account", name] => Holder::Account {
                 name: name.to_owned(),
@@ -66,7 +73,7 @@ impl Holder {
             ["authority", number] => Holder::Authority(number.parse().ok()?),
             _ => return None,
         };
-        is_cluster_id(parts[0]).then(|| (parts[0].to_owned(), holder))
+        Some(((*cluster_id).to_owned(), holder))
     }
 }
 
@@ -95,6 +102,7 @@ impl Certificate {
     /// If the bytes are no certificate, or name more than one holder.
     pub fn from_der(der: &[u8]) -> io::Result<Certificate> {
         let (_, parsed) = x509_parser::parse_x509_certificate(der).map_err(invalid)?;
+
         let mut names = None;
         let mut hosts = Vec::new();
         let alternatives = parsed.subject_alternative_name().map_err(invalid)?;
@@ -103,29 +111,33 @@ impl Certificate {
             .flat_map(|extension| &extension.value.general_names)
         {
             match name {
-                GeneralName::URI(uri)
-                    if Holder::parse(uri).is_some_and(|named| names.replace(named).is_some()) =>
-                {
-                    return Err(invalid("the certificate names several holders"));
+                GeneralName::URI(uri) => {
+                    let Some(named) = Holder::parse(uri) else {
+                        continue;
+                    };
+                    if names.is_some() {
+                        return Err(invalid("the certificate names several holders"));
+                    }
+                    names = Some(named);
                 }
                 GeneralName::DNSName(host) => hosts.push((*host).to_owned()),
                 GeneralName::IPAddress(bytes) => {
-                    let v4 = <[u8; 4]>::try_from(*bytes).map(std::net::IpAddr::from);
-                    let address = v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(Into::into));
-                    hosts.extend(address.map(|address| address.to_string()));
+                    if let Some(address) = ip_address(bytes) {
+                        hosts.push(address.to_string());
+                    }
                 }
                 _ => {}
             }
         }
-        let issuer = parsed
-            .issuer()
-            .iter_common_name()
-            .next()
-            .and_then(|name| name.as_str().ok());
-        let authority = issuer
-            .and_then(|name| name.strip_prefix(AUTHORITY_NAME)?.parse().ok())
-            .unwrap_or(0);
-        let expires_at_ms = u64::try_from(parsed.validity().not_after.timestamp())
+
+        // The number 0 stands for an authority that is not the cluster's own.
+        let issuer = parsed.issuer().iter_common_name().next();
+        let issuer_name = issuer.and_then(|name| name.as_str().ok());
+        let authority = issuer_name.and_then(authority_number).unwrap_or(0);
+
+        // A time before 1970 has passed just as well.
+        let expires_at_seconds = parsed.validity().not_after.timestamp();
+        let expires_at_ms = u64::try_from(expires_at_seconds)
             .unwrap_or(0)
             .saturating_mul(1000);
         Ok(Certificate {
@@ -164,6 +176,20 @@ impl Certificate {
             None
         }
     }
+}
+
+/// Reads an address of IPv4 or IPv6.
+fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
+    if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
+        return Some(IpAddr::from(v4));
+    }
+    let v6 = <[u8; 16]>::try_from(bytes).ok()?;
+    Some(IpAddr::from(v6))
+}
+
+/// Returns the number in the common name of a cluster's authority.
+fn authority_number(common_name: &str) -> Option<u32> {
+    common_name.strip_prefix(AUTHORITY_NAME)?.parse().ok()
 }
 
 /// Returns all certificates in a PEM text.

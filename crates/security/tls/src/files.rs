@@ -54,6 +54,7 @@ impl Files {
     }
 
     pub(crate) fn read(&self) -> io::Result<Contents> {
+        // A client without a certificate may have named the file with the authorities.
         if self.0.is_file() {
             return Ok(Contents {
                 authorities: read(&self.0)?,
@@ -82,10 +83,13 @@ impl Files {
     pub fn install(&self, key: &NewKey, issued: &IssuedCertificate) -> io::Result<()> {
         self.trust(&issued.authorities)?;
         if self.has_certificate() {
-            self.replace(KEY, &format!("{}{}", key.private, read(&self.0.join(KEY))?))?;
+            // While the certificate is replaced, the key file has both keys, so that either fits.
+            let old_keys = read(&self.0.join(KEY))?;
+            self.replace(KEY, &format!("{}{old_keys}", key.private))?;
             self.replace(CHAIN, &issued.chain)?;
             self.replace(KEY, &key.private)
         } else {
+            // The key comes first, since a certificate without it is unusable.
             self.replace(KEY, &key.private)?;
             self.replace(CHAIN, &issued.chain)
         }
@@ -123,7 +127,7 @@ impl Files {
         self.replace(AUTHORITY_KEY, &authority.stored().key)
     }
 
-    /// Returns that authority, if it is still here.
+    /// Returns the authority that [`Self::store_authority`] has stored, if it is still here.
     ///
     /// # Errors
     /// Those of the file system; if the files are not an authority's.
@@ -147,12 +151,13 @@ impl Files {
     pub fn remove_authority(&self) -> io::Result<()> {
         let path = self.0.join(AUTHORITY_KEY);
         if path.exists() {
-            fs::remove_file(&path).map_err(|error| at(&path, &error))
+            fs::remove_file(&path).map_err(|error| with_path(&path, &error))
         } else {
             Ok(())
         }
     }
 
+    /// Replaces a file atomically and durably. Only the owner can read a key.
     fn replace(&self, name: &str, contents: &str) -> io::Result<()> {
         let path = self.0.join(name);
         let temporary = self.0.join(format!("{name}.tmp"));
@@ -173,16 +178,16 @@ impl Files {
             fs::rename(&temporary, &path)?;
             File::open(&self.0)?.sync_all()
         };
-        write().map_err(|error| at(&path, &error))
+        write().map_err(|error| with_path(&path, &error))
     }
 }
 
-fn at(path: &Path, error: &io::Error) -> io::Error {
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 fn read(path: &Path) -> io::Result<String> {
-    fs::read_to_string(path).map_err(|error| at(path, &error))
+    fs::read_to_string(path).map_err(|error| with_path(path, &error))
 }
 
 fn read_if_there(path: &Path) -> io::Result<Option<String>> {

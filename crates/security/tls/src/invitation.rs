@@ -39,19 +39,24 @@ pub fn encode(authority: &Authority, node_id: u64, secret: &[u8]) -> io::Result<
 /// # Errors
 /// If the text is none. The message does not repeat it.
 pub fn decode(text: &str) -> io::Result<Invitation> {
-    let bytes = text
-        .trim()
-        .strip_prefix(PREFIX)
-        .and_then(|rest| BASE64_URL_SAFE_NO_PAD.decode(rest).ok());
-    let invitation = bytes.and_then(|bytes| Invitation::decode(&bytes[..]).ok());
-    invitation
-        .filter(|invitation| invitation.node_id > 0 && !invitation.authorities.is_empty())
-        .ok_or_else(|| {
-            invalid(format!(
-                "this is not a whole invitation: `cirrus node invite` prints one, which begins \
-                 with {PREFIX}"
-            ))
-        })
+    let incomplete = || {
+        invalid(format!(
+            "this is not a whole invitation: `cirrus node invite` prints one, which begins \
+             with {PREFIX}"
+        ))
+    };
+
+    let encoded = text.trim().strip_prefix(PREFIX).ok_or_else(incomplete)?;
+    let bytes = BASE64_URL_SAFE_NO_PAD
+        .decode(encoded)
+        .map_err(|_| incomplete())?;
+    let invitation = Invitation::decode(&bytes[..]).map_err(|_| incomplete())?;
+
+    // A message that was cut off between two fields still decodes.
+    if invitation.node_id == 0 || invitation.authorities.is_empty() {
+        return Err(incomplete());
+    }
+    Ok(invitation)
 }
 
 /// Returns the authorities that an invited node trusts, as PEM.

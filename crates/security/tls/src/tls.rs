@@ -28,6 +28,9 @@ use crate::{Certificate, Files, invalid};
 /// reads.
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 
+/// In place of a number of loads: the chain has failed its last verification.
+const NOT_VERIFIED: u64 = u64::MAX;
+
 /// The protocol of a node's port.
 #[derive(Clone, Copy, Debug)]
 pub enum Listener {
@@ -91,30 +94,34 @@ impl Tls {
         if contents == before.contents {
             return Ok(false);
         }
+
         let loaded = Loaded::from(&self.files, contents)?;
-        if let Some(own) = before
-            .certificate
-            .as_ref()
-            .filter(|own| own.node_id().is_some())
+        if let Some(previous) = &before.certificate
+            && previous.node_id().is_some()
         {
-            let path = self.files.path().display();
-            if loaded
-                .certificate
-                .as_ref()
-                .is_none_or(|new| new.names != own.names)
-            {
-                return Err(invalid(format!(
-                    "{path}: the new certificate names another node or cluster"
-                )));
-            }
-            let chain = certificates(&loaded.contents.chain)?;
-            loaded.verify(&chain, UnixTime::now()).map_err(|error| {
-                invalid(format!("{path}: the new certificate is invalid: {error}"))
-            })?;
+            self.check_node_renewal(previous, &loaded)?;
         }
+
         *self.loaded.write() = Arc::new(loaded);
         self.loads.fetch_add(1, Ordering::Release);
         Ok(true)
+    }
+
+    /// Checks that newly loaded files have a valid certificate for the same node as before.
+    fn check_node_renewal(&self, previous: &Certificate, loaded: &Loaded) -> io::Result<()> {
+        let path = self.files.path().display();
+        let renewed = loaded.certificate.as_ref();
+        let has_same_holder = renewed.is_some_and(|renewed| renewed.names == previous.names);
+        if !has_same_holder {
+            return Err(invalid(format!(
+                "{path}: the new certificate names another node or cluster"
+            )));
+        }
+
+        let chain = certificates(&loaded.contents.chain)?;
+        loaded
+            .verify(&chain, UnixTime::now())
+            .map_err(|error| invalid(format!("{path}: the new certificate is invalid: {error}")))
     }
 
     fn loaded(&self) -> Arc<Loaded> {
@@ -149,6 +156,7 @@ impl Tls {
         listener: Listener,
         stream: S,
     ) -> io::Result<(TlsStream<BufReader<S>>, Option<Certified>)> {
+        // Read the counter before the files, so that a reload in between causes another check.
         let verified_at = AtomicU64::new(self.loads.load(Ordering::Acquire));
         let loaded = self.loaded();
         let servers = loaded
@@ -158,11 +166,13 @@ impl Tls {
         let stream = servers[listener as usize]
             .accept(BufReader::with_capacity(READ_BUFFER_BYTES, stream))
             .await?;
-        let Some(chain @ [own, ..]) = stream.get_ref().1.peer_certificates() else {
+
+        let (_, connection) = stream.get_ref();
+        let Some(chain @ [end_entity, ..]) = connection.peer_certificates() else {
             return Ok((stream, None));
         };
         let certified = Certified {
-            certificate: Certificate::from_der(own)?,
+            certificate: Certificate::from_der(end_entity)?,
             chain: chain.to_vec(),
             verified_at,
             accepted_at: UnixTime::now(),
@@ -174,16 +184,18 @@ impl Tls {
     /// the files have changed.
     pub fn still_trusts(&self, certified: &Certified) -> bool {
         let loads = self.loads.load(Ordering::Acquire);
-        certified.verified_at.load(Ordering::Relaxed) == loads || {
-            let is_valid = self
-                .loaded()
-                .verify(&certified.chain, certified.accepted_at)
-                .is_ok();
-            certified
-                .verified_at
-                .store(if is_valid { loads } else { u64::MAX }, Ordering::Relaxed);
-            is_valid
+        if certified.verified_at.load(Ordering::Relaxed) == loads {
+            return true;
         }
+
+        // Only the authority is in question, so verify for the time of the handshake.
+        let is_valid = self
+            .loaded()
+            .verify(&certified.chain, certified.accepted_at)
+            .is_ok();
+        let verified_at = if is_valid { loads } else { NOT_VERIFIED };
+        certified.verified_at.store(verified_at, Ordering::Relaxed);
+        is_valid
     }
 
     /// Returns a node's connector. With `or_plain`, it falls back to plain TCP if the other side
@@ -213,15 +225,16 @@ impl Tls {
             let reloaded = tls.reload();
             let loaded = tls.loaded();
             async move {
-                loaded
-                    .connect(&address, node_id)
-                    .await
-                    .map_err(|error| match reloaded {
-                        Ok(_) => error,
-                        Err(problem) => {
-                            io::Error::new(error.kind(), format!("{error} (and {problem})"))
-                        }
-                    })
+                let connected = loaded.connect(&address, node_id).await;
+                // A failed reload leaves the earlier files in use, so it is only reported if these
+                // do not work.
+                match (connected, reloaded) {
+                    (Err(error), Err(problem)) => {
+                        let text = format!("{error} (and {problem})");
+                        Err(io::Error::new(error.kind(), text))
+                    }
+                    (connected, _) => connected,
+                }
             }
             .boxed()
         }))
@@ -229,6 +242,7 @@ impl Tls {
 }
 
 impl Loaded {
+    /// Like [`Self::new`], but an error names the directory.
     fn from(files: &Files, contents: Contents) -> io::Result<Loaded> {
         Loaded::new(contents)
             .map_err(|error| invalid(format!("{}: {error}", files.path().display())))
@@ -245,63 +259,45 @@ impl Loaded {
         if roots.is_empty() {
             return Err(invalid("ca.crt contains no certificate"));
         }
-        let own = (!contents.chain.is_empty())
-            .then(|| certified_key(&contents, &provider))
-            .transpose()?;
-        let certificate = own
-            .as_ref()
-            .map(|own| Certificate::from_der(&own.cert[0]))
-            .transpose()?;
-        let own = own.map(|own| Arc::new(SingleCertAndKey::from(own)));
+
+        // A client may have no certificate.
+        let mut certificate = None;
+        let mut identity = None;
+        if !contents.chain.is_empty() {
+            let key = certified_key(&contents, &provider)?;
+            certificate = Some(Certificate::from_der(&key.cert[0])?);
+            identity = Some(Arc::new(SingleCertAndKey::from(key)));
+        }
+
+        // Without a certificate that names the cluster, an authority may name it.
         let cluster_id = certificate
             .iter()
             .chain(&authorities)
             .find_map(Certificate::cluster_id)
             .map(str::to_owned);
         let roots = Arc::new(roots);
-        let algorithms = provider.signature_verification_algorithms;
-
-        let client = ClientConfig::builder_with_provider(provider.clone())
-            .with_safe_default_protocol_versions();
-        let verifier = Arc::new(NodeVerifier {
+        let node_verifier = NodeVerifier {
             roots: roots.clone(),
             cluster_id,
-            algorithms,
-        });
-        let client = client
-            .map_err(invalid)?
-            .dangerous()
-            .with_custom_certificate_verifier(verifier);
-        let mut client = match &own {
-            Some(own) => client.with_client_cert_resolver(own.clone()),
-            None => client.with_no_client_auth(),
+            algorithms: provider.signature_verification_algorithms,
         };
-        client.alpn_protocols = vec![b"h2".to_vec()];
-        // A resumed session would skip the check of certificates that have expired since.
-        client.resumption = Resumption::disabled();
+        let client = client_config(&provider, node_verifier, identity.as_ref())?;
 
-        let client_verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
         // Without hints, a client also sends a certificate from an authority that this node only
         // knows through a cross certificate.
-        let client_verifier = client_verifier
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
             .clear_root_hint_subjects()
-            .allow_unauthenticated();
-        let client_verifier = client_verifier.build().map_err(invalid)?;
-        let server = |own: &Arc<SingleCertAndKey>, protocol: &[u8]| {
-            let server = ServerConfig::builder_with_provider(provider.clone())
-                .with_safe_default_protocol_versions();
-            let server = server
-                .map_err(invalid)?
-                .with_client_cert_verifier(client_verifier.clone());
-            let mut server = server.with_cert_resolver(own.clone());
-            server.alpn_protocols = vec![protocol.to_vec()];
-            server.session_storage = Arc::new(NoServerSessionStorage {});
-            server.send_tls13_tickets = 0;
-            io::Result::Ok(TlsAcceptor::from(Arc::new(server)))
+            .allow_unauthenticated()
+            .build()
+            .map_err(invalid)?;
+        let servers = match &identity {
+            Some(identity) => Some([
+                acceptor(&provider, &client_verifier, identity, b"h2")?,
+                acceptor(&provider, &client_verifier, identity, b"http/1.1")?,
+            ]),
+            None => None,
         };
-        let servers = own
-            .map(|own| io::Result::Ok([server(&own, b"h2")?, server(&own, b"http/1.1")?]))
-            .transpose()?;
+
         Ok(Loaded {
             contents,
             certificate,
@@ -313,11 +309,11 @@ impl Loaded {
     }
 
     fn verify(&self, chain: &[CertificateDer<'_>], at: UnixTime) -> io::Result<()> {
-        let (own, intermediates) = chain
+        let (end_entity, intermediates) = chain
             .split_first()
             .ok_or_else(|| invalid("there is no certificate"))?;
         self.client_verifier
-            .verify_client_cert(own, intermediates, at)
+            .verify_client_cert(end_entity, intermediates, at)
             .map(drop)
             .map_err(invalid)
     }
@@ -329,33 +325,21 @@ impl Loaded {
             .map_or(address, |(host, _)| host)
             .trim_matches(['[', ']']);
         let name = ServerName::try_from(host.to_owned()).map_err(invalid)?;
+
         let socket = BufReader::with_capacity(
             READ_BUFFER_BYTES,
             Connector::default().connect(address).await?,
         );
-        let stream = self.client.connect(name, socket).await.map_err(|error| {
-            match error
-                .get_ref()
-                .and_then(|inner| inner.downcast_ref::<rustls::Error>())
-            {
-                Some(rustls::Error::InvalidMessage(_)) | None => io::Error::new(
-                    io::ErrorKind::Unsupported,
-                    format!("the node does not answer with TLS: {error}"),
-                ),
-                Some(_) => io::Error::new(error.kind(), format!("TLS: {error}")),
-            }
-        })?;
+        let handshake = self.client.connect(name, socket);
+        let stream = handshake.await.map_err(handshake_error)?;
+
         if let Some(expected) = node_id {
-            let own = stream
-                .get_ref()
-                .1
-                .peer_certificates()
-                .and_then(<[_]>::first);
-            let reached = own
-                .map(|own| Certificate::from_der(own))
-                .transpose()?
-                .and_then(|own| own.node_id());
-            if reached != node_id {
+            let (_, connection) = stream.get_ref();
+            let reached = match connection.peer_certificates() {
+                Some([end_entity, ..]) => Certificate::from_der(end_entity)?.node_id(),
+                _ => None,
+            };
+            if reached != Some(expected) {
                 let reached = reached.unwrap_or_default();
                 return Err(invalid(format!(
                     "{address} has the certificate of node {reached}, not of node {expected}"
@@ -364,6 +348,63 @@ impl Loaded {
         }
         Ok(Box::new(stream))
     }
+}
+
+/// Explains why a client's handshake has failed. If the other side has sent something other than
+/// TLS, or the connection itself has failed, the kind is `Unsupported`.
+fn handshake_error(error: io::Error) -> io::Error {
+    let tls_error = error
+        .get_ref()
+        .and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    match tls_error {
+        Some(rustls::Error::InvalidMessage(_)) | None => io::Error::new(
+            io::ErrorKind::Unsupported,
+            format!("the node does not answer with TLS: {error}"),
+        ),
+        Some(_) => io::Error::new(error.kind(), format!("TLS: {error}")),
+    }
+}
+
+/// Returns the settings for connections to nodes.
+fn client_config(
+    provider: &Arc<CryptoProvider>,
+    verifier: NodeVerifier,
+    identity: Option<&Arc<SingleCertAndKey>>,
+) -> io::Result<ClientConfig> {
+    let builder = ClientConfig::builder_with_provider(provider.clone())
+        .with_safe_default_protocol_versions()
+        .map_err(invalid)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier));
+    let mut config = match identity {
+        Some(identity) => builder.with_client_cert_resolver(identity.clone()),
+        None => builder.with_no_client_auth(),
+    };
+
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    // A resumed session would skip the check of certificates that have expired since.
+    config.resumption = Resumption::disabled();
+    Ok(config)
+}
+
+/// Returns the server's end for a port that speaks `protocol`.
+fn acceptor(
+    provider: &Arc<CryptoProvider>,
+    client_verifier: &Arc<dyn ClientCertVerifier>,
+    identity: &Arc<SingleCertAndKey>,
+    protocol: &[u8],
+) -> io::Result<TlsAcceptor> {
+    let mut config = ServerConfig::builder_with_provider(provider.clone())
+        .with_safe_default_protocol_versions()
+        .map_err(invalid)?
+        .with_client_cert_verifier(client_verifier.clone())
+        .with_cert_resolver(identity.clone());
+
+    config.alpn_protocols = vec![protocol.to_vec()];
+    // A resumed session would skip the check of the client's certificate.
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
 /// Returns the certificate with its key. While they are being replaced, the key file has both the

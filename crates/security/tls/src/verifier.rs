@@ -34,13 +34,13 @@ pub(crate) struct NodeVerifier {
 impl ServerCertVerifier for NodeVerifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let parsed = ParsedCertificate::try_from(own)?;
+        let parsed = ParsedCertificate::try_from(end_entity)?;
         verify_server_cert_signed_by_trust_anchor(
             &parsed,
             &self.roots,
@@ -48,18 +48,22 @@ impl ServerCertVerifier for NodeVerifier {
             now,
             self.algorithms.all,
         )?;
+
         let certificate =
-            Certificate::from_der(own).map_err(|error| Error::General(error.to_string()))?;
+            Certificate::from_der(end_entity).map_err(|error| Error::General(error.to_string()))?;
+        if certificate.node_id().is_none() {
+            return Err(Error::General("the certificate names no node".to_owned()));
+        }
+
         match self.cluster_id.as_deref() {
-            _ if certificate.node_id().is_none() => {
-                Err(Error::General("the certificate names no node".to_owned()))
+            Some(expected) if certificate.cluster_id() != Some(expected) => {
+                let problem = format!("the node does not belong to cluster {expected}");
+                return Err(Error::General(problem));
             }
-            None => verify_server_name(&parsed, name),
-            Some(expected) if certificate.cluster_id() == Some(expected) => Ok(()),
-            Some(expected) => Err(Error::General(format!(
-                "the node does not belong to cluster {expected}"
-            ))),
-        }?;
+            // A node's address may change, so its cluster counts instead of its host name.
+            Some(_) => {}
+            None => verify_server_name(&parsed, name)?,
+        }
         Ok(ServerCertVerified::assertion())
     }
 
