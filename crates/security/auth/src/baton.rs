@@ -36,8 +36,10 @@ impl BatonKeys {
     /// Returns the baton for a state.
     pub fn sign(&self, mut state: Vec<u8>) -> String {
         state.extend(rand::random::<[u8; NONCE_BYTES]>());
-        let signature = self.0.first().map(|key| hmac::sign(key, &state));
-        state.extend(signature.iter().flat_map(AsRef::as_ref));
+        if let Some(key) = self.0.first() {
+            let signature = hmac::sign(key, &state);
+            state.extend_from_slice(signature.as_ref());
+        }
         BASE64_URL_SAFE_NO_PAD.encode(state)
     }
 
@@ -45,10 +47,13 @@ impl BatonKeys {
     pub fn verify(&self, baton: &str) -> Option<Vec<u8>> {
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(baton).ok()?;
         let (signed, signature) = bytes.split_last_chunk::<SIGNATURE_BYTES>()?;
-        self.0
-            .iter()
-            .find(|key| hmac::verify(key, signed, signature).is_ok())?;
-        Some(signed.split_last_chunk::<NONCE_BYTES>()?.0.to_vec())
+        let has_signed = |key: &hmac::Key| hmac::verify(key, signed, signature).is_ok();
+        if !self.0.iter().any(has_signed) {
+            return None;
+        }
+
+        let (state, _nonce) = signed.split_last_chunk::<NONCE_BYTES>()?;
+        Some(state.to_vec())
     }
 }
 

@@ -35,33 +35,32 @@ pub fn apply(before: &Policy, change: &Change, now_ms: u64) -> Result<StoredAcce
         .revoked_tokens
         .retain(|_, expired_by_ms| *expired_by_ms > now_ms);
     match change {
-        Change::SetRole(role) => drop(access.roles.insert(role.name.clone(), checked_role(role)?)),
+        Change::SetRole(role) => {
+            access.roles.insert(role.name.clone(), checked_role(role)?);
+        }
         Change::DeleteRole(name) => delete_role(&mut access, name)?,
         Change::SetAccount(account) => set_account(&mut access, account)?,
-        Change::DeleteAccount(name) => drop(
-            access
-                .accounts
-                .remove(name)
-                .ok_or_else(|| no_account(name))?,
-        ),
-        Change::RevokeAccount(name) => {
-            access
-                .accounts
-                .get_mut(name)
-                .ok_or_else(|| no_account(name))?
-                .epoch = access.version
+        Change::DeleteAccount(name) => {
+            if access.accounts.remove(name).is_none() {
+                return Err(no_account(name));
+            }
         }
-        // Twice the longest life leaves room for wrong clocks.
-        Change::RevokeToken(id) => drop(
-            access
-                .revoked_tokens
-                .insert(*id, now_ms + 2 * token::TTL_MAX_MS),
-        ),
+        Change::RevokeAccount(name) => {
+            let Some(account) = access.accounts.get_mut(name) else {
+                return Err(no_account(name));
+            };
+            account.epoch = access.version;
+        }
+        Change::RevokeToken(id) => {
+            // Twice the longest life leaves room for wrong clocks.
+            let expired_by_ms = now_ms + 2 * token::TTL_MAX_MS;
+            access.revoked_tokens.insert(*id, expired_by_ms);
+        }
         Change::SetLibrary(library) if !is_name(&library.library) => {
             return Err(Failure::invalid_field("library", "is no library's name"));
         }
         Change::SetLibrary(library) if library.roles.is_empty() => {
-            drop(access.libraries.remove(&library.library))
+            access.libraries.remove(&library.library);
         }
         Change::SetLibrary(library) => {
             check_roles(&access, &library.roles)?;
@@ -71,6 +70,7 @@ pub fn apply(before: &Policy, change: &Change, now_ms: u64) -> Result<StoredAcce
         }
         Change::SetQuota(quota) => set_quota(&mut access, quota)?,
     }
+
     let bytes = access.encoded_len();
     if bytes > RECORD_BYTES_MAX && bytes > before.stored().encoded_len() + 1 {
         return Err(Failure::too_large(

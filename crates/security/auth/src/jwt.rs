@@ -78,18 +78,22 @@ impl Provider {
         validation.set_issuer(&[&self.issuer]);
         validation.set_audience(&[&self.audience]);
         validation.set_required_spec_claims(&["iss", "aud", "exp"]);
+        // `Policy::check_caller` checks the expiry, with the node's clock.
         validation.validate_exp = false;
+
+        // Without an id in the header, all keys are tried.
         let mut verified = Err(refused(&"the provider has no key with its id"));
-        for (_, key) in keys
-            .0
-            .iter()
-            .filter(|(id, _)| header.kid.is_none() || *id == header.kid)
-        {
-            verified = verified.or_else(|_| {
-                decode::<Value>(jwt, key, &validation).map_err(|error| refused(&error))
-            });
+        for (key_id, key) in &keys.0 {
+            if header.kid.is_some() && *key_id != header.kid {
+                continue;
+            }
+            verified = decode::<Value>(jwt, key, &validation).map_err(|error| refused(&error));
+            if verified.is_ok() {
+                break;
+            }
         }
         let claims = verified?.claims;
+
         let time_ms = |name: &str| {
             claims[name]
                 .as_f64()
@@ -98,6 +102,7 @@ impl Provider {
         if time_ms("nbf").is_some_and(|from_ms| from_ms > now_ms + AHEAD_MAX_MS) {
             return Err(refused(&"it is not valid yet"));
         }
+
         let name = claims[&self.name_claim]
             .as_str()
             .filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
@@ -107,6 +112,7 @@ impl Provider {
                 self.name_claim
             ))
         })?;
+
         let mut roles = self.roles.clone();
         match claims
             .get(&self.roles_claim)
@@ -128,6 +134,7 @@ impl Provider {
                 4 * ROLES_MAX
             )));
         }
+
         // 0 would mean that the caller never expires.
         let expires_at_ms = time_ms("exp").unwrap_or_default().max(1);
         Ok(Caller {

@@ -106,14 +106,16 @@ pub fn database(database: Option<&SqlDatabase>) -> Result<Resource<'_>, Failure>
 /// for no end.
 pub fn common_prefix<'k>(start: &'k [u8], end: &[u8]) -> &'k [u8] {
     let shared = start.iter().zip(end).take_while(|(a, b)| a == b).count();
-    let rest = &start[shared..];
-    let end = &end[shared..];
-    let highest = |bytes: &[u8]| bytes.iter().take_while(|byte| **byte == u8::MAX).count();
-    match (rest, end) {
+    let leading_ff = |bytes: &[u8]| bytes.iter().take_while(|byte| **byte == u8::MAX).count();
+
+    match (&start[shared..], &end[shared..]) {
+        // All keys from "ab" up to "ac" begin with "ab". No byte is above 0xFF, so they also have
+        // the bytes 0xFF that follow in `start`.
         ([last, after @ ..], [next]) if last.checked_add(1) == Some(*next) => {
-            &start[..shared + 1 + highest(after)]
+            &start[..shared + 1 + leading_ff(after)]
         }
-        (_, []) if shared == 0 => &start[..highest(start)],
+        // The range has no end.
+        (_, []) if shared == 0 => &start[..leading_ff(start)],
         _ => &start[..shared],
     }
 }

@@ -273,42 +273,37 @@ impl Policy {
                     ..
                 } | Resource::Script(_)
             );
-        match () {
-            () if !self.is_enforced => Decision::because(
-                true,
-                "the cluster has no administrator, and checks no rights",
-            ),
-            () if caller.kind() == CallerKind::Node => {
-                Decision::because(true, "a node may do everything")
-            }
-            () if caller.read_only && !only_reads => {
-                Decision::because(false, "the token may only read")
-            }
-            () if !caller.only_user.is_empty() && resource.user() != Some(&caller.only_user) => {
-                Decision::because(false, "the token reaches only one user's data")
-            }
-            () => {
-                let variables = Variables {
-                    own: Some(&caller.name),
-                    of_call: &[],
-                };
-                let decision = self.by_roles(
-                    self.roles_of(caller),
-                    &caller.only_roles,
-                    action,
-                    resource,
-                    variables,
-                );
-                match resource {
-                    _ if !decision.role.is_empty() => decision,
-                    _ if action.is_implied() => Decision::because(
-                        true,
-                        "it comes with read and write, and no rule denies it",
-                    ),
-                    Resource::Script(_) => self.decide_script_without_rule(caller),
-                    _ => decision,
-                }
-            }
+        if !self.is_enforced {
+            let reason = "the cluster has no administrator, and checks no rights";
+            return Decision::because(true, reason);
+        }
+        if caller.kind() == CallerKind::Node {
+            return Decision::because(true, "a node may do everything");
+        }
+        if caller.read_only && !only_reads {
+            return Decision::because(false, "the token may only read");
+        }
+        if !caller.only_user.is_empty() && resource.user() != Some(&caller.only_user) {
+            return Decision::because(false, "the token reaches only one user's data");
+        }
+
+        let variables = Variables {
+            own: Some(&caller.name),
+            of_call: &[],
+        };
+        let roles = self.roles_of(caller);
+        let decision = self.by_roles(roles, &caller.only_roles, action, resource, variables);
+        let is_by_rule = !decision.role.is_empty();
+        if is_by_rule {
+            return decision;
+        }
+
+        if action.is_implied() {
+            return Decision::because(true, "it comes with read and write, and no rule denies it");
+        }
+        match resource {
+            Resource::Script(_) => self.decide_script_without_rule(caller),
+            _ => decision,
         }
     }
 
@@ -412,6 +407,8 @@ impl Policy {
         }
     }
 
+    /// Decides by the first rule that denies, or else by the first that allows. Unless `only_roles`
+    /// is empty, only these roles may allow, but all may deny.
     fn by_roles<'p>(
         &'p self,
         roles: &'p [String],

@@ -285,30 +285,36 @@ impl Rule {
         for condition in conditions {
             rule.add(condition)?;
         }
-        match () {
-            () if !conditions.is_empty() && actions & !ON_DATA != 0 => {
-                Err("only read, write, call, sql and ddl have conditions")
-            }
-            // "allow sql" would look as if it left out DDL.
-            () if names_implied && !denies => {
-                Err("sql and ddl come with read and write, and can only be denied")
-            }
-            () if names_implied && rule.prefix.is_some() => {
-                Err("sql and ddl are for databases, and prefix= is for keys")
-            }
-            () if rule.procedure.is_some() && actions != Action::Call.bit() => {
-                Err("procedure= is only for call")
-            }
-            () if rule.dbname.is_some()
-                && (rule.prefix.is_some() || actions == Action::Call.bit()) =>
-            {
-                Err("dbname= is for databases, and prefix= and call are for keys")
-            }
-            () => Ok(rule),
+        if !conditions.is_empty() && actions & !ON_DATA != 0 {
+            return Err("only read, write, call, sql and ddl have conditions".to_owned());
         }
-        .map_err(str::to_owned)
+        rule.check_consistent(names_implied)?;
+        Ok(rule)
     }
 
+    /// Checks that the conditions suit the actions. `names_implied` says whether the rule's text
+    /// names `sql` or `ddl`.
+    fn check_consistent(&self, names_implied: bool) -> Result<(), &'static str> {
+        // "allow sql" would look as if it left out DDL.
+        if names_implied && !self.denies {
+            return Err("sql and ddl come with read and write, and can only be denied");
+        }
+        if names_implied && self.prefix.is_some() {
+            return Err("sql and ddl are for databases, and prefix= is for keys");
+        }
+
+        let is_only_call = self.actions == Action::Call.bit();
+        if self.procedure.is_some() && !is_only_call {
+            return Err("procedure= is only for call");
+        }
+        let is_for_keys = self.prefix.is_some() || is_only_call;
+        if self.dbname.is_some() && is_for_keys {
+            return Err("dbname= is for databases, and prefix= and call are for keys");
+        }
+        Ok(())
+    }
+
+    /// Adds a condition of the form `name=value`.
     fn add(&mut self, condition: &str) -> Result<(), String> {
         let unknown = || {
             format!(
@@ -397,13 +403,22 @@ impl Rule {
             }
             Resource::Request(_) => true,
         };
-        fits && self.user.as_ref().is_none_or(|user| {
-            resource.user().is_some_and(|owner| match user {
-                User::Named(name) => name == owner,
-                User::Own => variables.own == Some(owner),
-                User::OfCall => variables.of_call.contains(&owner),
-            })
-        })
+        fits && self.matches_user(resource, variables)
+    }
+
+    /// Whether the condition `user=` holds, or the rule has none.
+    fn matches_user(&self, resource: &Resource<'_>, variables: Variables<'_>) -> bool {
+        let Some(user) = &self.user else {
+            return true;
+        };
+        let Some(owner) = resource.user() else {
+            return false;
+        };
+        match user {
+            User::Named(name) => name == owner,
+            User::Own => variables.own == Some(owner),
+            User::OfCall => variables.of_call.contains(&owner),
+        }
     }
 
     /// Whether the rule's prefix holds for a resource's key. The caller chooses the key's hash tag,
@@ -422,14 +437,15 @@ impl Rule {
         key.starts_with(prefix) && (names_users() || resource.user().is_none_or(is_in_name))
     }
 
+    /// Whether the condition `procedure=` holds, or the rule has none.
     fn names(&self, procedure: &str) -> bool {
-        self.procedure.as_ref().is_none_or(|(library, function)| {
-            ProcedureName::parse(procedure).is_ok_and(|called| {
-                called.library == library
-                    && function
-                        .as_ref()
-                        .is_none_or(|function| function == called.function)
-            })
-        })
+        let Some((library, function)) = &self.procedure else {
+            return true;
+        };
+        let Ok(called) = ProcedureName::parse(procedure) else {
+            return false;
+        };
+        let has_function = function.as_ref().is_none_or(|name| name == called.function);
+        called.library == library && has_function
     }
 }

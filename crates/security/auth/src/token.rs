@@ -85,12 +85,13 @@ pub fn derive(
         caller.only_roles.clone_from(&request.only_roles);
     }
     caller.read_only |= request.read_only;
-    let wanted_ms = now_ms
-        + if request.ttl_ms == 0 {
-            HOUR_MS
-        } else {
-            request.ttl_ms
-        };
+
+    let ttl_ms = match request.ttl_ms {
+        0 => HOUR_MS,
+        stated_ms => stated_ms,
+    };
+    let wanted_ms = now_ms + ttl_ms;
+    // 0 means that the parent never expires.
     caller.expires_at_ms = if parent.expires_at_ms == 0 {
         wanted_ms
     } else {
