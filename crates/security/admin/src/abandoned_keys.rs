@@ -178,7 +178,12 @@ impl KeyRegistry {
                         .insert(id.clone(), (record.version, next))
                         .is_none()
                     {
-                        tracing::info!(id, node_id, %failure, "cannot reach an abandoned cluster key");
+                        tracing::info!(
+                            id,
+                            node_id,
+                            %failure,
+                            "cannot reach an abandoned cluster key"
+                        );
                     }
                     continue;
                 }

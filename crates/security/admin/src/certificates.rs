@@ -149,6 +149,7 @@ impl Certificates {
         self.cluster.check_accepts_nodes()?;
         self.records.secrets()?;
         let expires_at_ms = now_ms + checked_ttl(request.ttl_ms, INVITATION_TTL_MS)?;
+
         let invite = |secrets: &mut StoredSecrets| {
             let invitation = invitation::encode(&authority_in(secrets)?, node_id, &secret)
                 .map_err(Failure::internal)?;
@@ -284,6 +285,7 @@ impl Certificates {
                  shut out. {problem}"
             )));
         }
+
         let rotate = |secrets: &mut StoredSecrets| {
             let authority = authority_in(secrets)?;
             let mut next = authority.stored().clone();
@@ -329,6 +331,34 @@ impl Certificates {
         })
     }
 
+    /// Moves a new cluster's authority from the node's files to the catalog, if the files have it.
+    async fn hand_over_first_authority(
+        &self,
+        tls: &Arc<Tls>,
+        catalog_has_authority: bool,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let first = match on_files(tls, |tls| tls.files().authority()).await {
+            Ok(Some(first)) => first,
+            Ok(None) => return Ok(()),
+            // The file is no longer needed.
+            Err(_) if catalog_has_authority => return Ok(()),
+            Err(failure) => return Err(failure),
+        };
+
+        let store = |secrets: &mut StoredSecrets| {
+            let stored = secrets
+                .authority
+                .get_or_insert_with(|| first.stored().clone());
+            Ok(stored.key.clone())
+        };
+        let (stored_key, _) = self.records.change_record(deadline, store).await?;
+        if stored_key == first.stored().key || catalog_has_authority {
+            on_files(tls, |tls| tls.files().remove_authority()).await?;
+        }
+        Ok(())
+    }
+
     /// Reloads the node's files, gives a new cluster its authority and its administrator, and
     /// renews the node's certificate.
     async fn refresh_certificate(&self, tls: &Arc<Tls>) -> Result<(), Failure> {
@@ -341,6 +371,7 @@ impl Certificates {
         };
         metrics::gauge!("cirrus_certificate_expiry_timestamp_seconds")
             .set((own.expires_at_ms / 1000) as f64);
+
         let settings = &self.config;
         let rights = self.evaluators.rights();
         let deadline = Instant::now() + OWN_CHANGE_TIMEOUT;
@@ -350,24 +381,11 @@ impl Certificates {
         {
             return reloaded.map(drop);
         }
+
         let authority = self.records.authority()?;
-        if let Some(first) = on_files(tls, |tls| tls.files().authority())
-            .await
-            .or_else(|failure| authority.as_ref().map(|_| None).ok_or(failure))?
-        {
-            let store = |secrets: &mut StoredSecrets| {
-                Ok(secrets
-                    .authority
-                    .get_or_insert_with(|| first.stored().clone())
-                    .key
-                    .clone())
-            };
-            if self.records.change_record(deadline, store).await?.0 == first.stored().key
-                || authority.is_some()
-            {
-                on_files(tls, |tls| tls.files().remove_authority()).await?;
-            }
-        }
+        self.hand_over_first_authority(tls, authority.is_some(), deadline)
+            .await?;
+
         // The administrator comes last, so that a node that is ready can invite others.
         if settings.needs_tls && !rights.policy().is_enforced() && self.cluster.leads_catalog() {
             self.access.add_first_administrator(deadline).await?;
@@ -387,11 +405,13 @@ impl Certificates {
             }
             return reloaded.map(drop);
         };
-        let is_due = left_ms < lifetime_ms / 3
+
+        let needs_renewal = left_ms < lifetime_ms / 3
             || left_ms > lifetime_ms.saturating_mul(2)
             || own.authority != authority.number()
             || settings.hosts.iter().any(|host| !own.hosts.contains(host));
-        if is_due || reloaded.is_err() || tls.authorities().1 != authority.trusted() {
+        let (_, trusted_pem) = tls.authorities();
+        if needs_renewal || reloaded.is_err() || trusted_pem != authority.trusted() {
             let holder = Holder::Node(self.cluster.node_id());
             let hosts = settings.hosts.clone();
             let renew = move |tls: &Tls| {

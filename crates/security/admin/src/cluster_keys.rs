@@ -86,12 +86,11 @@ pub(crate) async fn store(
     contents: Vec<u8>,
 ) -> Result<(), Failure> {
     let write = move |disk: &dyn Disk, path: &std::path::Path| {
-        let directory = path
-            .parent()
-            .filter(|directory| !directory.as_os_str().is_empty());
-        directory
-            .map_or(Ok(()), |directory| create_directory(disk, directory))
-            .map_err(std::io::Error::other)?;
+        if let Some(directory) = path.parent()
+            && !directory.as_os_str().is_empty()
+        {
+            create_directory(disk, directory).map_err(std::io::Error::other)?;
+        }
         replace_file(disk, path, &contents).map_err(std::io::Error::other)
     };
     on_disk(disk, path, write).await
@@ -106,18 +105,16 @@ async fn run(program: &PathBuf, arguments: &[&str]) -> Result<String, Failure> {
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output();
-    let output = tokio::time::timeout(COMMAND_TIMEOUT, running).await;
-    let output =
-        output.map_err(|_| failed(format!("no answer within {} s", COMMAND_TIMEOUT.as_secs())))?;
-    let output = output.map_err(|error| failed(error.to_string()))?;
-    match output.status.success() {
-        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => Err(failed(format!(
-            "{}: {:.200}",
-            output.status,
-            String::from_utf8_lossy(&output.stderr).trim()
-        ))),
+    let output = tokio::time::timeout(COMMAND_TIMEOUT, running)
+        .await
+        .map_err(|_| failed(format!("no answer within {} s", COMMAND_TIMEOUT.as_secs())))?
+        .map_err(|error| failed(error.to_string()))?;
+
+    if !output.status.success() {
+        let errors = String::from_utf8_lossy(&output.stderr);
+        return Err(failed(format!("{}: {:.200}", output.status, errors.trim())));
     }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 impl ClusterKeys {

@@ -98,6 +98,7 @@ impl Erasure {
                 ));
             }
         }
+
         let leaves: BTreeSet<u64> = users.iter().map(|user| ring.leaf(user)).collect();
         let erase = |record: &mut StoredEncryption| {
             leaves
@@ -105,6 +106,7 @@ impl Erasure {
                 .for_each(|leaf| *record.generations.entry(*leaf).or_default() += 1)
         };
         let status = self.key_rings.next_key_ring(erase).await?;
+
         let pending_nodes = status
             .nodes
             .into_iter()
@@ -167,6 +169,7 @@ impl Erasure {
             .flat_map(|user| slots_of(user))
             .map(ancestor)
             .collect();
+
         let mut done = BTreeSet::new();
         loop {
             let mut ends = self
@@ -225,17 +228,39 @@ impl Erasure {
             ..ReadState::default()
         };
         let page = self.reader.read_state(shard_id, request).await?;
-        let head = page
-            .pairs
-            .first()
-            .map(ShardHead::stored_by)
-            .transpose()?
-            .flatten();
-        Ok(head
-            .and_then(|head| head.own_slots)
-            .is_some_and(|own| own.has_leftovers))
+        let Some(pair) = page.pairs.first() else {
+            return Ok(false);
+        };
+        let Some(head) = ShardHead::stored_by(pair)? else {
+            return Ok(false);
+        };
+        Ok(head.own_slots.is_some_and(|slots| slots.has_leftovers))
     }
 
+    /// Deletes entries of one erased user. Returns the number that the shard reports as removed.
+    async fn delete_entries(
+        &self,
+        shard_id: u32,
+        user: &[u8],
+        deletions: &[Effect],
+    ) -> Result<u64, Failure> {
+        let removal = RemoveErased {
+            user: user.to_vec().into(),
+            deletions: deletions.to_vec(),
+        };
+        let command = Command::own(Kind::RemoveErased(removal));
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let executed = self
+            .router
+            .command(shard_id, command, deadline, true)
+            .await?;
+        match executed.value.reply.kind {
+            Some(reply::Kind::Sweep(swept)) => Ok(u64::from(swept.removed)),
+            _ => Ok(0),
+        }
+    }
+
+    /// Deletes the users' entries in one shard, page by page, and adds them to `counts`.
     async fn remove_erased(
         &self,
         shard_id: u32,
@@ -264,27 +289,11 @@ impl Erasure {
                 }
                 for (user, deletions) in by_user {
                     for deletions in deletions.chunks(DELETIONS_AT_ONCE) {
-                        let removal = RemoveErased {
-                            user: user.clone().into(),
-                            deletions: deletions.to_vec(),
-                        };
-                        let command = Command::own(Kind::RemoveErased(removal));
-                        let deadline = Instant::now() + REQUEST_TIMEOUT;
-                        if let Some(reply::Kind::Sweep(swept)) = self
-                            .router
-                            .command(shard_id, command, deadline, true)
-                            .await?
-                            .value
-                            .reply
-                            .kind
-                        {
-                            match tables::user_data(table) {
-                                Some(UserData::Keys) => counts.keys += u64::from(swept.removed),
-                                Some(UserData::Databases) => {
-                                    counts.databases += u64::from(swept.removed)
-                                }
-                                None => {}
-                            }
+                        let removed = self.delete_entries(shard_id, &user, deletions).await?;
+                        match tables::user_data(table) {
+                            Some(UserData::Keys) => counts.keys += removed,
+                            Some(UserData::Databases) => counts.databases += removed,
+                            None => {}
                         }
                     }
                 }

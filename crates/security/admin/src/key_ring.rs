@@ -60,30 +60,18 @@ impl KeyRingKeeper {
         }
     }
 
+    /// Gets the cluster's key ring if the node lacks it, stores it in the file, and tells the
+    /// catalog.
     async fn refresh(&mut self) -> Result<(), Failure> {
-        let keys = self.evaluators.rights().keys();
         let deadline = Instant::now() + OWN_CHANGE_TIMEOUT;
         let record: StoredEncryption = self.records.record()?;
         let is_foreign =
             |ring: &KeyRing| !record.key_ring_id.is_empty() && ring.id() != record.key_ring_id;
-        if keys.held().is_none() {
-            // A directory from before an erasure has a file whose cluster key is gone. The other
-            // nodes have a newer key ring.
-            let read = self
-                .file
-                .read()
-                .await
-                .map(|ring| ring.into_iter().for_each(|ring| keys.hold(ring)));
-            if read.is_ok() {
-                self.state.note_key_ring_read();
-            }
-            if let Err(unreadable) = read
-                && (record.key_ring_id.is_empty()
-                    || self.fetch_key_ring(&record, deadline).await != Ok(true))
-            {
-                return Err(unreadable);
-            }
+        if self.evaluators.rights().keys().held().is_none() {
+            self.load_key_ring(&record, deadline).await?;
         }
+
+        let keys = self.evaluators.rights().keys();
         match keys.held() {
             Some(ring) if is_foreign(&ring) && ring.version() > 0 => {
                 let path = self.file.path().display();
@@ -112,6 +100,7 @@ impl KeyRingKeeper {
             }
             _ => return Ok(()),
         }
+
         let is_in_force = keys.ring().is_ok();
         let Some(ring) = keys.held() else {
             return Ok(());
@@ -128,6 +117,7 @@ impl KeyRingKeeper {
                 .destroy_abandoned_keys(self.file.keys(), &mut self.attempts)
                 .await?;
         }
+
         // An erasure waits for this, so it comes after all old keys are destroyed.
         self.state.note_key_ring_stored(NodeSecurity {
             key_ring_id: ring.id().to_owned(),
@@ -138,6 +128,32 @@ impl KeyRingKeeper {
         });
         self.publish_key_ring(&record, &ring, Instant::now() + OWN_CHANGE_TIMEOUT)
             .await
+    }
+
+    /// Reads the key ring from the node's file, if there is one. If that fails, asks the others.
+    async fn load_key_ring(
+        &mut self,
+        record: &StoredEncryption,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let unreadable = match self.file.read().await {
+            Ok(stored) => {
+                if let Some(ring) = stored {
+                    self.evaluators.rights().keys().hold(ring);
+                }
+                self.state.note_key_ring_read();
+                return Ok(());
+            }
+            Err(failure) => failure,
+        };
+
+        // A directory from before an erasure has a file whose cluster key is gone. The other nodes
+        // have a newer key ring.
+        let cluster_has_ring = !record.key_ring_id.is_empty();
+        if cluster_has_ring && self.fetch_key_ring(record, deadline).await == Ok(true) {
+            return Ok(());
+        }
+        Err(unreadable)
     }
 
     /// Stores in the catalog what it lacks: the key ring's id, that all nodes have it, or the
@@ -157,19 +173,21 @@ impl KeyRingKeeper {
             })
         };
         let has_it = |node: &NodeSecurity| node.key_ring_id == ring.id();
-        let is_due = match known.version {
-            0 => {
-                self.cluster.leads_catalog()
-                    && (known.key_ring_id.is_empty()
-                        || self
-                            .nodes
-                            .describe_nodes(0, deadline)
-                            .await
-                            .iter()
-                            .all(has_it))
-            }
-            _ => lacks_erasures(known),
+        let needs_change = if known.version > 0 {
+            lacks_erasures(known)
+        } else if !self.cluster.leads_catalog() {
+            false
+        } else if known.key_ring_id.is_empty() {
+            true
+        } else {
+            // The key ring comes into force only once every node has stored it.
+            let nodes = self.nodes.describe_nodes(0, deadline).await;
+            nodes.iter().all(has_it)
         };
+        if !needs_change {
+            return Ok(());
+        }
+
         let publish = |record: &mut StoredEncryption| {
             if record.key_ring_id.is_empty() {
                 record.key_ring_id = ring.id().to_owned();
@@ -181,14 +199,8 @@ impl KeyRingKeeper {
             }
             Ok(())
         };
-        if is_due {
-            self.records
-                .change_record(deadline, publish)
-                .await
-                .map(drop)
-        } else {
-            Ok(())
-        }
+        self.records.change_record(deadline, publish).await?;
+        Ok(())
     }
 
     /// Gets the key ring from another node. Returns false if all nodes have answered, and none has

@@ -100,6 +100,8 @@ impl SecurityPeers {
                     ..failure
                 }
             })?;
+
+        // Asking makes each node put the change into force. The answers do not matter.
         self.describe_nodes(index, deadline).await;
         Ok(())
     }
@@ -193,15 +195,15 @@ impl SecurityPeers {
     ) -> Result<GetSecurityStatusResponse, Failure> {
         let nodes = loop {
             let nodes = self.describe_nodes(index, deadline).await;
-            if nodes
+            let all_have_ended = nodes
                 .iter()
-                .all(|node| is_done(node) || !node.problem.is_empty())
-                || Instant::now() + 2 * ANSWER_MARGIN >= deadline
-            {
+                .all(|node| is_done(node) || !node.problem.is_empty());
+            if all_have_ended || Instant::now() + 2 * ANSWER_MARGIN >= deadline {
                 break nodes;
             }
             tokio::time::sleep(POLL).await;
         };
+
         let encryption: StoredEncryption = self.records.record()?;
         // The secrets are sealed, and the status must also be shown while the key ring is missing.
         let authority = if self.records.has_key_ring() {

@@ -69,11 +69,11 @@ impl Records {
     /// Returns a record from this node's replica of the catalog; an empty one if there is no
     /// replica.
     pub(crate) fn record<R: Record>(&self) -> Result<R, Failure> {
-        self.replication
-            .shard(CATALOG_SHARD)
-            .map_or(Ok(R::default()), |shard| {
-                Ok(catalog::record(&shard.view())?.0)
-            })
+        let Some(shard) = self.replication.shard(CATALOG_SHARD) else {
+            return Ok(R::default());
+        };
+        let (record, _encoded) = catalog::record(&shard.view())?;
+        Ok(record)
     }
 
     /// Puts all changes of rights that have been acknowledged into force on this node. Returns the
@@ -130,15 +130,10 @@ impl Records {
             let mut after = before.clone();
             let outcome = change(&mut after)?;
             if after == before {
-                return Ok((
-                    outcome,
-                    shard
-                        .state()
-                        .applied()
-                        .log_id
-                        .map_or(0, |applied| applied.index),
-                ));
+                let applied = shard.state().applied().log_id;
+                return Ok((outcome, applied.map_or(0, |applied| applied.index)));
             }
+
             let expected_sha256 = sha256(&stored).to_vec().into();
             let value = after.encode_to_vec().into();
             let command = Kind::ReplaceRecord(ReplaceRecord {
@@ -147,6 +142,7 @@ impl Records {
                 value,
             });
             match self.router.change_catalog(command, deadline).await {
+                // Another change came first.
                 Err(failure) if failure.reason == Reason::ConditionFailed => {}
                 executed => return Ok((outcome, executed?.applied_index)),
             }

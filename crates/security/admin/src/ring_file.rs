@@ -214,30 +214,39 @@ impl RingFile {
                 self.wrap_anew(new, ring, key)
             }
         };
+
         // Coming into force changes none of the data keys, so a copy that was made before must stay
         // valid.
-        if let Some((_, key)) = self
-            .opened
-            .as_ref()
-            .filter(|_| version > 0 && contents.key_ring_version < Some(version))
-        {
+        let has_come_into_force = version > 0 && contents.key_ring_version < Some(version);
+        if has_come_into_force && let Some((_, key)) = &self.opened {
             contents.wrapped = wrapped(ring, key);
             contents.key_ring_version = Some(version);
             self.is_stored = false;
         }
+
+        // The file must be stored under its new key before any old one is destroyed.
         self.store(&contents).await?;
+        self.destroy_retired_keys(&mut contents).await?;
+        Ok(contents)
+    }
+
+    /// Destroys the retired keys, and notes in the file what has become of each.
+    async fn destroy_retired_keys(&mut self, contents: &mut KeyRingFile) -> Result<(), Failure> {
         while let Some(id) = contents.retired_key_ids.pop() {
-            if self.found.as_ref() == Some(&id) || self.keys.find(&self.disk, &id).await.is_ok() {
+            // An earlier attempt may have destroyed the key although it seemed to fail.
+            let was_found_before = self.found.as_ref() == Some(&id);
+            if was_found_before || self.keys.find(&self.disk, &id).await.is_ok() {
                 self.found = Some(id.clone());
                 self.keys.destroy(&self.disk, &id).await?;
                 contents.destroyed_key_ids.push(id);
             } else {
                 contents.missing_key_ids.push(id);
             }
+
             self.is_stored = false;
-            self.store(&contents).await?;
+            self.store(contents).await?;
         }
-        Ok(contents)
+        Ok(())
     }
 
     /// Forgets what has become of the retired keys, once the catalog knows it.
@@ -271,15 +280,20 @@ impl RingFile {
             .key_ring_version
             .or(opened.map(|opened| opened.version()))
             .unwrap_or(0);
-        version > stored_version.max(1)
-            || opened.is_some_and(|opened| {
-                opened.id() != ring.id()
-                    || ring
-                        .generations()
-                        .any(|(leaf, later)| opened.generation(leaf) < later)
-            })
+
+        // Version 1 only puts the key ring into force.
+        if version > stored_version.max(1) {
+            return true;
+        }
+
+        let Some(opened) = opened else {
+            return false;
+        };
+        let lacks_erasure = |(leaf, generation): (u64, u32)| opened.generation(leaf) < generation;
+        opened.id() != ring.id() || ring.generations().any(lacks_erasure)
     }
 
+    /// Returns `file` with the key ring wrapped under a new key. It still has to be stored.
     fn wrap_anew(
         &mut self,
         file: KeyRingFile,
@@ -324,7 +338,10 @@ impl RingFile {
             self.keys.destroy(&self.disk, &id).await?;
             return Ok(self.contents.clone().unwrap_or(file));
         }
-        tracing::warn!(%failure, "cannot get the cluster key, and adds another one: copy the key ring again");
+        tracing::warn!(
+            %failure,
+            "cannot get the cluster key, and adds another one: copy the key ring again"
+        );
         Ok(self.wrap_anew(
             KeyRingFile {
                 spares: wrappings(&file),

@@ -69,29 +69,29 @@ impl KeyRings {
             let before = record.generations.clone();
             erase(record);
             record.version += 1;
+
+            // The shards are only told of the erasures that this version adds.
             let mut erasures: HashMap<u64, u32> = record.generations.clone().into_iter().collect();
             erasures.retain(|leaf, generation| before.get(leaf) != Some(generation));
-            match record.generations.len() {
-                erased if erased > ERASED_MAX => {
-                    let text = format!(
-                        "{erased} users would have been erased, above the limit of {ERASED_MAX}"
-                    );
-                    Err(Failure::new(Reason::ChangeRefused, text))
-                }
-                _ => Ok((record.version, erasures)),
+
+            let erased = record.generations.len();
+            if erased > ERASED_MAX {
+                let text = format!(
+                    "{erased} users would have been erased, above the limit of {ERASED_MAX}"
+                );
+                return Err(Failure::new(Reason::ChangeRefused, text));
             }
+            Ok((record.version, erasures))
         };
         let ((version, erasures), index) = self.records.change_record(deadline, advance).await?;
-        self.nodes
-            .require_everywhere(
-                RequireCatalog {
-                    catalog_index: index,
-                    erasures,
-                    ..Default::default()
-                },
-                deadline,
-            )
-            .await?;
+
+        let fence = RequireCatalog {
+            catalog_index: index,
+            erasures,
+            ..Default::default()
+        };
+        self.nodes.require_everywhere(fence, deadline).await?;
+
         let deadline = Instant::now() + REQUEST_TIMEOUT / 2;
         let mut status = self
             .nodes

@@ -60,11 +60,11 @@ impl SecurityState {
             .map(|failure| failure.message.clone())
             .unwrap_or_default();
         if failure.is_some() {
-            tracing::warn!(
-                problem,
-                "the node's {} is not current",
-                ["certificate", "key ring"][credential as usize]
-            );
+            let name = match credential {
+                Credential::Certificate => "certificate",
+                Credential::KeyRing => "key ring",
+            };
+            tracing::warn!(problem, "the node's {name} is not current");
         }
         self.problems.lock()[credential as usize] = problem;
     }
@@ -171,8 +171,10 @@ impl SecurityState {
                 format!("{}: {problem}", failure.message)
             });
         }
-        (self.config.needs_tls && !rights.policy().is_enforced())
-            .then(|| "waits for the cluster's roles".to_owned())
+        if self.config.needs_tls && !rights.policy().is_enforced() {
+            return Some("waits for the cluster's roles".to_owned());
+        }
+        None
     }
 }
 

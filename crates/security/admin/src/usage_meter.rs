@@ -15,10 +15,10 @@ use cirrus_routing::Router;
 use tokio::time::Instant;
 
 /// A shard is measured again after this many times as long as measuring took: for quotas, and for a
-/// request.
-const PAUSE_FACTORS: [u32; 2] = [200, 10];
-/// The same, at least.
-const PAUSES_MIN: [Duration; 2] = [Duration::from_secs(30), Duration::ZERO];
+/// request or after a change of the quotas.
+const ROUTINE_PAUSE_FACTOR: u32 = 200;
+const URGENT_PAUSE_FACTOR: u32 = 10;
+const ROUTINE_PAUSE_MIN: Duration = Duration::from_secs(30);
 /// Number of users that are reported for each measure.
 const TOP: usize = 20;
 
@@ -39,7 +39,7 @@ pub(crate) fn top(mut users: Vec<Usage>) -> Vec<Usage> {
         |user| user.requests_per_second,
         |user| user.refused_per_second,
     ];
-    let mut kept = Vec::new();
+    let mut top_users = Vec::new();
     for measure in measures {
         users.sort_by(|a, b| measure(b).total_cmp(&measure(a)));
         let count = users
@@ -47,9 +47,9 @@ pub(crate) fn top(mut users: Vec<Usage>) -> Vec<Usage> {
             .take(TOP)
             .take_while(|user| measure(user) > 0.0)
             .count();
-        kept.extend(users.drain(..count));
+        top_users.extend(users.drain(..count));
     }
-    kept
+    top_users
 }
 
 pub(crate) fn add(sums: &mut BTreeMap<Bytes, Usage>, more: &Usage) {
@@ -100,8 +100,12 @@ impl UsageMeter {
         let version = self.evaluators.rights().policy().stored().version;
         for (shard_id, shard) in shards {
             let is_recent = |last: &Measured| {
-                let soon = usize::from(is_asked || last.version != version);
-                last.at.elapsed() < (last.took * PAUSE_FACTORS[soon]).max(PAUSES_MIN[soon])
+                let pause = if is_asked || last.version != version {
+                    last.took * URGENT_PAUSE_FACTOR
+                } else {
+                    (last.took * ROUTINE_PAUSE_FACTOR).max(ROUTINE_PAUSE_MIN)
+                };
+                last.at.elapsed() < pause
             };
             if !measured.get(&shard_id).is_some_and(is_recent) {
                 let evaluators = self.evaluators.clone();

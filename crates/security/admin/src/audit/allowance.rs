@@ -14,9 +14,14 @@ use prost::Message as _;
 /// Maximum number of counters. When it is reached, the small ones are forgotten.
 const COUNTERS_MAX: usize = 16_384;
 
-/// A caller, its user unless the counter is for the whole account, and whether the events were
-/// allowed.
-type Owner = (String, Option<Bytes>, bool);
+/// Whose events a counter counts.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Owner {
+    caller: String,
+    /// `None` if the counter is for the whole account.
+    user: Option<Bytes>,
+    allowed: bool,
+}
 
 pub(super) struct Allowances {
     period_ms: u64,
@@ -49,31 +54,39 @@ impl Allowances {
             let small = 4 * self.bytes / COUNTERS_MAX as u64;
             self.by_owner.retain(|_, bytes| *bytes > small);
         }
-        let user = (
-            (
-                event.caller.clone(),
-                Some(event.user.clone()),
-                event.allowed,
-            ),
-            self.period_bytes / 16,
-        );
-        let account =
-            (!event.allowed).then(|| ((event.caller.clone(), None, false), self.period_bytes / 2));
-        let limits = [Some(user), account];
-        if limits
-            .iter()
-            .flatten()
-            .any(|(owner, most)| self.by_owner.get(owner).is_some_and(|used| used >= most))
+
+        let user = Owner {
+            caller: event.caller.clone(),
+            user: Some(event.user.clone()),
+            allowed: event.allowed,
+        };
+        // Only denials are limited for a whole account.
+        let account = (!event.allowed).then(|| Owner {
+            caller: event.caller.clone(),
+            user: None,
+            allowed: false,
+        });
+        if self.has_used_up(&user, self.period_bytes / 16) {
+            return false;
+        }
+        if let Some(account) = &account
+            && self.has_used_up(account, self.period_bytes / 2)
         {
             return false;
         }
+
         let bytes = event.encoded_len() as u64;
         self.bytes += bytes;
-        limits
-            .into_iter()
-            .flatten()
-            .for_each(|(owner, _)| *self.by_owner.entry(owner).or_default() += bytes);
+        *self.by_owner.entry(user).or_default() += bytes;
+        if let Some(account) = account {
+            *self.by_owner.entry(account).or_default() += bytes;
+        }
         true
+    }
+
+    fn has_used_up(&self, owner: &Owner, allowance_bytes: u64) -> bool {
+        let used = self.by_owner.get(owner);
+        used.is_some_and(|used| *used >= allowance_bytes)
     }
 }
 

@@ -23,9 +23,15 @@ pub(super) struct Series {
     kind: &'static str,
     keep_ms: u64,
     keep_bytes: u64,
-    /// The file that is being written, the time in its name, and its size. Each start begins
-    /// another, so a torn end is never continued.
-    open: Option<(Arc<dyn DiskFile>, u64, u64)>,
+    /// The file that is being written. Each start begins another, so a torn end is never continued.
+    open: Option<OpenFile>,
+}
+
+struct OpenFile {
+    file: Arc<dyn DiskFile>,
+    /// The time in its name.
+    first_ms: u64,
+    bytes: u64,
 }
 
 /// A file, and how much of it had been written when it was listed.
@@ -60,35 +66,50 @@ impl Series {
         if events.is_empty() {
             return Ok(());
         }
-        let is_young = |(_, first_ms, bytes): &(_, u64, u64)| {
-            now_ms < first_ms + self.keep_ms / FILES_MIN
-                && *bytes < FILE_BYTES_MAX.min(self.keep_bytes / FILES_MIN)
-        };
-        let (file, first_ms, bytes) = match self.open.take().filter(is_young) {
-            Some(open) => open,
-            None => {
-                cirrus_storage::create_directory(&SystemDisk, &self.directory)
-                    .map_err(io::Error::other)?;
-                self.prune(now_ms)?;
-                let first_ms = self
-                    .list(0)?
-                    .last()
-                    .map_or(now_ms, |last| now_ms.max(last.first_ms + 1));
-                let file = SystemDisk.open(
-                    &self.directory.join(format!("{}-{first_ms:020}", self.kind)),
-                    OpenMode::New,
-                )?;
-                SystemDisk.sync_directory(&self.directory)?;
-                (file, first_ms, 0)
+
+        // The file is taken out, so that it is not continued after a failed write.
+        let mut open = match self.open.take() {
+            Some(open) if self.has_room(&open, now_ms) => open,
+            old => {
+                drop(old);
+                self.create_file(now_ms)?
             }
         };
+
         let encoded = FollowAuditResponse { events }.encode_length_delimited_to_vec();
-        file.write_all_at(&encoded, bytes)?;
+        open.file.write_all_at(&encoded, open.bytes)?;
         if is_synced {
-            file.sync_data()?;
+            open.file.sync_data()?;
         }
-        self.open = Some((file, first_ms, bytes + encoded.len() as u64));
+        open.bytes += encoded.len() as u64;
+        self.open = Some(open);
         Ok(())
+    }
+
+    /// Whether a file is young and small enough for more events.
+    fn has_room(&self, open: &OpenFile, now_ms: u64) -> bool {
+        now_ms < open.first_ms + self.keep_ms / FILES_MIN
+            && open.bytes < FILE_BYTES_MAX.min(self.keep_bytes / FILES_MIN)
+    }
+
+    /// Deletes old files, and begins the next one.
+    fn create_file(&mut self, now_ms: u64) -> io::Result<OpenFile> {
+        cirrus_storage::create_directory(&SystemDisk, &self.directory).map_err(io::Error::other)?;
+        self.prune(now_ms)?;
+
+        // The names must increase, whatever the clock says.
+        let first_ms = match self.list(0)?.last() {
+            Some(last) => now_ms.max(last.first_ms + 1),
+            None => now_ms,
+        };
+        let path = self.directory.join(format!("{}-{first_ms:020}", self.kind));
+        let file = SystemDisk.open(&path, OpenMode::New)?;
+        SystemDisk.sync_directory(&self.directory)?;
+        Ok(OpenFile {
+            file,
+            first_ms,
+            bytes: 0,
+        })
     }
 
     /// Returns the files that may have events from a time on, the oldest first.
@@ -115,12 +136,10 @@ impl Series {
             })
         });
         let mut files: Vec<Listed> = listed.collect();
-        files.drain(
-            ..files
-                .iter()
-                .rposition(|file| file.first_ms < since_ms)
-                .unwrap_or(0),
-        );
+
+        // The last file that begins before that time may reach beyond it.
+        let first_wanted = files.iter().rposition(|file| file.first_ms < since_ms);
+        files.drain(..first_wanted.unwrap_or(0));
         Ok(files)
     }
 
@@ -132,8 +151,7 @@ impl Series {
             if bytes > self.keep_bytes
                 || file.first_ms + self.keep_ms / FILES_MIN + self.keep_ms < now_ms
             {
-                self.open
-                    .take_if(|(_, first_ms, _)| *first_ms == file.first_ms);
+                self.open.take_if(|open| open.first_ms == file.first_ms);
                 SystemDisk.remove_file(&file.path)?;
             }
         }

@@ -111,6 +111,7 @@ impl AuditLog {
         queued
             .iter_mut()
             .for_each(|(_, event)| event.node_id = self.cluster.node_id());
+
         let mut kept = [Vec::new(), Vec::new(), Vec::new()];
         for (level, event) in queued.iter().filter(|(level, _)| audit.keeps(*level)) {
             let series = match level {
@@ -120,6 +121,7 @@ impl AuditLog {
             };
             kept[series].push(event.clone());
         }
+
         let denied = queued
             .iter()
             .filter(|(_, event)| !event.allowed)
@@ -131,11 +133,14 @@ impl AuditLog {
             self.batches
                 .send(queued.into_iter().map(|(_, event)| event).collect()),
         );
+
         let write = move || {
             for ((series, events), is_synced) in
                 files.series.iter_mut().zip(kept).zip([true, false, false])
             {
-                prunes.then(|| series.prune(now_ms)).transpose()?;
+                if prunes {
+                    series.prune(now_ms)?;
+                }
                 series.append(events, now_ms, is_synced)?;
             }
             std::io::Result::Ok(has_events)
@@ -183,6 +188,7 @@ impl AuditLog {
             }
             Ok::<_, Failure>(())
         };
+
         // The caller may be looking for what has just happened. A failure to write is logged by
         // `run`.
         drop(self.flush(false).await);
@@ -190,6 +196,7 @@ impl AuditLog {
         let mut batches = self.batches.subscribe();
         let _listening =
             (!request.denied_only && !request.until_now).then(|| rights.audit().listen());
+
         let list = move || {
             files
                 .series
@@ -213,6 +220,7 @@ impl AuditLog {
         if request.until_now {
             return Ok(());
         }
+
         let mut signs = tokio::time::interval(SIGN_OF_LIFE_INTERVAL);
         signs.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -221,7 +229,10 @@ impl AuditLog {
                 _ = signs.tick() => send(Vec::new()).await?,
                 batch = batches.recv() => match batch {
                     Ok(events) => send_wanted(&events).await?,
-                    Err(RecvError::Lagged(_)) => return Err(Failure::new(Reason::StreamIdle, "the client reads too slowly, and has missed events")),
+                    Err(RecvError::Lagged(_)) => {
+                        let text = "the client reads too slowly, and has missed events";
+                        return Err(Failure::new(Reason::StreamIdle, text));
+                    }
                     Err(RecvError::Closed) => return Ok(()),
                 },
             }
