@@ -51,17 +51,15 @@ const TARGETS: [(&str, Target); 21] = [
 
 static TARGET: LazyLock<Target> = LazyLock::new(|| {
     let wanted = std::env::var("CIRRUS_FUZZ_TARGET").unwrap_or_default();
-    TARGETS
-        .iter()
-        .find(|(name, _)| *name == wanted)
-        .map(|(_, target)| *target)
-        .unwrap_or_else(|| {
-            eprintln!(
-                "CIRRUS_FUZZ_TARGET must be one of: {}",
-                TARGETS.map(|(name, _)| name).join(" ")
-            );
-            std::process::exit(2)
-        })
+    for (name, target) in TARGETS {
+        if name == wanted {
+            return target;
+        }
+    }
+
+    let names = TARGETS.map(|(name, _)| name).join(" ");
+    eprintln!("CIRRUS_FUZZ_TARGET must be one of: {names}");
+    std::process::exit(2)
 });
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| TARGET(bytes));
@@ -92,8 +90,8 @@ fn http(bytes: &[u8]) {
     RequestId::from_text(&text);
     ProcedureName::parse(&text);
     cirrus_proto::json::count_values(bytes);
-    if let Ok(Ok(value)) =
-        serde_json::from_slice(bytes).map(|json| cirrus_proto::json::from_json(&json))
+    if let Ok(json) = serde_json::from_slice::<serde_json::Value>(bytes)
+        && let Ok(value) = cirrus_proto::json::from_json(&json)
     {
         cirrus_proto::json::to_json(&value);
     }
@@ -177,8 +175,8 @@ fn keys(bytes: &[u8]) {
     RING.open(Table::Data, b"key", bytes);
     cirrus_encryption::plain_bytes(bytes);
     cirrus_encryption::unwrap(&[0; 32], b"", bytes);
-    if let Ok(Ok(ring)) =
-        StoredKeyRing::decode(Bytes::copy_from_slice(bytes)).map(|ring| KeyRing::from_stored(&ring))
+    if let Ok(stored) = StoredKeyRing::decode(Bytes::copy_from_slice(bytes))
+        && let Ok(ring) = KeyRing::from_stored(&stored)
     {
         ring.seal(b"user", Table::Data, b"key", bytes);
     }
