@@ -85,11 +85,10 @@ pub(crate) async fn check_all_serve(
     let ends = Instant::now() + bound;
     let first = *ids.first().context("no node should serve")?;
     let has_accounts = token.is_some();
-    let token = Token(
-        token
-            .map(|token| format!("Bearer {token}").parse())
-            .transpose()?,
-    );
+    let token = match token {
+        Some(token) => Token(Some(format!("Bearer {token}").parse()?)),
+        None => Token(None),
+    };
     let channel = |id| {
         anyhow::Ok(connector.channel(&Endpoint::from_shared(format!("http://{}", address(id)))?))
     };
@@ -97,6 +96,7 @@ pub(crate) async fn check_all_serve(
     let status = timeout(PATIENCE, cluster.status(StatusRequest::default()))
         .await??
         .into_inner();
+
     let mut writes = Vec::new();
     for id in ids {
         let client = KeyValueClient::with_interceptor(channel(id)?, token.clone());
@@ -108,7 +108,7 @@ pub(crate) async fn check_all_serve(
                 ..Default::default()
             };
             for is_pipelined in [false, true] {
-                let what = format!(
+                let description = format!(
                     "a write to shard {} through node {id} (pipeline: {is_pipelined})",
                     shard.shard_id
                 );
@@ -119,7 +119,7 @@ pub(crate) async fn check_all_serve(
                     client.clone(),
                     put.clone(),
                     is_pipelined,
-                    what,
+                    description,
                 ));
             }
         }
@@ -159,13 +159,14 @@ fn answer_bound(may_meet_backpressure: bool) -> Duration {
     unread_for + deadline + ANSWER_DELAY_MAX
 }
 
+/// Repeats a write until it succeeds. Fails after `ends`, or if an attempt is not answered in time.
 async fn write_until(
     ends: Instant,
     answered_within: Duration,
     mut client: KeyValueClient<InterceptedService<Channel, Token>>,
     put: PutRequest,
     is_pipelined: bool,
-    what: String,
+    description: String,
 ) -> Result<()> {
     loop {
         let answer = timeout(
@@ -173,10 +174,11 @@ async fn write_until(
             write(&mut client, put.clone(), is_pipelined),
         )
         .await;
-        let answer = answer.with_context(|| format!("{what} was not answered by its deadline"))?;
+        let answer =
+            answer.with_context(|| format!("{description} was not answered by its deadline"))?;
         ensure!(
             Instant::now() <= ends,
-            "{what} did not succeed in time; the last answer was {answer:?}"
+            "{description} did not succeed in time; the last answer was {answer:?}"
         );
         if answer.is_ok() {
             return Ok(());

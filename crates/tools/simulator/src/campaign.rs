@@ -268,10 +268,14 @@ fn arguments_of(seed: u64, kind: RunKind) -> Vec<String> {
         "--seconds".to_owned(),
         kind.seconds.to_string(),
     ];
-    arguments.extend(kind.is_bank_only.then(|| "--bank".to_owned()));
+    if kind.is_bank_only {
+        arguments.push("--bank".to_owned());
+    }
     arguments
 }
 
+/// Runs a seed in a process of its own, with all its faults or only with these. The last line of
+/// the process's output is its result.
 fn run_one(seed: u64, kind: RunKind, faults: Option<&[usize]>) -> Result<RunResult> {
     let mut arguments = arguments_of(seed, kind);
     if let Some(faults) = faults {
@@ -299,41 +303,22 @@ impl Campaign {
             fewest_faults: u64::MAX,
             ..Report::default()
         });
-        let is_over = || {
-            self.minutes
-                .is_some_and(|minutes| started.elapsed() >= Duration::from_secs(minutes * 60))
-                || self.until_failure && !report.lock().violations.is_empty()
-        };
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         std::thread::scope(|scope| {
             for _ in 0..processors {
-                scope.spawn(|| {
-                    while !is_over() {
-                        let nth = next.fetch_add(1, Ordering::Relaxed);
-                        if nth >= self.seeds {
-                            return;
-                        }
-                        let seed = self.from + nth * u64::from(self.step);
-                        let mut result = run_one(seed, self.kind, None);
-                        // A single run is usually a long one, and is not repeated.
-                        if nth % REPEAT_EVERY == 1 {
-                            result = result.and_then(|result| check_repetition(result, self.kind));
-                        }
-                        let mut report = report.lock();
-                        report.add(seed, result);
-                        show_progress(&report, self.seeds);
-                    }
-                });
+                scope.spawn(|| self.run_seeds(started, &next, &report));
             }
         });
         let mut report = report.into_inner();
         report.seconds = started.elapsed().as_secs_f64();
-        let smallest = match report.violations.keys().next() {
-            Some(seed) if !self.until_failure => {
-                shrink(*seed, self.kind).map(|faults| (*seed, faults))
-            }
-            _ => None,
-        };
+
+        let mut smallest = None;
+        if !self.until_failure
+            && let Some(&seed) = report.violations.keys().next()
+        {
+            smallest = shrink(seed, self.kind).map(|faults| (seed, faults));
+        }
+
         match format {
             Format::Json => output::line(&serde_json::to_string_pretty(&report)?),
             Format::Table => report.print(self, smallest),
@@ -343,6 +328,37 @@ impl Campaign {
         } else {
             ExitCode::FAILURE
         })
+    }
+
+    /// Runs one seed after the other, until none is left or the campaign is over. `next` counts the
+    /// runs that all threads have begun.
+    fn run_seeds(&self, started: Instant, next: &AtomicU64, report: &Mutex<Report>) {
+        while !self.is_over(started, report) {
+            let nth = next.fetch_add(1, Ordering::Relaxed);
+            if nth >= self.seeds {
+                return;
+            }
+
+            let seed = self.from + nth * u64::from(self.step);
+            let mut result = run_one(seed, self.kind, None);
+            // A single run is usually a long one, and is not repeated.
+            if nth % REPEAT_EVERY == 1 {
+                result = result.and_then(|result| check_repetition(result, self.kind));
+            }
+
+            let mut report = report.lock();
+            report.add(seed, result);
+            show_progress(&report, self.seeds);
+        }
+    }
+
+    fn is_over(&self, started: Instant, report: &Mutex<Report>) -> bool {
+        if let Some(minutes) = self.minutes
+            && started.elapsed() >= Duration::from_secs(minutes * 60)
+        {
+            return true;
+        }
+        self.until_failure && !report.lock().violations.is_empty()
     }
 }
 
@@ -388,6 +404,17 @@ fn shrink(seed: u64, kind: RunKind) -> Option<Vec<usize>> {
     Some(needed)
 }
 
+fn table_of_counts(heading: &str, counts: &BTreeMap<String, u64>) -> Table {
+    let mut table = Table::new();
+    table
+        .load_preset(presets::NOTHING)
+        .set_header([heading, "times"]);
+    for (name, count) in counts {
+        table.add_row([name.clone(), count.to_string()]);
+    }
+    table
+}
+
 impl Report {
     fn add(&mut self, seed: u64, result: Result<RunResult>) {
         self.seeds += 1;
@@ -416,23 +443,13 @@ impl Report {
         }
     }
 
+    /// Prints the report. `smallest` is a seed that has failed, and the few faults that it needs.
     fn print(&self, campaign: &Campaign, smallest: Option<(u64, Vec<usize>)>) {
-        let mut table = Table::new();
-        table
-            .load_preset(presets::NOTHING)
-            .set_header(["fault", "times"]);
-        for (name, count) in &self.faults {
-            table.add_row([name.clone(), count.to_string()]);
-        }
-        output::line(&format!("\n{table}\n"));
-        let mut table = Table::new();
-        table
-            .load_preset(presets::NOTHING)
-            .set_header(["rare path (0: not tested)", "times"]);
-        for (name, count) in &self.rare_paths {
-            table.add_row([name.clone(), count.to_string()]);
-        }
-        output::line(&format!("{table}\n"));
+        let faults = table_of_counts("fault", &self.faults);
+        output::line(&format!("\n{faults}\n"));
+        let rare_paths = table_of_counts("rare path (0: not tested)", &self.rare_paths);
+        output::line(&format!("{rare_paths}\n"));
+
         output::line(&format!(
             "Seeds {} to {}: {} operations (at least {} in each), at least {} faults in each, \
              {:.1} simulated hours in {:.0} s",

@@ -8,6 +8,7 @@
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -83,27 +84,41 @@ impl Change {
 
     fn apply(&self, names: &mut BTreeMap<PathBuf, Inode>) {
         match self {
-            Change::Create(path, inode) => drop(names.insert(path.clone(), inode.clone())),
-            Change::Remove(path) => names.retain(|name, _| !name.starts_with(path)),
-            Change::Rename(from, to) => {
-                names.retain(|name, _| !name.starts_with(to));
-                let moved: Vec<PathBuf> = names
-                    .keys()
-                    .filter(|name| name.starts_with(from))
-                    .cloned()
-                    .collect();
-                for name in moved {
-                    if let (Some(inode), Ok(rest)) = (names.remove(&name), name.strip_prefix(from))
-                    {
-                        let renamed = if rest.as_os_str().is_empty() {
-                            to.clone()
-                        } else {
-                            to.join(rest)
-                        };
-                        names.insert(renamed, inode);
-                    }
-                }
+            Change::Create(path, inode) => {
+                names.insert(path.clone(), inode.clone());
             }
+            Change::Remove(path) => names.retain(|name, _| !name.starts_with(path)),
+            Change::Rename(from, to) => rename_tree(names, from, to),
+        }
+    }
+}
+
+/// Moves `from` and everything below it to `to`, which loses what it had.
+fn rename_tree(names: &mut BTreeMap<PathBuf, Inode>, from: &Path, to: &Path) {
+    names.retain(|name, _| !name.starts_with(to));
+
+    let old_names: Vec<PathBuf> = names.keys().cloned().collect();
+    for old_name in old_names {
+        let Ok(suffix) = old_name.strip_prefix(from) else {
+            continue;
+        };
+        // Joining an empty path would add a slash.
+        let new_name = if suffix.as_os_str().is_empty() {
+            to.to_owned()
+        } else {
+            to.join(suffix)
+        };
+        if let Some(inode) = names.remove(&old_name) {
+            names.insert(new_name, inode);
+        }
+    }
+}
+
+impl Inode {
+    fn kind(&self) -> Kind {
+        match self {
+            Inode::File(contents) => Kind::File(contents.lock().newest.len() as u64),
+            Inode::Directory => Kind::Directory,
         }
     }
 }
@@ -119,7 +134,8 @@ impl Contents {
             .extend(offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES));
     }
 
-    /// Writes the dirty sectors that `reaches` selects to the disk.
+    /// Asks `reaches` for each dirty sector whether it reaches the disk, and writes those that do.
+    /// No sector is dirty afterwards.
     fn persist(&mut self, mut reaches: impl FnMut() -> bool) {
         for sector in std::mem::take(&mut self.dirty) {
             if reaches() {
@@ -206,11 +222,13 @@ impl SimulatedDisk {
         if !loses_power {
             return;
         }
-        let kept = state.dice.within(0..=state.changes.len() as u64) as usize;
-        for change in state.changes.drain(..).take(kept) {
+
+        let surviving_changes = state.dice.within(0..=state.changes.len() as u64) as usize;
+        for change in state.changes.drain(..).take(surviving_changes) {
             change.apply(&mut state.durable_names);
         }
         state.names = state.durable_names.clone();
+
         let keeps_all = state.dice.once_in(4);
         for inode in state.names.values() {
             if let Inode::File(contents) = inode {
@@ -257,39 +275,13 @@ impl SimulatedDisk {
     /// log cannot distinguish. The segment after it may already exist.
     pub(crate) fn flip_bit(&self) -> Option<String> {
         let state = &mut *self.0.lock();
-        let is_segment = |path: &Path| {
-            path.extension()
-                .is_some_and(|extension| extension == "segment")
-        };
-        let last_segments: Vec<PathBuf> = state
-            .names
-            .keys()
-            .rev()
-            .filter(|path| is_segment(path))
-            .take(2)
-            .cloned()
-            .collect();
-        let chooses = |path: &PathBuf| {
-            !last_segments.contains(path)
-                && path
-                    .extension()
-                    .is_none_or(|extension| extension == "segment")
-                && path.file_name().is_none_or(|name| name != "LOCK")
-        };
-        let files: Vec<(&PathBuf, &Arc<Mutex<Contents>>)> = state
-            .names
-            .iter()
-            .filter_map(|(path, inode)| match inode {
-                Inode::File(contents) if chooses(path) && !contents.lock().newest.is_empty() => {
-                    Some((path, contents))
-                }
-                _ => None,
-            })
-            .collect();
+        let files = state.damageable_files();
         if files.is_empty() {
             return None;
         }
-        let (path, contents) = state.dice.one_of(&files);
+
+        let index = state.dice.within(0..=files.len() as u64 - 1) as usize;
+        let (path, contents) = &files[index];
         let mut contents = contents.lock();
         let byte = state.dice.within(0..=contents.newest.len() as u64 - 1) as usize;
         let bit = 1 << state.dice.within(0..=7);
@@ -308,6 +300,27 @@ impl State {
             Inode::Directory => None,
         });
         TOTAL_BYTES.saturating_sub(self.ballast_bytes + files.sum::<u64>())
+    }
+
+    /// Returns the files in which [`SimulatedDisk::flip_bit`] may flip a bit: the older segments,
+    /// and the files without an extension, except for the lock.
+    fn damageable_files(&self) -> Vec<(PathBuf, Arc<Mutex<Contents>>)> {
+        let is_segment = |path: &Path| path.extension() == Some(OsStr::new("segment"));
+        let segments = self.names.keys().filter(|path| is_segment(path));
+        let last_segments: Vec<&PathBuf> = segments.rev().take(2).collect();
+
+        let mut files = Vec::new();
+        for (path, inode) in &self.names {
+            let Inode::File(contents) = inode else {
+                continue;
+            };
+            let is_older_segment = is_segment(path) && !last_segments.contains(&path);
+            let is_plain_file = path.extension().is_none() && !path.ends_with("LOCK");
+            if (is_older_segment || is_plain_file) && !contents.lock().newest.is_empty() {
+                files.push((path.clone(), contents.clone()));
+            }
+        }
+        files
     }
 
     fn change(&mut self, change: Change) {
@@ -388,32 +401,24 @@ impl Disk for Mounted {
     }
 
     fn kind(&self, path: &Path) -> io::Result<Kind> {
-        self.operate(|state| {
-            Ok(match state.inode(path)? {
-                Inode::File(contents) => Kind::File(contents.lock().newest.len() as u64),
-                Inode::Directory => Kind::Directory,
-            })
-        })
+        self.operate(|state| Ok(state.inode(path)?.kind()))
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
         self.operate(|state| {
             state.inode(directory)?;
-            let entries = state
-                .names
-                .iter()
-                .filter(|(path, _)| path.parent() == Some(directory));
-            let entry = |(path, inode): (&PathBuf, &Inode)| Entry {
-                name: path
-                    .file_name()
-                    .map(|name| name.to_string_lossy().into_owned())
-                    .unwrap_or_default(),
-                kind: match inode {
-                    Inode::File(contents) => Kind::File(contents.lock().newest.len() as u64),
-                    Inode::Directory => Kind::Directory,
-                },
-            };
-            Ok(entries.map(entry).collect())
+
+            let mut entries = Vec::new();
+            for (path, inode) in &state.names {
+                if path.parent() == Some(directory) {
+                    let name = path.file_name().unwrap_or_default();
+                    entries.push(Entry {
+                        name: name.to_string_lossy().into_owned(),
+                        kind: inode.kind(),
+                    });
+                }
+            }
+            Ok(entries)
         })
     }
 
@@ -451,11 +456,13 @@ impl Disk for Mounted {
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         self.operate(|state| {
+            // Names become durable in order, so all earlier changes do, too.
             let last = state
                 .changes
                 .iter()
                 .rposition(|change| change.concerns(path));
-            for change in state.changes.drain(..last.map_or(0, |last| last + 1)) {
+            let durable_count = last.map_or(0, |last| last + 1);
+            for change in state.changes.drain(..durable_count) {
                 change.apply(&mut state.durable_names);
             }
             Ok(())
@@ -481,11 +488,14 @@ impl Disk for Mounted {
 
     fn simulated_sync_time(&self) -> Duration {
         let state = &mut *self.disk.0.lock();
-        let is_slow = state.has_spikes && state.dice.once_in(200);
-        let us = state
-            .dice
-            .within(200..=state.sync_us_max * if is_slow { 50 } else { 1 });
-        state.hangs_until.saturating_sub(time::now()) + Duration::from_micros(us)
+        let mut sync_us_max = state.sync_us_max;
+        if state.has_spikes && state.dice.once_in(200) {
+            sync_us_max *= 50;
+        }
+        let sync_us = state.dice.within(200..=sync_us_max);
+
+        let hangs_for = state.hangs_until.saturating_sub(time::now());
+        hangs_for + Duration::from_micros(sync_us)
     }
 }
 
@@ -536,6 +546,7 @@ impl DiskFile for OpenFile {
         self.mounted.operate(|state| {
             let mut contents = self.contents.lock();
             if std::mem::take(&mut state.sync_fails) {
+                // Like Linux, it forgets the sectors, so that a later fsync does not write them.
                 contents.dirty.clear();
                 return Err(io::Error::other(DISK_ERROR));
             }

@@ -26,44 +26,59 @@ const OUTAGE_MIN: Duration = Duration::from_secs(1);
 pub(crate) struct Expiring {
     key: String,
     lives: Duration,
-    /// When the write was sent, and when it was acknowledged.
-    written: (Duration, Duration),
-    /// When each read began and ended, and whether it found the value.
-    reads: Vec<(Duration, Duration, bool)>,
+    sent_at: Duration,
+    acknowledged_at: Duration,
+    reads: Vec<Read>,
+}
+
+/// A read that was answered.
+#[derive(Clone, Copy)]
+struct Read {
+    began: Duration,
+    ended: Duration,
+    found: bool,
 }
 
 impl Expiring {
     /// Checks what the reads returned.
     pub(crate) fn check(&self) -> Result<()> {
-        let mut gone = None;
-        let mut answered = self.written.1;
+        let key = &self.key;
+        let lives = self.lives;
+        let sent = self.sent_at;
+        let acknowledged = self.acknowledged_at;
+
+        let mut expired_at = None;
+        let mut last_answer_at = acknowledged;
         let mut unavailable = Duration::ZERO;
-        for (began, ended, found) in &self.reads {
-            let key = &self.key;
-            let lives = self.lives;
-            let (sent, acknowledged) = self.written;
-            let gap = ended.saturating_sub(answered);
-            answered = *ended;
+        for &Read {
+            began,
+            ended,
+            found,
+        } in &self.reads
+        {
+            let gap = ended.saturating_sub(last_answer_at);
+            last_answer_at = ended;
             if gap > OUTAGE_MIN {
                 unavailable += gap;
             }
-            if *found {
+
+            if found {
                 // A shard's clock that was ahead runs at half speed, so that a value may live up to
                 // twice as long. While the shard has no leader, such a clock stands still.
                 ensure!(
-                    gone.is_none(),
-                    "{key} came back at {began:?}, after it had expired at {gone:?}"
+                    expired_at.is_none(),
+                    "{key} came back at {began:?}, after it had expired at {expired_at:?}"
                 );
                 ensure!(
-                    *began <= acknowledged + lives * 2 + unavailable + TOLERANCE,
+                    began <= acknowledged + lives * 2 + unavailable + TOLERANCE,
                     "{key} was there at {began:?}, written at {acknowledged:?} for {lives:?}"
                 );
             } else {
                 ensure!(
-                    *ended + TOLERANCE >= sent + lives,
+                    ended + TOLERANCE >= sent + lives,
                     "{key} was gone at {ended:?}, written at {sent:?} for {lives:?}"
                 );
-                gone = Some(*ended);
+                expired_at = Some(ended);
             }
         }
         Ok(())
@@ -91,16 +106,24 @@ pub(crate) async fn run(client: Client, writer: usize, progress: Arc<Progress>) 
         let mut value = Expiring {
             key,
             lives,
-            written: (sent, now()),
+            sent_at: sent,
+            acknowledged_at: now(),
             reads: Vec::new(),
         };
         // Read a few times more after the value is gone, perhaps from the next leader.
-        let mut left = 8;
-        while left > 0 && !progress.is_healed.load(Ordering::Relaxed) {
+        let mut misses_left = 8;
+        while misses_left > 0 && !progress.is_healed.load(Ordering::Relaxed) {
             let began = now();
             if let Ok(read) = client.get(&value.key).await {
-                value.reads.push((began, now(), read.is_some()));
-                left -= usize::from(read.is_none());
+                let found = read.is_some();
+                value.reads.push(Read {
+                    began,
+                    ended: now(),
+                    found,
+                });
+                if !found {
+                    misses_left -= 1;
+                }
             }
             tokio::time::sleep(Duration::from_millis(400)).await;
         }

@@ -6,6 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::broken_links::Breakage;
+use crate::network::CLIENTS;
 use crate::randomness::Dice;
 use crate::services::ServiceFault;
 use crate::wiretap::Message;
@@ -244,26 +245,27 @@ pub(crate) fn plan_for_bank(
         } else {
             1_000..=3_000
         };
-        faults.extend((at < to).then_some(Fault {
-            at,
-            kind,
-            lasts: Duration::from_millis(dice.within(lasts_ms)),
-        }));
+        let lasts = Duration::from_millis(dice.within(lasts_ms));
+        if at < to {
+            faults.push(Fault { at, kind, lasts });
+        }
     }
     faults
 }
 
+/// Draws some of the hosts from `first` to `last`, but neither none nor all.
+fn draw_some_hosts(dice: &mut Dice, first: usize, last: usize) -> BTreeSet<usize> {
+    loop {
+        let hosts: BTreeSet<usize> = (first..=last).filter(|_| dice.once_in(2)).collect();
+        if !hosts.is_empty() && hosts.len() <= last - first {
+            return hosts;
+        }
+    }
+}
+
+/// Draws a fault of the machines or the network. The numbers of an arm of the match are its weight.
 fn draw(dice: &mut Dice, nodes: usize) -> FaultKind {
     let node = dice.within(1..=nodes as u64) as usize;
-    // Returns some of the hosts from `first` on, but neither none nor all.
-    let some = |dice: &mut Dice, first: usize| {
-        loop {
-            let hosts: BTreeSet<usize> = (first..=nodes).filter(|_| dice.once_in(2)).collect();
-            if !hosts.is_empty() && hosts.len() <= nodes - first {
-                return hosts;
-            }
-        }
-    };
     if nodes > 1 && dice.once_in(8) {
         let breakage = Breakage::draw(dice, &Vec::from_iter(1..=nodes));
         return if dice.once_in(4) {
@@ -284,20 +286,22 @@ fn draw(dice: &mut Dice, nodes: usize) -> FaultKind {
             nodes: BTreeSet::from([node]),
         },
         7 if nodes > 1 => FaultKind::PowerCut {
-            nodes: some(dice, 1),
+            nodes: draw_some_hosts(dice, 1, nodes),
         },
         8 | 9 => FaultKind::Pause { node },
         7 | 10..=12 => FaultKind::Partition {
-            hosts: some(dice, 0),
+            hosts: draw_some_hosts(dice, CLIENTS, nodes),
             one_way: dice.once_in(3),
         },
         13 => FaultKind::SlowNetwork,
-        14 | 15 => FaultKind::Reset {
-            hosts: (
-                node,
-                (node + dice.within(1..=nodes as u64) as usize) % (nodes + 1),
-            ),
-        },
+        14 | 15 => {
+            // The other host is any but the node, and may be that of the clients.
+            let offset = dice.within(1..=nodes as u64) as usize;
+            let other = (node + offset) % (nodes + 1);
+            FaultKind::Reset {
+                hosts: (node, other),
+            }
+        }
         16 | 17 => {
             let ahead_ms = dice.within(100..=24 * 60 * 60 * 1000) as i64;
             FaultKind::WrongClock {

@@ -63,8 +63,8 @@ impl Process {
         self.tasks.spawn_local(task);
     }
 
-    /// Lets the process run until the world's clock shows `until`. If it did not run for a while,
-    /// its clock jumps first.
+    /// Lets the process run until the world's clock shows `until`. Set `jumps` if it did not run
+    /// for a while: its clock then jumps first.
     pub(crate) fn run(&self, until: Duration, jumps: bool) {
         let (started, epoch) = self.started;
         time::run_as(Some(self.started));
@@ -256,7 +256,7 @@ impl Controls {
         self.stall.notify_one();
     }
 
-    /// Takes that back, unless it has happened.
+    /// Withdraws [`Controls::stall_catalog`], unless the replica already stands still.
     pub(crate) fn spare_catalog(&self) {
         self.stall.notified().now_or_never();
     }
@@ -317,6 +317,14 @@ impl NodeHost {
         self.started.lock().clone()
     }
 
+    /// Returns the node, if it runs.
+    pub(crate) fn running(&self) -> Option<Arc<ClusterNode>> {
+        match self.started() {
+            Started::Runs(node) => Some(node),
+            _ => None,
+        }
+    }
+
     /// Returns why the node is not ready, or `None` if it is.
     pub(crate) fn not_ready(&self) -> Option<String> {
         let Some(process) = &self.process else {
@@ -368,6 +376,7 @@ impl NodeHost {
         let durable_terms = std::mem::take(&mut self.durable_terms);
         let Services { bucket, keys } = self.services.clone();
         let stall = self.stall.clone();
+
         process.spawn(async move {
             let adjust = |config: &mut NodeConfig| {
                 config.stores = bucket.stores();
@@ -465,6 +474,7 @@ impl NodeHost {
             ..ServerConfig::default()
         };
         if self.settings.resizes {
+            // Node 1 founds the cluster alone. After losing its disk, it joins like the others.
             config.expect = 0;
             if self.id == 1 && !self.was_wiped {
                 config.expect = 1;
@@ -498,9 +508,8 @@ async fn stall_catalog(node: Arc<ClusterNode>, stall: Arc<Notify>) {
 /// term, although this rarely happens.
 fn check_votes(node: &ClusterNode, durable_terms: &BTreeMap<u32, u64>) {
     for (shard_id, shard) in node.replication().shards() {
-        if let Some(term) = durable_terms
-            .get(&shard_id)
-            .filter(|term| shard.term() < **term)
+        if let Some(&term) = durable_terms.get(&shard_id)
+            && shard.term() < term
         {
             observer::fail(format!(
                 "a replica of shard {shard_id} forgot its vote in term {term}"

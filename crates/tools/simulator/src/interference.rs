@@ -42,64 +42,74 @@ impl Interference {
     /// Takes the messages that were sent since the last call, and returns what is due.
     pub(crate) fn step(&mut self, now: Duration, overheard: Vec<Overheard>) -> Vec<Action> {
         for overheard in overheard {
-            if let Some(index) = self
-                .ambushes
-                .iter()
-                .position(|(ambush, _)| ambush.message == overheard.message)
-            {
-                let (
-                    Ambush {
-                        hits_sender,
-                        delay_ms,
-                        blow,
-                        ..
-                    },
-                    lasts,
-                ) = self.ambushes.remove(index);
-                let node = if hits_sender {
-                    overheard.sender
-                } else {
-                    overheard.receiver
-                };
-                let kind = match blow {
-                    Blow::Kill => FaultKind::Kill { node },
-                    Blow::PowerCut => FaultKind::PowerCut {
-                        nodes: BTreeSet::from([node]),
-                    },
-                    Blow::Pause => FaultKind::Pause { node },
-                    Blow::Isolate => FaultKind::Partition {
-                        hosts: BTreeSet::from([node]),
-                        one_way: false,
-                    },
-                    Blow::Mute => FaultKind::Partition {
-                        hosts: BTreeSet::from([node]),
-                        one_way: true,
-                    },
-                };
-                let at = now + Duration::from_millis(delay_ms);
-                self.plan(at, Action::Strike(Fault { at, kind, lasts }));
-            }
-            // All messages of a transaction are about equally late, so that a copy of Release often
-            // follows that of Lock.
-            let mut dice = Dice::new(overheard.transaction_id, "copies");
-            if now < self.copies_until && dice.once_in(COPIES_ONE_IN) {
-                let most_ms = dice.one_of(&[20, 300, 2_000]);
-                let delay =
-                    Duration::from_millis(dice.within(0..=most_ms) + rand::random_range(0..=40));
-                self.plan(now + delay, Action::Deliver(Box::new(overheard)));
-            }
+            self.spring_ambush(now, &overheard);
+            self.plan_copy(now, overheard);
         }
-        std::iter::from_fn(|| {
-            self.actions
-                .first_entry()
-                .filter(|first| first.key().0 <= now)
-                .map(|due| due.remove())
-        })
-        .collect()
+
+        let mut due_actions = Vec::new();
+        while let Some(first) = self.actions.first_entry() {
+            let (due_at, _) = *first.key();
+            if due_at > now {
+                break;
+            }
+            due_actions.push(first.remove());
+        }
+        due_actions
+    }
+
+    /// Plans the blow of the oldest ambush that waits for this kind of message, if there is one.
+    fn spring_ambush(&mut self, now: Duration, overheard: &Overheard) {
+        let waiting = self
+            .ambushes
+            .iter()
+            .position(|(ambush, _)| ambush.message == overheard.message);
+        let Some(index) = waiting else {
+            return;
+        };
+        let (ambush, lasts) = self.ambushes.remove(index);
+
+        let victim = if ambush.hits_sender {
+            overheard.sender
+        } else {
+            overheard.receiver
+        };
+        let kind = fault_of_blow(ambush.blow, victim);
+        let at = now + Duration::from_millis(ambush.delay_ms);
+        self.plan(at, Action::Strike(Fault { at, kind, lasts }));
+    }
+
+    /// Plans a late copy of the message, if its transaction is one of those that are copied.
+    fn plan_copy(&mut self, now: Duration, overheard: Overheard) {
+        // All messages of a transaction are about equally late, so that a copy of Release often
+        // follows that of Lock.
+        let mut dice = Dice::new(overheard.transaction_id, "copies");
+        if now >= self.copies_until || !dice.once_in(COPIES_ONE_IN) {
+            return;
+        }
+
+        let delay_ms_max = dice.one_of(&[20, 300, 2_000]);
+        let delay_ms = dice.within(0..=delay_ms_max);
+        let jitter_ms: u64 = rand::random_range(0..=40);
+        let at = now + Duration::from_millis(delay_ms + jitter_ms);
+        self.plan(at, Action::Deliver(Box::new(overheard)));
     }
 
     fn plan(&mut self, at: Duration, action: Action) {
         self.planned += 1;
         self.actions.insert((at, self.planned), action);
+    }
+}
+
+fn fault_of_blow(blow: Blow, node: usize) -> FaultKind {
+    match blow {
+        Blow::Kill => FaultKind::Kill { node },
+        Blow::PowerCut => FaultKind::PowerCut {
+            nodes: BTreeSet::from([node]),
+        },
+        Blow::Pause => FaultKind::Pause { node },
+        Blow::Isolate | Blow::Mute => FaultKind::Partition {
+            hosts: BTreeSet::from([node]),
+            one_way: blow == Blow::Mute,
+        },
     }
 }

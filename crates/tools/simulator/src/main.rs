@@ -61,14 +61,16 @@ struct Arguments {
     #[arg(long)]
     seed: Option<u64>,
     /// Run this many seeds.
-    #[arg(long, default_value_t = 100, conflicts_with = "seed", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 100, conflicts_with = "seed")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     seeds: u64,
     /// The first seed. Default: a new one, which is printed.
     #[arg(long, conflicts_with = "seed")]
     from: Option<u64>,
     /// The distance between two seeds. Multiples of 2 split shards, and multiples of 3 resize the
     /// cluster.
-    #[arg(long, default_value_t = 1, requires = "from", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, default_value_t = 1, requires = "from")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     step: u16,
     /// Begin no further runs after this many minutes.
     #[arg(long, conflicts_with = "seed", value_parser = clap::value_parser!(u64).range(1..))]
@@ -107,7 +109,6 @@ struct Arguments {
 
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
-    let lasts = Duration::from_secs(arguments.seconds);
     let Some(seed) = arguments.seed else {
         anyhow::ensure!(
             arguments.faults.is_none() && !arguments.raft,
@@ -129,6 +130,11 @@ fn main() -> anyhow::Result<ExitCode> {
     if !arguments.child {
         return campaign::repeat(&std::env::args().skip(1).collect::<Vec<_>>());
     }
+    simulate(seed, arguments)
+}
+
+/// Makes one run in this process, and prints its result.
+fn simulate(seed: u64, arguments: Arguments) -> anyhow::Result<ExitCode> {
     randomness::seed(seed);
     time::begin();
     let is_steady = arguments.bank || arguments.timing.is_some() || arguments.cost.is_some();
@@ -137,11 +143,13 @@ fn main() -> anyhow::Result<ExitCode> {
     } else {
         time::of_blocking_work
     });
+
     let prints = std::env::var_os(campaign::TRACE).is_some();
     if !prints && arguments.cost.is_none() {
         campaign::limit_processor_time(arguments.seconds)?;
     }
     let observer = Observer::install(prints, arguments.raft)?;
+
     if let Some(scenario) = arguments.timing {
         return campaign::print_result(seed, &timing::run(scenario, seed, &observer), &observer);
     }
@@ -152,6 +160,7 @@ fn main() -> anyhow::Result<ExitCode> {
             &observer,
         );
     }
+
     let only = arguments
         .faults
         .map(|faults| faults.into_iter().collect::<BTreeSet<usize>>());
@@ -159,14 +168,17 @@ fn main() -> anyhow::Result<ExitCode> {
     let outcome = world::run(
         &Plan {
             seed,
-            lasts,
+            lasts: Duration::from_secs(arguments.seconds),
             only,
             is_bank_only: arguments.bank,
         },
         &observer,
     )?;
-    if let Some(number) =
-        last_wanted.filter(|number| outcome.violation.is_none() && *number >= outcome.planned)
+
+    // A broken promise ends a run early, which explains the faults that it has not reached.
+    if outcome.violation.is_none()
+        && let Some(number) = last_wanted
+        && number >= outcome.planned
     {
         anyhow::bail!(
             "--faults names fault {number}, but the run ended before fault {}",

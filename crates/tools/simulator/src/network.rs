@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::{Buf as _, Bytes};
 use cirrus_platform::{Connector, Stream};
 use futures::FutureExt as _;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio::time::Sleep;
@@ -71,6 +71,55 @@ enum Presence {
     Silent,
 }
 
+/// What an attempt to connect meets.
+enum Response {
+    Accepted {
+        host: usize,
+        listener: mpsc::UnboundedSender<Box<dyn Stream>>,
+    },
+    Refused,
+    Silence,
+}
+
+impl State {
+    /// Returns the host to which an address leads the host `from`.
+    fn resolve(&self, from: usize, address: &str) -> Option<&(usize, Presence)> {
+        if !self.misdirects || from == CLIENTS {
+            return self.hosts.get(address);
+        }
+        // It leads to the host with the next address, and the last one leads to the first.
+        let next = self
+            .hosts
+            .iter()
+            .find(|(other, _)| other.as_str() > address);
+        let (_, host) = next.or(self.hosts.first_key_value())?;
+        Some(host)
+    }
+
+    fn respond(&self, from: usize, address: &str) -> Response {
+        let Some(&(to, ref presence)) = self.resolve(from, address) else {
+            return Response::Refused;
+        };
+        let is_blocked = self.blocked.contains(&(from, to));
+        if is_blocked && self.rejects {
+            return Response::Refused;
+        }
+        let is_cut = self.cuts.contains(&(from, to)) || self.cuts.contains(&(to, from));
+        if is_blocked || is_cut {
+            return Response::Silence;
+        }
+
+        match presence {
+            Presence::Listens(listener) => Response::Accepted {
+                host: to,
+                listener: listener.clone(),
+            },
+            Presence::Refuses => Response::Refused,
+            Presence::Silent => Response::Silence,
+        }
+    }
+}
+
 /// One direction of a connection.
 struct Pipe {
     from: usize,
@@ -85,6 +134,39 @@ struct Pipe {
     /// Whether the connection broke.
     broken: bool,
     reader: Option<Waker>,
+}
+
+impl Pipe {
+    /// Returns when the next bytes arrive, or else the end of the stream, if either was sent.
+    fn next_arrival(&self) -> Option<Duration> {
+        match self.arriving.front() {
+            Some((at, _)) => Some(*at),
+            None => self.ends,
+        }
+    }
+
+    /// Moves as much of the oldest write as fits into the buffer. If none is left, the buffer stays
+    /// empty, which means the end of the stream.
+    fn read_into(&mut self, buffer: &mut ReadBuf<'_>) {
+        let Some((_, bytes)) = self.arriving.front_mut() else {
+            return;
+        };
+        let length = bytes.len().min(buffer.remaining());
+        buffer.put_slice(&bytes[..length]);
+        bytes.advance(length);
+        if bytes.is_empty() {
+            self.arriving.pop_front();
+        }
+    }
+}
+
+/// Releases the pipe's lock, and then wakes the task that waits to read from it.
+fn unlock_and_wake(mut pipe: MutexGuard<'_, Pipe>) {
+    let reader = pipe.reader.take();
+    drop(pipe);
+    if let Some(reader) = reader {
+        reader.wake();
+    }
 }
 
 impl Network {
@@ -226,29 +308,28 @@ impl Network {
             let mut pipe = pipe.lock();
             if concerned(&pipe) {
                 pipe.broken = true;
-                let reader = pipe.reader.take();
-                drop(pipe);
-                reader.into_iter().for_each(Waker::wake);
+                unlock_and_wake(pipe);
             }
         }
     }
 
+    /// Draws how long the next message takes.
     fn delay(&self) -> Duration {
         let mut state = self.0.lock();
-        let most = state.slow_max_us.unwrap_or(state.delay_max_us);
-        let is_slow = state.has_spikes && state.dice.once_in(100);
-        state.distance
-            + Duration::from_micros(
-                state
-                    .dice
-                    .within(2_000..=if is_slow { most * 20 } else { most }),
-            )
+        let mut delay_max_us = state.slow_max_us.unwrap_or(state.delay_max_us);
+        if state.has_spikes && state.dice.once_in(100) {
+            delay_max_us *= 20;
+        }
+        let delay_us = state.dice.within(2_000..=delay_max_us);
+        state.distance + Duration::from_micros(delay_us)
     }
 
+    /// Whether a cut or the firewall holds up what is sent through the pipe.
     fn is_cut(&self, pipe: &Pipe) -> bool {
         let state = self.0.lock();
-        state.cuts.contains(&(pipe.from, pipe.to))
-            || pipe.opened.0 == pipe.from && state.blocked.contains(&pipe.opened)
+        let (opener, _) = pipe.opened;
+        let is_blocked = opener == pipe.from && state.blocked.contains(&pipe.opened);
+        is_blocked || state.cuts.contains(&(pipe.from, pipe.to))
     }
 
     /// Returns what opens connections from a host.
@@ -261,37 +342,14 @@ impl Network {
 
     async fn dial(self, from: usize, address: String) -> io::Result<Box<dyn Stream>> {
         tokio::time::sleep(self.delay()).await;
-        let reached = {
-            let state = self.0.lock();
-            let named = match state.misdirects && from != CLIENTS {
-                true => state
-                    .hosts
-                    .iter()
-                    .find(|(other, _)| **other > address)
-                    .or(state.hosts.first_key_value()),
-                false => state.hosts.get_key_value(&address),
-            };
-            match named.map(|(_, host)| host) {
-                Some((to, _)) if state.blocked.contains(&(from, *to)) => {
-                    state.rejects.then_some(None)
-                }
-                Some((to, _))
-                    if state.cuts.contains(&(from, *to)) || state.cuts.contains(&(*to, from)) =>
-                {
-                    None
-                }
-                Some((_, Presence::Silent)) => None,
-                Some((to, Presence::Listens(sender))) => Some(Some((*to, sender.clone()))),
-                Some((_, Presence::Refuses)) | None => Some(None),
-            }
+        let response = self.0.lock().respond(from, &address);
+        let (to, listener) = match response {
+            Response::Accepted { host, listener } => (host, listener),
+            Response::Refused => return Err(io::ErrorKind::ConnectionRefused.into()),
+            // The caller waits for its own time limit.
+            Response::Silence => return std::future::pending().await,
         };
-        // Nobody answers, so the caller waits for its own time limit.
-        let Some(reached) = reached else {
-            return std::future::pending().await;
-        };
-        let Some((to, accepted)) = reached else {
-            return Err(io::ErrorKind::ConnectionRefused.into());
-        };
+
         let there = self.pipe(from, to, (from, to));
         let back = self.pipe(to, from, (from, to));
         let end = |incoming: &Arc<Mutex<Pipe>>, outgoing: &Arc<Mutex<Pipe>>| End {
@@ -301,12 +359,14 @@ impl Network {
             timer: None,
             wiretap: None,
         };
-        accepted
+        listener
             .send(Box::new(end(&there, &back)))
             .map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
+
         let mut near = end(&back, &there);
-        near.wiretap =
-            (from != CLIENTS && self.0.lock().overheard.is_some()).then(|| Wiretap::new(from, to));
+        if from != CLIENTS && self.0.lock().overheard.is_some() {
+            near.wiretap = Some(Wiretap::new(from, to));
+        }
         tokio::time::sleep(self.delay()).await;
         Ok(Box::new(near))
     }
@@ -354,9 +414,7 @@ impl End {
         if pipe.ends.is_none() {
             pipe.ends = Some(pipe.last.max(now + delay));
         }
-        let reader = pipe.reader.take();
-        drop(pipe);
-        reader.into_iter().for_each(Waker::wake);
+        unlock_and_wake(pipe);
     }
 }
 
@@ -367,42 +425,28 @@ impl AsyncRead for End {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         loop {
-            let arrives = {
-                let now = time::now();
-                let mut pipe = self.incoming.lock();
-                if pipe.broken {
-                    return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
-                }
-                let is_cut = self.network.is_cut(&pipe);
-                let next = pipe
-                    .arriving
-                    .front()
-                    .map(|(at, _)| *at)
-                    .or(pipe.ends)
-                    .filter(|_| !is_cut);
-                match next {
-                    Some(at) if at <= now => {
-                        // If nothing is left, this is the end of the stream.
-                        if let Some((_, bytes)) = pipe.arriving.front_mut() {
-                            let length = bytes.len().min(buffer.remaining());
-                            buffer.put_slice(&bytes[..length]);
-                            bytes.advance(length);
-                            if bytes.is_empty() {
-                                pipe.arriving.pop_front();
-                            }
-                        }
-                        return Poll::Ready(Ok(()));
-                    }
-                    next => {
-                        pipe.reader = Some(context.waker().clone());
-                        next.map(|at| at - now)
-                    }
-                }
+            let now = time::now();
+            let mut pipe = self.incoming.lock();
+            if pipe.broken {
+                return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+            }
+
+            let arrives_at = if self.network.is_cut(&pipe) {
+                None
+            } else {
+                pipe.next_arrival()
             };
-            let Some(arrives) = arrives else {
+            if arrives_at.is_some_and(|at| at <= now) {
+                pipe.read_into(buffer);
+                return Poll::Ready(Ok(()));
+            }
+
+            pipe.reader = Some(context.waker().clone());
+            drop(pipe);
+            let Some(arrives_at) = arrives_at else {
                 return Poll::Pending;
             };
-            let mut timer = Box::pin(tokio::time::sleep(arrives));
+            let mut timer = Box::pin(tokio::time::sleep(arrives_at - now));
             if timer.poll_unpin(context).is_pending() {
                 self.timer = Some(timer);
                 return Poll::Pending;
@@ -423,19 +467,17 @@ impl AsyncWrite for End {
         if pipe.broken || self.incoming.lock().broken {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
+
+        // Bytes never overtake those that were sent before.
         pipe.last = pipe.last.max(now + delay);
         let at = pipe.last;
         pipe.arriving.push_back((at, Bytes::copy_from_slice(bytes)));
-        let reader = pipe.reader.take();
-        drop(pipe);
-        reader.into_iter().for_each(Waker::wake);
-        if let Some(heard) = self.wiretap.as_mut().map(|wiretap| wiretap.hear(bytes)) {
-            self.network
-                .0
-                .lock()
-                .overheard
-                .get_or_insert_default()
-                .extend(heard);
+        unlock_and_wake(pipe);
+
+        if let Some(wiretap) = &mut self.wiretap {
+            let heard = wiretap.hear(bytes);
+            let mut state = self.network.0.lock();
+            state.overheard.get_or_insert_default().extend(heard);
         }
         Poll::Ready(Ok(bytes.len()))
     }

@@ -39,6 +39,8 @@ pub(crate) async fn init(client: &Client) -> Result<()> {
     Ok(())
 }
 
+/// Grows the cluster to three nodes and to five. Then removes two random nodes, each after a drain,
+/// after its death, or as it is.
 pub(crate) async fn resize(client: Client, progress: Arc<Progress>) {
     let operator = Operator { client, progress };
     for added in [[2, 3], [4, 5]] {
@@ -70,7 +72,7 @@ pub(crate) async fn resize(client: Client, progress: Arc<Progress>) {
 /// has healed. Does not wait for the results.
 pub(crate) async fn rearrange(client: &Client, settings: &Settings, progress: &Progress) {
     let mut shard_count = settings.shards;
-    let mut drains = settings.nodes == 4;
+    let mut must_drain = settings.nodes == 4;
     let request = DrainNodeRequest {
         node_id: rand::random_range(1..=4),
         ..Default::default()
@@ -83,9 +85,12 @@ pub(crate) async fn rearrange(client: &Client, settings: &Settings, progress: &P
                 shard_count: shard_count + 1,
                 ..Default::default()
             };
-            shard_count += u32::from(client.admin().split_shards(split).await.is_ok());
-        } else if drains && rand::random_ratio(1, 3) {
-            drains = client.admin().drain_node(request).await.is_err();
+            if client.admin().split_shards(split).await.is_ok() {
+                shard_count += 1;
+            }
+        } else if must_drain && rand::random_ratio(1, 3) {
+            let answer = client.admin().drain_node(request).await;
+            must_drain = answer.is_err();
         }
     }
 }

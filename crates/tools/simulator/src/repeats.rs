@@ -37,8 +37,9 @@ impl Repeated {
         })
         .await?;
         let count = std::str::from_utf8(found.as_deref().unwrap_or(b"0"))?.parse::<i64>()?;
+        let is_lost = count != 1 && !answers.is_empty();
         ensure!(
-            count <= 1 && (count == 1 || answers.is_empty()),
+            count <= 1 && !is_lost,
             "{key} was incremented {count} times, answers {answers:?}"
         );
         Ok(())

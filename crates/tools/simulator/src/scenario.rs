@@ -45,6 +45,7 @@ pub(crate) async fn run(config: ClientConfig, site: Site) {
     *site.progress.ended.lock() = Some(ended.map_err(|error| format!("{error:#}")));
 }
 
+/// Runs all clients beside the faults, and checks their promises once the world has healed.
 async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
     let Site {
         settings, progress, ..
@@ -56,30 +57,7 @@ async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
     if settings.awaits_init {
         operator::init(&client).await?;
     }
-    let upload = async |name: &str, source: &str| {
-        within(PATIENCE, "a library is uploaded", async || {
-            Ok(client
-                .admin()
-                .upload_library(name.to_owned(), source.to_owned())
-                .await?)
-        })
-        .await
-    };
-    upload("counter", COUNTER_LIBRARY).await?;
-    upload("ticks", TICKS_LIBRARY).await?;
-    let schedule = ScheduleProcedureRequest {
-        name: "ticks".to_owned(),
-        procedure: "ticks.tick".to_owned(),
-        key: "ticks".into(),
-        every_ms: 700,
-        missed_ticks: MissedTicks::CatchUp.into(),
-        ..Default::default()
-    };
-    within(PATIENCE, "a schedule is created", async || {
-        Ok(client.admin().schedule_procedure(schedule.clone()).await?)
-    })
-    .await?;
-
+    prepare_procedures(&client).await?;
     within(PATIENCE, "a setting is changed", async || {
         set(
             &client,
@@ -89,6 +67,7 @@ async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
         .await
     })
     .await?;
+
     let workloads = Workloads::start(&client, &config, site).await?;
     let mut splitting = None;
     if settings.splits > 0 {
@@ -120,10 +99,12 @@ async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
         })
         .collect();
     progress.is_ready.store(true, Ordering::Relaxed);
+
     let mut rounds = Vec::new();
     while !progress.is_healed.load(Ordering::Relaxed) {
         rounds.push(round(&client, rounds.len(), progress).await?);
     }
+
     // This comes first, since differences in sessions and in values with a time to live disappear
     // by themselves.
     check_replicas(&client, settings.nodes.min(3)).await?;
@@ -133,20 +114,14 @@ async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
     check_writes(&client).await?;
     for (keys, recorder) in rounds {
         read_all(&client, &keys, &recorder).await?;
-        match check(&recorder.history()) {
-            Verdict::Linearizable => {}
-            Verdict::Violated(violation) => bail!("the history is not linearizable: {violation:?}"),
-            Verdict::Undecided(longest) => {
-                bail!("the checker found no legal order in time: {longest:?}")
-            }
-        }
+        check_linearizable(&recorder)?;
     }
-    for expiring in expiring {
-        expiring.await?.iter().try_for_each(Expiring::check)?;
+    for task in expiring {
+        task.await?.iter().try_for_each(Expiring::check)?;
     }
-    for repeated in repeated {
-        for repeated in repeated.await? {
-            Repeated::check(&repeated, &client).await?;
+    for task in repeated {
+        for request in task.await? {
+            Repeated::check(&request, &client).await?;
         }
     }
     check_schedule(&client).await?;
@@ -155,6 +130,45 @@ async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
     })
     .await?;
     workloads.check().await
+}
+
+/// Uploads the libraries, and creates the schedule that [`check_schedule`] checks.
+async fn prepare_procedures(client: &Client) -> Result<()> {
+    let upload = async |name: &str, source: &str| {
+        within(PATIENCE, "a library is uploaded", async || {
+            Ok(client
+                .admin()
+                .upload_library(name.to_owned(), source.to_owned())
+                .await?)
+        })
+        .await
+    };
+    upload("counter", COUNTER_LIBRARY).await?;
+    upload("ticks", TICKS_LIBRARY).await?;
+
+    let schedule = ScheduleProcedureRequest {
+        name: "ticks".to_owned(),
+        procedure: "ticks.tick".to_owned(),
+        key: "ticks".into(),
+        every_ms: 700,
+        missed_ticks: MissedTicks::CatchUp.into(),
+        ..Default::default()
+    };
+    within(PATIENCE, "a schedule is created", async || {
+        Ok(client.admin().schedule_procedure(schedule.clone()).await?)
+    })
+    .await?;
+    Ok(())
+}
+
+fn check_linearizable(recorder: &Recorder) -> Result<()> {
+    match check(&recorder.history()) {
+        Verdict::Linearizable => Ok(()),
+        Verdict::Violated(violation) => bail!("the history is not linearizable: {violation:?}"),
+        Verdict::Undecided(longest) => {
+            bail!("the checker found no legal order in time: {longest:?}")
+        }
+    }
 }
 
 /// Leaves out whatever transactions across shards do not depend on.
@@ -215,15 +229,11 @@ async fn read_all(client: &Client, keys: &[String], recorder: &Recorder) -> Resu
             let invocation = recorder.invoke(usize::MAX, key, Operation::Get);
             let found = client.get(key).await;
             let ending = match &found {
-                Ok(found) => {
-                    let value = found
-                        .as_deref()
-                        .map(std::str::from_utf8)
-                        .transpose()?
-                        .map(str::parse)
-                        .transpose()?;
-                    Ending::Answered(Outcome::Value(value))
+                Ok(Some(bytes)) => {
+                    let value = std::str::from_utf8(bytes)?.parse()?;
+                    Ending::Answered(Outcome::Value(Some(value)))
                 }
+                Ok(None) => Ending::Answered(Outcome::Value(None)),
                 Err(_) => Ending::Refused,
             };
             recorder.finish(invocation, ending);
@@ -256,15 +266,15 @@ async fn check_schedule(client: &Client) -> Result<()> {
         caught_up.runs == last && caught_up.skipped == 0 && caught_up.failures == 0,
         "{caught_up:?}"
     );
+
     // The count is exact if no tick runs while it is read.
     let (runs, counted) = within(
         PATIENCE,
         "the count is read between two ticks",
         async || {
             let runs = schedule_progress(client).await?.runs;
-            let counted: u64 =
-                std::str::from_utf8(&client.get("{ticks}ticks").await?.unwrap_or_default())?
-                    .parse()?;
+            let stored = client.get("{ticks}ticks").await?.unwrap_or_default();
+            let counted: u64 = std::str::from_utf8(&stored)?.parse()?;
             ensure!(
                 schedule_progress(client).await?.runs == runs,
                 "another tick ran"

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use cirrus_client::Client;
 use cirrus_proto::v1::SplitShardsRequest;
 use cirrus_tests::placement::{check_split, scanned_keys};
@@ -15,14 +15,14 @@ use crate::progress::{PATIENCE, Progress};
 
 const PREFIX: &str = "kept-";
 
-fn kept() -> Vec<String> {
+fn unchanging_keys() -> Vec<String> {
     (10..30).map(|nth| format!("{PREFIX}{nth}")).collect()
 }
 
 /// Writes keys that nobody changes afterwards, so that only a split can bring them into a new
 /// shard.
 pub(crate) async fn prepare(client: &Client) -> Result<()> {
-    for key in kept() {
+    for key in unchanging_keys() {
         within(PATIENCE, "a key is written", async || {
             Ok(client.put(key.clone(), "value").await?)
         })
@@ -48,7 +48,7 @@ pub(crate) async fn run(client: Client, settings: Settings, progress: Arc<Progre
             asked += 1;
         }
         if let Ok(found) = scanned_keys(&client, PREFIX).await {
-            ensure!(found == kept(), "a scan found {found:?}");
+            ensure!(found == unchanging_keys(), "a scan found {found:?}");
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
@@ -61,7 +61,6 @@ pub(crate) async fn run(client: Client, settings: Settings, progress: Arc<Progre
         scanned_keys(&client, PREFIX).await
     })
     .await?;
-    (found == kept())
-        .then_some(())
-        .with_context(|| format!("the last scan found {found:?}"))
+    ensure!(found == unchanging_keys(), "the last scan found {found:?}");
+    Ok(())
 }

@@ -60,6 +60,7 @@ impl Wiretap {
         unread.extend_from_slice(bytes);
         let mut payloads = Vec::new();
         while let Some(mut header) = unread.get(..FRAME_HEADER_BYTES) {
+            // A header begins with three bytes for the length of the payload, and one for its kind.
             let frame_bytes = FRAME_HEADER_BYTES + header.get_uint(3) as usize;
             let kind = header.get_u8();
             if unread.len() < frame_bytes {
@@ -69,9 +70,9 @@ impl Wiretap {
                 .split_to(frame_bytes)
                 .freeze()
                 .split_off(FRAME_HEADER_BYTES);
-            payloads.extend(
-                (kind == DATA_FRAME && payload.len() > MESSAGE_HEADER_BYTES).then_some(payload),
-            );
+            if kind == DATA_FRAME && payload.len() > MESSAGE_HEADER_BYTES {
+                payloads.push(payload);
+            }
         }
         payloads
             .into_iter()
@@ -79,12 +80,15 @@ impl Wiretap {
             .collect()
     }
 
+    /// Returns the Lock or Release that a frame carries, if it is exactly one such message.
     fn decode(&self, mut payload: Bytes) -> Option<Overheard> {
         let _flag = payload.get_u8();
         let message_bytes = payload.get_u32() as usize;
-        let request =
-            ExecuteRequest::decode(Some(payload).filter(|rest| rest.len() == message_bytes)?)
-                .ok()?;
+        if payload.len() != message_bytes {
+            return None;
+        }
+
+        let request = ExecuteRequest::decode(payload).ok()?;
         let execute_request::Kind::Command(command) = request.kind? else {
             return None;
         };

@@ -14,10 +14,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cirrus_client::ClientConfig;
+use cirrus_node::ClusterNode;
 
 use self::injection::{Condition, Later};
 use crate::disk::DISK_ERROR;
-use crate::faults::{plan, plan_for_bank};
+use crate::faults::{self, Fault};
 use crate::host::{NodeHost, Process, STEP, Settings, Started};
 use crate::interference::Interference;
 use crate::network::{CLIENTS, Network, address};
@@ -105,9 +106,9 @@ struct World {
 }
 
 /// Runs a simulation to its end.
-pub(crate) fn run(plan_of_run: &Plan, observer: &Observer) -> Result<Outcome> {
-    let seed = plan_of_run.seed;
-    let settings = if plan_of_run.is_bank_only {
+pub(crate) fn run(plan: &Plan, observer: &Observer) -> Result<Outcome> {
+    let seed = plan.seed;
+    let settings = if plan.is_bank_only {
         Settings::draw_for_bank(seed)
     } else {
         Settings::draw(seed)
@@ -146,14 +147,10 @@ pub(crate) fn run(plan_of_run: &Plan, observer: &Observer) -> Result<Outcome> {
         interference: Interference::default(),
         operations_min,
         // With fewer faults, the run should not last longer.
-        faults_min: if plan_of_run.only.is_none() {
-            faults_min
-        } else {
-            0
-        },
+        faults_min: if plan.only.is_none() { faults_min } else { 0 },
         outcome: Outcome::default(),
     };
-    if let Err(violation) = world.run(plan_of_run) {
+    if let Err(violation) = world.run(plan) {
         world.outcome.violation = Some(format!("{violation:#}"));
     }
     world.outcome.operations = world.progress.operations.load(Ordering::Relaxed);
@@ -164,7 +161,36 @@ pub(crate) fn run(plan_of_run: &Plan, observer: &Observer) -> Result<Outcome> {
 }
 
 impl World {
-    fn run(&mut self, plan_of_run: &Plan) -> Result<()> {
+    /// Starts the cluster, lets the faults happen, and waits for the clients' verdict.
+    fn run(&mut self, plan: &Plan) -> Result<()> {
+        self.start_founders()?;
+        self.start_clients();
+        self.run_until("the cluster is ready", PATIENCE, |world| {
+            world.progress.is_ready.load(Ordering::Relaxed)
+        })?;
+
+        self.run_faults(plan)?;
+        self.heal_all()?;
+        if self.settings.is_bank_only {
+            self.wait_for_disks()?;
+        } else {
+            self.recover(plan.seed)?;
+        }
+
+        self.progress.is_healed.store(true, Ordering::Relaxed);
+        self.wait_unlocked()?;
+        let patience = PATIENCE * 4 + plan.lasts / 10;
+        self.run_until("the clients are done", patience, |world| {
+            world.progress.ended.lock().is_some()
+        })?;
+
+        let ended = self.progress.ended.lock().take();
+        let verdict = ended.context("the clients are done")?;
+        verdict.map_err(anyhow::Error::msg)
+    }
+
+    /// Starts the nodes with which the cluster begins.
+    fn start_founders(&mut self) -> Result<()> {
         let founders = if self.settings.resizes {
             1
         } else {
@@ -177,7 +203,10 @@ impl World {
         self.progress
             .has_three_nodes
             .store(founders >= 3, Ordering::Relaxed);
-        self.follow_operator()?;
+        self.follow_operator()
+    }
+
+    fn start_clients(&self) {
         let endpoints = (1..=self.settings.nodes).map(address);
         let config = ClientConfig {
             connector: self.network.connector(CLIENTS),
@@ -193,77 +222,53 @@ impl World {
             machines: self.nodes.iter().map(NodeHost::controls).collect(),
         };
         self.clients.spawn(scenario::run(config, site));
-        self.run_until("the cluster is ready", PATIENCE, |world| {
-            world.progress.is_ready.load(Ordering::Relaxed)
-        })?;
+    }
 
+    /// Lets one planned fault after the other happen, until the run has tested enough.
+    fn run_faults(&mut self, plan: &Plan) -> Result<()> {
         let begins = time::now();
-        let ends = begins + plan_of_run.lasts;
-        let mut dice = Dice::new(plan_of_run.seed, "faults");
-        let latest = begins + plan_of_run.lasts * LONGEST;
-        let Settings {
-            nodes,
-            is_bank_only,
-            ..
-        } = self.settings;
-        let mut faults = if is_bank_only {
-            Vec::new()
-        } else {
-            plan(&mut dice, nodes, begins, latest)
-        };
-        faults.extend(plan_for_bank(
-            plan_of_run.seed,
-            nodes,
-            is_bank_only,
-            begins,
-            latest,
-        ));
-        faults.extend(services::plan(
-            plan_of_run.seed,
-            &self.settings,
-            begins,
-            latest,
-        ));
-        faults.sort_by_key(|fault| fault.at);
+        let ends = begins + plan.lasts;
+        let ends_at_latest = begins + plan.lasts * LONGEST;
+        let faults = self.plan_faults(plan.seed, begins, ends_at_latest);
+
         for (number, fault) in faults.into_iter().enumerate() {
-            let at = fault.at;
             self.run_until("the next fault", PATIENCE, |world| {
-                time::now() >= at || world.did_enough(ends)
+                time::now() >= fault.at || world.did_enough(ends)
             })?;
             if self.did_enough(ends) {
                 break;
             }
+
             self.outcome.planned = number + 1;
-            if plan_of_run
-                .only
-                .as_ref()
-                .is_none_or(|only| only.contains(&number))
-            {
+            let is_wanted = plan.only.as_ref().is_none_or(|only| only.contains(&number));
+            if is_wanted {
                 self.happen(number, fault);
             }
         }
-        self.heal_all()?;
-        if is_bank_only {
-            let working = self
-                .hosts()
-                .map(|host| host.disk.hangs_until())
-                .max()
-                .unwrap_or_default();
-            self.run_until("all disks work", PATIENCE, |_| time::now() >= working)?;
-        } else {
-            self.recover(plan_of_run.seed)?;
+        Ok(())
+    }
+
+    /// Returns all faults between two moments, in the order of their times.
+    fn plan_faults(&self, seed: u64, from: Duration, to: Duration) -> Vec<Fault> {
+        let nodes = self.settings.nodes;
+        let is_bank_only = self.settings.is_bank_only;
+
+        let mut planned = Vec::new();
+        if !is_bank_only {
+            let mut dice = Dice::new(seed, "faults");
+            planned.extend(faults::plan(&mut dice, nodes, from, to));
         }
-        self.progress.is_healed.store(true, Ordering::Relaxed);
-        self.wait_unlocked()?;
-        self.run_until(
-            "the clients are done",
-            PATIENCE * 4 + plan_of_run.lasts / 10,
-            |world| world.progress.ended.lock().is_some(),
-        )?;
-        let ended = self.progress.ended.lock().take();
-        ended
-            .context("the clients are done")?
-            .map_err(anyhow::Error::msg)
+        planned.extend(faults::plan_for_bank(seed, nodes, is_bank_only, from, to));
+        planned.extend(services::plan(seed, &self.settings, from, to));
+        planned.sort_by_key(|fault| fault.at);
+        planned
+    }
+
+    /// Lets all hosts run until no disk hangs.
+    fn wait_for_disks(&mut self) -> Result<()> {
+        let hang_ends = self.hosts().map(|host| host.disk.hangs_until());
+        let all_work_at = hang_ends.max().unwrap_or_default();
+        self.run_until("all disks work", PATIENCE, |_| time::now() >= all_work_at)
     }
 
     /// Lets the cluster recover from the faults while the clients go on.
@@ -282,10 +287,17 @@ impl World {
 
     /// Whether the run has lasted long enough, and has tested enough.
     fn did_enough(&self, ends: Duration) -> bool {
-        time::now() >= ends
-            && (self.is_operator_done() || time::now() >= ends + OPERATOR_OVERTIME)
-            && self.progress.operations.load(Ordering::Relaxed) >= self.operations_min
-            && self.outcome.faults.values().sum::<u64>() >= self.faults_min
+        let now = time::now();
+        if now < ends {
+            return false;
+        }
+        if !self.is_operator_done() && now < ends + OPERATOR_OVERTIME {
+            return false;
+        }
+
+        let operations = self.progress.operations.load(Ordering::Relaxed);
+        let faults: u64 = self.outcome.faults.values().sum();
+        operations >= self.operations_min && faults >= self.faults_min
     }
 
     /// Lets all hosts run until the condition holds.
@@ -307,112 +319,138 @@ impl World {
                 bail!("{failure}");
             }
             self.step()?;
-            if time::now().as_millis().is_multiple_of(10_000) && !self.are_all_ready() {
+
+            let is_report_due = time::now().as_millis().is_multiple_of(10_000);
+            if is_report_due && !self.are_all_ready() {
                 self.observer.line(&self.describe());
             }
         }
         Ok(())
     }
 
+    /// Lets each host run for one [`STEP`], and then does what has become due.
     fn step(&mut self) -> Result<()> {
         let now = time::now() + STEP;
-        for host in self
-            .nodes
-            .iter()
-            .filter(|host| !self.paused.contains(&host.id))
-        {
-            host.run(now, self.jumping.remove(&host.id), &self.observer);
+        for host in &self.nodes {
+            if !self.paused.contains(&host.id) {
+                let jumps = self.jumping.remove(&host.id);
+                host.run(now, jumps, &self.observer);
+            }
         }
         self.clients.run(now, false);
         time::set(now);
+
         self.crash_doomed();
         self.interfere();
-        while let Some(entry) = self
-            .later
-            .first_entry()
-            .filter(|entry| entry.key().0 <= now)
-        {
-            let ((_, number), later) = entry.remove_entry();
+        while let Some(entry) = self.later.first_entry() {
+            let (due_at, number) = *entry.key();
+            if due_at > now {
+                break;
+            }
+            let later = entry.remove();
             self.happens_later(number, later)?;
         }
+
         if now.as_millis().is_multiple_of(LOOK_INTERVAL.as_millis()) {
-            self.look()?;
+            self.check_lost_replicas()?;
+            for id in 1..=self.nodes.len() {
+                self.supervise(id)?;
+            }
             self.follow_operator()?;
         }
         Ok(())
     }
 
-    /// Checks that no shard has two leaders in one term and that no replica loses its data without
-    /// a reason. Starts failed nodes again.
-    fn look(&mut self) -> Result<()> {
-        let before = std::mem::replace(
-            &mut self.lost_replicas,
-            self.observer.counter("cirrus_replicas_lost_total"),
-        );
+    /// Checks that no replica has lost its data since the last call, unless a disk was damaged.
+    fn check_lost_replicas(&mut self) -> Result<()> {
+        let before = self.lost_replicas;
+        self.lost_replicas = self.observer.counter("cirrus_replicas_lost_total");
         ensure!(
             self.lost_replicas == before || !self.damaged.is_empty(),
             "a replica lost its data on a sound disk"
         );
-        for index in 0..self.nodes.len() {
-            let id = self.nodes[index].id;
-            let problem = match self.nodes[index].started() {
-                Started::Starting => continue,
-                Started::Restarting => {
-                    self.restart(id)?;
-                    continue;
-                }
-                Started::Failed(problem) => Some(problem),
-                Started::Stopped => Some("it stopped without being asked to".to_owned()),
-                Started::Runs(node) => {
-                    for (shard_id, shard) in node.replication().shards() {
-                        let view = shard.leader().borrow().clone();
-                        if view.is_here {
-                            let first =
-                                *self
-                                    .leaders
-                                    .entry((shard_id, view.term))
-                                    .or_insert_with(|| {
-                                        self.observer.line(&format!(
-                                            "node {id} leads shard {shard_id} in term {}",
-                                            view.term
-                                        ));
-                                        id
-                                    });
-                            ensure!(
-                                first == id,
-                                "nodes {first} and {id} both lead shard {shard_id} in term {}",
-                                view.term
-                            );
-                        }
-                    }
-                    // A node may be ready while it still has a damaged replica of a shard that has
-                    // moved away.
-                    if self.damaged.contains(&id)
-                        && self.nodes[index].not_ready().is_none()
-                        && node.replication().lost_replicas().is_empty()
-                    {
-                        self.damaged.remove(&id);
-                    }
-                    // If the node cannot go on, its supervisor starts it again.
-                    node.replication().failed()
-                }
-            };
-            if let Some(problem) = problem.filter(|_| self.nodes[index].process.is_some()) {
-                let is_expected = self.damaged.contains(&id) || problem.contains(DISK_ERROR);
-                ensure!(is_expected, "node {id} cannot go on: {problem}");
-                self.observer
-                    .line(&format!("node {id} failed and starts again: {problem}"));
-                self.crash(id, false);
-                if !problem.contains(DISK_ERROR) && self.damaged.remove(&id) {
-                    // What the error says: remove the data, so that the other nodes fill it again.
-                    self.nodes[index].wipe();
-                }
-                self.do_later(RESTART_DELAY, Later::Start(id));
+        Ok(())
+    }
+
+    /// Checks a node that runs, and starts one again that cannot go on.
+    fn supervise(&mut self, id: usize) -> Result<()> {
+        let problem = match self.nodes[id - 1].started() {
+            Started::Starting => None,
+            Started::Restarting => return self.restart(id),
+            Started::Failed(problem) => Some(problem),
+            Started::Stopped => Some("it stopped without being asked to".to_owned()),
+            Started::Runs(node) => {
+                self.check_sole_leader(id, &node)?;
+                self.notice_repair(id, &node);
+                node.replication().failed()
             }
+        };
+
+        let has_process = self.nodes[id - 1].process.is_some();
+        match problem {
+            Some(problem) if has_process => self.restart_failed(id, &problem),
+            _ => Ok(()),
+        }
+    }
+
+    /// Records the terms in which a node leads, and checks that no other node has led in them.
+    fn check_sole_leader(&mut self, id: usize, node: &ClusterNode) -> Result<()> {
+        for (shard_id, shard) in node.replication().shards() {
+            let view = shard.leader().borrow().clone();
+            if !view.is_here {
+                continue;
+            }
+
+            let term = view.term;
+            if let Some(&first) = self.leaders.get(&(shard_id, term)) {
+                ensure!(
+                    first == id,
+                    "nodes {first} and {id} both lead shard {shard_id} in term {term}"
+                );
+                continue;
+            }
+            self.observer
+                .line(&format!("node {id} leads shard {shard_id} in term {term}"));
+            self.leaders.insert((shard_id, term), id);
         }
         Ok(())
     }
 
+    /// Stops counting a node as damaged once it has got over the damage.
+    fn notice_repair(&mut self, id: usize, node: &ClusterNode) {
+        if !self.damaged.contains(&id) {
+            return;
+        }
+        // A node may be ready while it still has a damaged replica of a shard that has moved away.
+        let is_ready = self.nodes[id - 1].not_ready().is_none();
+        if is_ready && node.replication().lost_replicas().is_empty() {
+            self.damaged.remove(&id);
+        }
+    }
+
+    /// Ends a node that cannot go on, and plans its next start. Only a fault of its disk excuses
+    /// such a failure.
+    fn restart_failed(&mut self, id: usize, problem: &str) -> Result<()> {
+        let is_disk_error = problem.contains(DISK_ERROR);
+        let is_damaged = self.damaged.contains(&id);
+        ensure!(
+            is_damaged || is_disk_error,
+            "node {id} cannot go on: {problem}"
+        );
+
+        self.observer
+            .line(&format!("node {id} failed and starts again: {problem}"));
+        self.crash(id, false);
+        if is_damaged && !is_disk_error {
+            // What the error says: remove the data, so that the other nodes fill it again.
+            self.damaged.remove(&id);
+            self.nodes[id - 1].wipe();
+        }
+        self.do_later(RESTART_DELAY, Later::Start(id));
+        Ok(())
+    }
+
+    /// Starts a node, unless it runs or is out of service.
     fn start(&mut self, id: usize) -> Result<()> {
         let host = &mut self.nodes[id - 1];
         if host.process.is_none() && self.in_service.contains(&id) {
@@ -421,6 +459,7 @@ impl World {
         Ok(())
     }
 
+    /// Ends a node's process at once. Returns whether it had one.
     fn crash(&mut self, id: usize, loses_power: bool) -> bool {
         let runs = self.nodes[id - 1].process.is_some();
         if runs {
@@ -441,23 +480,14 @@ impl World {
 
     /// Says how each node is, for an error.
     fn describe(&self) -> String {
-        let node = |host: &NodeHost| {
-            format!(
-                "node {}: {}",
-                host.id,
-                host.not_ready().unwrap_or("is ready".to_owned())
-            )
-        };
-        let operator = self
-            .progress
-            .operator_waits_for
-            .lock()
-            .as_ref()
-            .map(|what| format!("the operator waits until {what}"));
-        self.hosts()
-            .map(node)
-            .chain(operator)
-            .collect::<Vec<_>>()
-            .join("; ")
+        let mut parts = Vec::new();
+        for host in self.hosts() {
+            let state = host.not_ready().unwrap_or("is ready".to_owned());
+            parts.push(format!("node {}: {state}", host.id));
+        }
+        if let Some(goal) = &*self.progress.operator_waits_for.lock() {
+            parts.push(format!("the operator waits until {goal}"));
+        }
+        parts.join("; ")
     }
 }

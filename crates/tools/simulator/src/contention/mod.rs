@@ -175,6 +175,7 @@ impl Contention {
         id
     }
 
+    /// Returns the error with which a write was answered, if any.
     fn error_of(&self, id: WriteId) -> Option<ClientError> {
         self.writes.borrow()[id].answer.clone()?.err()
     }
@@ -299,6 +300,8 @@ impl Contention {
 type RunsByTarget = BTreeMap<Target, Vec<u64>>;
 
 impl Write {
+    /// Whether these rows fit the write's answer: none, unless it was acknowledged, or the same
+    /// runs 1, 2, and so on in each of its databases, unless it was refused.
     fn explains(&self, found: &RunsByTarget) -> bool {
         let Some(runs) = found.values().next() else {
             // A schedule may be deleted before its first tick.

@@ -113,9 +113,10 @@ async fn probe_neighbour(contention: &Contention, until: Instant) -> Result<Vec<
         let writer = Writer::of_one(method, neighbour);
         probe(writer.kind, until, async || {
             let id = contention.write_and_wait(&writer).await?;
-            contention
-                .error_of(id)
-                .map_or(Ok(()), |error| Err(error.into()))
+            match contention.error_of(id) {
+                Some(error) => Err(error.into()),
+                None => Ok(()),
+            }
         })
         .await
     });

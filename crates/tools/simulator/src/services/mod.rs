@@ -102,11 +102,10 @@ pub(crate) fn plan(seed: u64, settings: &Settings, from: Duration, to: Duration)
             (ServiceFault::Keys(outage), settings.encrypts)
         };
         let lasts = Duration::from_millis(dice.within(100..=20_000));
-        faults.extend((is_used && at < to).then_some(Fault {
-            at,
-            kind: FaultKind::Service(fault),
-            lasts,
-        }));
+        if is_used && at < to {
+            let kind = FaultKind::Service(fault);
+            faults.push(Fault { at, kind, lasts });
+        }
     }
     faults
 }

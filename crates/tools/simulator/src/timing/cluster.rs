@@ -56,10 +56,9 @@ impl Cluster {
             restart: None,
             clients: Process::start()?,
         };
-        cluster
-            .nodes
-            .iter()
-            .for_each(|host| host.disk.make_steady());
+        for host in &cluster.nodes {
+            host.disk.make_steady();
+        }
         cluster.start_again(&Vec::from_iter(cluster.ids()))?;
         Ok(cluster)
     }
@@ -78,8 +77,10 @@ impl Cluster {
 
     /// Starts nodes that are off.
     pub(super) fn switch_on(&mut self, ids: &[usize]) -> Result<()> {
-        ids.iter()
-            .try_for_each(|id| Ok(self.nodes[id - 1].start(&self.network)?))
+        for id in ids {
+            self.nodes[id - 1].start(&self.network)?;
+        }
+        Ok(())
     }
 
     /// Starts nodes that are off. Waits until all nodes are ready, and each data shard is led by
@@ -101,11 +102,7 @@ impl Cluster {
 
     /// Returns a node, if it runs.
     pub(super) fn node(&self, id: usize) -> Option<Arc<ClusterNode>> {
-        if let Started::Runs(node) = self.nodes[id - 1].started() {
-            Some(node)
-        } else {
-            None
-        }
+        self.nodes[id - 1].running()
     }
 
     /// Returns why a node is not ready, or `None` if it is.
@@ -122,13 +119,11 @@ impl Cluster {
     /// Returns the highest term of each shard.
     pub(super) fn terms(&self) -> BTreeMap<u32, u64> {
         let mut terms = BTreeMap::new();
-        for (shard_id, shard) in self
-            .ids()
-            .filter_map(|id| self.node(id))
-            .flat_map(|node| node.replication().shards())
-        {
-            let term = terms.entry(shard_id).or_default();
-            *term = shard.term().max(*term);
+        for node in self.hosts().filter_map(NodeHost::running) {
+            for (shard_id, shard) in node.replication().shards() {
+                let term = terms.entry(shard_id).or_default();
+                *term = shard.term().max(*term);
+            }
         }
         terms
     }
@@ -260,15 +255,14 @@ impl Cluster {
 
     fn step(&mut self) -> Result<()> {
         let now = time::now() + STEP;
-        for host in self
-            .nodes
-            .iter()
-            .filter(|host| !self.paused.contains(&host.id))
-        {
-            host.run(now, false, &self.observer);
+        for host in &self.nodes {
+            if !self.paused.contains(&host.id) {
+                host.run(now, false, &self.observer);
+            }
         }
         self.clients.run(now, false);
         time::set(now);
+
         self.continue_restart()?;
         for id in self.ids() {
             match self.nodes[id - 1].started() {
@@ -278,6 +272,10 @@ impl Cluster {
                 Started::Starting | Started::Runs(_) => {}
             }
         }
-        observer::failure().map_or(Ok(()), |failure| bail!("{failure}"))
+
+        if let Some(failure) = observer::failure() {
+            bail!("{failure}");
+        }
+        Ok(())
     }
 }

@@ -35,9 +35,10 @@ pub(crate) fn run(request: Request, seed: u64, observer: &Observer) -> Outcome {
         let client = cluster.client(leader, PATIENCE)?;
         let uploader = client.clone();
         cluster.block_on(async move { uploader.upload("cost", LIBRARY).await })??;
-        for (request, count) in [(Request::Put, 1), (request, 5)] {
-            load(cluster, &client, &keys, request, count)?;
-        }
+
+        // These create the keys and warm the nodes up, and are not counted.
+        load(cluster, &client, &keys, Request::Put, 1)?;
+        load(cluster, &client, &keys, request, 5)?;
         counted_load(cluster, &client, &keys, request)
     });
     Outcome {

@@ -164,6 +164,8 @@ fn check_outage(cluster: &mut Cluster, running: Running, bound: Duration) -> Res
             .await
             .map(|recorder| (ended, recorder.history()))
     })??;
+
+    // The end of the run counts as a moment, too, in case the writes have never resumed.
     let writes = history
         .values()
         .flatten()
@@ -171,22 +173,22 @@ fn check_outage(cluster: &mut Cluster, running: Running, bound: Duration) -> Res
     let mut moments: Vec<Duration> = writes.map(|event| event.ended).chain([ended]).collect();
     moments.sort_unstable();
     let pauses = moments.windows(2).map(|pair| (pair[1] - pair[0], pair[0]));
-    let (outage, from) = pauses.max().context("no write was acknowledged")?;
-    cluster
-        .check("writes resume", outage, bound)
-        .with_context(|| {
-            let during = history
-                .values()
-                .flatten()
-                .filter(|event| event.ended > from && event.at < from + outage);
-            let during: Vec<String> = during
-                .map(|event| format!("{event}, until {} ms", event.ended.as_millis()))
-                .collect();
-            format!(
-                "these requests ran during the pause, counted from the clients' start:\n{}\n",
-                during.join("\n")
-            )
-        })?;
+    let (outage, outage_began) = pauses.max().context("no write was acknowledged")?;
+    let outage_ended = outage_began + outage;
+
+    if let Err(error) = cluster.check("writes resume", outage, bound) {
+        let mut requests = Vec::new();
+        for event in history.values().flatten() {
+            if event.ended > outage_began && event.at < outage_ended {
+                requests.push(format!("{event}, until {} ms", event.ended.as_millis()));
+            }
+        }
+        return Err(error.context(format!(
+            "these requests ran during the pause, counted from the clients' start:\n{}\n",
+            requests.join("\n")
+        )));
+    }
+
     ensure!(
         matches!(check(&history), Verdict::Linearizable),
         "the history is not linearizable"
@@ -260,9 +262,9 @@ fn stop_all(cluster: &mut Cluster) -> Result<()> {
 fn stop_last(cluster: &mut Cluster) -> Result<()> {
     let last = cluster.leader_of(SHARD)?;
     let _running = load(cluster, &[last])?;
-    others(last)
-        .into_iter()
-        .for_each(|id| cluster.kill(id, false));
+    for id in others(last) {
+        cluster.kill(id, false);
+    }
     cluster.run_for(Duration::from_millis(200))?;
     cluster.stop(&[last], STOPS_WITHIN)
 }
@@ -270,9 +272,9 @@ fn stop_last(cluster: &mut Cluster) -> Result<()> {
 fn minority(cluster: &mut Cluster) -> Result<()> {
     // Each node leads one shard, so the survivor led one and followed in the others.
     for survivor in [1, 2] {
-        others(survivor)
-            .into_iter()
-            .for_each(|id| cluster.kill(id, false));
+        for id in others(survivor) {
+            cluster.kill(id, false);
+        }
         let killed = time::now();
         check_refuses_in_time(cluster, survivor)?;
         let has_noticed = |cluster: &Cluster| {
@@ -312,18 +314,21 @@ fn minority(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-fn idle(cluster: &mut Cluster) -> Result<()> {
-    let all_sleep = |cluster: &Cluster| {
-        let sleeps = |id| {
-            cluster.node(id).is_some_and(|node| {
-                node.replication()
-                    .shards()
-                    .values()
-                    .all(|it| it.is_asleep())
-            })
+/// Whether all nodes run, and all their replicas sleep.
+fn all_sleep(cluster: &Cluster) -> bool {
+    for id in NODES {
+        let Some(node) = cluster.node(id) else {
+            return false;
         };
-        NODES.into_iter().all(sleeps)
-    };
+        let shards = node.replication().shards();
+        if !shards.values().all(|shard| shard.is_asleep()) {
+            return false;
+        }
+    }
+    true
+}
+
+fn idle(cluster: &mut Cluster) -> Result<()> {
     cluster.within(Duration::from_secs(10), "all replicas sleep", all_sleep)?;
     // A refused pre-vote changes no term, so only the requests show a sleeping follower whose timer
     // still runs.

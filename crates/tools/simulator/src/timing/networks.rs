@@ -68,7 +68,7 @@ fn check_steady(cluster: &mut Cluster, ids: &[usize]) -> Result<()> {
     Ok(())
 }
 
-fn check_returns(cluster: &mut Cluster) -> Result<()> {
+fn repair_links_and_settle(cluster: &mut Cluster) -> Result<()> {
     cluster.network().block(BTreeSet::new(), false);
     cluster.start_again(&[])
 }
@@ -112,19 +112,18 @@ pub(super) fn unreachable_leader(cluster: &mut Cluster) -> Result<()> {
     cluster
         .network()
         .block(Breakage::Incoming(leader).blocked(NODES.len()), false);
+    let successors = others(leader);
     cluster.within(HANDS_OVER_WITHIN, "the others lead its shards", |cluster| {
-        led.iter().all(|shard_id| {
-            others(leader)
-                .iter()
-                .any(|id| cluster.leads(*id, *shard_id))
-        })
+        let has_moved = |shard_id: &u32| successors.iter().any(|id| cluster.leads(*id, *shard_id));
+        led.iter().all(has_moved)
     })?;
+
     check_serve(cluster, &NODES, SERVES_WITHIN)?;
     check_steady(cluster, &others(leader))?;
     for id in NODES {
         check_warns(cluster, id, &format!("cannot connect to node {leader}"))?;
     }
-    check_returns(cluster)
+    repair_links_and_settle(cluster)
 }
 
 /// A leader can no longer connect to any node.
@@ -140,12 +139,14 @@ pub(super) fn no_way_out(cluster: &mut Cluster) -> Result<()> {
         .network()
         .block(Breakage::Outgoing(mute).blocked(NODES.len()), false);
     check_serve(cluster, &others(mute), SERVES_WITHIN)?;
+
     let says_so = |cluster: &Cluster| {
         cluster
             .not_ready(mute)
             .is_some_and(|why| why.starts_with("cannot connect to"))
     };
     cluster.within(SERVES_WITHIN, "it says why it is not ready", says_so)?;
+
     // Its answers come by their deadline, too.
     let refused = check_serve(cluster, &[mute], Duration::from_secs(1))
         .err()
@@ -172,7 +173,7 @@ pub(super) fn no_way_out(cluster: &mut Cluster) -> Result<()> {
         others(mute)[0],
         &format!("node {mute} cannot connect to"),
     )?;
-    check_returns(cluster)
+    repair_links_and_settle(cluster)
 }
 
 /// Nodes 1 and 2 do not reach each other.
@@ -185,6 +186,7 @@ pub(super) fn broken_link(cluster: &mut Cluster) -> Result<()> {
     for id in NODES {
         check_warns(cluster, id, "the link between nodes 1 and 2 is broken")?;
     }
+
     // A link that works only now and then moves no leader.
     let before = cluster.terms();
     for _ in 0..2 {
@@ -200,7 +202,7 @@ pub(super) fn broken_link(cluster: &mut Cluster) -> Result<()> {
         "the terms went from {before:?} to {:?}",
         cluster.terms()
     );
-    check_returns(cluster)
+    repair_links_and_settle(cluster)
 }
 
 /// Each of five nodes has a broken link, so that no choice of leaders lets all nodes call them

@@ -26,7 +26,8 @@ use crate::time::true_ms;
 const URL: &str = "s3://bucket/archive";
 /// How far a node's clock is from the true time if no clock was ever wrong, and otherwise. Each
 /// node stays within 500 ms of the median.
-const SKEW_MS: [u64; 2] = [5, 1500];
+const SKEW_MS: u64 = 5;
+const SKEW_AFTER_WRONG_CLOCK_MS: u64 = 1500;
 /// A restore may time out because its machine is slow.
 const ATTEMPTS: usize = 3;
 
@@ -90,25 +91,21 @@ impl Backups {
             every_ms: rand::random_range(0..=1) * 25_000,
             keep,
         };
+        let pause_ms_max = if site.settings.is_bank_only {
+            1000
+        } else {
+            4000
+        };
+
         let mut has_begun = false;
         let mut listings = 0;
-        while site
-            .goes_on(if site.settings.is_bank_only {
-                1000
-            } else {
-                4000
-            })
-            .await
-        {
+        while site.goes_on(pause_ms_max).await {
             if !has_begun {
-                has_begun = set(&client, "archive_interval_ms", interval_ms)
-                    .await
-                    .is_ok()
-                    && create(&client).await.is_ok()
-                    && client.admin().schedule_backups(schedule).await.is_ok();
+                has_begun = begin_archive(&client, interval_ms, schedule).await.is_ok();
             } else if rand::random_ratio(1, 12) {
                 drop(create(&client).await);
             }
+
             let Ok(status) = client.admin().backup_status().await else {
                 continue;
             };
@@ -116,15 +113,21 @@ impl Backups {
             backups
                 .claims_ms
                 .extend(claims.filter(|until_ms| *until_ms > 0));
+
             let listed = backups.list().await?;
-            listings += u32::from(!listed.restorable.spans.is_empty());
-            if !listed.restorable.spans.is_empty() && rand::random_ratio(1, listings) {
+            if listed.restorable.spans.is_empty() {
+                continue;
+            }
+            // Each listing that offers something has the same chance to be the one that is kept.
+            listings += 1;
+            if rand::random_ratio(1, listings) {
                 backups.midway = Some(listed);
             }
         }
         Ok(backups)
     }
 
+    /// Lists the archive, and forgets the claims that this confirms.
     async fn list(&mut self) -> Result<Listed> {
         let listed = Listed::now(&self.site).await?;
         // What the store has lost was true when the cluster said it.
@@ -133,12 +136,8 @@ impl Backups {
         Ok(listed)
     }
 
-    pub(super) async fn check(
-        mut self,
-        ledger: &Ledger,
-        bank: &ClosedBank,
-        copy: Option<&KeyRingCopy>,
-    ) -> Result<()> {
+    /// Waits until the archive reaches past the end of the faults, and returns its listing.
+    async fn wait_until_current(&mut self) -> Result<Listed> {
         let healed_ms = true_ms() + self.skew_ms();
         let client = self.client.clone();
         within(PATIENCE, "there is an archive", async || {
@@ -148,9 +147,10 @@ impl Backups {
             }
         })
         .await?;
+
         // Nobody asks for a backup now, so after a gap or a loss, the cluster must make one by
         // itself.
-        let last = within(2 * PATIENCE, "the present can be restored", async || {
+        within(2 * PATIENCE, "the present can be restored", async || {
             let status = client.admin().backup_status().await?;
             ensure!(
                 status
@@ -170,7 +170,18 @@ impl Backups {
             ensure!(is_current, "{:?}", listed.restorable);
             Ok(listed)
         })
-        .await?;
+        .await
+    }
+
+    /// Checks that the archive has all that the cluster has claimed. Then restores a backup, a
+    /// moment, and the archive as it was during the faults, and compares each with the models.
+    pub(super) async fn check(
+        mut self,
+        ledger: &Ledger,
+        bank: &ClosedBank,
+        copy: Option<&KeyRingCopy>,
+    ) -> Result<()> {
+        let last = self.wait_until_current().await?;
         let spans = &last.restorable.spans;
         ensure!(
             self.claims_ms.is_empty(),
@@ -183,6 +194,7 @@ impl Backups {
             "the archive is damaged: {damage:?}"
         );
 
+        // Backup number 0 names no backup. Without a moment either, everything is restored.
         let request = |backup_number, at_ms: Option<u64>| RestoreRequest {
             pause_timers: false,
             url: URL.to_owned(),
@@ -205,6 +217,7 @@ impl Backups {
         } else {
             rand::random_range(from_ms..=until_ms)
         };
+
         let mut restores = vec![
             (&last, request(backup.number, None), backup.at_ms),
             (&last, request(0, Some(at_ms)), at_ms),
@@ -220,27 +233,30 @@ impl Backups {
                 .last()
                 .context("no moment was offered")?
                 .until_ms;
-            restores.push((midway, request(0, (!passes).then_some(until_ms)), until_ms));
+            let limit_ms = if passes { None } else { Some(until_ms) };
+            restores.push((midway, request(0, limit_ms), until_ms));
         }
+
         for (listed, request, at_ms) in restores {
-            let what = format!("{request:?}, offered as {at_ms} in {:?}", listed.restorable);
+            let description = format!("{request:?}, offered as {at_ms} in {:?}", listed.restorable);
             let is_everything = request.backup_number == 0 && request.until.is_none();
             let latest_ms = if is_everything {
                 u64::MAX
             } else {
                 at_ms + self.skew_ms()
             };
+
             let spare = self
                 .restore(listed, request, copy)
                 .await
-                .with_context(|| what.clone())?;
+                .with_context(|| description.clone())?;
             bank.check(&spare.client, at_ms - self.skew_ms()..=latest_ms)
                 .await
-                .with_context(|| what.clone())?;
+                .with_context(|| description.clone())?;
             ledger
                 .check(&spare.client, at_ms - self.skew_ms()..=latest_ms)
                 .await
-                .context(what)?;
+                .context(description)?;
             super::post::check(&spare.client)
                 .await
                 .context("in a restored cluster")?;
@@ -250,7 +266,11 @@ impl Backups {
     }
 
     fn skew_ms(&self) -> u64 {
-        SKEW_MS[usize::from(self.site.progress.had_wrong_clock.load(Ordering::Relaxed))]
+        if self.site.progress.had_wrong_clock.load(Ordering::Relaxed) {
+            SKEW_AFTER_WRONG_CLOCK_MS
+        } else {
+            SKEW_MS
+        }
     }
 
     async fn restore(
@@ -274,6 +294,14 @@ impl Backups {
         }
         bail!("no restore succeeds: {failures:?}")
     }
+}
+
+/// Sets how often the logs are archived, makes the first backup, and schedules further ones.
+async fn begin_archive(client: &Client, interval_ms: u64, schedule: BackupSchedule) -> Result<()> {
+    set(client, "archive_interval_ms", interval_ms).await?;
+    create(client).await?;
+    client.admin().schedule_backups(schedule).await?;
+    Ok(())
 }
 
 async fn create(client: &Client) -> Result<()> {

@@ -27,7 +27,11 @@ pub(crate) async fn check_replicas(client: &Client, replicas_min: usize) -> Resu
         Ok(None)
     })
     .await?;
-    different.map_or(Ok(()), |shard| bail!("the replicas differ: {shard:?}"))
+
+    if let Some(shard) = different {
+        bail!("the replicas differ: {shard:?}");
+    }
+    Ok(())
 }
 
 /// Checks that every shard accepts new data again.

@@ -38,43 +38,12 @@ pub(super) async fn run(client: &Client, ledger: &Ledger, site: &Site) -> Result
     check_replicas(client, 3).await?;
     node_ids.shuffle(&mut rand::rng());
     let (survivors, lost) = node_ids.split_at(node_ids.len() / 2);
-    let switch = async |node_ids: &[u64], is_on: bool| {
-        for id in node_ids.iter().map(|id| *id as usize) {
-            let mut in_service = site.progress.in_service.lock();
-            _ = if is_on {
-                in_service.insert(id)
-            } else {
-                in_service.remove(&id)
-            };
-        }
-        sleep(SETTLE).await;
-    };
-    let stall_catalogs = || {
-        survivors
-            .iter()
-            .for_each(|id| site.machines[*id as usize - 1].stall_catalog())
-    };
-    // These changes may fail, since the survivors cannot take part in them.
-    let mut has_split = false;
-    match rand::random_range(0..5) {
-        0 | 1 => {
-            switch(survivors, false).await;
-            drop(change_catalog(client, site).await);
-            stall_catalogs();
-            switch(survivors, true).await;
-            sleep(SETTLE).await;
-        }
-        2 | 3 => {
-            stall_catalogs();
-            has_split = true;
-            drop(split(client).await);
-        }
-        _ => {}
-    }
+
+    let has_split = let_catalog_fall_behind(client, site, survivors).await;
     sleep(SETTLE).await;
-    switch(&node_ids, false).await;
+    switch_off(site, &node_ids).await;
     site.machines.iter().for_each(Controls::spare_catalog);
-    switch(survivors, true).await;
+    switch_on(site, survivors).await;
 
     let mut lost_node_ids = lost.to_vec();
     lost_node_ids.sort_unstable();
@@ -95,6 +64,8 @@ pub(super) async fn run(client: &Client, ledger: &Ledger, site: &Site) -> Result
         };
         Ok(recovering.admin().recover_cluster(request).await?)
     };
+
+    // Node id 0 means that no survivor has the shard.
     if plan.shards.iter().any(|shard| shard.node_id == 0) {
         ensure!(
             survivors.len() > 1 || has_split,
@@ -106,6 +77,7 @@ pub(super) async fn run(client: &Client, ledger: &Ledger, site: &Site) -> Result
         );
         return Ok(());
     }
+
     within(PATIENCE, "the cluster is recovered", recover).await?;
     metrics::counter!("operator_recoveries").increment(1);
     metrics::counter!("operator_recoveries_of_old_catalogs")
@@ -113,6 +85,48 @@ pub(super) async fn run(client: &Client, ledger: &Ledger, site: &Site) -> Result
     check_serves(client, ledger, site)
         .await
         .context("after a recovery")
+}
+
+/// Mostly lets the survivors' replicas of the catalog miss some changes, or a split. Returns
+/// whether it has tried a split.
+async fn let_catalog_fall_behind(client: &Client, site: &Site, survivors: &[u64]) -> bool {
+    // These changes may fail, since the survivors cannot take part in them.
+    match rand::random_range(0..5) {
+        0 | 1 => {
+            switch_off(site, survivors).await;
+            drop(change_catalog(client, site).await);
+            stall_catalogs(site, survivors);
+            switch_on(site, survivors).await;
+            sleep(SETTLE).await;
+            false
+        }
+        2 | 3 => {
+            stall_catalogs(site, survivors);
+            drop(split(client).await);
+            true
+        }
+        _ => false,
+    }
+}
+
+async fn switch_on(site: &Site, node_ids: &[u64]) {
+    for id in node_ids {
+        site.progress.in_service.lock().insert(*id as usize);
+    }
+    sleep(SETTLE).await;
+}
+
+async fn switch_off(site: &Site, node_ids: &[u64]) {
+    for id in node_ids {
+        site.progress.in_service.lock().remove(&(*id as usize));
+    }
+    sleep(SETTLE).await;
+}
+
+fn stall_catalogs(site: &Site, node_ids: &[u64]) {
+    for id in node_ids {
+        site.machines[*id as usize - 1].stall_catalog();
+    }
 }
 
 async fn change_catalog(client: &Client, site: &Site) -> Result<()> {

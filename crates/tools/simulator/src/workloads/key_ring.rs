@@ -37,8 +37,8 @@ pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<Ke
     };
     while site.goes_on(pause_ms_max).await {
         match &copy {
-            // The reason can only be told once all nodes answer. Until then, nothing else may give
-            // one.
+            // The copy's key is destroyed. Whether a change explains that shows only once all nodes
+            // answer, so no further change is made, which would explain it in any case.
             Some(copy) if !site.services.keys.has(&copy.cluster_key_id) => {
                 while site.goes_on(1000).await {}
             }
@@ -51,6 +51,7 @@ pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<Ke
             None => copy = take_copy(&client, &site).await.ok(),
         }
     }
+
     let version = within(PATIENCE, "all nodes have the same key ring", async || {
         let status = client
             .admin()
@@ -67,6 +68,7 @@ pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<Ke
         Ok(status.key_ring_version)
     })
     .await?;
+
     // A change whose sender gave up may have come after the copy.
     match copy.filter(|copy| copy.version == version) {
         Some(copy) => {
@@ -86,25 +88,20 @@ pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<Ke
     }
 }
 
-/// Any request may fail during a fault, and still take effect.
+/// Rotates the cluster's keys, or erases a user. Any request may fail during a fault, and still
+/// take effect.
 async fn change_keys(client: &Client, ledger: &Ledger) {
     if rand::random_ratio(1, 3) {
-        return drop(
-            client
-                .admin()
-                .rotate_cluster_keys(RotateClusterKeysRequest {})
-                .await,
-        );
+        let request = RotateClusterKeysRequest {};
+        let _ = client.admin().rotate_cluster_keys(request).await;
+        return;
     }
+
     let user = ledger.begin_erasure();
-    if client
-        .admin()
-        .erase_users(EraseUsersRequest {
-            users: vec![name_of(user).into()],
-        })
-        .await
-        .is_ok()
-    {
+    let request = EraseUsersRequest {
+        users: vec![name_of(user).into()],
+    };
+    if client.admin().erase_users(request).await.is_ok() {
         ledger.acknowledge_erasure(user);
     }
 }

@@ -41,6 +41,7 @@ impl Times {
         }
     }
 
+    /// Whether the request was acknowledged before this time.
     fn precedes(self, at_ms: u64) -> bool {
         self.acknowledged_ms
             .is_some_and(|acknowledged_ms| acknowledged_ms < at_ms)
@@ -67,6 +68,7 @@ impl Ledger {
         Ledger(Rc::new(RefCell::new(vec![User::default(); USERS])))
     }
 
+    /// Chooses a user whose erasure has not begun.
     fn any_user(&self) -> usize {
         let users = self.0.borrow();
         (0..USERS)
@@ -83,10 +85,9 @@ impl Ledger {
     }
 
     pub(super) fn acknowledge_erasure(&self, user: usize) {
-        self.0.borrow_mut()[user]
-            .erasure
-            .iter_mut()
-            .for_each(|erasure| erasure.acknowledged_ms = Some(true_ms()));
+        if let Some(erasure) = &mut self.0.borrow_mut()[user].erasure {
+            erasure.acknowledged_ms = Some(true_ms());
+        }
         metrics::counter!("operator_erasures").increment(1);
     }
 
@@ -96,16 +97,13 @@ impl Ledger {
             let user = self.any_user();
             let number = self.0.borrow()[user].writes.len();
             self.0.borrow_mut()[user].writes.push(Times::now());
+
+            let batch = BatchRequest {
+                operations: operations(&name_of(user), number),
+                request_id: None,
+            };
             // Any request may fail during a fault.
-            if client
-                .raw()
-                .send(BatchRequest {
-                    operations: operations(&name_of(user), number),
-                    request_id: None,
-                })
-                .await
-                .is_ok()
-            {
+            if client.raw().send(batch).await.is_ok() {
                 self.0.borrow_mut()[user].writes[number].acknowledged_ms = Some(true_ms());
             }
         }
@@ -134,24 +132,26 @@ impl Ledger {
             for (number, write) in writes.iter().enumerate() {
                 let has_key = keys.contains(&number);
                 let has_row = rows.contains(&number);
-                let what = || format!("write {number} of {name} ({write:?})");
+                let is_absent = !has_key && !has_row;
+                let describe = || format!("write {number} of {name} ({write:?})");
                 ensure!(
-                    write.sent_ms <= *moment_ms.end() || !(has_key || has_row),
+                    write.sent_ms <= *moment_ms.end() || is_absent,
                     "{} is there too early",
-                    what()
+                    describe()
                 );
                 match erasure {
                     Some(erasure)
                         if erasure.acknowledged_ms.is_some() && write.precedes(erasure.sent_ms) =>
                     {
-                        ensure!(!(has_key || has_row), "{} has outlived its erasure", what());
+                        ensure!(is_absent, "{} has outlived its erasure", describe());
                     }
+                    // The erasure may or may not have reached this write.
                     Some(_) => {}
                     None if write.precedes(*moment_ms.start()) => {
-                        ensure!(has_key && has_row, "{} is missing", what())
+                        ensure!(has_key && has_row, "{} is missing", describe())
                     }
                     // A write whose sender has given up long ago does not arrive between two reads.
-                    None => ensure!(has_key == has_row, "only half of {} is there", what()),
+                    None => ensure!(has_key == has_row, "only half of {} is there", describe()),
                 }
             }
         }
@@ -183,11 +183,15 @@ fn operations(user: &str, number: usize) -> Vec<WriteOperation> {
         key: format!("clerk-{}", rand::random::<u8>()).into(),
         ..Default::default()
     };
-    let first = rand::random::<bool>().then_some(Operation::Put(clerk));
-    let operations = first
-        .into_iter()
-        .chain([Operation::Put(put), Operation::Sql(insert)]);
+    let mut operations = Vec::new();
+    if rand::random() {
+        operations.push(Operation::Put(clerk));
+    }
+    operations.push(Operation::Put(put));
+    operations.push(Operation::Sql(insert));
+
     operations
+        .into_iter()
         .map(|operation| WriteOperation {
             operation: Some(operation),
         })
@@ -211,6 +215,7 @@ async fn read(client: &Client, user: &str) -> Result<(BTreeSet<usize>, BTreeSet<
             .parse()
             .ok()
     });
+
     let statements = vec![statement("SELECT number FROM entries", [])];
     let query = SqlQueryRequest {
         database: Some(database(user, DBNAME)),
@@ -226,6 +231,7 @@ async fn read(client: &Client, user: &str) -> Result<(BTreeSet<usize>, BTreeSet<
         }
         other => other?.results,
     };
+
     let cells = results
         .iter()
         .flat_map(|result| &result.rows)

@@ -29,11 +29,11 @@ fn pair(client: &Client, number: usize) -> (&'static str, &'static str, Database
     (USERS[number], other, client.database(other, "live"))
 }
 
-fn of_rows(rows: Vec<Row>) -> Result<i64> {
+fn number_in_rows(rows: Vec<Row>) -> Result<i64> {
     Ok(rows.first().context("a live query has no row")?.get_at(0)?)
 }
 
-fn of_call(result: LuaValue) -> Result<i64> {
+fn number_in_result(result: LuaValue) -> Result<i64> {
     let numbers: Option<Vec<i64>> = result
         .as_list()
         .and_then(|list| list.iter().map(LuaValue::as_i64).collect());
@@ -63,6 +63,7 @@ pub(super) async fn start(
 }
 
 async fn run(client: Client, site: Site) -> Result<()> {
+    // For each pair, the last numbers that its query and its call have shown, or -1 before any.
     let seen = USERS.map(|_| [Cell::new(-1), Cell::new(-1)]);
     let reading = seen
         .iter()
@@ -72,10 +73,11 @@ async fn run(client: Client, site: Site) -> Result<()> {
             let call =
                 || client.live_call_with("live.both", one, (), CallOptions::new().also_key(other));
             tokio::try_join!(
-                read(|| database.live(QUERY, ()), of_rows, by_sql),
-                read(call, of_call, by_call)
+                read(|| database.live(QUERY, ()), number_in_rows, by_sql),
+                read(call, number_in_result, by_call)
             )
         });
+
     let writing = async {
         while site.goes_on(800).await {
             let (one, _, database) = pair(&client, rand::random_range(0..USERS.len()));
@@ -90,7 +92,8 @@ async fn run(client: Client, site: Site) -> Result<()> {
                 PATIENCE,
                 "the live queries have the result of a fresh one",
                 async || {
-                    let fresh = of_rows(pair(&client, number).2.query(QUERY, ()).await?)?;
+                    let (_, _, database) = pair(&client, number);
+                    let fresh = number_in_rows(database.query(QUERY, ()).await?)?;
                     let last = seen.each_ref().map(Cell::get);
                     ensure!(last == [fresh; 2], "it is {fresh}, and they have {last:?}");
                     Ok(())
@@ -100,6 +103,7 @@ async fn run(client: Client, site: Site) -> Result<()> {
         }
         Ok(())
     };
+
     tokio::select! {
         biased;
         broken = futures::future::try_join_all(reading) => broken.map(drop),
@@ -132,15 +136,18 @@ async fn read<T>(
             }
             Err(error) => {
                 // A node that has lost its disk knows neither the library nor the token at first.
-                let is_new = matches!(
+                let may_be_new_node = matches!(
                     error.reason(),
                     Some(Reason::LibraryNotFound | Reason::Unauthenticated)
                 );
-                let is_wrong = error
+                let blames_request = error
                     .failure
                     .as_ref()
                     .is_some_and(|failure| failure.advice() == Advice::FixRequest);
-                ensure!(is_new || !is_wrong, "a live query has failed: {error}");
+                ensure!(
+                    may_be_new_node || !blames_request,
+                    "a live query has failed: {error}"
+                );
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 if live.has_ended() {
                     live = subscribe();

@@ -12,6 +12,7 @@ use crate::progress::PATIENCE;
 
 pub(super) async fn run(connector: Connector, site: Site) -> Result<()> {
     let mut last = 0;
+    // The increments without an answer that have not shown up in the count, but still may.
     let mut unknown = 0;
     while site.goes_on(500).await {
         let Ok(count) = add(&connector, &site, 1).await else {
@@ -36,27 +37,25 @@ pub(super) async fn run(connector: Connector, site: Site) -> Result<()> {
     Ok(())
 }
 
+/// Returns the command that logs in, which is empty unless the cluster checks rights.
+fn login_command(site: &Site) -> String {
+    let Some(token) = site.progress.token.lock().clone() else {
+        return String::new();
+    };
+    let secret = format!("_token {token}");
+    format!("set login 0 0 {}\r\n{secret}\r\n", secret.len())
+}
+
+/// Adds to the counter through a random node, and returns the sum.
 async fn add(connector: &Connector, site: &Site, delta: u64) -> Result<u64> {
-    let secret = site
-        .progress
-        .token
-        .lock()
-        .as_ref()
-        .map(|token| format!("_token {token}"));
-    let login = secret
-        .map(|secret| format!("set login 0 0 {}\r\n{secret}\r\n", secret.len()))
-        .unwrap_or_default();
+    let login = login_command(site);
+    let commands = format!("{login}ma memcached-counter N0 J{delta} D{delta} v\r\nquit\r\n");
+
     let mut replies = String::new();
     let exchange = async {
-        let mut stream = connector
-            .connect(&address(rand::random_range(1..=site.machines.len())))
-            .await?;
-        stream
-            .write_all(
-                format!("{login}ma memcached-counter N0 J{delta} D{delta} v\r\nquit\r\n")
-                    .as_bytes(),
-            )
-            .await?;
+        let node = rand::random_range(1..=site.machines.len());
+        let mut stream = connector.connect(&address(node)).await?;
+        stream.write_all(commands.as_bytes()).await?;
         stream.read_to_string(&mut replies).await
     };
     tokio::time::timeout(std::time::Duration::from_secs(15), exchange).await??;

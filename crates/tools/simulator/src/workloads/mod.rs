@@ -105,9 +105,10 @@ impl Workloads {
         let bank = bank::start(client, site).await?;
         // Beside the bank alone, the ledger only provides users to erase.
         if !site.settings.is_bank_only || site.settings.encrypts {
-            others.extend(
-                (0..2).map(|_| spawn_local(ledger.clone().run(client.clone(), site.clone()))),
-            );
+            for _ in 0..2 {
+                let writer = ledger.clone().run(client.clone(), site.clone());
+                others.push(spawn_local(writer));
+            }
         }
         if !site.settings.is_bank_only {
             others.push(spawn_local(watchers::run(client.clone(), site.clone())));

@@ -28,29 +28,21 @@ pub(super) async fn start(client: &Client, site: &Site) -> Result<JoinHandle<Res
 
 async fn run(client: Client, site: Site) -> Result<()> {
     while site.goes_on(1500).await {
-        let [user, other] = [(); 2].map(|()| post::user(rand::random_range(0..USERS)));
+        let user = post::user(rand::random_range(0..USERS));
+        let other = post::user(rand::random_range(0..USERS));
+
         // Any request may fail during a fault. The library's own counts say which have taken
         // effect.
-        let _ = match rand::random() {
-            true => {
-                post::arm(
-                    &client,
-                    &user,
-                    (1, rand::random_range(1..5)),
-                    true_ms() + rand::random_range(0..4000),
-                )
-                .await
-            }
-            false => {
-                post::mail(
-                    &client,
-                    (&user, &other),
-                    rand::random_range(1..4),
-                    rand::random_range(0..2),
-                )
-                .await
-            }
-        };
+        let sets_timers: bool = rand::random();
+        if sets_timers {
+            let timers = (1, rand::random_range(1..5));
+            let due_at_ms = true_ms() + rand::random_range(0..4000);
+            let _ = post::arm(&client, &user, timers, due_at_ms).await;
+        } else {
+            let count = rand::random_range(1..4);
+            let hops = rand::random_range(0..2);
+            let _ = post::mail(&client, (&user, &other), count, hops).await;
+        }
     }
     let (timers, messages) = check(&client).await?;
     metrics::counter!("post_timers").increment(timers);

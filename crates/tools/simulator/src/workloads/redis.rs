@@ -15,11 +15,10 @@ use crate::progress::PATIENCE;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 
 async fn connect(connector: &Connector, site: &Site) -> Result<RedisClient> {
-    let mut client = RedisClient::new(Box::new(
-        connector
-            .connect(&address(rand::random_range(1..=site.machines.len())))
-            .await?,
-    ));
+    let node = rand::random_range(1..=site.machines.len());
+    let stream = connector.connect(&address(node)).await?;
+    let mut client = RedisClient::new(Box::new(stream));
+
     let token = site.progress.token.lock().clone();
     if let Some(token) = token {
         client.expect(&format!("AUTH {token}"), "OK").await?;
@@ -40,7 +39,9 @@ pub(super) async fn run(connector: Connector, site: Site) -> Result<()> {
             .await;
         }
     };
-    tokio::join!(append(), append(), wake_worker(&connector, &site)).2?;
+    let ((), (), woken) = tokio::join!(append(), append(), wake_worker(&connector, &site));
+    woken?;
+
     let read = async || {
         timeout(ATTEMPT_TIMEOUT, async {
             Appends::read_lists(&mut connect(&connector, &site).await?).await
@@ -58,29 +59,28 @@ async fn wake_worker(connector: &Connector, site: &Site) -> Result<()> {
     };
     let is_blocked = worker.send("BLPOP jobs 0").await.is_ok();
     while site.goes_on(500).await {}
+
     let push = async || {
-        Ok(show(
-            &timeout(ATTEMPT_TIMEOUT, async {
-                connect(connector, site).await?.call("RPUSH jobs one").await
-            })
-            .await??,
-        )
-        .parse::<u64>()?)
+        let attempt = async { connect(connector, site).await?.call("RPUSH jobs one").await };
+        let reply = timeout(ATTEMPT_TIMEOUT, attempt).await??;
+        let length: u64 = show(&reply).parse()?;
+        Ok(length)
     };
     within(PATIENCE, "a job is pushed", push).await?;
+
     // Only sending shows that the other end has crashed.
-    if is_blocked && worker.send("PING").await.is_ok() {
-        match worker.read().await {
-            Ok(reply) => {
-                ensure!(
-                    show(&reply) == "[jobs one]" || show(&reply).starts_with('-'),
-                    "the worker got {reply:?}"
-                )
-            }
-            Err(error) => ensure!(
-                !error.is::<tokio::time::error::Elapsed>(),
-                "a blocked worker was not woken"
-            ),
+    if !is_blocked || worker.send("PING").await.is_err() {
+        return Ok(());
+    }
+    match worker.read().await {
+        Ok(reply) => {
+            let text = show(&reply);
+            let is_error = text.starts_with('-');
+            ensure!(text == "[jobs one]" || is_error, "the worker got {reply:?}");
+        }
+        Err(error) => {
+            let has_timed_out = error.is::<tokio::time::error::Elapsed>();
+            ensure!(!has_timed_out, "a blocked worker was not woken");
         }
     }
     Ok(())

@@ -48,6 +48,22 @@ async fn set_account(client: &Client, name: &str, roles: &[&str]) -> Result<()> 
     .await
 }
 
+async fn set_role(client: &Client, name: &str, rule: &str) -> Result<()> {
+    let role = Role {
+        name: name.to_owned(),
+        rules: vec![rule.to_owned()],
+    };
+    change(client, Change::SetRole(role)).await
+}
+
+async fn set_library(client: &Client, name: &str, roles: &[&str]) -> Result<()> {
+    let library = LibraryRoles {
+        library: name.to_owned(),
+        roles: roles.iter().map(|role| (*role).to_owned()).collect(),
+    };
+    change(client, Change::SetLibrary(library)).await
+}
+
 async fn token(client: &Client, account: &str) -> Result<CreateTokenResponse> {
     let request = CreateTokenRequest {
         account: account.to_owned(),
@@ -60,68 +76,34 @@ async fn token(client: &Client, account: &str) -> Result<CreateTokenResponse> {
 /// Makes the cluster check rights, and the client its administrator. Returns the client's token.
 pub(super) async fn enforce(client: &Client) -> Result<String> {
     let issued = within(PATIENCE, "the administrator has a token", async || {
-        change(
-            client,
-            Change::SetRole(Role {
-                name: "writer".into(),
-                rules: vec!["allow read,write".into()],
-            }),
-        )
-        .await?;
-        let library = LibraryRoles {
-            library: bank::LIBRARY_NAME.to_owned(),
-            roles: vec!["writer".into()],
-        };
-        change(client, Change::SetLibrary(library)).await?;
+        set_role(client, "writer", "allow read,write").await?;
+        set_library(client, bank::LIBRARY_NAME, &["writer"]).await?;
         set_account(client, "operator", &["writer"]).await?;
-        change(
-            client,
-            Change::SetRole(Role {
-                name: "postman".into(),
-                rules: vec![post::RULE.into()],
-            }),
-        )
-        .await?;
-        let roles = vec!["procedure".into(), "postman".into()];
-        change(
-            client,
-            Change::SetLibrary(LibraryRoles {
-                library: post::LIBRARY_NAME.to_owned(),
-                roles,
-            }),
-        )
-        .await?;
-        let rules = vec![contention::RULE.into()];
-        change(
-            client,
-            Change::SetRole(Role {
-                name: "contender".into(),
-                rules,
-            }),
-        )
-        .await?;
-        let roles = vec!["procedure".into(), "writer".into(), "contender".into()];
-        change(
-            client,
-            Change::SetLibrary(LibraryRoles {
-                library: contention::LIBRARY_NAME.to_owned(),
-                roles,
-            }),
-        )
-        .await?;
+
+        set_role(client, "postman", post::RULE).await?;
+        set_library(client, post::LIBRARY_NAME, &["procedure", "postman"]).await?;
+
+        set_role(client, "contender", contention::RULE).await?;
+        let roles = ["procedure", "writer", "contender"];
+        set_library(client, contention::LIBRARY_NAME, &roles).await?;
+
         token(client, "operator").await
-    });
-    let issued = issued.await?;
-    // If an attempt has taken effect although it failed, the next one is denied.
-    within(PATIENCE, "rights are checked", async || {
-        set_account(client, "operator", &["admin"])
-            .await
-            .or_else(|error| {
-                ensure!(error.downcast_ref().is_some_and(is_denial), error);
-                Ok(())
-            })
     })
     .await?;
+
+    // If an attempt has taken effect although it failed, the next one is denied.
+    within(PATIENCE, "rights are checked", async || match set_account(
+        client,
+        "operator",
+        &["admin"],
+    )
+    .await
+    {
+        Err(error) if error.downcast_ref().is_some_and(is_denial) => Ok(()),
+        answer => answer,
+    })
+    .await?;
+
     client.authorization().set_token(&issued.token)?;
     within(PATIENCE, "all shards check them", async || {
         set_account(client, "operator", &["admin"]).await
@@ -132,15 +114,13 @@ pub(super) async fn enforce(client: &Client) -> Result<String> {
 
 /// Each round has a new account, so that a request which arrives late cannot undo a later one.
 pub(super) async fn run(client: Client, config: ClientConfig, site: Site) -> Result<()> {
+    let pause_ms_max = if site.settings.is_bank_only {
+        3000
+    } else {
+        12_000
+    };
     let mut round = 0;
-    while site
-        .goes_on(if site.settings.is_bank_only {
-            3000
-        } else {
-            12_000
-        })
-        .await
-    {
+    while site.goes_on(pause_ms_max).await {
         round += 1;
         let account = format!("guest-{round}");
         let config = ClientConfig {
@@ -157,11 +137,13 @@ pub(super) async fn run(client: Client, config: ClientConfig, site: Site) -> Res
         let Ok((guest, token_id)) = prepare.await else {
             continue;
         };
+
         let granted = guest.put(account.clone(), "granted").await;
         ensure!(
             !granted.as_ref().is_err_and(is_denial),
             "{account} was denied after its grant: {granted:?}"
         );
+
         let revocation = if rand::random() {
             Change::RevokeToken(token_id)
         } else {

@@ -42,8 +42,10 @@ impl Spare {
         stores: Stores,
         copy: Option<&KeyRingCopy>,
     ) -> Result<Spare> {
-        let host = LAST_HOST.replace(LAST_HOST.get() + 1) + 1;
+        let host = LAST_HOST.get() + 1;
+        LAST_HOST.set(host);
         let address = format!("spare-{host}:7100");
+
         let disk = SimulatedDisk::new(Dice::new(rand::random(), "spare"));
         disk.make_steady();
         let disk = disk.mount();
@@ -52,6 +54,7 @@ impl Spare {
             cirrus_storage::create_directory(&*disk, Path::new(DATA_DIR))?;
             cirrus_storage::replace_file(&*disk, Path::new(KEY_RING), &copy.file)?;
         }
+
         let mut config = ServerConfig {
             listen: address.clone(),
             http_listen: format!("spare-{host}:7180"),
@@ -70,6 +73,7 @@ impl Spare {
                 )
             });
         };
+
         let machine = Machine {
             disk,
             connector: site.network.connector(host),
@@ -80,6 +84,7 @@ impl Spare {
         let node = server.node.clone();
         let (running, dropped) = oneshot::channel();
         tokio::task::spawn_local(server.serve(accepted, async { drop(dropped.await) }));
+
         let config = ClientConfig {
             connector: site.network.connector(CLIENTS),
             clock,

@@ -18,9 +18,27 @@ use crate::progress::PATIENCE;
 
 /// Enough to have some in every shard.
 const COUNTERS: usize = 6;
-/// The prefixes, the sizes of their batches, and how long their clients pause at most, in
-/// milliseconds.
-const WATCHERS: [(&str, u32, u64); 2] = [("watched", 0, 0), ("watched{0}", 1, 3000)];
+/// A quick watcher of all counters, and a slow one of the first.
+const WATCHERS: [Watcher; 2] = [
+    Watcher {
+        prefix: "watched",
+        batch_size: 0,
+        pause_ms_max: 0,
+    },
+    Watcher {
+        prefix: "watched{0}",
+        batch_size: 1,
+        pause_ms_max: 3000,
+    },
+];
+
+#[derive(Clone, Copy)]
+struct Watcher {
+    prefix: &'static str,
+    /// 0 leaves the size to the cluster.
+    batch_size: u32,
+    pause_ms_max: u64,
+}
 
 /// The last value that a watcher has seen of each counter.
 type Seen = Rc<RefCell<BTreeMap<Bytes, i64>>>;
@@ -47,13 +65,13 @@ pub(super) async fn run(client: Client, site: Site) -> Result<()> {
             // a new one.
             let mut first = None;
             within(PATIENCE, "the watchers have caught up", async || {
-                let wanted = *first.get_or_insert(client.increment(counter.clone(), 1).await?);
+                let sum = client.increment(counter.clone(), 1).await?;
+                let wanted = *first.get_or_insert(sum);
                 tokio::time::sleep(Duration::from_millis(100)).await;
-                for (_, seen) in WATCHERS
-                    .iter()
-                    .zip(&seen)
-                    .filter(|((prefix, ..), _)| counter.starts_with(prefix))
-                {
+                for (watcher, seen) in WATCHERS.iter().zip(&seen) {
+                    if !counter.starts_with(watcher.prefix) {
+                        continue;
+                    }
                     let last = seen.borrow().get(counter.as_bytes()).copied();
                     ensure!(
                         last >= Some(wanted),
@@ -74,11 +92,12 @@ pub(super) async fn run(client: Client, site: Site) -> Result<()> {
 }
 
 /// Returns only if a promise is broken.
-async fn watch(
-    client: &Client,
-    (prefix, batch_size, pause_ms_max): (&'static str, u32, u64),
-    seen: &Seen,
-) -> Result<()> {
+async fn watch(client: &Client, watcher: Watcher, seen: &Seen) -> Result<()> {
+    let Watcher {
+        prefix,
+        batch_size,
+        pause_ms_max,
+    } = watcher;
     let open = || {
         client.raw().watch(WatchRequest {
             prefix: prefix.into(),
@@ -103,12 +122,9 @@ async fn watch(
                 continue;
             }
         };
-        for pair in message
-            .changes
-            .into_iter()
-            .flat_map(|change| change.keys)
-            .filter_map(|key| key.pair)
-        {
+
+        let keys = message.changes.into_iter().flat_map(|change| change.keys);
+        for pair in keys.filter_map(|key| key.pair) {
             let value: i64 = std::str::from_utf8(&pair.value)?.parse()?;
             let before = seen.borrow_mut().insert(pair.key.clone(), value);
             ensure!(

@@ -34,6 +34,7 @@ pub(super) enum Condition {
 }
 
 impl World {
+    /// Plans a step. The end of a condition replaces the end that was planned before.
     pub(super) fn do_later(&mut self, delay: Duration, later: Later) {
         self.last_step += 1;
         if let Later::End(condition) = &later {
@@ -43,6 +44,7 @@ impl World {
             .insert((time::now() + delay, self.last_step), later);
     }
 
+    /// Takes the step with this number, which [`World::do_later`] has planned.
     pub(super) fn happens_later(&mut self, number: u64, later: Later) -> Result<()> {
         match later {
             Later::Start(id) => {
@@ -68,6 +70,7 @@ impl World {
                     Condition::FullDisk(id) => self.nodes[id - 1].disk.leave_free(None),
                 }
             }
+            // The condition has happened again, so another step ends it.
             Later::End(_) => {}
         }
         Ok(())
@@ -87,6 +90,7 @@ impl World {
         if !self.inflict(fault) {
             self.observer.line("it changes nothing now");
         } else if name != INTERRUPTED_DISK {
+            // `crash_doomed` counts an interrupted disk, once it has stopped.
             *self.outcome.faults.entry(name).or_default() += 1;
         }
     }
@@ -128,6 +132,7 @@ impl World {
         }
     }
 
+    /// Begins a fault, and plans its end. Returns whether it changes anything.
     pub(super) fn inflict(&mut self, Fault { kind, lasts, .. }: Fault) -> bool {
         match kind {
             FaultKind::Service(fault) => self.services.inflict(fault, lasts),
@@ -147,14 +152,16 @@ impl World {
                 runs
             }
             FaultKind::PowerCut { nodes } => {
-                let cut: Vec<usize> = nodes
-                    .into_iter()
-                    .filter(|node| self.crash(*node, true))
-                    .collect();
-                for node in &cut {
+                let mut crashed = Vec::new();
+                for node in nodes {
+                    if self.crash(node, true) {
+                        crashed.push(node);
+                    }
+                }
+                for node in &crashed {
                     self.do_later(lasts, Later::Start(*node));
                 }
-                !cut.is_empty()
+                !crashed.is_empty()
             }
             FaultKind::InterruptedDisk {
                 node,
@@ -262,12 +269,12 @@ impl World {
         }
         self.services.heal();
         self.interference = Default::default();
-        self.nodes
-            .iter()
-            .for_each(|host| host.disk.fail_sync(false));
-        std::mem::take(&mut self.doomed)
-            .into_keys()
-            .for_each(|id| self.nodes[id - 1].disk.stop_after(None));
+        for host in &self.nodes {
+            host.disk.fail_sync(false);
+        }
+        for id in std::mem::take(&mut self.doomed).into_keys() {
+            self.nodes[id - 1].disk.stop_after(None);
+        }
         Ok(())
     }
 }

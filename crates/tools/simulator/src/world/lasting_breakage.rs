@@ -27,20 +27,12 @@ impl World {
         if dice.once_in(2) || self.in_service.len() < 3 {
             return Ok(());
         }
-        let gives_up = time::now() + SETTLES_WITHIN;
-        while self
-            .hosts()
-            .any(|host| host.disk.hangs_until() > time::now())
-            || !self.survives_lost_disk()
-        {
-            if time::now() > gives_up {
-                self.observer
-                    .line("no links break, since the cluster has not settled");
-                return Ok(());
-            }
-            let next_look = time::now() + LOOK_INTERVAL;
-            self.run_until("the next look", PATIENCE, |_| time::now() >= next_look)?;
+        if !self.wait_until_settled()? {
+            self.observer
+                .line("no links break, since the cluster has not settled");
+            return Ok(());
         }
+
         let mut ids: Vec<usize> = self.in_service.iter().copied().collect();
         let breakage = Breakage::draw(&mut dice, &ids);
         let rejects = dice.once_in(3);
@@ -51,12 +43,46 @@ impl World {
             .block(breakage.blocked(self.settings.nodes), rejects);
         ids.retain(|id| breakage.spares(*id));
 
+        let verdict = self.check_nodes_serve(&ids)?;
+        verdict.with_context(|| format!("during {breakage:?}"))?;
+        self.run_until("the connected nodes are ready", SERVES_WITHIN, |world| {
+            ids.iter()
+                .all(|id| world.nodes[id - 1].not_ready().is_none())
+        })?;
+
+        self.observer.line("the links work again");
+        self.network.block(Default::default(), false);
+        self.run_until("all nodes are ready", PATIENCE, World::are_all_ready)
+    }
+
+    /// Waits until no disk hangs and all replicas have their data. Returns false if that takes
+    /// longer than [`SETTLES_WITHIN`].
+    fn wait_until_settled(&mut self) -> Result<bool> {
+        let gives_up_at = time::now() + SETTLES_WITHIN;
+        loop {
+            let now = time::now();
+            let has_hung_disk = self.hosts().any(|host| host.disk.hangs_until() > now);
+            if !has_hung_disk && self.survives_lost_disk() {
+                return Ok(true);
+            }
+            if now > gives_up_at {
+                return Ok(false);
+            }
+
+            let next_look = now + LOOK_INTERVAL;
+            self.run_until("the next look", PATIENCE, |_| time::now() >= next_look)?;
+        }
+    }
+
+    /// Runs [`check_all_serve`] on the clients' host, and returns its verdict. The outer error is
+    /// any other failure of the run in the meantime.
+    fn check_nodes_serve(&mut self, ids: &[usize]) -> Result<Result<()>> {
         let ended = Arc::new(Mutex::new(None));
         let token = self.progress.token.lock().clone();
         let checking = check_all_serve(
             self.network.connector(CLIENTS),
             token,
-            ids.clone(),
+            ids.to_vec(),
             SERVES_WITHIN,
         );
         let result = ended.clone();
@@ -68,17 +94,8 @@ impl World {
         self.run_until("the connected nodes serve", PATIENCE, |_| {
             ended.lock().is_some()
         })?;
-        ended
-            .lock()
-            .take()
-            .context("no result")?
-            .with_context(|| format!("during {breakage:?}"))?;
-        self.run_until("the connected nodes are ready", SERVES_WITHIN, |world| {
-            ids.iter()
-                .all(|id| world.nodes[id - 1].not_ready().is_none())
-        })?;
-        self.observer.line("the links work again");
-        self.network.block(Default::default(), false);
-        self.run_until("all nodes are ready", PATIENCE, World::are_all_ready)
+
+        let verdict = ended.lock().take();
+        verdict.context("no result")
     }
 }

@@ -1,12 +1,13 @@
 //! Puts machines into service and destroys them, as the operator wishes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use anyhow::Result;
 use cirrus_node::ClusterNode;
 
 use super::World;
-use crate::host::{NodeHost, Started};
+use crate::host::NodeHost;
 
 impl World {
     /// Returns the machines that are in service.
@@ -20,26 +21,31 @@ impl World {
         self.progress.operator_waits_for.lock().is_none()
     }
 
+    /// Starts the machines that the operator has put into service, and destroys those that are no
+    /// longer in it.
     pub(super) fn follow_operator(&mut self) -> Result<()> {
-        if let Some(id) = self
-            .progress
-            .dying
-            .lock()
-            .take_if(|_| self.survives_lost_disk())
+        let dying = *self.progress.dying.lock();
+        if let Some(id) = dying
+            && self.survives_lost_disk()
         {
+            *self.progress.dying.lock() = None;
             self.progress.in_service.lock().remove(&id);
         }
+
         let wanted = self.progress.in_service.lock().clone();
         // Only a disaster takes all nodes. Its survivors may use the terms of the lost nodes again.
         if wanted.is_empty() {
             self.leaders.clear();
         }
-        for id in &wanted ^ &std::mem::replace(&mut self.in_service, wanted.clone()) {
+
+        let previous = std::mem::replace(&mut self.in_service, wanted.clone());
+        for &id in wanted.symmetric_difference(&previous) {
             if wanted.contains(&id) {
                 self.start(id)?;
             } else {
                 self.observer.line(&format!("node {id} is gone for good"));
-                self.crash(id, id % 2 == 0);
+                let loses_power = id.is_multiple_of(2);
+                self.crash(id, loses_power);
                 self.damaged.remove(&id);
             }
         }
@@ -49,35 +55,36 @@ impl World {
     /// Whether every shard has three voters or more, which all have their data. Replicas may be
     /// moving.
     pub(super) fn survives_lost_disk(&self) -> bool {
-        let running = |host: &NodeHost| {
-            if let Started::Runs(node) = host.started() {
-                Some(node)
-            } else {
-                None
-            }
-        };
-        let nodes: Vec<Arc<ClusterNode>> = self.hosts().filter_map(running).collect();
-        let is_complete = |shard_id| {
-            let replicas = nodes.iter().filter_map(|node| {
-                Some((
-                    node.replication().node().node_id,
-                    node.replication().shard(shard_id)?,
-                ))
-            });
-            let voters: Vec<_> = replicas
-                .filter(|(_, shard)| shard.is_established())
-                .map(|(id, shard)| (id, shard.report()))
-                .collect();
-            let ids = voters.iter().map(|(id, _)| *id).collect();
-            voters.len() >= 3
-                && voters.iter().all(|(_, report)| {
-                    report.voters == ids && report.lost_voters.is_empty() && !report.is_changing
-                })
-        };
-        let last = nodes
+        let nodes: Vec<Arc<ClusterNode>> = self.hosts().filter_map(NodeHost::running).collect();
+        let last_shard_id = nodes
             .iter()
             .flat_map(|node| node.replication().stored_shards())
             .fold(self.settings.shards, u32::max);
-        self.damaged.is_empty() && self.are_all_ready() && (0..=last).all(is_complete)
+
+        if !self.damaged.is_empty() || !self.are_all_ready() {
+            return false;
+        }
+        (0..=last_shard_id).all(|shard_id| is_fully_replicated(&nodes, shard_id))
     }
+}
+
+/// Whether three or more of the nodes are voters of a shard, and each reports exactly these as its
+/// voters, none of them lost, and no change under way.
+fn is_fully_replicated(nodes: &[Arc<ClusterNode>], shard_id: u32) -> bool {
+    let mut voter_ids = BTreeSet::new();
+    let mut reports = Vec::new();
+    for node in nodes {
+        if let Some(shard) = node.replication().shard(shard_id)
+            && shard.is_established()
+        {
+            voter_ids.insert(node.replication().node().node_id);
+            reports.push(shard.report());
+        }
+    }
+
+    let all_agree = reports.iter().all(|report| report.voters == voter_ids);
+    let is_settled = reports
+        .iter()
+        .all(|report| report.lost_voters.is_empty() && !report.is_changing);
+    reports.len() >= 3 && all_agree && is_settled
 }

@@ -20,31 +20,29 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl World {
     pub(super) fn interfere(&mut self) {
-        for action in self
-            .interference
-            .step(time::now(), self.network.take_overheard())
-        {
+        let overheard = self.network.take_overheard();
+        for action in self.interference.step(time::now(), overheard) {
             match action {
                 Action::Strike(fault) => {
                     self.observer.line(&format!("an ambush strikes: {fault}"));
-                    metrics::counter!("ambushes").increment(self.inflict(fault).into());
+                    let has_struck = self.inflict(fault);
+                    metrics::counter!("ambushes").increment(has_struck.into());
                 }
                 Action::Deliver(copy) => self.deliver(*copy),
             }
         }
     }
 
-    fn deliver(
-        &self,
-        Overheard {
+    /// Hands a late copy of a command to its receiver, if that runs.
+    fn deliver(&self, copy: Overheard) {
+        let Overheard {
             message,
             transaction_id,
             receiver,
             shard_id,
             command,
             ..
-        }: Overheard,
-    ) {
+        } = copy;
         let host = &self.nodes[receiver - 1];
         let (Some(process), Started::Runs(node)) = (&host.process, host.started()) else {
             return;
@@ -79,6 +77,7 @@ impl World {
         })
     }
 
+    /// Checks that each shard has a leader, which has no lock and no commit record.
     fn check_unlocked(&self) -> Result<()> {
         let mut known = BTreeSet::new();
         let mut led = BTreeSet::new();
@@ -87,12 +86,10 @@ impl World {
                 continue;
             };
             known.extend(node.replication().stored_shards());
-            for (shard_id, shard) in node
-                .replication()
-                .shards()
-                .into_iter()
-                .filter(|(_, shard)| shard.leads())
-            {
+            for (shard_id, shard) in node.replication().shards() {
+                if !shard.leads() {
+                    continue;
+                }
                 let head = ShardHead::load(&shard.view())
                     .map_err(|failure| anyhow::anyhow!("{failure}"))?;
                 ensure!(
@@ -102,6 +99,8 @@ impl World {
                 led.insert(shard_id);
             }
         }
+
+        // The ids of the shards begin at 0, and have no gaps.
         let last = known.last().context("no node runs")?;
         ensure!(
             led.len() > *last as usize,
