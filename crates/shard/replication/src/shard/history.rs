@@ -206,7 +206,7 @@ fn fits(log: &ShardLog, cursor: &LogCursor) -> Result<bool, Failure> {
             continue;
         }
         if is_history(&proposal) {
-            // The cursors of earlier versions have no time.
+            // A cursor has the time 0 if its time is not known.
             let has_no_time = cursor.clock_ms == 0;
             return Ok(has_no_time || proposal.clock_ms <= cursor.clock_ms);
         }
