@@ -54,6 +54,7 @@ struct Queue {
     events: Vec<AuditEvent>,
     /// The number of events, by the kind and the name of their caller.
     accounts: HashMap<(i32, Bytes), usize>,
+    /// By the kind and the name of the caller, and the user to which its token is restricted.
     users: HashMap<(i32, Bytes, Bytes), UserEvents>,
     /// The events that did not fit, from callers who have none in the queue.
     dropped: u64,
@@ -63,10 +64,11 @@ struct Queue {
 struct UserEvents {
     recorded: usize,
     /// The index of the event that counts those which came too fast.
-    flood: Option<usize>,
+    flood_index: Option<usize>,
 }
 
 impl Queue {
+    /// Adds an event, or only counts it if its user, its account or the queue is at its limit.
     fn record(
         &mut self,
         level: AuditLevel,
@@ -79,36 +81,41 @@ impl Queue {
             USER_EVENTS_MAX
         };
         let account_max = USERS_PER_ACCOUNT * user_max;
+
         let key = (caller.kind, caller.name.clone(), caller.only_user.clone());
         let is_full = self.events.len() >= 2 * account_max;
         if is_full && !self.users.contains_key(&key) {
             self.dropped += 1;
             return;
         }
+
         let user = self.users.entry(key).or_default();
-        if let Some(flood) = user.flood {
-            self.events[flood].dropped += 1;
+        if let Some(flood_index) = user.flood_index {
+            self.events[flood_index].dropped += 1;
             return;
         }
-        let of_account = self
+
+        let account_events = self
             .accounts
             .entry((caller.kind, caller.name.clone()))
             .or_default();
+        let has_room = !is_full && user.recorded < user_max && *account_events < account_max;
         // A user's first event is recorded whatever the account's other users have done.
-        let event = if user.recorded == 0
-            || (!is_full && user.recorded < user_max && *of_account < account_max)
-        {
+        let event = if user.recorded == 0 || has_room {
             user.recorded += 1;
-            *of_account += 1;
+            *account_events += 1;
             describe()
         } else {
-            user.flood = Some(self.events.len());
+            // This event stands for all of the user's further ones.
+            user.flood_index = Some(self.events.len());
             AuditEvent {
                 at_ms: describe().at_ms,
                 dropped: 1,
                 ..AuditEvent::default()
             }
         };
+
+        // The last id is the token's own. Without a token, the event has the id 0.
         let (token_id, parents) = caller.token_ids.split_last().unwrap_or((&0, &[]));
         self.events.push(AuditEvent {
             caller: caller.label(),

@@ -1,5 +1,7 @@
 //! Changes to the catalog's record of roles, accounts and quotas. Repeating a change does no harm.
 
+use std::collections::{BTreeMap, HashSet};
+
 use cirrus_proto::internal::v1::{StoredAccess, StoredAccount};
 use cirrus_proto::name::is_name;
 use cirrus_proto::v1::change_access_request::Change;
@@ -71,6 +73,7 @@ pub fn apply(before: &Policy, change: &Change, now_ms: u64) -> Result<StoredAcce
         Change::SetQuota(quota) => set_quota(&mut access, quota)?,
     }
 
+    // A record above the limit may still shrink. The new version alone may take one more byte.
     let bytes = access.encoded_len();
     if bytes > RECORD_BYTES_MAX && bytes > before.stored().encoded_len() + 1 {
         return Err(Failure::too_large(
@@ -136,29 +139,27 @@ pub fn add_first_administrator(access: &mut StoredAccess) {
 /// Adds what a backup has and the cluster lacks. What the cluster has stays, so that a restore
 /// locks nobody out.
 pub fn merge(access: &mut StoredAccess, restored: &StoredAccess) {
-    fn add<V: Clone>(
-        own: &mut std::collections::BTreeMap<String, V>,
-        more: &std::collections::BTreeMap<String, V>,
-    ) {
-        more.iter()
-            .for_each(|(name, value)| _ = own.entry(name.clone()).or_insert_with(|| value.clone()));
-    }
     access.version = access.version.max(restored.version) + 1;
-    add(&mut access.roles, &restored.roles);
-    add(&mut access.accounts, &restored.accounts);
-    add(&mut access.libraries, &restored.libraries);
-    let own: std::collections::HashSet<_> = access
+    add_missing(&mut access.roles, &restored.roles);
+    add_missing(&mut access.accounts, &restored.accounts);
+    add_missing(&mut access.libraries, &restored.libraries);
+
+    let users_with_quota: HashSet<_> = access
         .quotas
         .iter()
         .map(|quota| quota.user.clone())
         .collect();
-    access.quotas.extend(
-        restored
-            .quotas
-            .iter()
-            .filter(|quota| !own.contains(&quota.user))
-            .cloned(),
-    );
+    for quota in &restored.quotas {
+        if !users_with_quota.contains(&quota.user) {
+            access.quotas.push(quota.clone());
+        }
+    }
+}
+
+fn add_missing<V: Clone>(present: &mut BTreeMap<String, V>, restored: &BTreeMap<String, V>) {
+    for (name, value) in restored {
+        present.entry(name.clone()).or_insert_with(|| value.clone());
+    }
 }
 
 /// Returns the failure for a name that no account has.
@@ -220,22 +221,21 @@ fn checked_role(role: &Role) -> Result<Role, Failure> {
 fn delete_role(access: &mut StoredAccess, name: &String) -> Result<(), Failure> {
     check_own_role(name)?;
     check_roles(access, std::slice::from_ref(name))?;
-    let accounts = access
-        .accounts
-        .iter()
-        .map(|(holder, account)| ("account", holder, &account.roles));
-    let libraries = access
-        .libraries
-        .iter()
-        .map(|(holder, library)| ("library", holder, &library.roles));
-    if let Some((kind, holder, _)) = accounts
-        .chain(libraries)
-        .find(|(.., roles)| roles.contains(name))
-    {
-        return Err(refused(format!(
-            "the {kind} {holder} still has the role {name}"
-        )));
+
+    let still_held = |kind: &str, holder: &str| {
+        refused(format!("the {kind} {holder} still has the role {name}"))
+    };
+    for (holder, account) in &access.accounts {
+        if account.roles.contains(name) {
+            return Err(still_held("account", holder));
+        }
     }
+    for (holder, library) in &access.libraries {
+        if library.roles.contains(name) {
+            return Err(still_held("library", holder));
+        }
+    }
+
     access.roles.remove(name);
     Ok(())
 }
@@ -290,12 +290,13 @@ fn set_quota(access: &mut StoredAccess, quota: &Quota) -> Result<(), Failure> {
         ));
     }
     access.quotas.retain(|other| other.user != quota.user);
-    if *quota
-        != (Quota {
-            user: quota.user.clone(),
-            ..Quota::default()
-        })
-    {
+
+    // A quota without any limit only removes the earlier one.
+    let without_limits = Quota {
+        user: quota.user.clone(),
+        ..Quota::default()
+    };
+    if *quota != without_limits {
         access.quotas.push(quota.clone());
     }
     Ok(())

@@ -30,7 +30,27 @@ pub struct Provider {
 
 /// A provider's public keys, with their ids.
 #[derive(Default)]
-pub struct PublicKeys(Vec<(Option<String>, DecodingKey)>);
+pub struct PublicKeys(Vec<PublicKey>);
+
+struct PublicKey {
+    id: Option<String>,
+    key: DecodingKey,
+}
+
+impl PublicKey {
+    /// Reads a JSON Web Key; `None` if it is unusable, or a shared secret.
+    fn parse(json: &Value) -> Option<PublicKey> {
+        let jwk: Jwk = serde_json::from_value(json.clone()).ok()?;
+        if matches!(jwk.algorithm, AlgorithmParameters::OctetKey(_)) {
+            return None;
+        }
+        let key = DecodingKey::from_jwk(&jwk).ok()?;
+        Some(PublicKey {
+            id: jwk.common.key_id,
+            key,
+        })
+    }
+}
 
 impl PublicKeys {
     /// Reads a JSON Web Key Set. Skips keys of unknown kinds, and shared secrets, which are not
@@ -41,20 +61,10 @@ impl PublicKeys {
     pub fn parse(json: &[u8]) -> Result<PublicKeys, String> {
         let set: Value =
             serde_json::from_slice(json).map_err(|error| format!("no JSON: {error}"))?;
-        let usable = |key: &Value| {
-            let key: Jwk = serde_json::from_value(key.clone()).ok()?;
-            let is_public = !matches!(key.algorithm, AlgorithmParameters::OctetKey(_));
-            Some((
-                key.common.key_id.clone(),
-                DecodingKey::from_jwk(&key).ok().filter(|_| is_public)?,
-            ))
+        let keys: Vec<PublicKey> = match set["keys"].as_array() {
+            Some(listed) => listed.iter().filter_map(PublicKey::parse).collect(),
+            None => Vec::new(),
         };
-        let keys: Vec<_> = set["keys"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(usable)
-            .collect();
         if keys.is_empty() {
             Err("no RSA, ECDSA or EdDSA key in \"keys\"".to_owned())
         } else {
@@ -83,8 +93,8 @@ impl Provider {
 
         // Without an id in the header, all keys are tried.
         let mut verified = Err(refused(&"the provider has no key with its id"));
-        for (key_id, key) in &keys.0 {
-            if header.kid.is_some() && *key_id != header.kid {
+        for PublicKey { id, key } in &keys.0 {
+            if header.kid.is_some() && *id != header.kid {
                 continue;
             }
             verified = decode::<Value>(jwt, key, &validation).map_err(|error| refused(&error));
@@ -113,19 +123,7 @@ impl Provider {
             ))
         })?;
 
-        let mut roles = self.roles.clone();
-        match claims
-            .get(&self.roles_claim)
-            .filter(|_| !self.roles_claim.is_empty())
-        {
-            Some(Value::Array(stated)) => {
-                roles.extend(stated.iter().filter_map(Value::as_str).map(str::to_owned))
-            }
-            Some(Value::String(stated)) => {
-                roles.extend(stated.split_whitespace().map(str::to_owned))
-            }
-            _ => {}
-        }
+        let roles = self.roles_of(&claims);
         // Dropping some roles could drop one that denies.
         if roles.len() > 4 * ROLES_MAX {
             return Err(refused(&format!(
@@ -144,5 +142,23 @@ impl Provider {
             expires_at_ms,
             ..Caller::default()
         })
+    }
+
+    /// Returns the roles of all callers, followed by those that the claims state.
+    fn roles_of(&self, claims: &Value) -> Vec<String> {
+        let mut roles = self.roles.clone();
+        if self.roles_claim.is_empty() {
+            return roles;
+        }
+        match claims.get(&self.roles_claim) {
+            Some(Value::Array(stated)) => {
+                roles.extend(stated.iter().filter_map(Value::as_str).map(str::to_owned));
+            }
+            Some(Value::String(stated)) => {
+                roles.extend(stated.split_whitespace().map(str::to_owned));
+            }
+            _ => {}
+        }
+        roles
     }
 }

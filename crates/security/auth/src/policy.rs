@@ -34,7 +34,16 @@ pub struct Decision<'p> {
     rule: &'p str,
 }
 
-impl Decision<'_> {
+impl<'p> Decision<'p> {
+    #[inline]
+    fn by_rule(role: &'p str, rule: &'p Rule) -> Self {
+        Decision {
+            allowed: !rule.denies,
+            role,
+            rule: &rule.text,
+        }
+    }
+
     const fn because(allowed: bool, reason: &'static str) -> Self {
         Decision {
             allowed,
@@ -114,22 +123,22 @@ impl Policy {
             is_enforced: false,
             has_byte_quotas,
         };
+        policy.is_enforced = policy.has_administrator();
+        Ok(policy)
+    }
+
+    /// Whether any account has the right `access`.
+    fn has_administrator(&self) -> bool {
         let variables = Variables {
-            own: None,
+            caller: None,
             of_call: &[],
         };
-        policy.is_enforced = policy.stored.accounts.values().any(|account| {
-            policy
-                .by_roles(
-                    &account.roles,
-                    &[],
-                    Action::Access,
-                    &Resource::Request(""),
-                    variables,
-                )
-                .allowed
-        });
-        Ok(policy)
+        let any_request = Resource::Request("");
+        self.stored.accounts.values().any(|account| {
+            let roles = &account.roles;
+            let decision = self.by_roles(roles, &[], Action::Access, &any_request, variables);
+            decision.allowed
+        })
     }
 
     /// Returns the record.
@@ -159,7 +168,7 @@ impl Policy {
             .unwrap_or(feature_level::FIRST)
     }
 
-    /// Returns the quota that applies to a user.
+    /// Returns the quota that applies to a user: its own, or else the default, whose user is empty.
     pub fn quota(&self, user: &[u8]) -> Option<&Quota> {
         self.quotas.get(user).or_else(|| self.quotas.get(&b""[..]))
     }
@@ -187,55 +196,62 @@ impl Policy {
         if !self.is_enforced {
             return Ok(());
         }
-        let refused =
-            |problem: String| Err(unauthenticated(format!("{}: {problem}", caller.label())));
+
+        // 0 means that the credentials never expire.
         if caller.expires_at_ms != 0 && caller.expires_at_ms <= now_ms() {
-            return refused(format!(
-                "the credentials expired at {}",
-                time(caller.expires_at_ms)
-            ));
+            let problem = format!("the credentials expired at {}", time(caller.expires_at_ms));
+            return Err(refuse_caller(caller, &problem));
         }
-        if caller
-            .token_ids
-            .iter()
-            .any(|id| self.stored.revoked_tokens.contains_key(id))
-        {
-            return refused("the token was revoked".to_owned());
+
+        // The ids include those of the token's ancestors.
+        let is_revoked = |id: &u64| self.stored.revoked_tokens.contains_key(id);
+        if caller.token_ids.iter().any(is_revoked) {
+            return Err(refuse_caller(caller, "the token was revoked"));
         }
-        if !caller.token_ids.is_empty()
-            && caller.token_key_number < self.stored.oldest_token_key_number
-        {
-            return refused("the token is from before a rotation of the authority".to_owned());
+        let has_token = !caller.token_ids.is_empty();
+        if has_token && caller.token_key_number < self.stored.oldest_token_key_number {
+            let problem = "the token is from before a rotation of the authority";
+            return Err(refuse_caller(caller, problem));
         }
-        let differs = |stated: u64, stored: u64| stated != 0 && stated != stored;
-        match (caller.kind(), self.account(&caller.name)) {
-            (CallerKind::Unspecified, _) => Err(unauthenticated(
+
+        match caller.kind() {
+            CallerKind::Unspecified => Err(unauthenticated(
                 "this cluster needs a certificate, a token or a password. For `cirrus`, set \
                  CIRRUS_CREDENTIALS or CIRRUS_TOKEN",
             )),
-            // An epoch is a version of the policy. A client would not retry a refusal, although
-            // this node only lags.
-            (CallerKind::Account, account)
-                if caller.epoch > self.stored.version
-                    && account.is_none_or(|known| known.epoch != caller.epoch) =>
-            {
-                let text = format!(
-                    "{}: the credentials are newer than this node's copy of the catalog",
-                    caller.label()
-                );
-                Err(Failure::new(Reason::NotReady, text).retry_after(Duration::from_millis(100)))
-            }
-            (CallerKind::Account, None) => refused("there is no such account".to_owned()),
-            (CallerKind::Account, Some(account)) if differs(caller.epoch, account.epoch) => {
-                refused("the credentials were revoked".to_owned())
-            }
-            (CallerKind::Account, Some(account))
-                if differs(caller.password_epoch, account.password_epoch) =>
-            {
-                refused("the password has changed".to_owned())
-            }
-            _ => Ok(()),
+            CallerKind::Account => self.check_account(caller),
+            CallerKind::Jwt | CallerKind::Node => Ok(()),
         }
+    }
+
+    /// Checks that the caller's account exists, and that its credentials are still current.
+    fn check_account(&self, caller: &Caller) -> Result<(), Failure> {
+        let account = self.account(&caller.name);
+
+        // An epoch is a version of the policy. A client would not retry a refusal, although this
+        // node only lags.
+        let is_epoch_known = account.is_some_and(|account| account.epoch == caller.epoch);
+        if caller.epoch > self.stored.version && !is_epoch_known {
+            let text = format!(
+                "{}: the credentials are newer than this node's copy of the catalog",
+                caller.label()
+            );
+            let failure = Failure::new(Reason::NotReady, text);
+            return Err(failure.retry_after(Duration::from_millis(100)));
+        }
+
+        let Some(account) = account else {
+            return Err(refuse_caller(caller, "there is no such account"));
+        };
+        // The epoch is 0 in certificates from another authority.
+        if caller.epoch != 0 && caller.epoch != account.epoch {
+            return Err(refuse_caller(caller, "the credentials were revoked"));
+        }
+        let used_password = caller.password_epoch != 0;
+        if used_password && caller.password_epoch != account.password_epoch {
+            return Err(refuse_caller(caller, "the password has changed"));
+        }
+        Ok(())
     }
 
     /// Returns a caller's roles.
@@ -288,7 +304,7 @@ impl Policy {
         }
 
         let variables = Variables {
-            own: Some(&caller.name),
+            caller: Some(&caller.name),
             of_call: &[],
         };
         let roles = self.roles_of(caller);
@@ -312,11 +328,8 @@ impl Policy {
     fn decide_script_without_rule(&self, caller: &Caller) -> Decision<'static> {
         let has_role = |roles: &[String]| roles.iter().any(|role| role == ADMINISTRATOR);
         let keeps_role = caller.only_roles.is_empty() || has_role(&caller.only_roles);
-        if has_role(self.roles_of(caller))
-            && keeps_role
-            && caller.only_user.is_empty()
-            && !caller.read_only
-        {
+        let is_narrowed = !keeps_role || !caller.only_user.is_empty() || caller.read_only;
+        if has_role(self.roles_of(caller)) && !is_narrowed {
             return Decision::because(true, "the role admin may run scripts");
         }
         Decision::because(
@@ -355,7 +368,7 @@ impl Policy {
             action,
             resource,
             Variables {
-                own: None,
+                caller: None,
                 of_call: users,
             },
         )
@@ -384,7 +397,7 @@ impl Policy {
             read_only: false,
         };
         let variables = Variables {
-            own: None,
+            caller: None,
             of_call: users,
         };
         let roles = self
@@ -420,16 +433,15 @@ impl Policy {
         let mut decision = Decision::because(false, "no rule allows it");
         for role in roles {
             for rule in self.roles.get(role).into_iter().flatten() {
-                let counts = rule.denies
-                    || !decision.allowed && (only_roles.is_empty() || only_roles.contains(role));
-                if counts && rule.applies(action, resource, variables) {
-                    decision = Decision {
-                        allowed: !rule.denies,
-                        role,
-                        rule: &rule.text,
-                    };
-                    if rule.denies {
-                        return decision;
+                if rule.denies {
+                    if rule.applies(action, resource, variables) {
+                        return Decision::by_rule(role, rule);
+                    }
+                } else if !decision.allowed {
+                    let role_may_allow = only_roles.is_empty() || only_roles.contains(role);
+                    if role_may_allow && rule.applies(action, resource, variables) {
+                        // A later rule may still deny.
+                        decision = Decision::by_rule(role, rule);
                     }
                 }
             }
@@ -438,8 +450,12 @@ impl Policy {
     }
 }
 
-/// Whoever writes the key with Redis's functions chooses the code that others run, and so needs the
-/// right to send scripts.
+fn refuse_caller(caller: &Caller, problem: &str) -> Failure {
+    unauthenticated(format!("{}: {problem}", caller.label()))
+}
+
+/// Returns the script as which a write to Redis's functions also counts; `None` for anything else.
+/// Whoever writes them chooses the code that others run, and so needs the right to send scripts.
 fn stored_code<'a>(action: Action, resource: &Resource<'a>) -> Option<Resource<'a>> {
     match (action, resource) {
         (Action::Write, Resource::Key(key)) if key.starts_with(FUNCTIONS_PREFIX) => {

@@ -197,7 +197,7 @@ impl<'a> Resource<'a> {
 #[derive(Clone, Copy)]
 pub(crate) struct Variables<'a> {
     /// `$self`: the caller's name.
-    pub(crate) own: Option<&'a [u8]>,
+    pub(crate) caller: Option<&'a [u8]>,
     /// `$call`: the users of a running call's keys.
     pub(crate) of_call: &'a [&'a [u8]],
 }
@@ -205,8 +205,45 @@ pub(crate) struct Variables<'a> {
 #[derive(Clone, Debug)]
 enum User {
     Named(Vec<u8>),
-    Own,
+    Caller,
     OfCall,
+}
+
+impl User {
+    /// Reads the value of `user=`.
+    fn parse(value: &str) -> Result<User, String> {
+        match value {
+            "$self" => Ok(User::Caller),
+            "$call" => Ok(User::OfCall),
+            _ if value.contains(['{', '}']) => Err("write the user without braces".to_owned()),
+            _ => Ok(User::Named(percent_decode_str(value).collect())),
+        }
+    }
+}
+
+/// The procedures that a rule names.
+#[derive(Clone, Debug)]
+struct Procedures {
+    library: String,
+    /// `None` stands for all of the library's functions.
+    function: Option<String>,
+}
+
+impl Procedures {
+    /// Reads the value of `procedure=`.
+    fn parse(value: &str) -> Result<Procedures, String> {
+        let (library, function) = match value.split_once('.') {
+            Some((library, function)) => (library, Some(function.to_owned())),
+            None => (value, None),
+        };
+        if !is_name(library) {
+            return Err(format!("{library:?} is no library's name"));
+        }
+        Ok(Procedures {
+            library: library.to_owned(),
+            function,
+        })
+    }
 }
 
 /// A parsed rule.
@@ -220,8 +257,7 @@ pub struct Rule {
     prefix: Option<Vec<u8>>,
     user: Option<User>,
     dbname: Option<String>,
-    /// A library, and perhaps one of its functions.
-    procedure: Option<(String, Option<String>)>,
+    procedure: Option<Procedures>,
 }
 
 impl Rule {
@@ -325,45 +361,41 @@ impl Rule {
             .split_once('=')
             .filter(|(_, value)| !value.is_empty())
             .ok_or_else(unknown)?;
-        let bytes = || percent_decode_str(value).collect::<Vec<u8>>();
-        let is_repeated = match (name, value) {
-            ("user", "$self") => self.user.replace(User::Own).is_some(),
-            ("user", "$call") => self.user.replace(User::OfCall).is_some(),
-            // Such a rule would silently match nothing, which is dangerous if it denies.
-            _ if value.contains(['*', '$']) => {
-                return Err(
-                    "there are no wildcards, and only user= takes $self or $call; %2A is a * and \
-                     %24 a $"
-                        .into(),
-                );
+
+        let is_variable = name == "user" && matches!(value, "$self" | "$call");
+        // Such a rule would silently match nothing, which is dangerous if it denies.
+        if !is_variable && value.contains(['*', '$']) {
+            return Err(
+                "there are no wildcards, and only user= takes $self or $call; %2A is a * and \
+                 %24 a $"
+                    .into(),
+            );
+        }
+
+        let is_repeated;
+        match name {
+            "user" => {
+                is_repeated = self.user.is_some();
+                self.user = Some(User::parse(value)?);
             }
-            ("user", _) if value.contains(['{', '}']) => {
-                return Err("write the user without braces".to_owned());
+            "prefix" => {
+                is_repeated = self.prefix.is_some();
+                self.prefix = Some(percent_decode_str(value).collect());
             }
-            ("user", _) => self.user.replace(User::Named(bytes())).is_some(),
-            ("prefix", _) => self.prefix.replace(bytes()).is_some(),
-            ("dbname", _) => self
-                .dbname
-                .replace(String::from_utf8_lossy(&bytes()).into_owned())
-                .is_some(),
-            ("procedure", _) => {
-                let (library, function) = value
-                    .split_once('.')
-                    .map_or((value, None), |(a, b)| (a, Some(b.to_owned())));
-                if !is_name(library) {
-                    return Err(format!("{library:?} is no library's name"));
-                }
-                self.procedure
-                    .replace((library.to_owned(), function))
-                    .is_some()
+            "dbname" => {
+                is_repeated = self.dbname.is_some();
+                self.dbname = Some(percent_decode_str(value).decode_utf8_lossy().into_owned());
+            }
+            "procedure" => {
+                is_repeated = self.procedure.is_some();
+                self.procedure = Some(Procedures::parse(value)?);
             }
             _ => return Err(unknown()),
-        };
-        if is_repeated {
-            Err(format!("{name}= is given twice: write two rules"))
-        } else {
-            Ok(())
         }
+        if is_repeated {
+            return Err(format!("{name}= is given twice: write two rules"));
+        }
+        Ok(())
     }
 
     /// Whether the rule decides about this action on this resource.
@@ -376,13 +408,18 @@ impl Rule {
         if self.actions & action.bit() == 0 {
             return false;
         }
-        let has_dbname = |dbname: &str| self.dbname.as_ref().is_none_or(|own| own == dbname);
+
+        let has_dbname = |dbname: &str| self.dbname.as_ref().is_none_or(|named| named == dbname);
         let has_key = |key: &[u8]| {
-            self.dbname.is_none()
-                && self
-                    .prefix
-                    .as_ref()
-                    .is_none_or(|own| self.covers(own, key, resource))
+            // A rule for databases says nothing about keys.
+            if self.dbname.is_some() {
+                return false;
+            }
+            match &self.prefix {
+                Some(prefix) if self.denies => Rule::prefix_denies(prefix, key, resource),
+                Some(prefix) => self.prefix_allows(prefix, key, resource),
+                None => true,
+            }
         };
         let fits = match *resource {
             Resource::Key(key) | Resource::Prefix(key) => has_key(key),
@@ -396,10 +433,18 @@ impl Rule {
             Resource::Databases(dbname) => {
                 self.prefix.is_none() && dbname.map_or(self.dbname.is_none(), has_dbname)
             }
-            Resource::Call { procedure, key, .. } => has_key(key) && self.names(procedure),
+            Resource::Call { procedure, key, .. } => {
+                has_key(key) && self.matches_procedure(procedure)
+            }
             Resource::Script(key) => {
-                let names_function = matches!(self.procedure, Some((_, Some(_))));
-                (self.denies || names_function) && has_key(key) && self.names(SCRIPT_PROCEDURE)
+                // A general rule can deny scripts. Only one that names them in full allows them.
+                let names_function = self
+                    .procedure
+                    .as_ref()
+                    .is_some_and(|named| named.function.is_some());
+                (self.denies || names_function)
+                    && has_key(key)
+                    && self.matches_procedure(SCRIPT_PROCEDURE)
             }
             Resource::Request(_) => true,
         };
@@ -416,30 +461,43 @@ impl Rule {
         };
         match user {
             User::Named(name) => name == owner,
-            User::Own => variables.own == Some(owner),
+            User::Caller => variables.caller == Some(owner),
             User::OfCall => variables.of_call.contains(&owner),
         }
     }
 
-    /// Whether the rule's prefix holds for a resource's key. The caller chooses the key's hash tag,
-    /// and with it the user whose data a call reaches, and whose quota a write uses up. So the
-    /// beginning of the key is not enough.
-    fn covers(&self, prefix: &[u8], key: &[u8], resource: &Resource<'_>) -> bool {
-        let is_in_name = |user: &[u8]| user.starts_with(prefix);
-        if self.denies {
-            // A call reaches all keys of its user, whichever of them it names.
-            let is_denied =
-                |user| is_in_name(user) || Resource::Prefix(prefix).user() == Some(user);
-            let is_call = matches!(resource, Resource::Call { .. } | Resource::Script(_));
-            return key.starts_with(prefix) || is_call && resource.user().is_some_and(is_denied);
+    /// Whether the prefix of a rule that denies holds for a resource's key.
+    fn prefix_denies(prefix: &[u8], key: &[u8], resource: &Resource<'_>) -> bool {
+        if key.starts_with(prefix) {
+            return true;
         }
-        let names_users = || self.user.is_some() || prefix.contains(&b'{');
-        key.starts_with(prefix) && (names_users() || resource.user().is_none_or(is_in_name))
+        if !matches!(resource, Resource::Call { .. } | Resource::Script(_)) {
+            return false;
+        }
+
+        // A call reaches all keys of its user, whichever of them it names.
+        let Some(user) = resource.user() else {
+            return false;
+        };
+        user.starts_with(prefix) || Resource::Prefix(prefix).user() == Some(user)
+    }
+
+    /// Whether the prefix of a rule that allows holds for a resource's key.
+    fn prefix_allows(&self, prefix: &[u8], key: &[u8], resource: &Resource<'_>) -> bool {
+        if !key.starts_with(prefix) {
+            return false;
+        }
+
+        // The caller chooses the key's hash tag, and with it the user whose data a call reaches,
+        // and whose quota a write uses up. So unless the rule itself names users, the user's name
+        // must have the prefix, too.
+        let names_users = self.user.is_some() || prefix.contains(&b'{');
+        names_users || resource.user().is_none_or(|user| user.starts_with(prefix))
     }
 
     /// Whether the condition `procedure=` holds, or the rule has none.
-    fn names(&self, procedure: &str) -> bool {
-        let Some((library, function)) = &self.procedure else {
+    fn matches_procedure(&self, procedure: &str) -> bool {
+        let Some(Procedures { library, function }) = &self.procedure else {
             return true;
         };
         let Ok(called) = ProcedureName::parse(procedure) else {

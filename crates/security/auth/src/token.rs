@@ -66,6 +66,8 @@ pub fn derive(
             "write the user without braces",
         ));
     }
+
+    // An empty `only_user` or `only_roles` restricts nothing.
     let mut caller = parent.clone();
     if !request.only_user.is_empty() {
         if !parent.only_user.is_empty() && parent.only_user != request.only_user {
@@ -74,12 +76,8 @@ pub fn derive(
         caller.only_user = request.only_user.clone();
     }
     if !request.only_roles.is_empty() {
-        if !parent.only_roles.is_empty()
-            && !request
-                .only_roles
-                .iter()
-                .all(|role| parent.only_roles.contains(role))
-        {
+        let parent_has = |role: &String| parent.only_roles.contains(role);
+        if !parent.only_roles.is_empty() && !request.only_roles.iter().all(parent_has) {
             return wider("more roles than its parent");
         }
         caller.only_roles.clone_from(&request.only_roles);
@@ -121,37 +119,33 @@ pub fn sign(key: &[u8], caller: &Caller) -> String {
 /// # Errors
 /// UNAUTHENTICATED unless one of the cluster's keys has signed the token.
 pub fn verify(secrets: &StoredSecrets, token: &str) -> Result<Caller, Failure> {
-    let number = secrets.token_key_number;
-    let keys = [
-        (&secrets.token_key, number),
-        (&secrets.previous_token_key, number.saturating_sub(1)),
-    ];
-    let verified = |(key, token_key_number): (&bytes::Bytes, u32)| {
-        Some(Caller {
-            token_key_number,
-            ..signed_by(key, token)?
-        })
-    };
-    let invalid = || {
-        unauthenticated(
-            "the token is incomplete, from another cluster, or from before a rotation of the \
-             authority",
-        )
-    };
-    keys.into_iter().find_map(verified).ok_or_else(invalid)
+    if let Some(mut caller) = signed_by(&secrets.token_key, token) {
+        caller.token_key_number = secrets.token_key_number;
+        return Ok(caller);
+    }
+    if let Some(mut caller) = signed_by(&secrets.previous_token_key, token) {
+        caller.token_key_number = secrets.token_key_number.saturating_sub(1);
+        return Ok(caller);
+    }
+    Err(unauthenticated(
+        "the token is incomplete, from another cluster, or from before a rotation of the \
+         authority",
+    ))
 }
 
+/// Returns a token's caller; `None` unless it is a derived token that this key has signed.
 fn signed_by(key: &[u8], token: &str) -> Option<Caller> {
-    let bytes = BASE64_URL_SAFE_NO_PAD
-        .decode(token.strip_prefix(TOKEN_PREFIX)?)
-        .ok()?;
-    let (caller, signature) = bytes.split_last_chunk::<SIGNATURE_BYTES>()?;
-    hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), caller, signature).ok()?;
+    let base64 = token.strip_prefix(TOKEN_PREFIX)?;
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(base64).ok()?;
+    let (signed, signature) = bytes.split_last_chunk::<SIGNATURE_BYTES>()?;
+    hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), signed, signature).ok()?;
+    let caller = Caller::decode(signed).ok()?;
+
     // Anybody could sign with an empty key, and a former node could sign what `derive` never
     // returns.
-    let is_derived =
-        |caller: &Caller| caller.kind() != CallerKind::Node && !caller.token_ids.is_empty();
-    Caller::decode(caller)
-        .ok()
-        .filter(|caller| !key.is_empty() && is_derived(caller))
+    let is_derived = caller.kind() != CallerKind::Node && !caller.token_ids.is_empty();
+    if key.is_empty() || !is_derived {
+        return None;
+    }
+    Some(caller)
 }
