@@ -28,11 +28,56 @@ const CHECKS_PER_ATTEMPT: u32 = 5;
 /// What this node has found out about abandoned keys since it started.
 #[derive(Default)]
 pub(crate) struct Attempts {
-    /// With the key ring's version at the last attempt, and the time of the next one unless another
-    /// version comes first.
-    unreachable: BTreeMap<String, (u64, Instant)>,
+    unreachable: BTreeMap<String, FailedAttempt>,
     /// If the catalog still lists one of these, a later step has failed, and is repeated.
     reached: BTreeSet<String>,
+}
+
+/// The last attempt to find a key.
+struct FailedAttempt {
+    key_ring_version: u64,
+    /// The time of the next attempt, unless another version comes first.
+    retry_at: Instant,
+}
+
+impl Attempts {
+    /// Whether it is too early to look for a key again.
+    fn must_wait(&self, id: &str, key_ring_version: u64) -> bool {
+        let Some(last) = self.unreachable.get(id) else {
+            return false;
+        };
+        last.key_ring_version == key_ring_version && Instant::now() < last.retry_at
+    }
+}
+
+/// Makes the record list the keys of a node as its file describes them.
+fn list_keys_of_file(record: &mut StoredEncryption, node_id: u64, file: &KeyRingFile) {
+    let keys = &mut record.cluster_keys;
+    let key_ring_version = file.key_ring_version();
+    keys.retain(|id, _| !file.destroyed_key_ids.contains(id));
+
+    // Without an owner and a version, a key counts as abandoned.
+    let abandoned = StoredClusterKey {
+        node_id,
+        ..Default::default()
+    };
+    for id in &file.missing_key_ids {
+        keys.insert(id.clone(), abandoned.clone());
+    }
+    for (id, key) in keys.iter_mut() {
+        let is_spare = file.spares.iter().any(|spare| spare.cluster_key_id == *id);
+        let is_outdated = key.key_ring_version < key_ring_version;
+        if key.owner == file.owner && is_outdated && !is_spare {
+            key.clone_from(&abandoned);
+        }
+    }
+
+    let current = StoredClusterKey {
+        node_id,
+        owner: file.owner.clone(),
+        key_ring_version,
+    };
+    keys.insert(file.cluster_key_id.clone(), current);
 }
 
 /// The catalog's list of cluster keys.
@@ -80,48 +125,28 @@ impl KeyRegistry {
     /// file that named them. Returns false if the node is still joining.
     pub(crate) async fn register_cluster_key(&self, file: &KeyRingFile) -> Result<bool, Failure> {
         let node_id = self.cluster.node_id();
-        let key_ring_version = file.key_ring_version();
-        let register = |record: &mut StoredEncryption| {
-            let keys = &mut record.cluster_keys;
-            let abandoned = StoredClusterKey {
-                node_id,
-                ..Default::default()
-            };
-            keys.retain(|id, _| !file.destroyed_key_ids.contains(id));
-            keys.extend(
-                file.missing_key_ids
-                    .iter()
-                    .map(|id| (id.clone(), abandoned.clone())),
-            );
-            for (id, key) in keys.iter_mut() {
-                let is_spare = file.spares.iter().any(|spare| spare.cluster_key_id == *id);
-                if key.owner == file.owner && key.key_ring_version < key_ring_version && !is_spare {
-                    key.clone_from(&abandoned);
-                }
-            }
-            let own = StoredClusterKey {
-                node_id,
-                owner: file.owner.clone(),
-                key_ring_version,
-            };
-            keys.insert(file.cluster_key_id.clone(), own);
-            Ok(true)
-        };
+
+        // A trial on this node's copy of the record shows whether anything would change.
         let known = self.records.record::<StoredEncryption>()?.cluster_keys;
         let mut wanted = StoredEncryption {
             cluster_keys: known.clone(),
             ..Default::default()
         };
-        register(&mut wanted)?;
-        let is_listed = wanted.cluster_keys == known;
-        if is_listed || !self.cluster.is_registered() {
-            return Ok(is_listed);
+        list_keys_of_file(&mut wanted, node_id, file);
+        if wanted.cluster_keys == known {
+            return Ok(true);
         }
-        Ok(self
-            .records
-            .change_record(Instant::now() + OWN_CHANGE_TIMEOUT, register)
-            .await?
-            .0)
+        if !self.cluster.is_registered() {
+            return Ok(false);
+        }
+
+        let register = |record: &mut StoredEncryption| {
+            list_keys_of_file(record, node_id, file);
+            Ok(())
+        };
+        let deadline = Instant::now() + OWN_CHANGE_TIMEOUT;
+        self.records.change_record(deadline, register).await?;
+        Ok(true)
     }
 
     /// Lists the keys of a former cluster with the same key ring, so that the next erasure names
@@ -164,20 +189,20 @@ impl KeyRegistry {
             node_id,
         } in self.abandoned_keys(&record)
         {
-            let waits = |(version, next): &(u64, Instant)| {
-                *version == record.version && Instant::now() < *next
-            };
-            if node_id == FORMER_CLUSTER || attempts.unreachable.get(&id).is_some_and(waits) {
+            if node_id == FORMER_CLUSTER || attempts.must_wait(&id, record.version) {
                 continue;
             }
+
+            // Destroying also seems to succeed for a key that is out of reach.
             if !attempts.reached.contains(&id) {
                 if let Err(failure) = keys.find(disk, &id).await {
-                    let next = Instant::now() + keys.check_interval() * CHECKS_PER_ATTEMPT;
-                    if attempts
-                        .unreachable
-                        .insert(id.clone(), (record.version, next))
-                        .is_none()
-                    {
+                    let is_first_failure = !attempts.unreachable.contains_key(&id);
+                    let attempt = FailedAttempt {
+                        key_ring_version: record.version,
+                        retry_at: Instant::now() + keys.check_interval() * CHECKS_PER_ATTEMPT,
+                    };
+                    attempts.unreachable.insert(id.clone(), attempt);
+                    if is_first_failure {
                         tracing::info!(
                             id,
                             node_id,
@@ -189,6 +214,7 @@ impl KeyRegistry {
                 }
                 attempts.reached.insert(id.clone());
             }
+
             keys.destroy(disk, &id).await?;
             tracing::info!(id, node_id, "destroyed an abandoned cluster key");
             let remove = |record: &mut StoredEncryption| Ok(record.cluster_keys.remove(&id));

@@ -55,6 +55,7 @@ impl AccessControl {
         rights.check(caller, |check| {
             check(Action::Access, Resource::Request(&description))
         })?;
+
         if let Change::SetAccount(SetAccount {
             password: Some(password),
             ..
@@ -66,7 +67,9 @@ impl AccessControl {
                 .await
                 .map_err(Failure::internal)??;
         }
+
         let apply = |access: &mut StoredAccess| {
+            // The caller may have lost its right since the check above.
             let before = Policy::new(access.clone())?;
             rights.check_quietly(&before, caller, |check| {
                 check(Action::Access, Resource::Request(&description))
@@ -131,6 +134,7 @@ impl AccessControl {
             Ok(secrets.token_key.clone())
         };
         let (key, index) = self.records.change_record(deadline, create).await?;
+        // Asking makes each node learn the key. The answers do not matter.
         self.nodes.describe_nodes(index, deadline).await;
         Ok(key)
     }

@@ -16,7 +16,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Failure, Reason, time};
 use cirrus_routing::ClusterView;
-use cirrus_tls::{Authority, Holder, NewKey, Order, Tls, invitation};
+use cirrus_tls::{Authority, Certificate, Holder, NewKey, Order, Tls, invitation};
 use tokio::time::Instant;
 
 use crate::access::AccessControl;
@@ -26,14 +26,35 @@ use crate::records::{OWN_CHANGE_TIMEOUT, Records};
 use crate::state::{Credential, FILE_CHECKS, SecurityState};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-const INVITATION_TTL_MS: (u64, u64) = (10 * 60 * 1000, 7 * DAY_MS);
-const ACCOUNT_TTL_MS: (u64, u64) = (365 * DAY_MS, 3650 * DAY_MS);
+const INVITATION_TTL: TtlLimits = TtlLimits {
+    default_ms: 10 * 60 * 1000,
+    max_ms: 7 * DAY_MS,
+};
+const ACCOUNT_TTL: TtlLimits = TtlLimits {
+    default_ms: 365 * DAY_MS,
+    max_ms: 3650 * DAY_MS,
+};
 const INVITATIONS_MAX: usize = 256;
 const PUBLIC_KEY_BYTES_MAX: usize = 2048;
 /// The life of an invited node's first certificate, if the inviting node has no setting.
 const FIRST_LIFETIME_MS: u64 = 90 * DAY_MS;
 /// A certificate that the node does not renew itself is reported this long before it expires.
 const WARNED_BEFORE_MS: u64 = 7 * DAY_MS;
+
+/// The life of something whose request states none, and the longest that it may state.
+struct TtlLimits {
+    default_ms: u64,
+    max_ms: u64,
+}
+
+/// The secrets after a step of a rotation.
+struct Rotated {
+    /// The number of the authority that signs.
+    authority: u32,
+    /// 2 while the previous authority is still trusted, and 1 afterwards.
+    trusted_authorities: u32,
+    token_key_number: u32,
+}
 
 fn refused(text: impl Into<String>) -> Failure {
     Failure::new(Reason::ChangeRefused, text)
@@ -49,7 +70,8 @@ fn authority_in(secrets: &StoredSecrets) -> Result<Authority, Failure> {
     Authority::from_stored(secrets.authority.clone().ok_or_else(none)?).map_err(Failure::internal)
 }
 
-fn checked_ttl(ttl_ms: u64, (default_ms, max_ms): (u64, u64)) -> Result<u64, Failure> {
+fn checked_ttl(ttl_ms: u64, limits: TtlLimits) -> Result<u64, Failure> {
+    let TtlLimits { default_ms, max_ms } = limits;
     match ttl_ms {
         0 => Ok(default_ms),
         _ if ttl_ms > max_ms => Err(Failure::invalid_field(
@@ -148,7 +170,7 @@ impl Certificates {
         }
         self.cluster.check_accepts_nodes()?;
         self.records.secrets()?;
-        let expires_at_ms = now_ms + checked_ttl(request.ttl_ms, INVITATION_TTL_MS)?;
+        let expires_at_ms = now_ms + checked_ttl(request.ttl_ms, INVITATION_TTL)?;
 
         let invite = |secrets: &mut StoredSecrets| {
             let invitation = invitation::encode(&authority_in(secrets)?, node_id, &secret)
@@ -211,19 +233,23 @@ impl Certificates {
             }
             open.used_by.clone_from(&request.public_key);
             let node_id = open.node_id;
-            let lifetime_ms = Some(self.config.certificate_lifetime_ms).filter(|ms| *ms > 0);
+            let lifetime_ms = match self.config.certificate_lifetime_ms {
+                0 => FIRST_LIFETIME_MS,
+                configured_ms => configured_ms,
+            };
             let order = Order {
                 holder: Holder::Node(node_id),
                 public_key: &request.public_key,
                 hosts: &request.hosts,
                 now_ms,
-                lifetime_ms: lifetime_ms.unwrap_or(FIRST_LIFETIME_MS),
+                lifetime_ms,
             };
             Ok((node_id, issue(&authority_in(secrets)?, &order)?))
         };
         // A stranger must not make the catalog's leader work.
         redeem(&mut self.records.secrets()?)?;
-        Ok(self.records.change_record(deadline, redeem).await?.0)
+        let (enrolled, _index) = self.records.change_record(deadline, redeem).await?;
+        Ok(enrolled)
     }
 
     /// Returns a client certificate for an account.
@@ -248,7 +274,7 @@ impl Certificates {
             public_key: &request.public_key,
             hosts: &[],
             now_ms: self.cluster.now_ms(),
-            lifetime_ms: checked_ttl(request.ttl_ms, ACCOUNT_TTL_MS)?,
+            lifetime_ms: checked_ttl(request.ttl_ms, ACCOUNT_TTL)?,
         };
         issue(&authority, &order)
     }
@@ -268,66 +294,84 @@ impl Certificates {
         let is_rotating = !authority.stored().previous.is_empty();
         // Finishing closes the nodes' old connections. A retry must not take that for a node
         // without a new certificate.
-        if request.finish
-            && is_rotating
-            && let Some(node) = self
-                .nodes
-                .describe_nodes(0, deadline)
-                .await
-                .into_iter()
-                .find(|node| node.authority != present)
-        {
-            let NodeSecurity {
-                node_id, problem, ..
-            } = node;
-            return Err(refused(format!(
-                "node {node_id} has no certificate from authority {present} yet, and would be \
-                 shut out. {problem}"
-            )));
+        if request.finish && is_rotating {
+            self.check_nodes_have_authority(present, deadline).await?;
         }
 
-        let rotate = |secrets: &mut StoredSecrets| {
-            let authority = authority_in(secrets)?;
-            let mut next = authority.stored().clone();
-            if request.finish && authority.number() == present {
-                next.previous.clear();
-                secrets.previous_token_key.clear();
-            } else if !request.finish && next.previous.is_empty() {
-                next = authority
-                    .successor(self.cluster.now_ms())
-                    .map_err(Failure::internal)?
-                    .stored()
-                    .clone();
-                // Whoever had the authority's key also had this one, and could read the
-                // invitations.
-                secrets.previous_token_key = std::mem::replace(
-                    &mut secrets.token_key,
-                    rand::random::<[u8; 32]>().to_vec().into(),
-                );
-                secrets.token_key_number += 1;
-                secrets.invitations.clear();
-            }
-            let trusted = 1 + u32::from(!next.previous.is_empty());
-            secrets.authority = Some(next);
-            Ok((
-                (authority_in(secrets)?.number(), trusted),
-                secrets.token_key_number,
-            ))
-        };
-        let ((wanted @ (_, trusted), key_number), index) =
-            self.records.change_record(deadline, rotate).await?;
-        if trusted == 1 {
-            self.access.void_old_tokens(key_number, deadline).await?;
+        let rotate = |secrets: &mut StoredSecrets| self.rotate_secrets(secrets, &request, present);
+        let (rotated, index) = self.records.change_record(deadline, rotate).await?;
+        let has_finished = rotated.trusted_authorities == 1;
+        if has_finished {
+            self.access
+                .void_old_tokens(rotated.token_key_number, deadline)
+                .await?;
         }
+
         self.records.learn_rights(deadline).await?;
+        let has_followed = |node: &NodeSecurity| {
+            node.authority == rotated.authority
+                && node.trusted_authorities == rotated.trusted_authorities
+        };
         let status = self
             .nodes
-            .status_when(index, deadline, |node| {
-                (node.authority, node.trusted_authorities) == wanted
-            })
+            .status_when(index, deadline, has_followed)
             .await?;
         Ok(RotateAuthorityResponse {
             status: Some(status),
+        })
+    }
+
+    /// Checks that every node has a certificate from the authority with this number.
+    async fn check_nodes_have_authority(
+        &self,
+        number: u32,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        for node in self.nodes.describe_nodes(0, deadline).await {
+            if node.authority != number {
+                return Err(refused(format!(
+                    "node {} has no certificate from authority {number} yet, and would be shut \
+                     out. {}",
+                    node.node_id, node.problem
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Begins a rotation unless one is under way, or finishes the one to the authority with the
+    /// number `checked_authority`. The nodes have not been checked for any later one.
+    fn rotate_secrets(
+        &self,
+        secrets: &mut StoredSecrets,
+        request: &RotateAuthorityRequest,
+        checked_authority: u32,
+    ) -> Result<Rotated, Failure> {
+        let authority = authority_in(secrets)?;
+        let mut next = authority.stored().clone();
+        if request.finish && authority.number() == checked_authority {
+            next.previous.clear();
+            secrets.previous_token_key.clear();
+        } else if !request.finish && next.previous.is_empty() {
+            let successor = authority
+                .successor(self.cluster.now_ms())
+                .map_err(Failure::internal)?;
+            next = successor.stored().clone();
+
+            // Whoever had the authority's key also had the key for tokens, and could read the
+            // invitations.
+            secrets.previous_token_key = std::mem::take(&mut secrets.token_key);
+            secrets.token_key = rand::random::<[u8; 32]>().to_vec().into();
+            secrets.token_key_number += 1;
+            secrets.invitations.clear();
+        }
+
+        let trusted_authorities = if next.previous.is_empty() { 1 } else { 2 };
+        secrets.authority = Some(next);
+        Ok(Rotated {
+            authority: authority_in(secrets)?.number(),
+            trusted_authorities,
+            token_key_number: secrets.token_key_number,
         })
     }
 
@@ -366,19 +410,19 @@ impl Certificates {
         if reloaded == Ok(true) {
             tracing::info!("reloaded the certificate");
         }
-        let Some(own) = tls.certificate() else {
+        let Some(certificate) = tls.certificate() else {
             return reloaded.map(drop);
         };
         metrics::gauge!("cirrus_certificate_expiry_timestamp_seconds")
-            .set((own.expires_at_ms / 1000) as f64);
+            .set((certificate.expires_at_ms / 1000) as f64);
 
         let settings = &self.config;
         let rights = self.evaluators.rights();
         let deadline = Instant::now() + OWN_CHANGE_TIMEOUT;
-        if !self.cluster.has_read_catalog()
-            || rights.keys().ring().is_err()
-            || self.cluster.check_has_history().is_err()
-        {
+        let can_use_secrets = self.cluster.has_read_catalog()
+            && rights.keys().ring().is_ok()
+            && self.cluster.check_has_history().is_ok();
+        if !can_use_secrets {
             return reloaded.map(drop);
         }
 
@@ -390,45 +434,78 @@ impl Certificates {
         if settings.needs_tls && !rights.policy().is_enforced() && self.cluster.leads_catalog() {
             self.access.add_first_administrator(deadline).await?;
         }
+
         let now_ms = self.cluster.now_ms();
-        let lifetime_ms = settings.certificate_lifetime_ms;
-        let left_ms = own.expires_at_ms.saturating_sub(now_ms);
-        // The catalog may be older than the certificate, for example while it is being filled.
-        let Some(authority) =
-            authority.filter(|authority| lifetime_ms > 0 && authority.number() >= own.authority)
-        else {
-            if left_ms < WARNED_BEFORE_MS && (lifetime_ms == 0 || own.authority == 0) {
-                return Err(Failure::internal(format!(
-                    "the certificate expires at {}: replace it",
-                    time(own.expires_at_ms)
-                )));
+        let renews_itself = settings.certificate_lifetime_ms > 0;
+        let authority = match authority {
+            // The catalog may be older than the certificate, for example while it is being filled.
+            Some(authority) if renews_itself && authority.number() >= certificate.authority => {
+                authority
             }
-            return reloaded.map(drop);
+            _ => {
+                self.check_expiry(&certificate, now_ms)?;
+                return reloaded.map(drop);
+            }
         };
 
-        let needs_renewal = left_ms < lifetime_ms / 3
-            || left_ms > lifetime_ms.saturating_mul(2)
-            || own.authority != authority.number()
-            || settings.hosts.iter().any(|host| !own.hosts.contains(host));
+        let needs_renewal = self.needs_renewal(&certificate, &authority, now_ms);
         let (_, trusted_pem) = tls.authorities();
         if needs_renewal || reloaded.is_err() || trusted_pem != authority.trusted() {
-            let holder = Holder::Node(self.cluster.node_id());
-            let hosts = settings.hosts.clone();
-            let renew = move |tls: &Tls| {
-                let key = NewKey::generate()?;
-                let issued = authority.issue(&Order {
-                    holder,
-                    public_key: &key.public,
-                    hosts: &hosts,
-                    now_ms,
-                    lifetime_ms,
-                })?;
-                tls.files().install(&key, &issued)?;
-                tls.reload().map(|_| issued.expires_at_ms)
-            };
-            let until = time(on_files(tls, renew).await?);
-            tracing::info!(until, "renewed the certificate");
+            self.renew(tls, authority, now_ms).await?;
         }
+        Ok(())
+    }
+
+    /// Fails if a certificate that an operator must replace expires soon.
+    fn check_expiry(&self, certificate: &Certificate, now_ms: u64) -> Result<(), Failure> {
+        let left_ms = certificate.expires_at_ms.saturating_sub(now_ms);
+        let is_from_other_authority = certificate.authority == 0;
+        let needs_operator = self.config.certificate_lifetime_ms == 0 || is_from_other_authority;
+        if left_ms < WARNED_BEFORE_MS && needs_operator {
+            return Err(Failure::internal(format!(
+                "the certificate expires at {}: replace it",
+                time(certificate.expires_at_ms)
+            )));
+        }
+        Ok(())
+    }
+
+    /// Whether a certificate expires soon, or no longer fits the settings or the authority.
+    fn needs_renewal(&self, certificate: &Certificate, authority: &Authority, now_ms: u64) -> bool {
+        let lifetime_ms = self.config.certificate_lifetime_ms;
+        let left_ms = certificate.expires_at_ms.saturating_sub(now_ms);
+        let expires_soon = left_ms < lifetime_ms / 3;
+        let lives_too_long = left_ms > lifetime_ms.saturating_mul(2);
+        let has_other_authority = certificate.authority != authority.number();
+        let hosts = &self.config.hosts;
+        let lacks_host = hosts.iter().any(|host| !certificate.hosts.contains(host));
+        expires_soon || lives_too_long || has_other_authority || lacks_host
+    }
+
+    /// Issues a certificate for a new key to this node, stores both, and begins to use them.
+    async fn renew(
+        &self,
+        tls: &Arc<Tls>,
+        authority: Authority,
+        now_ms: u64,
+    ) -> Result<(), Failure> {
+        let holder = Holder::Node(self.cluster.node_id());
+        let hosts = self.config.hosts.clone();
+        let lifetime_ms = self.config.certificate_lifetime_ms;
+        let renew = move |tls: &Tls| {
+            let key = NewKey::generate()?;
+            let issued = authority.issue(&Order {
+                holder,
+                public_key: &key.public,
+                hosts: &hosts,
+                now_ms,
+                lifetime_ms,
+            })?;
+            tls.files().install(&key, &issued)?;
+            tls.reload().map(|_| issued.expires_at_ms)
+        };
+        let until = time(on_files(tls, renew).await?);
+        tracing::info!(until, "renewed the certificate");
         Ok(())
     }
 }

@@ -161,7 +161,11 @@ impl ClusterKeys {
                     Err(failure) => failure,
                 };
                 if let Err(failure) = self.destroy(disk, id).await {
-                    tracing::warn!(id, %failure, "cannot destroy a cluster key that was never used");
+                    tracing::warn!(
+                        id,
+                        %failure,
+                        "cannot destroy a cluster key that was never used"
+                    );
                 }
                 tokio::time::sleep(CREATE_BACKOFF).await;
                 Err(failure)

@@ -41,43 +41,66 @@ impl SecurityConfig {
         data_dir: &Path,
         identity: Option<&NodeIdentity>,
     ) -> Result<(), Failure> {
-        let conflict = |text: String| Err(Failure::new(Reason::NodeConflict, text));
+        // A directory that belongs to no cluster yet fits any cluster's settings.
         let identity = identity.filter(|identity| !identity.cluster_id.is_empty());
-        let directory = data_dir.display();
         if let Some(tls) = &self.tls {
-            let names = tls.certificate().and_then(|own| own.names);
-            let path = tls.files().path().display();
-            let Some((cluster_id, holder)) = names else {
-                return conflict(format!(
-                    "the certificate in {path} lacks the URI cirrus://CLUSTER/node/{node_id}"
-                ));
-            };
-            if holder != Holder::Node(node_id) {
-                return conflict(format!(
-                    "{path} has the certificate of {holder}, but this is node {node_id}"
-                ));
-            }
-            if let Some(own) = identity
-                .map(|identity| &identity.cluster_id)
-                .filter(|own| **own != cluster_id)
-            {
-                return conflict(format!(
-                    "{path} has a certificate for cluster {cluster_id}, but {directory} belongs \
-                     to {own}: `cirrus cert init --cluster {own}`"
-                ));
-            }
+            check_certificate_fits(tls, node_id, data_dir, identity)?;
         }
-        match identity.map(|identity| (identity.encrypts, self.encryption.is_some())) {
-            Some((true, false)) => conflict(format!(
+
+        let Some(identity) = identity else {
+            return Ok(());
+        };
+        let directory = data_dir.display();
+        if identity.encrypts && self.encryption.is_none() {
+            return conflict(format!(
                 "{directory} is encrypted: set encryption.key_dir or encryption.key_command"
-            )),
-            Some((false, true)) => conflict(format!(
+            ));
+        }
+        if !identity.encrypts && self.encryption.is_some() {
+            return conflict(format!(
                 "{directory} belongs to a cluster that does not encrypt. To encrypt its data, \
                  restore a backup into a new cluster that does"
-            )),
-            _ => Ok(()),
+            ));
         }
+        Ok(())
     }
+}
+
+fn conflict(text: String) -> Result<(), Failure> {
+    Err(Failure::new(Reason::NodeConflict, text))
+}
+
+/// Checks that the certificate names this node, and the cluster to which its data belongs.
+fn check_certificate_fits(
+    tls: &Tls,
+    node_id: u64,
+    data_dir: &Path,
+    identity: Option<&NodeIdentity>,
+) -> Result<(), Failure> {
+    let names = tls.certificate().and_then(|certificate| certificate.names);
+    let path = tls.files().path().display();
+    let Some((cluster_id, holder)) = names else {
+        return conflict(format!(
+            "the certificate in {path} lacks the URI cirrus://CLUSTER/node/{node_id}"
+        ));
+    };
+    if holder != Holder::Node(node_id) {
+        return conflict(format!(
+            "{path} has the certificate of {holder}, but this is node {node_id}"
+        ));
+    }
+
+    if let Some(identity) = identity
+        && identity.cluster_id != cluster_id
+    {
+        let directory = data_dir.display();
+        let stored_id = &identity.cluster_id;
+        return conflict(format!(
+            "{path} has a certificate for cluster {cluster_id}, but {directory} belongs to \
+             {stored_id}: `cirrus cert init --cluster {stored_id}`"
+        ));
+    }
+    Ok(())
 }
 
 impl CertifiedCluster for SecurityConfig {

@@ -75,35 +75,13 @@ impl Erasure {
         let ring = self.key_rings.key_ring()?;
         let users = request.users;
         self.cluster.check_not_restoring(None)?;
-        if !(1..=USERS_MAX).contains(&users.len()) {
-            return Err(Failure::invalid_field(
-                "users",
-                format!("must be 1 to {USERS_MAX}, not {}", users.len()),
-            ));
-        }
-        for user in &users {
-            // A key without a hash tag is its own user, however long it is, and even if it has
-            // braces, like `{}`.
-            let is_tag = user.starts_with(b"{")
-                && user.ends_with(b"}")
-                && routing::routing_key(user) != &user[..];
-            // Braces are most likely a mistake, but a database's user may have them.
-            if user.is_empty() || (is_tag && !self.has_database(user).await?) {
-                return Err(Failure::invalid_field(
-                    "users",
-                    format!(
-                        "\"{}\" cannot be a hash tag: write it without braces",
-                        user.escape_ascii()
-                    ),
-                ));
-            }
-        }
+        self.check_users(&users).await?;
 
         let leaves: BTreeSet<u64> = users.iter().map(|user| ring.leaf(user)).collect();
         let erase = |record: &mut StoredEncryption| {
-            leaves
-                .iter()
-                .for_each(|leaf| *record.generations.entry(*leaf).or_default() += 1)
+            for leaf in &leaves {
+                *record.generations.entry(*leaf).or_default() += 1;
+            }
         };
         let status = self.key_rings.next_key_ring(erase).await?;
 
@@ -127,6 +105,34 @@ impl Erasure {
                 Failure { message, ..failure }
             })?;
         Ok(response)
+    }
+
+    /// Checks the number of users in a request, and that each of their names can be a user's.
+    async fn check_users(&self, users: &[Bytes]) -> Result<(), Failure> {
+        if !(1..=USERS_MAX).contains(&users.len()) {
+            return Err(Failure::invalid_field(
+                "users",
+                format!("must be 1 to {USERS_MAX}, not {}", users.len()),
+            ));
+        }
+
+        for user in users {
+            // A key without a hash tag is its own user, however long it is, and even if it has
+            // braces, like `{}`.
+            let is_in_braces = user.starts_with(b"{") && user.ends_with(b"}");
+            let is_tag = is_in_braces && routing::routing_key(user) != &user[..];
+            // Braces are most likely a mistake, but a database's user may have them.
+            if user.is_empty() || (is_tag && !self.has_database(user).await?) {
+                return Err(Failure::invalid_field(
+                    "users",
+                    format!(
+                        "\"{}\" cannot be a hash tag: write it without braces",
+                        user.escape_ascii()
+                    ),
+                ));
+            }
+        }
+        Ok(())
     }
 
     async fn has_database(&self, user: &Bytes) -> Result<bool, Failure> {

@@ -122,21 +122,28 @@ impl RingFile {
     /// Tries all keys in the file, and makes the first one that works the current one.
     async fn open(&mut self) -> Result<Arc<KeyRing>, Failure> {
         let mut all = self.contents.as_ref().map(wrappings).unwrap_or_default();
-        let mut first = None;
-        let mut failures = Vec::new();
+        let mut first_opened = None;
+        let mut first_problem = None;
+        let mut unreached = Vec::new();
+        // The keys after the first one that works are tried, too, for the warning.
         for (position, wrapping) in all.iter().enumerate() {
             match self.unwrapped(wrapping).await {
-                Ok(opened) => first = first.or(Some((position, opened))),
-                Err(failure) => failures.push((wrapping.cluster_key_id.clone(), failure.message)),
+                Ok((ring, key)) => {
+                    first_opened.get_or_insert((position, ring, key));
+                }
+                Err(failure) => {
+                    first_problem.get_or_insert(failure.message);
+                    unreached.push(wrapping.cluster_key_id.clone());
+                }
             }
         }
-        let (Some((position, (ring, key))), Some(contents)) = (first, &mut self.contents) else {
-            return Err(self.unreadable(
-                &failures
-                    .first()
-                    .map_or("it is missing", |(_, problem)| problem),
-            ));
+
+        let (Some((position, ring, key)), Some(contents)) = (first_opened, &mut self.contents)
+        else {
+            let problem = first_problem.as_deref().unwrap_or("it is missing");
+            return Err(self.unreadable(&problem));
         };
+        // A spare key takes the place of the current one.
         if position > 0 {
             let WrappedKeyRing {
                 cluster_key_id,
@@ -147,7 +154,8 @@ impl RingFile {
             contents.spares = all;
             self.is_stored = false;
         }
-        self.unreached = failures.into_iter().map(|(id, _)| id).collect();
+
+        self.unreached = unreached;
         self.note_opened(ring.clone(), key);
         Ok(ring)
     }
@@ -179,40 +187,10 @@ impl RingFile {
     ) -> Result<KeyRingFile, Failure> {
         let mut contents = match self.contents.clone().filter(|old| old.owner == self.owner) {
             Some(old) if self.is_outdated(&old, ring, version) => {
-                let ids = wrappings(&old)
-                    .into_iter()
-                    .map(|wrapping| wrapping.cluster_key_id);
-                let retired_key_ids = old.retired_key_ids.iter().cloned().chain(ids).collect();
-                let new = KeyRingFile {
-                    retired_key_ids,
-                    spares: Vec::new(),
-                    key_ring_version: Some(version),
-                    ..old
-                };
-                let key = self.keys.create(&self.disk).await?;
-                self.wrap_anew(new, ring, key)
+                self.replace_outdated(old, ring, version).await?
             }
             Some(old) => self.check(old, ring).await?,
-            None => {
-                let key = self.keys.create(&self.disk).await?;
-                // The node that wrote the file may still run, and need its key.
-                if let Some(KeyRingFile {
-                    cluster_key_id: id, ..
-                }) = &self.contents
-                {
-                    tracing::warn!(
-                        id,
-                        "another node made the key ring's cluster key: destroy it when that node \
-                         is gone"
-                    );
-                }
-                let new = KeyRingFile {
-                    owner: self.owner.clone(),
-                    key_ring_version: Some(version),
-                    ..Default::default()
-                };
-                self.wrap_anew(new, ring, key)
-            }
+            None => self.begin_own_file(ring, version).await?,
         };
 
         // Coming into force changes none of the data keys, so a copy that was made before must stay
@@ -228,6 +206,52 @@ impl RingFile {
         self.store(&contents).await?;
         self.destroy_retired_keys(&mut contents).await?;
         Ok(contents)
+    }
+
+    /// Returns contents with the key ring under a new key, in which all keys of `old` are retired.
+    async fn replace_outdated(
+        &mut self,
+        old: KeyRingFile,
+        ring: &Arc<KeyRing>,
+        version: u64,
+    ) -> Result<KeyRingFile, Failure> {
+        let mut retired_key_ids = old.retired_key_ids.clone();
+        for wrapping in wrappings(&old) {
+            retired_key_ids.push(wrapping.cluster_key_id);
+        }
+        let new = KeyRingFile {
+            retired_key_ids,
+            spares: Vec::new(),
+            key_ring_version: Some(version),
+            ..old
+        };
+
+        let key = self.keys.create(&self.disk).await?;
+        Ok(self.wrap_anew(new, ring, key))
+    }
+
+    /// Returns the first contents for a node that has no file, or only another node's.
+    async fn begin_own_file(
+        &mut self,
+        ring: &Arc<KeyRing>,
+        version: u64,
+    ) -> Result<KeyRingFile, Failure> {
+        let key = self.keys.create(&self.disk).await?;
+        // The node that wrote the file may still run, and need its key.
+        if let Some(foreign) = &self.contents {
+            let id = &foreign.cluster_key_id;
+            tracing::warn!(
+                id,
+                "another node made the key ring's cluster key: destroy it when that node is gone"
+            );
+        }
+
+        let new = KeyRingFile {
+            owner: self.owner.clone(),
+            key_ring_version: Some(version),
+            ..Default::default()
+        };
+        Ok(self.wrap_anew(new, ring, key))
     }
 
     /// Destroys the retired keys, and notes in the file what has become of each.
@@ -254,13 +278,16 @@ impl RingFile {
         let Some(mut contents) = self.contents.clone() else {
             return Ok(());
         };
-        self.is_stored &=
-            contents.missing_key_ids.is_empty() && contents.destroyed_key_ids.is_empty();
+        if !contents.missing_key_ids.is_empty() || !contents.destroyed_key_ids.is_empty() {
+            self.is_stored = false;
+        }
         contents.missing_key_ids = Vec::new();
         contents.destroyed_key_ids = Vec::new();
         self.store(&contents).await
     }
 
+    /// Writes the file, unless `is_stored` says that the disk has these contents.
+    ///
     /// If this fails, the next attempt stores the same contents, so a full disk does not cost a new
     /// key each time.
     async fn store(&mut self, contents: &KeyRingFile) -> Result<(), Failure> {
@@ -323,15 +350,25 @@ impl RingFile {
         ring: &Arc<KeyRing>,
     ) -> Result<KeyRingFile, Failure> {
         if Instant::now() < self.checks_at {
-            return self.failure.clone().map_or(Ok(file), Err);
+            // Until the next check, the result of the last one holds.
+            return match &self.failure {
+                Some(failure) => Err(failure.clone()),
+                None => Ok(file),
+            };
         }
+
+        // Opening may make a spare key the current one, and so change the contents.
         let Err(failure) = self.open().await else {
             return Ok(self.contents.clone().unwrap_or(file));
         };
         self.checks_at = Instant::now() + RETRY_PAUSE.min(self.keys.check_interval());
-        if self.failure.replace(failure.clone()).is_none() || file.spares.len() >= SPARES_MAX {
+        let is_first_failure = self.failure.is_none();
+        self.failure = Some(failure.clone());
+        if is_first_failure || file.spares.len() >= SPARES_MAX {
             return Err(failure);
         }
+
+        // This fails while the service fails altogether.
         let (id, key) = self.keys.create(&self.disk).await?;
         if self.open().await.is_ok() {
             // The service has just come back. The new key wraps nothing.
@@ -342,14 +379,11 @@ impl RingFile {
             %failure,
             "cannot get the cluster key, and adds another one: copy the key ring again"
         );
-        Ok(self.wrap_anew(
-            KeyRingFile {
-                spares: wrappings(&file),
-                ..file
-            },
-            ring,
-            (id, key),
-        ))
+        let with_spares = KeyRingFile {
+            spares: wrappings(&file),
+            ..file
+        };
+        Ok(self.wrap_anew(with_spares, ring, (id, key)))
     }
 }
 

@@ -67,10 +67,9 @@ impl UsageReporter {
             });
         }
         let policy = self.evaluators.rights().policy();
-        response
-            .users
-            .iter_mut()
-            .for_each(|usage| usage.quota = policy.quota(&usage.user).cloned());
+        for usage in &mut response.users {
+            usage.quota = policy.quota(&usage.user).cloned();
+        }
         Ok(response)
     }
 }

@@ -1,6 +1,7 @@
 //! Measures what users have stored in the shards that this node leads.
 
-use std::collections::{BTreeMap, HashMap};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use bytes::Bytes;
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_platform::threads;
+use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::Usage;
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::Replication;
@@ -85,6 +87,8 @@ impl UsageMeter {
         })
     }
 
+    /// Measures the shards that this node leads, unless it has done so recently. `is_asked` says
+    /// whether a request waits for the result.
     async fn measure_shards(&self, is_asked: bool) -> Result<(), Failure> {
         let mut measured = self.measured.lock().await;
         let mut shards = self.replication.shards();
@@ -128,43 +132,45 @@ impl UsageMeter {
         Ok(())
     }
 
+    /// Returns what one user takes on this node, or the top users if `only_user` is empty.
     pub(crate) async fn local_usage(&self, only_user: &[u8]) -> Result<Vec<Usage>, Failure> {
         self.measure_shards(true).await?;
-        let mut sums = BTreeMap::new();
         let map = self.router.shard_map()?;
         let is_wanted = |user: &[u8]| only_user.is_empty() || user == only_user;
-        self.evaluators
-            .shares()
-            .usage()
-            .iter()
-            .filter(|usage| is_wanted(&usage.user))
-            .for_each(|usage| add(&mut sums, usage));
-        let mut largest = std::collections::BinaryHeap::new();
-        self.evaluators
-            .stored()
-            .visit(|shard_id, user, stored_bytes| {
-                // After a split, both shards have the data for a while.
-                if !is_wanted(user)
-                    || map.shard_of(&cirrus_proto::routing::key_of_user(user)) != shard_id
-                {
-                    return;
-                }
-                match sums.get_mut(user) {
-                    Some(active) => active.stored_bytes = stored_bytes,
-                    None => largest.push(std::cmp::Reverse((stored_bytes, user.clone()))),
-                }
-                if largest.len() > TOP {
-                    largest.pop();
-                }
-            });
-        let idle = largest
-            .into_iter()
-            .map(|std::cmp::Reverse((stored_bytes, user))| Usage {
+
+        let mut active = BTreeMap::new();
+        for usage in self.evaluators.shares().usage() {
+            if is_wanted(&usage.user) {
+                add(&mut active, &usage);
+            }
+        }
+
+        // Of the idle users, only the largest can be among the top. The heap drops its smallest.
+        let mut largest_idle = BinaryHeap::new();
+        let stored = self.evaluators.stored();
+        stored.visit(|shard_id, user, stored_bytes| {
+            // After a split, both shards have the data for a while.
+            if !is_wanted(user) || map.shard_of(&key_of_user(user)) != shard_id {
+                return;
+            }
+            match active.get_mut(user) {
+                Some(usage) => usage.stored_bytes = stored_bytes,
+                None => largest_idle.push(Reverse((stored_bytes, user.clone()))),
+            }
+            if largest_idle.len() > TOP {
+                largest_idle.pop();
+            }
+        });
+
+        let mut users: Vec<Usage> = active.into_values().collect();
+        for Reverse((stored_bytes, user)) in largest_idle {
+            users.push(Usage {
                 user,
                 stored_bytes,
                 ..Usage::default()
             });
-        Ok(top(sums.into_values().chain(idle).collect()))
+        }
+        Ok(top(users))
     }
 }
 

@@ -3,11 +3,12 @@
 mod allowance;
 pub(crate) mod files;
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_auth::{Action, AuditLevel, Resource};
+use cirrus_auth::{Action, AuditLevel, Queued, Resource};
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::Caller;
@@ -18,7 +19,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Mutex, broadcast, mpsc};
 
 use self::allowance::Allowances;
-use self::files::Series;
+use self::files::{Listed, Series};
 
 /// How long an event waits at most. A crash loses the waiting events.
 const TICK: Duration = Duration::from_millis(100);
@@ -39,10 +40,57 @@ pub struct AuditLog {
 }
 
 struct Files {
-    /// Administrators' requests, the other events, and those of users who have used up their
-    /// allowance.
-    series: [Series; 3],
+    administration: Series,
+    requests: Series,
+    /// The requests of users who have used up their allowance.
+    busy: Series,
     allowances: Allowances,
+}
+
+/// The events for each series of [`Files`].
+#[derive(Default)]
+struct EventsBySeries {
+    administration: Vec<AuditEvent>,
+    requests: Vec<AuditEvent>,
+    busy: Vec<AuditEvent>,
+}
+
+impl Files {
+    /// Appends events to their series. With `prunes`, first deletes each one's old files.
+    fn write(&mut self, events: EventsBySeries, now_ms: u64, prunes: bool) -> io::Result<()> {
+        let writes = [
+            (&mut self.administration, events.administration, true),
+            (&mut self.requests, events.requests, false),
+            (&mut self.busy, events.busy, false),
+        ];
+        for (series, events, is_synced) in writes {
+            if prunes {
+                series.prune(now_ms)?;
+            }
+            series.append(events, now_ms, is_synced)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the files that may have events from a time on. 0 asks only for new events.
+    fn list(&self, since_ms: u64) -> io::Result<Vec<Listed>> {
+        let mut listed = Vec::new();
+        if since_ms > 0 {
+            for series in [&self.administration, &self.requests, &self.busy] {
+                listed.extend(series.list(since_ms)?);
+            }
+        }
+        Ok(listed)
+    }
+}
+
+/// Returns the number of denials. One event may stand for many that were dropped.
+fn count_denials(queued: &[Queued]) -> u64 {
+    queued
+        .iter()
+        .filter(|(_, event)| !event.allowed)
+        .map(|(_, event)| event.dropped.max(1))
+        .sum()
 }
 
 impl AuditLog {
@@ -55,14 +103,10 @@ impl AuditLog {
         keep_ms: u64,
         keep_bytes: u64,
     ) -> Arc<AuditLog> {
-        let series = [
-            ("administration", keep_bytes),
-            ("requests", keep_bytes / 2),
-            ("busy", keep_bytes / 2),
-        ]
-        .map(|(kind, bytes)| Series::new(directory, kind, keep_ms, bytes));
         let files = Arc::new(Mutex::new(Files {
-            series,
+            administration: Series::new(directory, "administration", keep_ms, keep_bytes),
+            requests: Series::new(directory, "requests", keep_ms, keep_bytes / 2),
+            busy: Series::new(directory, "busy", keep_ms, keep_bytes / 2),
             allowances: Allowances::new(keep_ms, keep_bytes / 2),
         }));
         Arc::new(AuditLog {
@@ -77,19 +121,25 @@ impl AuditLog {
     pub async fn run(self: Arc<Self>) {
         let mut has_failed = false;
         for tick in 0..u64::MAX {
-            tokio::time::sleep(if self.evaluators.rights().policy().is_enforced() {
-                TICK
-            } else {
-                IDLE_TICK
-            })
-            .await;
+            let is_enforced = self.evaluators.rights().policy().is_enforced();
+            tokio::time::sleep(if is_enforced { TICK } else { IDLE_TICK }).await;
+
+            // A failure is logged only once, until events have been written again.
             match self.flush(tick.is_multiple_of(PRUNE_TICKS)).await {
-                Ok(has_written) => has_failed &= !has_written,
+                Ok(has_written) => {
+                    if has_written {
+                        has_failed = false;
+                    }
+                }
                 Err(failure) => {
                     metrics::counter!("cirrus_audit_failures_total").increment(1);
-                    if !std::mem::replace(&mut has_failed, true) {
-                        tracing::error!(%failure, "cannot write the audit log, and drops its events");
+                    if !has_failed {
+                        tracing::error!(
+                            %failure,
+                            "cannot write the audit log, and drops its events"
+                        );
                     }
+                    has_failed = true;
                 }
             }
         }
@@ -108,43 +158,34 @@ impl AuditLog {
         if queued.is_empty() && !prunes {
             return Ok(false);
         }
-        queued
-            .iter_mut()
-            .for_each(|(_, event)| event.node_id = self.cluster.node_id());
-
-        let mut kept = [Vec::new(), Vec::new(), Vec::new()];
-        for (level, event) in queued.iter().filter(|(level, _)| audit.keeps(*level)) {
-            let series = match level {
-                AuditLevel::Administration => 0,
-                _ if files.allowances.take(event, now_ms) => 1,
-                _ => 2,
-            };
-            kept[series].push(event.clone());
+        for (_, event) in &mut queued {
+            event.node_id = self.cluster.node_id();
         }
 
-        let denied = queued
-            .iter()
-            .filter(|(_, event)| !event.allowed)
-            .map(|(_, event)| event.dropped.max(1));
-        metrics::counter!("cirrus_denied_total").increment(denied.sum());
-        let has_events = !queued.is_empty();
-        // If this fails, nobody follows.
-        drop(
-            self.batches
-                .send(queued.into_iter().map(|(_, event)| event).collect()),
-        );
-
-        let write = move || {
-            for ((series, events), is_synced) in
-                files.series.iter_mut().zip(kept).zip([true, false, false])
-            {
-                if prunes {
-                    series.prune(now_ms)?;
-                }
-                series.append(events, now_ms, is_synced)?;
+        let mut to_write = EventsBySeries::default();
+        for (level, event) in &queued {
+            if !audit.keeps(*level) {
+                continue;
             }
-            std::io::Result::Ok(has_events)
-        };
+            if *level == AuditLevel::Administration {
+                to_write.administration.push(event.clone());
+                continue;
+            }
+            let is_within_allowance = files.allowances.take(event, now_ms);
+            if is_within_allowance {
+                to_write.requests.push(event.clone());
+            } else {
+                to_write.busy.push(event.clone());
+            }
+        }
+
+        metrics::counter!("cirrus_denied_total").increment(count_denials(&queued));
+        let has_events = !queued.is_empty();
+        let batch = queued.into_iter().map(|(_, event)| event).collect();
+        // If this fails, nobody follows.
+        drop(self.batches.send(batch));
+
+        let write = move || files.write(to_write, now_ms, prunes).map(|()| has_events);
         threads::spawn_blocking(write)
             .await
             .map_err(Failure::internal)?
@@ -177,13 +218,8 @@ impl AuditLog {
             let is_wanted = |event: &&AuditEvent| {
                 event.at_ms >= request.since_ms && !(request.denied_only && event.allowed)
             };
-            for part in events
-                .iter()
-                .filter(is_wanted)
-                .cloned()
-                .collect::<Vec<_>>()
-                .chunks(MESSAGE_EVENTS_MAX)
-            {
+            let wanted: Vec<AuditEvent> = events.iter().filter(is_wanted).cloned().collect();
+            for part in wanted.chunks(MESSAGE_EVENTS_MAX) {
                 send(part.to_vec()).await?;
             }
             Ok::<_, Failure>(())
@@ -192,30 +228,24 @@ impl AuditLog {
         // The caller may be looking for what has just happened. A failure to write is logged by
         // `run`.
         drop(self.flush(false).await);
+
+        // No batch is written between subscribing and listing, so none is sent twice.
         let files = self.files.clone().lock_owned().await;
         let mut batches = self.batches.subscribe();
-        let _listening =
-            (!request.denied_only && !request.until_now).then(|| rights.audit().listen());
-
-        let list = move || {
-            files
-                .series
-                .iter()
-                .filter(|_| request.since_ms > 0)
-                .map(|series| series.list(request.since_ms))
-                .collect()
-        };
-        let listed: std::io::Result<Vec<_>> = threads::spawn_blocking(list)
+        let wants_all_decisions = !request.denied_only && !request.until_now;
+        let _listening = wants_all_decisions.then(|| rights.audit().listen());
+        let since_ms = request.since_ms;
+        let listed = threads::spawn_blocking(move || files.list(since_ms))
             .await
+            .map_err(Failure::internal)?
             .map_err(Failure::internal)?;
-        for file in listed.map_err(Failure::internal)?.into_iter().flatten() {
-            send_wanted(
-                &threads::spawn_blocking(move || file.read())
-                    .await
-                    .map_err(Failure::internal)?
-                    .map_err(Failure::internal)?,
-            )
-            .await?;
+
+        for file in listed {
+            let events = threads::spawn_blocking(move || file.read())
+                .await
+                .map_err(Failure::internal)?
+                .map_err(Failure::internal)?;
+            send_wanted(&events).await?;
         }
         if request.until_now {
             return Ok(());
