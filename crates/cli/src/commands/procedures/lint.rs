@@ -14,7 +14,7 @@ use crate::failure::{CommandError, Outcome};
 use crate::library_directory::{LibraryDirectory, is_test};
 use crate::output;
 
-/// Reads a library. Returns its name (the file name without the extension) and its source.
+/// A library's name and source.
 pub(super) struct NamedSource {
     pub(super) name: String,
     pub(super) source: Vec<u8>,

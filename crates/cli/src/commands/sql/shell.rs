@@ -218,7 +218,7 @@ struct Shell {
 }
 
 impl Shell {
-    /// Waits for input. A person types more slowly than a transaction may idle.
+    /// Returns USER/DBNAME.
     fn name(&self) -> String {
         let user = output::cell(&self.database.user);
         format!("{user}/{}", self.database.dbname)
