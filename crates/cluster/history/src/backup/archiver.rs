@@ -111,7 +111,8 @@ impl Archiver {
         }
     }
 
-    /// Returns what keeps the archive from having the present.
+    /// Returns the problems that keep the archive from being up to date, as texts for operators:
+    /// the last error of each failing task, and the reason why recent changes cannot be restored.
     pub(super) fn problems(&self) -> BTreeSet<String> {
         let Restorable {
             until_ms,
@@ -120,13 +121,14 @@ impl Archiver {
 
         let mut problems: BTreeSet<String> = self.problems.lock().values().cloned().collect();
         if let Some(cause) = interruption {
-            let after = if until_ms == 0 {
-                String::new()
+            let has_restorable_moment = until_ms > 0;
+            let subject = if has_restorable_moment {
+                format!("nothing after {}", time_with_ms(until_ms))
             } else {
-                format!(" after {}", time_with_ms(until_ms))
+                "nothing".to_owned()
             };
             problems.insert(format!(
-                "nothing{after} can be restored until the next backup is complete: {cause}"
+                "{subject} can be restored until the next backup is complete: {cause}"
             ));
         }
         problems
@@ -151,13 +153,26 @@ pub(super) fn is_problem(failure: &Failure) -> bool {
     failure.reason == Reason::ArchiveUnavailable || failure.is_permanent()
 }
 
-/// Stores progress in a shard that this node leads. Without a note, the shard forgets the archive.
-pub(super) async fn note(
+/// Stores in a shard that this node leads how much of its log or its base an archive has.
+pub(super) async fn store_progress(
     shard: &Shard,
     archive_id: u64,
-    note: Option<Note>,
+    progress: Note,
 ) -> Result<(), Failure> {
-    let command = Command::own(Kind::NoteArchive(NoteArchive { archive_id, note }));
+    let note = Some(progress);
+    execute_note(shard, NoteArchive { archive_id, note }).await
+}
+
+/// Deletes an archive's progress from a shard that this node leads. The shard then no longer keeps
+/// log entries for that archive.
+pub(super) async fn forget_archive(shard: &Shard, archive_id: u64) -> Result<(), Failure> {
+    // A command without a note means "forget".
+    let note = None;
+    execute_note(shard, NoteArchive { archive_id, note }).await
+}
+
+async fn execute_note(shard: &Shard, note: NoteArchive) -> Result<(), Failure> {
+    let command = Command::own(Kind::NoteArchive(note));
     shard
         .execute(command, Instant::now() + REQUEST_TIMEOUT)
         .await

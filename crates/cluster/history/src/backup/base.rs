@@ -18,7 +18,7 @@ use cirrus_replication::Shard;
 use cirrus_routing::{ClusterView, read_page};
 use tokio::time::Instant;
 
-use super::archiver::{Archiver, Archivers, ShardNotes, note};
+use super::archiver::{Archiver, Archivers, ShardNotes, store_progress};
 
 /// Returns the base if the archived log continues it. It does not after a gap, nor if the shard has
 /// inherited the base in a split.
@@ -157,7 +157,7 @@ impl BaseCopy {
         // The end of a small table is not worth a log entry.
         if !has_finished_table || is_complete(base) {
             let progress = Note::Base(base.clone());
-            note(shard, self.archiver.archive_id, Some(progress)).await?;
+            store_progress(shard, self.archiver.archive_id, progress).await?;
         }
         Ok(read_bytes)
     }

@@ -22,7 +22,7 @@ use prost::Message as _;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use super::archiver::{Archiver, Archivers, RETRY_PAUSE, ShardNotes, is_problem, note};
+use super::archiver::{Archiver, Archivers, RETRY_PAUSE, ShardNotes, is_problem, store_progress};
 use super::base;
 
 const SHARDS_AT_ONCE: usize = 4;
@@ -253,7 +253,7 @@ impl Round<'_> {
             if end.index >= last_index {
                 log.until_ms = until_ms;
             }
-            note(shard, log.archive_id, Some(Note::Log(log))).await?;
+            store_progress(shard, log.archive_id, Note::Log(log)).await?;
 
             let Some(written) = written else { continue };
             let small_segments = &mut progress.small_segments;
@@ -354,7 +354,7 @@ impl Round<'_> {
             until_ms,
             backups_version,
         };
-        note(shard, archive_id, Some(Note::Log(log))).await?;
+        store_progress(shard, archive_id, Note::Log(log)).await?;
         Ok(log)
     }
 

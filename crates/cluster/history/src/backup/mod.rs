@@ -35,7 +35,7 @@ use cirrus_routing::{ClusterView, ReplicaReader, Router};
 use metrics::Unit;
 use tokio::time::Instant;
 
-use self::archiver::{ArchiveKey, Archivers, RETRY_PAUSE, note};
+use self::archiver::{ArchiveKey, Archivers, RETRY_PAUSE, forget_archive};
 use self::base::BaseCopy;
 use self::coordinator::Coordinator;
 use self::log::LogArchiving;
@@ -95,22 +95,25 @@ impl BackupSupervisor {
         tasks
     }
 
-    /// Lets a shard purge its log again after the cluster has stopped writing to a URL.
+    /// Makes a shard forget the archives that are no longer backup targets. A shard keeps the log
+    /// entries that one of its archives still lacks, so it could otherwise never purge its log.
     async fn forget_unused(&self, shard: &Shard) -> Result<(), Failure> {
         let state = shard.state().clone();
         let backups = self.cluster.backups();
         let reading = threads::spawn_blocking(move || archiving::logs(&StateView(&state)));
-        let logs = reading.await.map_err(Failure::internal)??;
+        // The outer error is a failure of the thread, the inner one a failure of the read.
+        let archived_logs = reading.await.map_err(Failure::internal)??;
 
-        for log in logs {
+        for log in archived_logs {
             let is_used = backups
                 .targets
                 .iter()
                 .any(|target| target.archive_id == log.archive_id);
-            // This node's record may be older than the one that began the archive.
-            let knows_later_record = backups.version > log.backups_version;
-            if knows_later_record && !is_used {
-                note(shard, log.archive_id, None).await?;
+            // This node's list of targets may be outdated, and lack an archive that was just added.
+            // So an archive only counts as removed if the list is newer than one that named it.
+            let is_list_newer = backups.version > log.backups_version;
+            if is_list_newer && !is_used {
+                forget_archive(shard, log.archive_id).await?;
             }
         }
         Ok(())

@@ -654,36 +654,41 @@ impl OldShard {
         Ok(())
     }
 
+    /// Decides where the restore puts an effect from the old shard's backup or log.
     fn destination_of(&self, effect: &Effect, keys: &Keys) -> Result<Destination, Failure> {
         let Some(description) = tables::describe(effect.table()) else {
             let text = "the archive has a table that this version lacks";
             return Err(Failure::new(Reason::ArchiveDamaged, text));
         };
 
-        let is_collected = match description.restore {
-            Restore::BySlot => {
-                // After a split, a shard has leftovers in slots that are no longer its own.
-                return Ok(match tables::slot_of(effect.table(), &effect.key) {
-                    Some(slot) if self.cursor.follows(slot) => Destination::Slot(slot),
-                    _ => Destination::Nowhere,
-                });
-            }
-            Restore::Rebuilt => false,
-            Restore::Merged => true,
-            Restore::IntoDataShards(selects) => selects(&effect.key),
-            Restore::IntoCatalog(selects) => {
-                selects(&effect.key) || effect.key == SecurityRecord::Access.key()
-            }
-        };
-
-        // Nothing says whose a plain reply is, so no erasure would reach it. Its request id still
-        // prevents a repetition.
-        let is_unerasable = keys.encrypts() && is_plain_reply(effect);
-        if is_collected && !is_unerasable {
-            Ok(Destination::Collected)
-        } else {
-            Ok(Destination::Nowhere)
+        // A session's unencrypted reply does not name its user, so erasing that user could not
+        // remove it. An encrypting cluster therefore drops the reply. The request id is restored,
+        // and still keeps the request from running twice.
+        if keys.encrypts() && is_plain_reply(effect) {
+            return Ok(Destination::Nowhere);
         }
+
+        // The roles and accounts are not copied like definitions. They are collected because
+        // `load_collected` passes them to `restore_access`.
+        let is_access_record = effect.key == SecurityRecord::Access.key();
+
+        Ok(match description.restore {
+            Restore::BySlot => match tables::slot_of(effect.table(), &effect.key) {
+                Some(slot) if self.cursor.follows(slot) => Destination::Slot(slot),
+                // After a split, a shard has leftovers in slots that are no longer its own.
+                _ => Destination::Nowhere,
+            },
+            Restore::Rebuilt => Destination::Nowhere,
+            Restore::Merged => Destination::Collected,
+            Restore::IntoCatalog(_) if is_access_record => Destination::Collected,
+            Restore::IntoDataShards(selects) | Restore::IntoCatalog(selects) => {
+                if selects(&effect.key) {
+                    Destination::Collected
+                } else {
+                    Destination::Nowhere
+                }
+            }
+        })
     }
 
     /// Moves past an entry whose commands are loaded. Returns the shard that it splits off, if any,
