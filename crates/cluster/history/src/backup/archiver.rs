@@ -79,7 +79,8 @@ pub(crate) struct Archiver {
 }
 
 impl Archiver {
-    /// Returns the archive, after checking that this node sees it.
+    /// Opens the archive on first use, and returns it. Checks each time that the URL still leads to
+    /// the archive with the expected id.
     pub(crate) async fn checked(&self) -> Result<Archive, Failure> {
         let archive = self
             .archive

@@ -41,8 +41,9 @@ pub(super) fn bytes_of(base: &Base) -> u64 {
     base.chunks.iter().map(|chunk| chunk.bytes).sum()
 }
 
-/// Whether a base will do for the target's last backup. An older one does until the log after it is
-/// larger than itself, or a user is erased.
+/// Whether the target's latest backup can use this base (a copy of a shard's state) without a new
+/// copy. A base from an earlier backup is reused unless a full backup was requested, a user was
+/// erased since, or the log since then is larger than the base.
 pub(super) fn serves(base: &Base, log: &ArchivedLogProgress, target: &BackupTarget) -> bool {
     if !is_complete(base) {
         return false;
@@ -106,6 +107,7 @@ impl BaseCopy {
             }
             self.archiver.note_outcome(Self::NAME, Ok(()));
 
+            // Pause, so that the copy stays within the configured rate.
             let bytes_per_second = self.cluster.layout().setting(&BACKUP_MIB_PER_SECOND) << 20;
             let page_time = Duration::from_secs_f64(read_bytes as f64 / bytes_per_second as f64);
             tokio::time::sleep_until(began + page_time).await;
@@ -154,7 +156,8 @@ impl BaseCopy {
             base.set_next_table(table_after(table));
         }
 
-        // The end of a small table is not worth a log entry.
+        // Storing the progress costs a log entry, so it is skipped after a table's last page,
+        // unless that completes the base.
         if !has_finished_table || is_complete(base) {
             let progress = Note::Base(base.clone());
             store_progress(shard, self.archiver.archive_id, progress).await?;

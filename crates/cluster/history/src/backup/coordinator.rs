@@ -29,7 +29,8 @@ pub(super) const RECENT_KEPT: usize = 8;
 const PRUNING: &str = "pruning";
 
 impl Reports {
-    /// Returns the shards' parts of a backup, if all are ready, and together have each slot once.
+    /// Returns each shard's part of backup `number`. Returns `None` unless all shards are ready for
+    /// it, the catalog is among them, and the data shards cover each slot exactly once.
     fn parts_of(&self, number: u64) -> Option<Vec<ShardBackup>> {
         let mut parts = Vec::new();
         for shard in self.shards.values() {
@@ -144,7 +145,8 @@ impl Coordinator {
         manifest
     }
 
-    /// Updates the file END, if this node still leads the catalog.
+    /// Records in the archive's file END how far each shard is archived. Fails with NOT_LEADER if
+    /// this node no longer leads the catalog.
     async fn record_coverage(
         &mut self,
         reports: &Reports,

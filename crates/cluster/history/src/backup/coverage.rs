@@ -63,7 +63,8 @@ impl WrittenEnd {
 }
 
 impl Coverage {
-    /// Returns the backup without which the present cannot be restored.
+    /// Returns the kind of backup that the last audit found necessary to make the latest changes
+    /// restorable again; `None` if none is needed.
     pub(super) fn remedy(&self) -> Option<RunningBackup> {
         self.remedy
     }
@@ -88,8 +89,9 @@ impl Coverage {
         let known = self.written.as_ref().map(|written| &written.end);
         let combined = merged(stored.end.clone(), known);
 
-        // The clock is read after the file, which may take long. And only the current leader may
-        // take times back: for a deposed one, they may be its successor's progress.
+        // Read the clock only now, since reading the file may take long. Before resetting times
+        // that seem to lie in the future, confirm with a read barrier that this node still leads: a
+        // deposed leader might otherwise erase its successor's progress.
         let plausible = without_future(combined.clone(), cluster.now_ms());
         if plausible != combined {
             catalog
@@ -197,7 +199,8 @@ fn later(one: ShardEnd, other: ShardEnd) -> ShardEnd {
     }
 }
 
-/// Returns everything that either of two versions of the file says.
+/// Merges the stored file END with the version that this leader last wrote (`known`), keeping the
+/// furthest progress of each shard and the gaps of both.
 fn merged(mut end: ArchiveEnd, known: Option<&ArchiveEnd>) -> ArchiveEnd {
     let Some(known) = known else {
         return end;
@@ -224,8 +227,8 @@ fn merged(mut end: ArchiveEnd, known: Option<&ArchiveEnd>) -> ArchiveEnd {
     end
 }
 
-/// Forgets the times from a clock that was ahead. Otherwise, the archive would claim to reach into
-/// the future until that has come.
+/// Resets to 0 (unknown) the times that lie in the future, because a clock was ahead. Otherwise,
+/// the archive would claim to cover changes that have not happened yet.
 fn without_future(mut end: ArchiveEnd, now_ms: u64) -> ArchiveEnd {
     let latest_plausible_ms = now_ms + AHEAD_MS_MAX;
     for shard in end.shards.values_mut() {
@@ -239,7 +242,8 @@ fn without_future(mut end: ArchiveEnd, now_ms: u64) -> ArchiveEnd {
     end
 }
 
-/// Adds what the shards' leaders report.
+/// Returns the contents of the file END, updated with the progress and the gaps that the shards'
+/// leaders report.
 fn advanced(mut end: ArchiveEnd, reports: &BTreeMap<u32, ShardArchiving>) -> ArchiveEnd {
     for (shard_id, report) in reports {
         let backup = report.backup.as_ref();

@@ -26,8 +26,8 @@ use super::archiver::{Archiver, Archivers, RETRY_PAUSE, ShardNotes, is_problem, 
 use super::base;
 
 const SHARDS_AT_ONCE: usize = 4;
-/// So many entries without changes may stay unarchived. One of them is the last note, which would
-/// otherwise cause the next one.
+/// The number of log entries without changes that may stay unarchived. Storing the progress itself
+/// adds such an entry, and archiving that one would add another, without end.
 const IDLE_ENTRIES_MAX: u64 = 2;
 
 /// What the task remembers about a shard during one term.
@@ -90,8 +90,8 @@ impl LogArchiving {
         }
     }
 
-    /// Makes `states` have exactly these shards. A shard begins anew in each term, and loses its
-    /// report.
+    /// Updates `states` to the shards that this node leads. Drops the progress and the report of a
+    /// shard that it no longer leads, or whose Raft term has changed.
     fn track_shards(&mut self, shards: &BTreeMap<u32, Arc<Shard>>) {
         self.states.retain(|shard_id, progress| {
             shards
@@ -227,6 +227,7 @@ impl Round<'_> {
                 }
                 other => other?,
             };
+            // Until a listing shows otherwise, the archive may have more than the shard has noted.
             let unnoted = if progress.has_listed {
                 None
             } else {
@@ -294,6 +295,7 @@ impl Round<'_> {
             // The shard was split off, and its log continues its parent's.
             Some(inherited) => {
                 let start = shard.first_position().await?;
+                // The size begins at 0, since this shard has no segments of its own yet.
                 self.begin_at(shard, start, 0, inherited.until_ms).await
             }
             None => self.begin(shard, 0).await,
@@ -323,12 +325,12 @@ impl Round<'_> {
         self.begin(shard, bytes).await
     }
 
-    /// Begins a new unbroken run of the log at the present. `bytes` is the size of the shard's
-    /// earlier segments.
+    /// Starts to archive a shard's log from its current position, without continuing earlier
+    /// segments. `bytes` is the size of those segments.
     async fn begin(&self, shard: &Shard, bytes: u64) -> Result<ArchivedLogProgress, Failure> {
         let until_ms = self.cluster.now_ms();
-        // This takes two notes. The first one makes all replicas stop purging, so they keep what
-        // follows the second position.
+        // The start is stored twice on purpose. The first command makes all replicas stop purging
+        // their logs, so they are sure to keep the entries after the second start.
         self.begin_at(shard, shard.position(), bytes, until_ms)
             .await?;
         self.begin_at(shard, shard.position(), bytes, until_ms)
@@ -376,8 +378,9 @@ impl Round<'_> {
         Ok(segment)
     }
 
-    /// Returns entries that an earlier leader has archived, but not noted. Once there are none,
-    /// remembers the small segments at the end.
+    /// Returns the entries after `cursor` that are in the archive already, because a leader wrote
+    /// them but failed to store that progress. If there are none, marks the archive as listed in
+    /// `progress`, and remembers its last small segments for merging.
     async fn unnoted(
         &self,
         shard: &Shard,

@@ -30,7 +30,7 @@ const EVERY_MS_MIN: u64 = 1000;
 const RETRY: RetryPolicy =
     RetryPolicy::fixed(Duration::from_millis(100)).with_margin(Duration::from_secs(1));
 
-/// What a place has that belongs to this cluster.
+/// The archive at a URL that this cluster has claimed for its backups.
 #[derive(Clone, Copy)]
 struct Claim {
     archive_id: u64,
@@ -227,7 +227,8 @@ impl Backups {
         self.surveyor.catch_up(deadline).await?;
         self.cluster.check_has_history()?;
         self.cluster.check_not_restoring(None)?;
-        // A refusal should come before the claim, which writes to the place.
+        // Only the error matters here: a request should be refused before `claim` writes to the
+        // URL.
         is_archive(&self.cluster.backups(), &url, once)?;
 
         let Ok(claimed) = tokio::time::timeout_at(deadline, self.claim(&url, full)).await else {
@@ -321,8 +322,9 @@ impl Backups {
         Ok(())
     }
 
-    /// Makes a place this cluster's, unless it is already. Refuses a place with another history.
-    /// Unless `may_be_emptied`, also refuses an empty one to which the cluster has been writing.
+    /// Claims a URL for this cluster's backups by writing a marker there, unless it has this
+    /// cluster's marker already. Refuses a URL with the marker of another cluster or history.
+    /// Unless `may_be_emptied`, also refuses a URL that is a backup target but has lost its marker.
     async fn claim(&self, url: &str, may_be_emptied: bool) -> Result<Claim, Failure> {
         let archive = self.stores.open(url).await?;
         let cluster_id = self.cluster.require_info()?.cluster_id.clone();
@@ -359,7 +361,8 @@ impl Backups {
         })
     }
 
-    /// Reads the marker of a new place, but of only a few places at once.
+    /// Reads the marker file that says which cluster an archive belongs to. At most `CLAIMS_MAX` of
+    /// these reads run at once.
     async fn read_marker(&self, archive: &Archive) -> Result<Option<ArchiveMarker>, Failure> {
         // Reading a place that hangs blocks a thread, even after the request has ended. So a task
         // keeps the permit until then.

@@ -44,8 +44,8 @@ const PROGRESS_INTERVAL_EACH: Duration = Duration::from_millis(3);
 /// About the processor time that reading and decoding the log takes, for each byte of its entries
 /// in memory.
 const READ_BYTE_NS: u64 = 4;
-/// After this much of it, a message is sent even without changes, so that the stream's user pays
-/// before it goes on.
+/// After this much processor time for reading the log, a message is sent even without changes, so
+/// that the client is charged for that time before the stream reads on.
 const UNPAID_MAX: Duration = Duration::from_millis(4);
 
 /// Tells whether the client's connection has room for a large message.
@@ -88,7 +88,8 @@ impl Sources {
         })
     }
 
-    /// Names the history in which this cluster's log indexes have their meaning.
+    /// Returns an id for this cluster's current history, which changes with each recovery. Log
+    /// indexes, and so the positions of streams, are only valid within one history.
     pub(super) fn branch(&self) -> Result<String, Failure> {
         let cluster_id = &self.cluster.require_info()?.cluster_id;
         Ok(match self.cluster.history_id_and_recoveries()? {
@@ -279,8 +280,8 @@ impl Subscription {
         Instant::now() + self.progress_interval().mul_f32(jitter)
     }
 
-    /// Takes the next changes from the entries that did not fit into the last message. If these
-    /// were pushed out meanwhile, returns none, and reads them again.
+    /// Takes the next changes from the entries that did not fit into the last message. If those
+    /// were evicted from memory meanwhile, returns no changes, and arranges to read them again.
     fn take_remainder(&mut self, remainder: Remainder) -> Result<Vec<Change>, Failure> {
         match remainder.ticket.redeem() {
             Some(unsent) => self.take_changes(unsent.entries, Some(unsent.bytes)),
@@ -414,9 +415,10 @@ impl Subscription {
                 Ok(Some(entries)) => return Ok(Some(entries)),
                 // The stream has fallen behind, and goes on with the log.
                 Ok(None) => {}
-                // The feed has tried for long enough.
+                // The feed has retried this failure already, so it is passed on to the client.
                 Err(failure) if failure.is_safe_to_retry() => return Err(failure),
-                // The archive may have what the logs have lost.
+                // Leave the feed, and read the log directly. That falls back to the archive, which
+                // may still have entries that the replicas have purged.
                 Err(_) => followed.subscriber = None,
             }
         }

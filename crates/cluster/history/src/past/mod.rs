@@ -382,7 +382,8 @@ impl Past {
             Err(failure) => return Err(failure),
         };
 
-        // A release in the gap would belong to the excerpt, although it came after its moments.
+        // A transaction that committed before the wanted moments may have applied its writes inside
+        // the gap. The excerpt would lack them, so it cannot end here.
         if excerpt.awaits_release(ledger, cursor) {
             return Err(purged);
         }

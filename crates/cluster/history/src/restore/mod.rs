@@ -162,8 +162,8 @@ impl ClusterRestore {
         cancelled: impl Future<Output = ()>,
     ) -> Result<Origin, Failure> {
         self.cluster.check_has_history()?;
-        // Without its key ring, the cluster would be closed, and could neither be filled nor opened
-        // again.
+        // Check for the key ring first. Without it, the restore would close the cluster to clients,
+        // and could then neither fill it nor open it again.
         let with_cause = |failure: Failure| Failure {
             message: self.security.not_ready().unwrap_or(failure.message),
             ..failure
@@ -324,7 +324,8 @@ impl ClusterRestore {
     ) -> Result<(), Failure> {
         let old_catalog = catalog_among(old_shards)?;
         let (access, _) = catalog::record::<StoredAccess>(old_catalog)?;
-        // The clients had credentials, but will repeat their requests without any.
+        // If the old cluster checked rights and this one does not, clients will retry their
+        // requests without credentials. Their sessions must then become anonymous.
         let become_anonymous =
             Policy::new(access.clone())?.is_enforced() && !self.security.checks_rights();
 
@@ -402,8 +403,8 @@ impl ClusterRestore {
         Ok((old_shards, origin))
     }
 
-    /// Loads a shard of the backup, and its log as far as no cut can leave it out. Returns it, and
-    /// the shards that were split off it.
+    /// Loads a shard's base from the backup, and the part of its log that is restored wherever the
+    /// cut will lie. Returns that shard, and the shards that were split off it.
     async fn load_settled(
         &self,
         plan: &RestorePlan,
@@ -540,7 +541,8 @@ fn chunk_bytes(plan: &RestorePlan) -> u64 {
     chunks.map(|chunk| chunk.bytes).sum()
 }
 
-/// Surveys the logs after the settled shards, and returns the cut. Takes the shards' needs.
+/// Decides where the restore ends in each shard's log, so that transactions stay whole. Reads the
+/// logs beyond what the `settled` shards have loaded, and moves their `needs` into that survey.
 async fn find_cut(plan: &RestorePlan, settled: &mut [OldShard]) -> Result<Cut, Failure> {
     let mut survey = Survey::default();
     for shard in settled {
@@ -640,7 +642,8 @@ impl OldShard {
                     let shard_id = loader.shard_of(slot);
                     loader.push(shard_id, opened.into_owned()).await?;
                 }
-                // A reply stays sealed, since only its seal says whose it is.
+                // This collects `effect`, not `opened`: a reply stays encrypted, since only its
+                // encryption tells which user it belongs to.
                 Destination::Collected => apply_copy(
                     &mut self.collected,
                     effect,

@@ -40,8 +40,9 @@ impl Stop {
         })
     }
 
-    /// Whether this is the backup's own moment, and the backup has all that this moment needs.
-    /// Those of earlier programs did not, and have no `included`.
+    /// Whether the wanted moment is exactly the backup's time, so that the backup alone can restore
+    /// it. Backups by earlier versions of Cirrus, which have no `included`, may lack some changes
+    /// up to their time.
     fn is_served_by(self, manifest: &Manifest) -> bool {
         let Stop::At(moment) = self else {
             return false;
@@ -215,6 +216,7 @@ impl RestorePlan {
                 Ok(None)
             }
             Err(failure) if failure.reason != Reason::HistoryPurged => Err(failure),
+            // The remaining error is HISTORY_PURGED: the archive has a gap at the cursor.
             Err(_) if self.ends_before_gap(cursor) => Ok(None),
             Err(purged) => Err(with_remedy(purged)),
         }

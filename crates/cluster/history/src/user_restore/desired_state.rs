@@ -91,6 +91,7 @@ fn renamed(key: &Bytes, user: &[u8]) -> Bytes {
 
 /// Decodes a stored value, even if it has expired.
 fn decoded_value(stored: Option<&Bytes>) -> Result<Option<Value>, Failure> {
+    // At time 0, nothing has expired yet.
     live_value(stored, 0)
 }
 
@@ -434,6 +435,7 @@ impl DesiredState {
                 .map(|desired| (&self.source as &dyn View, &desired.source_id));
 
             let compare = || Databases::new(limits)?.compare(present_side, desired_side);
+            // The outer error comes from the quarantine, the inner one from the comparison.
             match quarantine.run(&suspect, compare) {
                 Ok(Ok(tables)) => database.tables = tables,
                 Ok(Err(failure)) | Err(failure) => database.problem = failure.message,

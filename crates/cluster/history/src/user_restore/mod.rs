@@ -48,7 +48,7 @@ const PARTNERS_SHOWN: usize = 1000;
 /// How long to keep trying for one user, from the first failed attempt on.
 const RETRIES_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(100)).without_margin();
-/// The moment after all changes.
+/// Stands for the current data: a moment that includes every change.
 const PRESENT: Moment = Moment {
     at_ms: u64::MAX,
     before: None,
@@ -325,6 +325,7 @@ impl UserRestore {
             .iter()
             .map(|user| (user.user.clone(), user.moment.unwrap_or(PRESENT)))
             .collect();
+        // The sources are always read with their pages, since these may have to be copied.
         let mut sources = Excerpt::of_users(source_moments, true);
         // Either all users of a group have a moment, or none.
         if users[0].moment.is_some() {
@@ -502,7 +503,8 @@ impl UserRestore {
             send_step(Step::StageCollections(part)).await?;
         }
 
-        // If all known keys are overwritten anyway, only a new one can outdate the command.
+        // The guard makes the leader refuse the publishing step if the user changes from now on. If
+        // that step overwrites all known keys anyway, the guard only needs to watch for new ones.
         let creations_only = desired.sends_all_keys() && desired.may_replace;
         send_step(Step::GuardCreationsOnly(creations_only)).await?;
 

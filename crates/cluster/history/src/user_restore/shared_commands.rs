@@ -111,8 +111,9 @@ impl Transactions {
         Ok(())
     }
 
-    /// Notes the messages that a command sends. Returns the sending of those that it deletes,
-    /// unless that was before `since_ms`.
+    /// Tracks messages from their sending to their deletion. Adds the messages that this command
+    /// sends to `sent`. For each message that it deletes, returns the part of the command that sent
+    /// it, unless that was before `since_ms`.
     fn follow_messages(
         &mut self,
         command: &LoggedCommand<'_>,
@@ -135,6 +136,7 @@ impl Transactions {
             // `sent` holds the key, and the sender's name, which is part of the key.
             let bytes = 2 * effect.key.len() + PART_BYTES;
             let opened = keys.open_effect(effect)?;
+            // An effect without a value deletes the message.
             let Some(record) = value_after(&opened) else {
                 if let Some(sending) = self.sent.remove(&effect.key) {
                     self.bytes -= bytes;
@@ -202,7 +204,8 @@ async fn read(
             return Ok(());
         }
 
-        // Whoever has the name of an erased user now has nothing to do with this.
+        // Leave out users who were erased after this command. A new user with the same name has
+        // another generation, and took no part in it.
         users.retain(|user| {
             let holder = ring.as_ref().and_then(|ring| ring.generation_of(user));
             holder.is_none_or(|holder| record.generations.contains(&holder))
