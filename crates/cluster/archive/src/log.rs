@@ -262,8 +262,8 @@ impl ArchivedLog {
         cursor: &LogCursor,
         since_ms: u64,
     ) -> Result<Option<LogSegment>, Failure> {
-        // Files vanish when they are merged, so a missing one is only lost if a new listing has no
-        // other.
+        // The first attempt uses the cached listing, and later ones list again. Merging deletes
+        // files, so a missing file only counts as lost if a new listing has no replacement.
         for attempt in 0..READ_ATTEMPTS {
             let has_new_listing = attempt > 0;
             if has_new_listing {
@@ -310,7 +310,8 @@ impl ArchivedLog {
             match outcome {
                 Ok(Some(segment)) => joined.append(segment),
                 Err(failure) if joined.last_index == cursor.index => return Err(failure),
-                // The reader may not need this file, so it gets the earlier ones first.
+                // Return the entries that were read so far. The caller may never need this file,
+                // and otherwise meets the problem in its next read.
                 Ok(None) | Err(_) => break,
             }
         }

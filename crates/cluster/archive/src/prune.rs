@@ -110,8 +110,8 @@ impl Archive {
             return Ok(Pruned::default());
         };
 
-        // The archive's own time counts, so that a wrong clock here, or a cluster that has been
-        // gone for long, costs no backup.
+        // The retention period is measured back from the archive's end, not from now. So no backup
+        // is deleted because this clock is wrong, or because the cluster stopped writing long ago.
         let end_ms = self.required_end().await?.reached_ms();
         let (expired, retained) = manifests.split_at(oldest_to_keep(&manifests, keep, end_ms));
         if let Some(&number) = damaged_numbers.last()
@@ -123,7 +123,7 @@ impl Archive {
             ));
         }
 
-        // An old backup must not give way to one that cannot be restored.
+        // Delete older backups only if the oldest retained one has all its files.
         let oldest_retained = &retained[0];
         Listing::new(self).check_complete(oldest_retained).await?;
         let needed = NeededFiles::of(retained);
@@ -154,8 +154,8 @@ impl Archive {
         Ok(pruned)
     }
 
-    /// Reads a backup's chunks for each shard that is about to lose older ones. A shard's old copy
-    /// must not give way to a damaged one.
+    /// Verifies a retained backup's chunks by reading them, for each shard whose older chunks are
+    /// about to be deleted. An old copy of a shard must not be deleted if the newer one is damaged.
     async fn check_replacing_bases(
         &self,
         manifest: &Manifest,

@@ -75,8 +75,8 @@ impl Archive {
     /// order. A cluster may write meanwhile.
     pub async fn restorable(&self, manifests: &[Manifest]) -> Result<Restorable, Failure> {
         let first = self.walk(manifests).await?;
-        // While small segments are merged, a listing may show neither them nor the file that
-        // replaces them.
+        // Damage is only reported if a second walk finds some, too: while small segments are
+        // merged, a listing may show neither them nor the file that replaces them.
         if first.damage.is_empty() {
             Ok(first)
         } else {
@@ -111,7 +111,8 @@ impl Archive {
 }
 
 impl Walk<'_> {
-    /// Lists an obstacle once. The first one that a backup meets becomes its interruption.
+    /// Adds a gap or a damaged file to the findings, unless it is listed already. The first
+    /// obstacle after a backup is also recorded as the `interruption`.
     fn note(&mut self, obstacle: Obstacle) {
         let (known, text) = match obstacle {
             Obstacle::Gap(text) => (&mut self.found.gaps, text),
@@ -221,7 +222,8 @@ impl Walk<'_> {
                 pass_splits(cursor, &segment, pending);
             }
 
-            // A clock that was past the next backup already must still advance in this segment.
+            // If the cursor's clock was beyond the next backup's time already, that proves nothing.
+            // The segment then only counts as later if it advances the clock further.
             let has_passed_next_backup = name.clock_ms > next_backup_ms.max(cursor.clock_ms);
             cursor.index = name.last_index;
             cursor.clock_ms = name.clock_ms.max(cursor.clock_ms);
