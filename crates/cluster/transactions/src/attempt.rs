@@ -163,7 +163,9 @@ impl<'a> Attempt<'a> {
         ))
     }
 
-    /// Runs the command with what is locked so far, and returns what it has missed.
+    /// Runs the command with the locks taken so far. `Ok` means that the run was incomplete, and
+    /// says what else must be locked. Every other outcome ends the attempt, so even a commit is
+    /// returned as `Err`.
     async fn run_once(&mut self) -> Result<Needs, Ending> {
         let remote = self.remote.clone();
         let deadline = self.round_deadline();
@@ -186,8 +188,8 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Gives all later runs the time of the first one that held a lock, so that keys which are made
-    /// from the time settle.
+    /// Makes all later runs see the same time as the first run that held a lock. Otherwise, a
+    /// procedure that builds keys from the time would need new locks in every run.
     fn freeze_time(&mut self, now_ms: u64) {
         if self.receipts.is_empty() {
             return;
@@ -253,10 +255,11 @@ impl<'a> Attempt<'a> {
         })
     }
 
-    /// Handles a limit that was exceeded. A client's request ends with the failure. The cluster's
-    /// own commands, such as a schedule's, would only be sent again. For them, this notes the
-    /// failure and returns `Ok`, so that they go on and their procedure fails. The same holds for a
-    /// call that wants its trace even if it fails.
+    /// Handles an exceeded limit. For a client's request, returns `Err`, which ends the attempt
+    /// with the failure. For the cluster's own commands, such as a schedule's, that would only
+    /// cause a retry. So this stores the failure and returns `Ok`, and the next run makes the
+    /// procedure fail with it. A dry run and a call with `failure_in_response` are treated the same
+    /// way, so that they still get their trace.
     fn refuse(&mut self, exceeded: ExceededLimit) -> Result<(), Ending> {
         let failure = exceeded.into_failure();
         let command = self.handover.command();
@@ -380,7 +383,7 @@ impl<'a> Attempt<'a> {
                 });
             }
 
-            // The first failure that will not pass by itself counts, or else the last one.
+            // Report the first failure that is not caused by a failover, or else the last failure.
             let has_lasting_failure = worst_failure
                 .as_ref()
                 .is_some_and(|earlier| !earlier.suggests_failover());

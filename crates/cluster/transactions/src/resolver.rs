@@ -137,7 +137,8 @@ impl Resolver {
         self.publish(shard_id, 0, 0);
     }
 
-    /// Returns a shard's slots. It only stores them after a split, so until then the map has them.
+    /// Returns a shard's slots. A shard only stores its own slots once it has been split. Until
+    /// then, they are taken from the shard map.
     fn slots_of(&self, shard: &Shard) -> Result<Option<SlotRange>, Failure> {
         let own_slots = shard.own_slots()?.map(|own| own.range());
         let slots_in_map = self.router.shard_map()?.slots_of(shard.id());
@@ -227,7 +228,8 @@ impl Resolver {
         };
         self.scanned.insert(shard.id(), scan);
 
-        // Young records are left to their coordinators. A new leader has none for any of them.
+        // Recent records are left to their coordinators. The first scan in a term takes all
+        // records, since a new leader runs no coordinators for those of earlier terms.
         if !is_new_leader {
             commits.retain(|commit| commit.committed_at_ms + OVERDUE_MS <= now_ms);
         }
