@@ -144,8 +144,9 @@ impl ReplicaReader {
         Ok(segment)
     }
 
-    /// Limits the number of concurrent reads. Each runs in a task of its own: a watcher's future is
-    /// not polled while its client does not read, and would keep its permit.
+    /// Runs a read once fewer than `READS_MAX` others are running. The read gets a task of its own:
+    /// the future of a change stream is not polled while its client does not read, and would hold
+    /// the permit all that time.
     async fn with_permit<T: Send + 'static>(
         &self,
         reading: impl Future<Output = Result<T, Failure>> + Send + 'static,
@@ -485,6 +486,7 @@ impl<'a> PageBuilder<'a> {
                 None if self.table == Table::Objects && !self.with_pages => {
                     return ControlFlow::Break(());
                 }
+                // The entry belongs to none of the wanted users.
                 _ => return ControlFlow::Continue(()),
             }
         }

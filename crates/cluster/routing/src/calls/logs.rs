@@ -310,6 +310,7 @@ async fn follow_once(
     let ended = || Failure::internal(format!("node {node_id} ended the stream"));
 
     let opening = tokio::time::timeout(BEGIN_TIMEOUT, calls.follow_logs_of(node_id, request));
+    // The outer error is the timeout, the inner one a failure to open the stream.
     let mut messages = opening.await.map_err(silent)??;
 
     // The kept lines come first. The node has them at hand, so each message has a time limit.

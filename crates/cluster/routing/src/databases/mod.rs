@@ -83,7 +83,8 @@ impl Databases {
         })
     }
 
-    /// Upgrades a database, unless it has its schema's version by now.
+    /// Upgrades a database to the current version of its schema, unless it has that already. With
+    /// `is_rollout`, that may be a version which is still being rolled out.
     pub async fn upgrade(&self, database: SqlDatabase, is_rollout: bool) -> Result<(), Failure> {
         let shard_id = self.router.shard_of_user(&database.user)?;
         let upgrade = Kind::SqlUpgrade(pb::SqlUpgrade {
@@ -323,8 +324,8 @@ impl Databases {
         }
     }
 
-    /// Waits until a user's databases can be read with the given consistency. Returns the node that
-    /// serves the reads.
+    /// Returns the node that can serve reads of a user's databases with the given consistency. If
+    /// that is this node, first waits until its replica is ready for them.
     ///
     /// # Errors
     /// NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED.

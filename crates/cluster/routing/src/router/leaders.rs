@@ -129,7 +129,7 @@ impl Router {
             }
             self.learn_leader(shard_id, &failure);
 
-            // The pause is fixed, so the count of attempts need not outlive this one.
+            // A new `retries` on each call is fine: the pause does not grow with the attempts.
             let mut retries = LEADER_RETRY.start_until(deadline);
             if !may_forward || !retries.can_retry() {
                 return Err(failure);
@@ -246,7 +246,9 @@ impl Router {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the failure if waiting for a leader is pointless.
+    /// Decides whether a request should keep waiting for a leader. `Ok` means that it should.
+    /// Otherwise, returns the error for the client: `failure`, or one that says why this node
+    /// cannot wait.
     fn check_wait_for_leader(&self, shard_id: u32, failure: Failure) -> Result<(), Failure> {
         if self.is_stopping.load(Ordering::Relaxed) {
             return Err(Failure::new(

@@ -222,7 +222,7 @@ impl Router {
                 }
             };
 
-            // Both ways to recover return the failure if another attempt is unsafe or pointless.
+            // `follow_split` and `pause_before_retry` fail if a retry is unsafe or pointless.
             match attempt {
                 Ok(executed) => return Ok(executed),
                 Err(failure) if failure.shard_count_after_split().is_some() && may_forward => {
@@ -259,10 +259,12 @@ impl Router {
                     .run_on_connection(shard, &command, request, deadline)
                     .await;
             }
-            // An import that has begun must end before its deadline. Its sender pays afterwards.
+            // `None` means that the command does not wait for its caller's share. The later parts
+            // of an import skip that wait, since the import must finish before its deadline. The
+            // caller is charged afterwards.
             Some(command::Kind::SqlImport(part)) if part.first_page > 1 => None,
-            // This call has already waited for its share as a query. The debt from that run must
-            // not keep it from ever finishing.
+            // This call has already waited for its share when it ran as a query. If it waited
+            // again, the time charged for that run could keep it from ever finishing.
             Some(command::Kind::ReadCall(_)) => None,
             _ => {
                 let claim = Claim::of_command(&command);
@@ -378,7 +380,7 @@ impl Router {
                 }
             };
 
-            // Both ways to recover return the failure if another attempt is pointless.
+            // `follow_split` and `pause_before_retry` fail if a retry is pointless.
             match attempt {
                 Ok(result) => return Ok(result),
                 Err(failure) if failure.shard_count_after_split().is_some() && may_forward => {
@@ -399,7 +401,8 @@ impl Router {
             .await
     }
 
-    /// Runs a read-only call that has met a lock or needs other shards on its home shard's leader.
+    /// Runs a read-only call as a transaction on the leader of its home shard. That is necessary if
+    /// the call has met a lock, or needs data from other shards.
     fn read_in_transaction<'a>(
         &'a self,
         shard_id: u32,
