@@ -35,6 +35,7 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
     let (identity_file, stored_identity) = IdentityFile::open(disk, config.data_dir.clone())?;
     if let Some(stored) = &stored_identity {
         if config.closed {
+            // A closed one-node cluster keeps the id that its data directory already has.
             config.node_id = stored.node_id;
         } else {
             check_owns_directory(config, &identity_file, stored)?;
