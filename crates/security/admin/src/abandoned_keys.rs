@@ -50,7 +50,9 @@ impl Attempts {
     }
 }
 
-/// Makes the record list the keys of a node as its file describes them.
+/// Updates the catalog's list of cluster keys from a node's key ring file: removes the keys that
+/// the node has destroyed, marks its missing and outdated ones as abandoned, and adds its current
+/// one.
 fn list_keys_of_file(record: &mut StoredEncryption, node_id: u64, file: &KeyRingFile) {
     let keys = &mut record.cluster_keys;
     let key_ring_version = file.key_ring_version();
@@ -193,7 +195,7 @@ impl KeyRegistry {
                 continue;
             }
 
-            // Destroying also seems to succeed for a key that is out of reach.
+            // Look for the key first, since `destroy` also succeeds for a key that is out of reach.
             if !attempts.reached.contains(&id) {
                 if let Err(failure) = keys.find(disk, &id).await {
                     let is_first_failure = !attempts.unreachable.contains_key(&id);

@@ -39,7 +39,7 @@ impl AccessControl {
         })
     }
 
-    /// Makes a change, and returns once every shard decides by it.
+    /// Changes roles, accounts or quotas, and returns once every shard enforces the change.
     ///
     /// # Errors
     /// Those of [`changes::apply`] and of a catalog command; PERMISSION_DENIED if the caller has

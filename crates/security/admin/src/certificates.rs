@@ -70,6 +70,8 @@ fn authority_in(secrets: &StoredSecrets) -> Result<Authority, Failure> {
     Authority::from_stored(secrets.authority.clone().ok_or_else(none)?).map_err(Failure::internal)
 }
 
+/// Returns the lifetime that a request asks for, if it is within the limit. A `ttl_ms` of 0 selects
+/// the default.
 fn checked_ttl(ttl_ms: u64, limits: TtlLimits) -> Result<u64, Failure> {
     let TtlLimits { default_ms, max_ms } = limits;
     match ttl_ms {
@@ -194,6 +196,7 @@ impl Certificates {
             Ok(invitation)
         };
         let (invitation, index) = self.records.change_record(deadline, invite).await?;
+        // Asking makes each node apply the catalog up to the invitation. The answers do not matter.
         self.nodes.describe_nodes(index, deadline).await;
         Ok(InviteNodeResponse {
             invitation,
@@ -246,7 +249,8 @@ impl Certificates {
             };
             Ok((node_id, issue(&authority_in(secrets)?, &order)?))
         };
-        // A stranger must not make the catalog's leader work.
+        // Try the invitation on this node's copy of the secrets first, so that an invalid one
+        // causes no work for the catalog's leader.
         redeem(&mut self.records.secrets()?)?;
         let (enrolled, _index) = self.records.change_record(deadline, redeem).await?;
         Ok(enrolled)
@@ -292,8 +296,8 @@ impl Certificates {
         let authority = authority_in(&self.records.secrets()?)?;
         let present = authority.number();
         let is_rotating = !authority.stored().previous.is_empty();
-        // Finishing closes the nodes' old connections. A retry must not take that for a node
-        // without a new certificate.
+        // Check the nodes only while a rotation is under way. Finishing closes their old
+        // connections, and a retry must not mistake that for a node without a new certificate.
         if request.finish && is_rotating {
             self.check_nodes_have_authority(present, deadline).await?;
         }

@@ -151,8 +151,8 @@ impl ClusterKeys {
                     .unwrap_or_default();
                 let id = checked_id(id)?;
                 let key = parse_key(key)?;
-                // The earlier key is destroyed next, so a service that cannot give this one back
-                // would cost the key ring.
+                // Read the new key back. The earlier key is destroyed next, so the key ring would
+                // be lost if the service could not return this one.
                 let failure = match self.get(disk, id).await {
                     Ok(stored) if stored == key => return Ok((id.to_owned(), key)),
                     Ok(_) => Failure::internal(format!(
@@ -189,8 +189,8 @@ impl ClusterKeys {
         }
     }
 
-    /// Checks that a key is within reach. Destroying also succeeds in the wrong region, or in the
-    /// empty place of a mount.
+    /// Checks that this node can reach a key. A successful `destroy` does not prove that: it also
+    /// succeeds if the key service is asked in the wrong region, or the directory is not mounted.
     pub(crate) async fn find(&self, disk: &Arc<dyn Disk>, id: &str) -> Result<(), Failure> {
         match self {
             // A file that was overwritten before a crash has no key any more, and must still be
@@ -222,6 +222,7 @@ impl ClusterKeys {
         let overwrite = move |disk: &dyn Disk, path: &std::path::Path| {
             if disk.exists(path) {
                 let file = disk.open(path, OpenMode::Existing)?;
+                // The file has two hexadecimal digits for each byte of the key.
                 file.write_all_at(&[0; 2 * size_of::<SecretKey>()], 0)?;
                 file.sync_all()?;
                 disk.remove_file(path)?;

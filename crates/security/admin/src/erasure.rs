@@ -204,7 +204,8 @@ impl Erasure {
         }
     }
 
-    /// Repeats the erasures that only the data shards still know.
+    /// Collects the erasures that the data shards have recorded, and repeats those that the catalog
+    /// has lost.
     async fn repeat_stored_erasures(&self) -> Result<(), Failure> {
         if self.evaluators.rights().keys().ring()?.is_none() {
             return Ok(());

@@ -156,8 +156,10 @@ impl KeyRingKeeper {
         Err(unreadable)
     }
 
-    /// Stores in the catalog what it lacks: the key ring's id, that all nodes have it, or the
-    /// erasures of the cluster from which it came.
+    /// Brings the catalog's encryption record up to date with this node's key ring. In a new
+    /// cluster, the catalog's leader first stores the key ring's id, and raises the version from 0
+    /// once all nodes have the key ring. Any node then adds the erasures that its key ring has and
+    /// the record lacks, such as those of the cluster from which the key ring came.
     async fn publish_key_ring(
         &self,
         known: &StoredEncryption,

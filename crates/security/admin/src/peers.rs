@@ -58,7 +58,8 @@ impl SecurityPeers {
         })
     }
 
-    /// Makes every shard decide by the catalog up to an index, and waits for the nodes that answer.
+    /// Makes every shard enforce the rights that the catalog has at `index` or later, and waits
+    /// until the nodes that answer enforce them, too.
     pub(crate) async fn put_into_force(
         &self,
         index: u64,
@@ -74,7 +75,8 @@ impl SecurityPeers {
         .await
     }
 
-    /// Like [`Self::put_into_force`], with a fence that says more than its index.
+    /// Like [`Self::put_into_force`], but the caller supplies the fence, which is the command that
+    /// makes a shard require a catalog index. It may also carry erasures.
     pub(crate) async fn require_everywhere(
         &self,
         fence: RequireCatalog,
@@ -198,6 +200,8 @@ impl SecurityPeers {
             let all_have_ended = nodes
                 .iter()
                 .all(|node| is_done(node) || !node.problem.is_empty());
+            // `describe_nodes` stops waiting one margin before the deadline. The second margin is
+            // the time for another round.
             if all_have_ended || Instant::now() + 2 * ANSWER_MARGIN >= deadline {
                 break nodes;
             }

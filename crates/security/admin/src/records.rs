@@ -98,6 +98,7 @@ impl Records {
         Ok(index)
     }
 
+    /// Waits until this node has applied the catalog up to `index`, and puts its rights into force.
     pub(crate) async fn learn_rights_at(
         &self,
         index: u64,
@@ -150,8 +151,8 @@ impl Records {
     }
 }
 
-/// Learns the changes of rights that this node has missed while it was down. Until then, it denies
-/// nothing, but asks for a retry.
+/// Learns the changes of rights that this node has missed while it was down. Until then, the node
+/// asks clients to retry instead of denying their requests.
 pub(crate) struct RightsCatchUp(pub(crate) Arc<Records>);
 
 impl Task for RightsCatchUp {

@@ -127,8 +127,8 @@ impl KeyRings {
             );
             self.next_key_ring(|record| add_erasures(record, generations()))
                 .await?;
-            // That did not wait for slow nodes. If this one still had the old keys, it would open
-            // the values and store them again.
+            // `next_key_ring` does not wait for slow nodes, so make sure that this one has caught
+            // up. With the old keys, it would decrypt the erased values and store them again.
             self.records
                 .learn_rights(Instant::now() + REQUEST_TIMEOUT)
                 .await?;
@@ -177,6 +177,7 @@ impl KeyRings {
     ) -> Result<RotateClusterKeysResponse, Failure> {
         self.key_ring()?;
         Ok(RotateClusterKeysResponse {
+            // A new version without any erasure is enough to make each node replace its key.
             status: Some(self.next_key_ring(|_| ()).await?),
         })
     }

@@ -34,7 +34,7 @@ pub struct SecurityState {
     stored_ring: Mutex<NodeSecurity>,
     /// Whether the node has opened its key ring's file, or has found that there is none.
     has_read_key_ring: AtomicBool,
-    /// What keeps each [`Credential`] from being current.
+    /// For each [`Credential`], the problem that keeps it from being up to date; empty if none.
     problems: Mutex<[String; 2]>,
 }
 
@@ -87,8 +87,8 @@ impl SecurityState {
         *self.stored_ring.lock() = stored;
     }
 
-    /// Returns the key ring for another node. As long as this node cannot read its file, it does
-    /// not know whether it has one.
+    /// Returns this node's key ring for another node that asks for it; `None` if it has none. Fails
+    /// with NOT_READY until this node has read its file, since it may turn out to have one.
     pub(crate) fn share_key_ring(&self) -> Result<Option<StoredKeyRing>, Failure> {
         let keys = self.evaluators.rights().keys();
         let has_read = self.has_read_key_ring.load(Ordering::Acquire);
@@ -119,8 +119,8 @@ impl SecurityState {
         }
     }
 
-    /// Returns what keeps the node's certificate or key ring from being current; empty if nothing
-    /// does.
+    /// Returns the problems that keep the node's certificate or key ring from being up to date, as
+    /// one text; empty if there are none.
     fn security_problem(&self) -> String {
         let problems = self.problems.lock();
         problems
@@ -154,7 +154,7 @@ impl SecurityState {
             .join("; ")
     }
 
-    /// Returns what the node lacks before it can serve clients.
+    /// Returns the reason why security keeps the node from serving clients; `None` if it is ready.
     pub(crate) fn security_not_ready(&self) -> Option<String> {
         let rights = self.evaluators.rights();
         if self.awaits_finalization() {

@@ -1,4 +1,4 @@
-//! Collects what users take from all nodes.
+//! Collects users' resource usage from all nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +37,8 @@ impl UsageReporter {
         })
     }
 
-    /// Returns what one user takes, or the largest and the busiest ones.
+    /// Returns the resource usage and the quota of one user or, if the request names none, of the
+    /// largest and the busiest users.
     ///
     /// # Errors
     /// CHANGE_REFUSED at the first feature level.

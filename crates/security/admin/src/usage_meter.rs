@@ -65,7 +65,7 @@ pub(crate) fn add(sums: &mut BTreeMap<Bytes, Usage>, more: &Usage) {
     sum.refused_per_second += more.refused_per_second;
 }
 
-/// Knows what users take on this node.
+/// Measures users' resource usage on this node.
 pub(crate) struct UsageMeter {
     router: Arc<Router>,
     replication: Arc<Replication>,
@@ -132,7 +132,8 @@ impl UsageMeter {
         Ok(())
     }
 
-    /// Returns what one user takes on this node, or the top users if `only_user` is empty.
+    /// Returns one user's resource usage on this node, or that of the top users if `only_user` is
+    /// empty.
     pub(crate) async fn local_usage(&self, only_user: &[u8]) -> Result<Vec<Usage>, Failure> {
         self.measure_shards(true).await?;
         let map = self.router.shard_map()?;

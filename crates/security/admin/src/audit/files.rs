@@ -148,6 +148,8 @@ impl Series {
         let mut bytes = 0;
         for file in self.list(0)?.iter().rev() {
             bytes += file.bytes;
+            // A file receives events for up to `keep_ms / FILES_MIN` after its first one, and the
+            // last of them must be kept for `keep_ms`, too.
             if bytes > self.keep_bytes
                 || file.first_ms + self.keep_ms / FILES_MIN + self.keep_ms < now_ms
             {

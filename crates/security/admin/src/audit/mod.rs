@@ -182,7 +182,7 @@ impl AuditLog {
         metrics::counter!("cirrus_denied_total").increment(count_denials(&queued));
         let has_events = !queued.is_empty();
         let batch = queued.into_iter().map(|(_, event)| event).collect();
-        // If this fails, nobody follows.
+        // Sending only fails if there is no subscriber, which is fine.
         drop(self.batches.send(batch));
 
         let write = move || files.write(to_write, now_ms, prunes).map(|()| has_events);
@@ -192,8 +192,9 @@ impl AuditLog {
             .map_err(Failure::internal)
     }
 
-    /// Sends the wanted events until the receiver is dropped. The first message without events
-    /// follows the kept ones.
+    /// Streams the audit events that match the request, first the stored ones and then new ones,
+    /// until the receiver is dropped. The first message without events marks the end of the stored
+    /// ones. With `until_now`, only the stored events are sent.
     ///
     /// # Errors
     /// PERMISSION_DENIED or UNAUTHENTICATED once the caller has lost its right; STREAM_IDLE if it
