@@ -164,7 +164,8 @@ impl Audit {
         Listening(self.listeners.clone())
     }
 
-    /// Records a decision, if anybody wants it. `describe` returns the event without its caller.
+    /// Records an access decision if its level is written to the disk, or a stream listens for all
+    /// events. `describe` returns the event without its caller.
     pub fn record(
         &self,
         level: AuditLevel,

@@ -54,7 +54,8 @@ pub fn apply(before: &Policy, change: &Change, now_ms: u64) -> Result<StoredAcce
             account.epoch = access.version;
         }
         Change::RevokeToken(id) => {
-            // Twice the longest life leaves room for wrong clocks.
+            // The revocation can be forgotten once the token has expired. Twice the maximum
+            // lifetime of a token leaves room for wrong clocks.
             let expired_by_ms = now_ms + 2 * token::TTL_MAX_MS;
             access.revoked_tokens.insert(*id, expired_by_ms);
         }

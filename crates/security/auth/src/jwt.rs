@@ -124,7 +124,7 @@ impl Provider {
         })?;
 
         let roles = self.roles_of(&claims);
-        // Dropping some roles could drop one that denies.
+        // Refuse the JWT instead of truncating its roles, which could drop one that denies.
         if roles.len() > 4 * ROLES_MAX {
             return Err(refused(&format!(
                 "{} roles, above the limit of {}",

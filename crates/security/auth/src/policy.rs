@@ -228,8 +228,8 @@ impl Policy {
     fn check_account(&self, caller: &Caller) -> Result<(), Failure> {
         let account = self.account(&caller.name);
 
-        // An epoch is a version of the policy. A client would not retry a refusal, although this
-        // node only lags.
+        // An epoch is a version of the policy, so a higher one means that this node lags. Answer
+        // NOT_READY then, since a client would not retry after UNAUTHENTICATED.
         let is_epoch_known = account.is_some_and(|account| account.epoch == caller.epoch);
         if caller.epoch > self.stored.version && !is_epoch_known {
             let text = format!(
@@ -323,8 +323,9 @@ impl Policy {
         }
     }
 
-    /// An administrator could grant itself scripts. The narrower tokens that it gives to others
-    /// could not.
+    /// Decides whether a caller may run a Redis script if no rule applies. Only the role `admin`
+    /// may, since it could grant itself that right anyway. A restricted token of an administrator
+    /// could not, and is denied.
     fn decide_script_without_rule(&self, caller: &Caller) -> Decision<'static> {
         let has_role = |roles: &[String]| roles.iter().any(|role| role == ADMINISTRATOR);
         let keeps_role = caller.only_roles.is_empty() || has_role(&caller.only_roles);
@@ -338,8 +339,9 @@ impl Policy {
         )
     }
 
-    /// Decides for a running procedure. `users` are those of the call's keys. `is_reached` says
-    /// whether the function's declaration reaches the resource even if it belongs to none of them.
+    /// Decides whether a running procedure may access a resource, by its library's roles. `users`
+    /// are those of the call's keys. `is_reached` says whether the function's `@reach` declaration
+    /// covers the resource even if it belongs to none of them.
     pub fn decide_for_library(
         &self,
         (library, is_reached): (&str, bool),
@@ -454,8 +456,9 @@ fn refuse_caller(caller: &Caller, problem: &str) -> Failure {
     unauthenticated(format!("{}: {problem}", caller.label()))
 }
 
-/// Returns the script as which a write to Redis's functions also counts; `None` for anything else.
-/// Whoever writes them chooses the code that others run, and so needs the right to send scripts.
+/// If the action writes one of Redis's stored functions, returns the script resource that the
+/// caller must also be allowed to call; otherwise `None`. Whoever writes these functions chooses
+/// the code that others run, and so needs the right to send scripts.
 fn stored_code<'a>(action: Action, resource: &Resource<'a>) -> Option<Resource<'a>> {
     match (action, resource) {
         (Action::Write, Resource::Key(key)) if key.starts_with(FUNCTIONS_PREFIX) => {
