@@ -200,7 +200,8 @@ impl KeyRing {
             .map(|(leaf, user)| (*leaf, user.generation))
     }
 
-    /// Returns a key ring without the keys below these generations.
+    /// Returns a copy of the key ring with a new version, and with erasures applied. Each item of
+    /// `generations` is a user's leaf and its new generation; the leaf's older keys are left out.
     #[must_use]
     pub fn advanced(
         &self,

@@ -165,7 +165,7 @@ impl Sealer for KeyRing {
     }
 
     fn generation_of(&self, user: &[u8]) -> Option<UserGeneration> {
-        // Saves the hash if nobody was erased.
+        // If nobody was erased, return early, without hashing the user's name.
         self.generations().next()?;
         let leaf = self.leaf(user);
         let generation = self.generation(leaf);
