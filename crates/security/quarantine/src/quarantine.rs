@@ -83,7 +83,8 @@ impl Quarantine {
         self.supervise(suspect, work)
     }
 
-    /// Like [`Self::run`], with the same errors, for work that borrows them from `state`.
+    /// Like [`Self::run`], with the same errors, for work that borrows its virtual machines and
+    /// connections from `state`. After an abort they may be half changed, so they are leaked.
     #[inline]
     pub fn run_with<S: Leak, R>(
         &self,
@@ -99,7 +100,8 @@ impl Quarantine {
         outcome
     }
 
-    /// The first half of [`Self::run`], for callers that must tell a refusal from an abort.
+    /// Checks that no incident blocks the work. This is the first half of [`Self::run`], for
+    /// callers that must tell a refusal from an abort.
     ///
     /// # Errors
     /// QUARANTINED if the work is blocked.
@@ -126,7 +128,8 @@ impl Quarantine {
         }
     }
 
-    /// The second half of [`Self::run`].
+    /// Runs work under the watchdog, and records an incident if it crashes or stalls. This is the
+    /// second half of [`Self::run`]: it does not check whether the work is blocked.
     ///
     /// # Errors
     /// QUARANTINED if the work was aborted.
