@@ -8,7 +8,7 @@ pub trait HealthSource: Send + Sync {
     /// Fills in this part's fields of the node's details.
     fn describe(&self, details: &mut NodeDetails);
 
-    /// Returns what this part lacks before the node can serve clients.
+    /// Returns the reason why this part keeps the node from serving clients; `None` if it is ready.
     fn not_ready(&self) -> Option<String> {
         None
     }

@@ -261,6 +261,7 @@ async fn lint_warnings(
         })
     };
 
+    // The inner error comes from the quarantine, and the outer one from the thread.
     match threads::spawn_blocking(lint).await {
         Ok(Ok(warnings)) => warnings.into_iter().map(lint_warning).collect(),
         Ok(Err(failure)) => vec![not_linted(&failure)],

@@ -205,12 +205,13 @@ impl ScheduleRunner {
         self.known.edition += 1;
     }
 
-    /// Begins what is due in the shards that this node leads. Returns when to check again.
+    /// Starts jobs for the due schedules, and for the cleanup after deleted ones, in the shards
+    /// that this node leads. Returns when to check again.
     fn begin_jobs(&mut self) -> Instant {
         let now = Instant::now();
         let mut wake_at = now + Self::CADENCE.period();
-        // A restore loads the progress of schedules before the schedules, and these before other
-        // definitions.
+        // Run nothing during a restore. It loads the progress of schedules before the schedules,
+        // and these before other definitions.
         if self.cluster.check_not_restoring(None).is_err() {
             self.swept.clear();
             return wake_at;

@@ -169,7 +169,9 @@ impl Membership {
             .all(|shard| shard.leader().borrow().leader.is_some())
     }
 
-    /// Takes each step of a founding once. All of them may be repeated.
+    /// Makes one attempt to finish creating the cluster: creates this node's replicas, invites the
+    /// other founders, starts the Raft groups, and describes the cluster in the catalog. Each of
+    /// these steps may be repeated.
     async fn advance(&self, founding: &Founding, began: Instant) -> Result<(), Failure> {
         let founders = founders(founding)?;
         self.begin_replicas(&founders, founding.shard_count).await?;
@@ -223,7 +225,7 @@ impl Membership {
         nodes.iter().all(|node| self.replication.connect(node))
     }
 
-    /// Starts the task that takes the remaining steps.
+    /// Starts the background task that finishes creating the cluster.
     pub(super) fn complete(self: &Arc<Self>, founding: Founding) {
         self.tasks.start(Completion {
             membership: self.clone(),

@@ -112,7 +112,8 @@ impl Registrar {
         Ok(())
     }
 
-    /// Returns who is known to have an id: this node, the one in the catalog, both or neither.
+    /// Returns the nodes that are known to use an id: this node, the one that is registered in the
+    /// catalog, both or neither.
     fn holders_of(&self, node_id: u64) -> Vec<Node> {
         let mut holders = vec![self.replication.node().clone()];
         // Use the registered address. The latest known one may come from the joining node itself.
@@ -175,8 +176,9 @@ impl Registrar {
         }
     }
 
-    /// Checks that every shard can do without a node's earlier data, which is refused for good once
-    /// the node is admitted without it. Its disk may only be unmounted.
+    /// Checks that every shard has a majority without a node's earlier data, before the node is
+    /// admitted without that data. From then on, the earlier data is refused for good, although its
+    /// disk may only have been unmounted.
     async fn check_data_may_be_given_up(&self, node_id: u64) -> Result<(), Failure> {
         let shard_ids = self
             .surveyor

@@ -55,7 +55,8 @@ impl FailedHandOvers {
         pausing(&self.stepped_aside, now)
     }
 
-    /// Drops steps, so that a node which has failed is tried with a single shard.
+    /// Keeps only the first hand-over to each node whose last one has failed, so that another
+    /// failure stalls only one shard. All other steps stay.
     pub(super) fn thin_out<T>(&self, steps: &mut Vec<(T, Step)>) {
         let mut tried = BTreeSet::new();
         steps.retain(|(_, step)| match step {

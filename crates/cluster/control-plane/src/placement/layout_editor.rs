@@ -216,7 +216,9 @@ impl LayoutEditor {
         }
     }
 
-    /// On the catalog's leader: makes a change that no other node may make.
+    /// Lets `change` edit the current layout, and stores the result if it differs. Only works on
+    /// the catalog's leader, and so allows changes that other nodes may not make, such as removing
+    /// nodes.
     pub(crate) async fn redraft(
         &self,
         deadline: Instant,
@@ -241,8 +243,8 @@ impl LayoutEditor {
     }
 }
 
-/// Applies the limits of operators' requests. A layout that somebody has filled to its maximum size
-/// could never be changed again.
+/// Checks a forwarded layout against the size limits that operators' requests have. A layout that
+/// somebody has filled to its maximum size could never be changed again.
 fn check_sizes(layout: &StoredLayout) -> Result<(), String> {
     let expected_nodes = layout.expected_nodes.len();
     check_limit(expected_nodes, "expected nodes", EXPECTED_NODES_MAX)?;

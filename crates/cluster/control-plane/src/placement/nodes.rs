@@ -261,7 +261,8 @@ fn unused_id(layout: &StoredLayout) -> u64 {
     node_id
 }
 
-/// Accepts only plain names, since the address becomes part of a command line.
+/// Checks that an address has the form `host:port`, and is no wildcard address. The host may only
+/// have plain characters, since the address becomes part of a command line.
 pub(crate) fn check_address(address: &str) -> Result<(), String> {
     if address.len() > ADDRESS_BYTES_MAX {
         return Err(format!(

@@ -108,7 +108,8 @@ impl Planner {
         Ok(draft.running().next().is_some() || draft.layout.running_split().is_some())
     }
 
-    /// Fills in how long each silent node has been so. A single survey only shows that it is.
+    /// Sets `silent_for` of each silent node to the time since this planner first found it silent.
+    /// A single survey only shows whether a node is silent, not for how long.
     fn measure_silence(&mut self, observed: &mut Observed) {
         let previous = std::mem::take(&mut self.silent_since);
         for (node_id, facts) in &mut observed.nodes {

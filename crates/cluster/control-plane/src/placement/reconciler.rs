@@ -211,7 +211,9 @@ impl Reconciler {
         })
     }
 
-    /// Returns where a shard belongs. One that the layout does not have yet stays where it is.
+    /// Returns the voters and the leader that a shard should have. A shard that is not in the
+    /// layout yet keeps its voters, or grows to the first nodes if the feature level allows no
+    /// layout.
     fn goal(
         &self,
         shard_id: u32,

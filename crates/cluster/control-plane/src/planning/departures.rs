@@ -116,8 +116,9 @@ impl Draft {
 
         let branch = self.layout.branch_mut();
         branch.running_recovery = Some(lost.clone());
-        // A database that has the number of a lost schema would skip the upgrade to another one
-        // with that number. And a new schedule would go on at the tick of a lost one.
+        // Skip the numbers that the catalog's lost entries may have given to schema versions and
+        // schedules. If one were reused, a database with the lost version would skip its upgrade,
+        // and a new schedule would continue at the tick of a lost one.
         if lost.catalog_is_behind {
             branch.number_floor += LOST_NUMBERS_MAX;
         }
@@ -129,7 +130,8 @@ impl Draft {
         );
     }
 
-    /// The second half: removes the lost nodes for good.
+    /// The second step of a recovery, after `give_up`: removes the lost nodes from the layout for
+    /// good.
     pub(crate) fn remove_given_up(&mut self, node_ids: &[u64]) {
         for node_id in node_ids {
             if self.layout.removed_node_ids.contains(node_id) {

@@ -223,7 +223,8 @@ impl Draft {
         }
     }
 
-    /// Records what has happened, and starts the next moves.
+    /// Runs one round of planning: updates the nodes' states, ends the moves and splits that are
+    /// complete, starts the next ones, and chooses the shards' leaders.
     pub(crate) fn advance(&mut self) {
         self.note_silence();
         self.end_moves();
@@ -276,6 +277,7 @@ impl Draft {
         self.state(node_id) == NodeState::Active
     }
 
+    /// Whether some node reaches this node, and its disk works.
     fn works(&self, node_id: u64) -> bool {
         self.observed
             .nodes
@@ -466,7 +468,8 @@ impl Draft {
         shard_ids.all(|shard_id| self.does_without(*shard_id, node_id))
     }
 
-    /// Whether a shard's leader confirms that the shard does without the node.
+    /// Whether a shard's leader confirms that the node is no longer a member of the shard, and that
+    /// no change of members is under way.
     fn does_without(&self, shard_id: u32, node_id: u64) -> bool {
         let Some(facts) = self.facts(shard_id) else {
             return false;

@@ -65,7 +65,7 @@ impl Weights {
     fn has_room(&self, node_id: u64, node: &NodeFacts, bytes: u64) -> bool {
         let arriving_bytes = self.arriving_bytes.get(&node_id).copied().unwrap_or(0);
         let free_bytes = node.free_bytes.saturating_sub(arriving_bytes);
-        // Compactions and the log need space, too.
+        // Count only half of the free space, since compactions and the log need space, too.
         !node.refuses_replicas && free_bytes / 2 > bytes
     }
 }

@@ -100,7 +100,8 @@ impl Draft {
     /// one with the lowest id.
     fn widest_shard(&self, map: &ShardMap) -> Option<u32> {
         let (shard_id, _) = map.shards().max_by_key(|(shard_id, slots)| {
-            // Slots that do not divide evenly make no shard wider than another.
+            // Compare logarithms, so that an extra slot from an uneven division does not make a
+            // shard wider than another.
             let width_log2 = (slots.last - slots.first).checked_ilog2();
             let size_mib = self.facts(*shard_id).map_or(0, |facts| facts.bytes >> 20);
             (width_log2, size_mib, Reverse(*shard_id))
@@ -130,8 +131,9 @@ impl Draft {
         }
     }
 
-    /// During a recovery: makes a split that has happened the running one, unless another one is
-    /// running or it is known.
+    /// During a recovery, records a split that the data shards have made but the catalog has lost,
+    /// as the running split. Does nothing if another split is running, or if this one does not
+    /// create the next shard id.
     pub(crate) fn adopt_split(&mut self, split: Split) {
         let Split {
             shard_id,
@@ -251,7 +253,8 @@ impl Draft {
         reported.filter(|(_, facts)| !facts.split_reason.is_empty())
     }
 
-    /// Names a schedule that would break if the shard with these slots were split.
+    /// Returns a message about a schedule whose keys would be separated if the shard with these
+    /// slots were split; `None` if there is no such schedule.
     fn harm_to_schedules(&self, slots: Option<SlotRange>) -> Option<String> {
         let slots = slots?;
         let mut schedules = self.observed.schedules.iter();

@@ -153,8 +153,8 @@ fn surplus_learner(
     goal: &Goal,
     observations: &NodeObservations,
 ) -> Option<u64> {
-    // Only a goal with a leader is a decision. Without one, the node does not know the current
-    // layout.
+    // A goal without a leader may only be a fallback, for a node that does not know the current
+    // layout. No learner is removed because of such a goal.
     let is_decided = goal.leader.is_some();
     if !is_decided {
         return None;
@@ -221,6 +221,7 @@ fn change_of_voters(
     // A change that no majority can acknowledge would stop the shard.
     let remaining = counted.iter().filter(|id| **id != voter);
     let working = remaining.filter(|id| is_working_voter(id)).count();
+    // `counted.len() - 1` is the number of voters after the demotion.
     let keeps_majority = working * 2 > counted.len() - 1;
     keeps_majority.then_some(Step::Demote {
         voter,

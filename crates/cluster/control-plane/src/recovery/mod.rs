@@ -146,8 +146,9 @@ impl Findings {
     }
 }
 
-/// Returns how a shard can go on; `None` if a majority of its voters has survived. `survivors` has
-/// each replica with its node.
+/// Checks whether a shard has lost its majority and, if so, chooses the replica and the members
+/// with which it continues. Returns `None` if a majority of its voters has survived. `survivors`
+/// has each replica with the id of its node.
 fn assess(shard_id: u32, survivors: &[(u64, Survivor)]) -> Option<Broken> {
     // Among equal logs, the last leader wins. Only a leader notices that it has no majority. Its
     // followers still hear from it.
@@ -287,7 +288,8 @@ impl Recovery {
         })
     }
 
-    /// Reports which shards have no majority and, with consent, makes them go on.
+    /// Reports which shards have no majority. If the request accepts the loss of data, also removes
+    /// the lost nodes, and makes these shards continue with their surviving replicas.
     ///
     /// # Errors
     /// CHANGE_REFUSED if the consent does not match the cluster's state, or a shard has no
@@ -503,7 +505,8 @@ impl Recovery {
         }
     }
 
-    /// Makes the broken shards that are wanted go on with their survivors.
+    /// Forces a new membership, which has only the surviving replicas, on each shard that has lost
+    /// its majority and whose id `is_wanted` accepts.
     async fn force(
         &self,
         found: &Findings,

@@ -121,8 +121,9 @@ impl Reconciliation {
         })
     }
 
-    /// Fails until this node's map has all splits, and begins the next one that the catalog lacks.
-    /// The planner completes it.
+    /// Makes the catalog adopt the next split that the data shards have made and it has lost. The
+    /// planner then completes that split. Fails with NOT_READY until this node's shard map has all
+    /// splits, so the caller must retry.
     pub(super) async fn adopt_splits(&self, heads: &Heads) -> Result<(), Failure> {
         let layout = self.cluster.layout();
         let first_shard_count = self.cluster.require_info()?.first_shard_count;
@@ -143,8 +144,7 @@ impl Reconciliation {
         Ok(())
     }
 
-    /// Checks that the shards' leaders, which have applied all that they will, have exactly the
-    /// slots in the map.
+    /// Checks that each shard's leader has exactly the slots that the shard map gives to the shard.
     pub(super) async fn check_slots(&self) -> Result<(), Failure> {
         for (shard_id, slots) in self.router.shard_map()?.shards().collect::<Vec<_>>() {
             if self.reader.log_end(shard_id).await?.slots != Some(slots) {

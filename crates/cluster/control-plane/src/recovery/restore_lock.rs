@@ -54,8 +54,9 @@ impl RestoreLock {
         Ok(self.cluster.layout().restore_token())
     }
 
-    /// Replaces the token in the layout, and waits until the nodes know it. 0 stands for none.
-    /// `origin` records a complete restore.
+    /// Takes, takes over or releases the restore lock, by replacing the token `from` in the layout
+    /// with `to`, and waits until the nodes know it. 0 stands for no token, so a `from` of 0 takes
+    /// the lock, and a `to` of 0 releases it. `origin` records a complete restore.
     ///
     /// # Errors
     /// CHANGE_REFUSED if the layout has neither token, or splits are planned; those of a catalog

@@ -45,8 +45,8 @@ impl LeftoverSweep {
 
     /// Deletes the pages that nothing uses, step by step.
     async fn sweep_pages(&self, shard: &Arc<Shard>) -> Result<(), Failure> {
-        // A restore of the cluster loads sets that look abandoned, before the entries that publish
-        // them.
+        // Do not sweep during a restore of the cluster. It loads sets of pages before the entries
+        // that refer to them, so they would look unused.
         while self.cluster.check_not_restoring(None).is_ok() {
             let began = Instant::now();
             if !self.has_unused_pages(shard.clone()).await? {
@@ -60,8 +60,8 @@ impl LeftoverSweep {
         Ok(())
     }
 
-    /// Tries a sweep on the applied state, and discards its effects. This keeps sweeps out of an
-    /// idle shard's log.
+    /// Whether the shard has pages to delete. Finds that out by evaluating a sweep on the applied
+    /// state and discarding its effects, which keeps sweeps out of an idle shard's log.
     async fn has_unused_pages(&self, shard: Arc<Shard>) -> Result<bool, Failure> {
         let limits = self.cluster.limits();
         let trying = threads::spawn_blocking(move || {

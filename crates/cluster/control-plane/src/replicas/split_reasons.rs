@@ -208,6 +208,7 @@ impl SplitReasons {
                 let key = SlotsKey::of_halves(halves);
                 self.measured.lock().sizes.insert(key, size);
             }
+            // The shard was split or got another leader during the measurement.
             Ok(None) => {}
             Err(failure) => {
                 tracing::error!(shard = shard_id, %failure, "the shard cannot be measured");

@@ -74,8 +74,8 @@ impl Rollouts {
         }
     }
 
-    /// Upgrades private copies of some databases to a schema that is not stored. Begins none in the
-    /// last quarter of its time.
+    /// Tests a schema without storing it, by upgrading private copies of a sample of its databases.
+    /// Begins no further upgrade in the last quarter of the time until the deadline.
     ///
     /// # Errors
     /// Those of [`Definitions::put_schema`] and [`Router::query`].
@@ -138,7 +138,8 @@ impl Rollouts {
         }
     }
 
-    /// Returns the version that the request would leave as the current one.
+    /// Returns the schema that would be current if the request were applied: the next version, or
+    /// the present one if the request changes nothing. Stores nothing.
     async fn candidate(
         &self,
         request: SqlPutSchemaRequest,

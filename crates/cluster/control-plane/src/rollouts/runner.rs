@@ -106,7 +106,8 @@ impl RolloutRunner {
         Ok(())
     }
 
-    /// Upgrades about a second's worth of databases, and records that, even after an interruption.
+    /// Upgrades a rollout's next page of databases, which takes about a second, and stores the
+    /// progress in the catalog, even if the page was interrupted.
     async fn run_page(&self, running: &RunningRollout) -> Result<(), Failure> {
         let mut progress = SqlAdvanceRollout {
             dbname: running.dbname.clone(),

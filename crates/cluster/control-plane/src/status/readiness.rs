@@ -49,7 +49,8 @@ impl LocalStatus {
         self.not_ready_despite_leaders(&layout, &shards)
     }
 
-    /// Returns what keeps the node from serving, whatever the state of its shards is.
+    /// Returns a fault that keeps the whole node from serving, whatever the state of its shards is:
+    /// outdated data, a failure that needs a restart, or a disk that hangs.
     fn fault(&self) -> Option<String> {
         if let Some(reason) = self.replication.outdated() {
             return Some(reason);

@@ -298,6 +298,7 @@ impl Survey {
             .collect()
     }
 
+    /// Whether a node votes in a shard that has no leader, or no working majority without the node.
     fn shard_needs(&self, shard_id: u32, node_id: u64) -> bool {
         let lists_as_voter = |report: &ShardStatus| {
             report.voters.contains(&node_id) || report.lost_voters.contains(&node_id)

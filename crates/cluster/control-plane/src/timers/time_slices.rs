@@ -54,8 +54,9 @@ pub(super) fn averaged(estimate: Option<Duration>, took: Duration) -> Duration {
 }
 
 impl TimeSlices {
-    /// Begins a pass. `reading` is how long the last one has read the index; a shorter slice would
-    /// spend most of the time on that.
+    /// Begins a pass through the due index, in which each user gets a new time slice. `reading` is
+    /// the time that the last pass spent on reading the index. A slice is at least that long, since
+    /// most of the time would otherwise go into reading.
     pub(super) fn begin_pass(&mut self, reading: Duration, now: Instant) {
         self.slice = reading.max(SLICE_MIN);
 

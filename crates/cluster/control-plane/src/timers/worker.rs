@@ -115,7 +115,7 @@ impl Worker {
     pub(super) async fn run(mut self) {
         if let Err(failure) = self.run_passes().await {
             log_failure(self.shard.id(), "running timers", &failure);
-            // Commands that have begun may be in the middle of a transaction.
+            // Let the running commands finish, since they may be in the middle of a transaction.
             while self.running.next().await.is_some() {}
             tokio::time::sleep(BACKOFF).await;
         }
@@ -166,8 +166,8 @@ impl Worker {
             return Ok(());
         }
 
-        // Many entries may be waiting behind them, which must not keep a thread busy. So the longer
-        // the pass has taken, the longer is the pause.
+        // Nothing could start, and scanning many blocked entries again and again must not keep a
+        // thread busy. So the longer the pass has taken, the longer is the pause.
         let pause = began.elapsed().saturating_sub(PATIENCE);
         if self.running.is_empty() {
             tokio::time::sleep(PATIENCE + 4 * pause).await;
@@ -284,7 +284,7 @@ impl Worker {
         permits
     }
 
-    /// Takes the replies until all have arrived, or until a time.
+    /// Processes the replies of the running commands, until all have arrived or it is `until`.
     async fn collect(&mut self, until: Instant) -> Result<(), Failure> {
         while let Ok(Some(ended)) = tokio::time::timeout_at(until, self.running.next()).await {
             self.started.remove(&ended.key);
