@@ -160,7 +160,8 @@ impl NodeClock {
         self.peers.lock().remove(&node_id);
     }
 
-    /// Takes into account that a shard has stored this clock.
+    /// Records a time that a shard has committed. If only two nodes' clocks are known, the latest
+    /// such time helps to decide which of them is wrong.
     fn note_committed(&self, unix_ms: u64) {
         let before = self.committed_ms.fetch_max(unix_ms, Ordering::Relaxed);
         // This is called for nearly every request, so only compare the clocks again after a jump.
@@ -262,9 +263,9 @@ impl ShardClock {
         Ok(head)
     }
 
-    /// Moves on to a time of another shard, so that the next command here comes after what has
-    /// happened there. Ignores a time that is so far ahead that its clock must be wrong, since
-    /// values would expire too early.
+    /// Advances this shard's time to `other_ms`, a time from another shard, so that the next
+    /// command here is ordered after what has happened there. Ignores a time that is so far ahead
+    /// that its clock must be wrong, since values would expire too early.
     pub fn catch_up(&self, other_ms: u64) {
         let node_ms = self.node.now().now_ms;
         let mut reading = self.stored.lock();

@@ -112,8 +112,9 @@ fn is_within(moment: Option<Instant>, age_max: Duration, now: Instant) -> bool {
     moment.is_some_and(|moment| now < moment + age_max)
 }
 
-/// Whether a link that was last `heard` then has worked recently, and also after another link fell
-/// silent. It must be later by more than the normal gap between two pings.
+/// Whether one link has kept working after another one fell silent. `heard` is the time of the
+/// first link's last message. It must be recent, and later than `silent_since` by more than the
+/// normal gap between two pings. `silent_since` is `None` if the other link has never worked.
 fn has_outlasted(heard: Option<Instant>, silent_since: Option<Instant>, now: Instant) -> bool {
     if !is_within(heard, REPORT_AGE_MAX, now) {
         return false;
@@ -278,7 +279,8 @@ impl Contacts {
         report
     }
 
-    /// Whether one node has recently reported that its link to another works, or is that node.
+    /// Whether the node `listener_id` has recently reported that its link to `node_id` works. A
+    /// node always counts as hearing itself.
     fn hears(&self, listener_id: u64, node_id: u64, now: Instant) -> bool {
         if listener_id == node_id {
             return true;
@@ -397,8 +399,9 @@ impl Contacts {
             } else if cut_off.report.is_some() {
                 both_work(cut_off.heard_from(other_id))
             } else {
-                // Earlier versions prove nothing. But no node is worse off than one to which nobody
-                // can connect.
+                // Neither node sends reports (earlier versions do not), so their link cannot be
+                // checked. Assume that it works only if no running node can connect to this one:
+                // then the other node cannot be worse connected than this one.
                 self.running_contacts(now)
                     .all(|(_, contact)| contact.incoming.is_broken)
             };

@@ -181,10 +181,11 @@ impl DiskSpace {
         taken.is_err()
     }
 
-    /// Promises space for a snapshot, unless there is too little. The node's reserve must stay free
-    /// even after the snapshot has been written. If the snapshot is smaller than the state that it
-    /// replaces, a quarter of the reserve is enough, since replacing the state will free more space
-    /// than the snapshot needs.
+    /// Reserves `bytes` of disk space for an incoming snapshot, until the result is dropped.
+    /// Returns `None` if there is too little space. The node's reserve must stay free even after
+    /// the snapshot has been written. If the snapshot is smaller than the state that it replaces
+    /// (`replaced_bytes`), a quarter of the reserve is enough, since replacing the state will free
+    /// more space than the snapshot needs.
     pub(crate) fn promise(&self, bytes: u64, replaced_bytes: u64) -> Option<PromisedSpace<'_>> {
         let reserved = self.reserved.load(Ordering::Relaxed);
         let free_min = if bytes < replaced_bytes {

@@ -39,7 +39,8 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// Unless the replica `is_new`, it may have granted a lease just before it started.
+    /// Creates the lease of a replica that is starting. A replica that has run before may have
+    /// granted a lease just before it stopped, so its start counts as a message from a leader.
     pub(crate) fn new(is_new: bool) -> Arc<Lease> {
         Arc::new(Lease {
             renewed: Mutex::new((!is_new).then(Instant::now)),
@@ -58,8 +59,8 @@ impl Lease {
         *self.renewed.lock()
     }
 
-    /// Waits until no leader can read because of the messages that have arrived so far. Allows for
-    /// clocks whose rates differ by a tenth.
+    /// Waits until any lease that this replica has granted to a leader so far has expired. Waits a
+    /// tenth longer than the lease, to allow for clocks that run at different rates.
     pub(crate) async fn until_expired(&self) {
         let Some(renewed) = self.renewed() else {
             return;
@@ -78,7 +79,9 @@ impl Lease {
         *latest = sent.max(*latest);
     }
 
-    /// Whether a quorum, including the leader `own_id`, still holds back its votes.
+    /// Whether the leader `own_id` holds the lease: a quorum, including the leader, has accepted a
+    /// message that was sent less than one lease ago, and therefore does not vote for another
+    /// leader yet.
     pub(crate) fn is_held(&self, own_id: u64, voters: &[BTreeSet<u64>]) -> bool {
         let accepted = self.accepted.lock();
         let now = Instant::now();

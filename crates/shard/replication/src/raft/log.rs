@@ -98,8 +98,9 @@ impl LogStore {
         start..end
     }
 
-    /// Drops the proposals of a part that begins at `first_index` from memory, unless it will be
-    /// applied soon. [`DeferredReader`] reads them again.
+    /// Saves memory while a replica catches up: replaces the proposals in `part`, whose entries
+    /// begin at `first_index`, with placeholders, unless they will be applied soon.
+    /// [`DeferredReader`] reads them from the log again.
     fn defer_if_far_ahead(&self, first_index: u64, part: &mut [Entry]) {
         if first_index < self.applied.next() + PREFETCH_DISTANCE_MAX {
             return;

@@ -134,7 +134,9 @@ fn report_lost_replica(links: &Links, target: Target) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string("the replica lost its data"))
 }
 
-/// Converts the answer to an append, and notes whether the replica answers or has lost its data.
+/// Converts a follower's answer to an append, and records whether the replica answers or has lost
+/// its data. The outer `Err` means that the call failed; the inner one is a refusal by Raft's
+/// rules.
 fn append_result(
     links: &Links,
     target: Target,

@@ -106,7 +106,8 @@ impl Positions {
         self.known.lock().applied
     }
 
-    /// Returns the first known position at or after an index.
+    /// Returns the first remembered position at or after `index`, from which a reader can begin to
+    /// read the log. If there is none, remembers and returns the current position.
     pub(crate) fn first_from(&self, index: u64) -> LogCursor {
         let mut known = self.known.lock();
         let found = known

@@ -96,8 +96,10 @@ impl Splits {
             .store(term.unwrap_or(NO_TERM), Ordering::Release);
     }
 
-    /// Begins the new shard of a batch that ends with a split, and notes the split in the batch.
-    /// The parent applies the batch only afterwards, so a crash in between repeats this.
+    /// Creates this node's replica of the new shard `shard_id` for a batch that ends with a split,
+    /// and adds an effect to the batch that records the split's log id. `head` is the effect that
+    /// stores the new shard's head. The parent applies the batch only afterwards, so after a crash
+    /// in between, this runs again.
     pub(crate) async fn split_off(
         &self,
         parent: &Arc<ShardState>,

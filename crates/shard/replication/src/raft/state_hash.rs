@@ -166,6 +166,8 @@ pub(crate) async fn hash_paused(
     let given_up = cancel_on_drop.given_up.clone();
     let hashing = threads::spawn_blocking(move || hash(&state, pause, bytes_per_second, &given_up));
 
+    // The outer `Result` says whether the blocking task finished, and the inner one whether the
+    // state was readable.
     match hashing.await {
         Ok(Ok(Some(state_hash))) => Ok(state_hash),
         Ok(Ok(None)) => Err(Failure::internal("hashing a state was given up")),

@@ -273,9 +273,9 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Waits if the buffer has reached twice its intended size, which large values can cause.
-    /// Without this wait, the state would write the buffer back on this thread, which also carries
-    /// heartbeats.
+    /// Waits for a write-back while the state's write buffer is at least twice its intended size,
+    /// which large values can cause. Without this wait, the state would write the buffer to RocksDB
+    /// on this thread, which also carries heartbeats.
     async fn make_room(&mut self) -> io::Result<()> {
         while self.state.is_write_back_overdue() {
             metrics::counter!("cirrus_state_write_stalls_total").increment(1);

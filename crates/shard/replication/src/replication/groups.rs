@@ -158,7 +158,7 @@ impl Groups {
         } = asked;
         let mut lost_id = self.lost.lock().get(&shard_id).map(|lost| lost.replica_id);
         let last_id = self.log.replica_id(shard_id);
-        // A removed replica is as gone as a lost one.
+        // Treat a removed replica like one that has lost its data.
         if self.log.is_removed(shard_id) {
             lost_id = Some(last_id);
         }
@@ -169,6 +169,7 @@ impl Groups {
             return Found::Gone;
         }
 
+        // `last_id` is 0 if this node has never had a replica of the shard.
         let has_no_usable_replica = last_id == 0 || lost_id.is_some();
         // If the replica already exists on this node, it may have failed to start. Let it try
         // again.
@@ -201,7 +202,8 @@ impl Groups {
         self.running.read().get(&shard_id)?.led()
     }
 
-    /// Returns the claimed leaderships that this node's replicas still support.
+    /// Answers a leader that asks whether it still leads its shards. Returns a confirmation for
+    /// each shard whose replica on this node has its newest vote for that leader and term.
     pub(crate) fn confirmed(&self, claimed: &pb::ConfirmLeader) -> Vec<pb::ConfirmedLeadership> {
         let running = self.running.read();
         let mut confirmed = Vec::new();

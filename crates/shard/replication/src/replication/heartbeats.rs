@@ -62,7 +62,9 @@ pub(crate) async fn share_heartbeats(groups: Weak<Groups>, links: Arc<Links>, ti
     }
 }
 
-/// Sends one node its shared heartbeat, and tells each shard that the node confirms within `bound`.
+/// Sends one node the shared heartbeat for `leaderships`, and waits at most `bound` for the answer.
+/// Records each confirmation in its shard, whose leader may sleep once all its followers have
+/// confirmed.
 async fn send_heartbeat(
     groups: Weak<Groups>,
     link: Arc<PeerLink>,

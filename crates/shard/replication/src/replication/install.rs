@@ -97,7 +97,8 @@ async fn install(shard: &Shard, received: Received) -> Result<Vote, Status> {
     } = received;
     let group = shard.group();
 
-    // A snapshot is a message from a leader. Applying a split can take long, so renew twice.
+    // Like any message from a leader, a snapshot renews the lease. Applying a split can take long,
+    // so the lease is renewed again after that.
     shard.lease().renew();
     if let Some(split) = last_split {
         apply_split(shard, vote, split).await?;
@@ -145,10 +146,11 @@ async fn install(shard: &Shard, received: Received) -> Result<Vote, Status> {
     Ok(installed.map_err(stopped)?.vote)
 }
 
-/// Applies a committed split if this replica has it in its log. The snapshot would skip the entry.
-/// But this replica may be part of the majority that committed it, and then the new shard's data
-/// would be left on a minority. Only the last split matters, since a split begins only after a
-/// majority has the data of the one before.
+/// Applies a committed split before a snapshot is installed, if this replica has the split in its
+/// log. Installing the snapshot would skip that entry, so this node would not create its replica of
+/// the new shard. If this replica is part of the majority that committed the split, the new shard's
+/// data would then exist only on a minority. Only the last split matters, since a split begins only
+/// after a majority has the data of the one before.
 async fn apply_split(shard: &Shard, vote: Vote, split: LogId) -> Result<(), Status> {
     let is_in_log = log_id_at(shard, split.index).await? == Some(split);
     if !is_in_log || shard.applied_next() > split.index {

@@ -207,8 +207,8 @@ impl Replication {
         ));
     }
 
-    /// Returns the commands that need other shards, as the executors find them. Only the first call
-    /// gets them.
+    /// Returns the receiver through which the executors pass on commands that need other shards.
+    /// There is only one receiver, so later calls return `None`.
     pub fn take_handovers(&self) -> Option<mpsc::UnboundedReceiver<Handover>> {
         self.handovers.lock().take()
     }
@@ -286,8 +286,8 @@ impl Replication {
         self.groups.all()
     }
 
-    /// Is notified if a shard that this node leads has a timer or a message that is due soon. Only
-    /// one task may wait for it.
+    /// Returns the signal that is notified when a shard that this node leads has a timer or a
+    /// message that is due soon. Only one task may wait for it.
     pub fn timer_notice(&self) -> &tokio::sync::Notify {
         &self.context.timer_notice
     }

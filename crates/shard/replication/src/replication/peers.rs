@@ -89,8 +89,9 @@ impl Replication {
         self.context.links.peers().leaders().of(shard_id)
     }
 
-    /// Whether no other node has claimed to lead the shard for longer than an election takes.
-    /// Version 0.1 makes no such claims.
+    /// Whether the shard seems to have no leader on another node: none has reported leading it for
+    /// longer than an election takes. Always false while the cluster may have nodes of version 0.1,
+    /// which send no such reports.
     pub fn is_long_unclaimed(&self, shard_id: u32) -> bool {
         let leaders = self.context.links.peers().leaders();
         // Without any claim, count from the start of this node.

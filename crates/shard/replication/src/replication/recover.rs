@@ -20,10 +20,11 @@ use crate::shard::Shard;
 const LEADER_BOUND: Duration = Duration::from_secs(8);
 
 impl Replication {
-    /// Appends a membership to this node's replica without asking anybody, and restarts its group.
-    /// The replica must have the most complete log of all survivors. The entry has a new term, so
-    /// that only this replica can win the next election. An entry before it keeps the next leaders
-    /// from giving out the versions of lost writes again.
+    /// Recovers a shard that has lost a majority: appends `members` to the log of this node's
+    /// replica without a quorum, and restarts its group. The replica must have the most complete
+    /// log of all survivors. The entry has a new term, so that only this replica can win the next
+    /// election. Another entry before it raises the shard's versions, so that later leaders do not
+    /// reuse the versions of lost writes.
     ///
     /// # Errors
     /// CHANGE_REFUSED if the shard has a leader, or if the members do not follow from the present
@@ -127,8 +128,8 @@ fn encode_entry(term: u64, index: u64, payload: Payload) -> Result<Arc<EncodedEn
 fn leap_over_lost_versions(shard: &Shard) -> Result<pb::Proposal, Failure> {
     let head = ShardHead::load(&shard.view())?;
     let floor = revisions::above_lost_writes(head.revision, shard.clock().now().now_ms);
-    // The shard's clock stays as it is. Without a time, readers would take this for a proposal of
-    // version 0.1.
+    // Keep the shard's clock, but avoid 0: readers of the log take a proposal with the time 0 for
+    // one of version 0.1.
     let clock_ms = head.clock_ms.max(1);
     Ok(pb::Proposal {
         sequence: 1,

@@ -73,11 +73,13 @@ impl Replication {
     }
 }
 
-/// Whether what another replica has applied proves that `replica_id` is no member, and will never
-/// become one. That replica may lag, so it must have passed the entry that added `replica_id`. If a
-/// leader was deposed before it could commit this entry, there may be no later membership. The
-/// proof is then an entry from after `last_term`, the last term that the abandoned replica has
-/// seen.
+/// Whether the description of another replica proves that `replica_id` is no member of the shard,
+/// and will never become one. It is not enough that the other replica's membership lacks it, since
+/// that replica may lag. The membership must also be newer than the entry that added `replica_id`.
+/// If a leader was deposed before it could commit that entry, there may be no newer membership. The
+/// proof is then that the other replica has applied an entry from a term after `last_term`, the
+/// last term that `replica_id` has seen. `last_term` is `None` if `replica_id` may still have a
+/// leader.
 fn excludes(other: &pb::DescribeReplicaResponse, replica_id: u64, last_term: Option<u64>) -> bool {
     let Some(pb::StoredMembership {
         log_id: Some(changed),

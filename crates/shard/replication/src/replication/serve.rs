@@ -366,8 +366,9 @@ impl Exchange {
 
     /// Answers a heartbeat, a request for a vote, or a transfer of leadership.
     async fn answer_request(self, groups: Arc<Groups>, body: Body) {
-        // A candidate may start a replica, too. A new shard may need the vote of one whose parent
-        // has passed the split by a snapshot.
+        // A heartbeat may start a missing replica, and so may a request for a vote. After a split,
+        // the new shard may need the vote of a node that never created its replica, because its
+        // replica of the parent shard skipped the split by installing a snapshot.
         let is_heartbeat = matches!(body, Body::Heartbeat(_));
         let may_begin =
             is_heartbeat || (challenges_leader(&body) && groups.has_room_for(self.target));
@@ -423,7 +424,8 @@ fn term_of(body: &Body) -> u64 {
     vote_of(body).map_or(0, |vote| vote.term)
 }
 
-/// Whether all replicas in whose name a frame is sent may be on the sending node.
+/// Guards against a node that impersonates another node's replica. Returns false if the frame is
+/// sent in the name of a replica that is known to be on another node than `node_id`.
 fn speaks_for_itself(groups: &Groups, node_id: u64, shard_id: u32, body: &Body) -> bool {
     // Without a replica of the shard, this node does not know where its members are.
     let may_be_on_sender = |shard_id, replica_id| {

@@ -29,7 +29,8 @@ const ELECTION_INTERVAL: Duration = Duration::from_millis(10);
 const ELECTION_ATTEMPTS: u32 = 30;
 
 impl Replication {
-    /// Returns what begins the children of a shard.
+    /// Returns the callback with which the state machine of `parent_id` creates and starts this
+    /// node's replica of a new shard when it applies a split.
     pub(super) fn children_of(self: &Arc<Self>, parent_id: u32) -> BeginChild {
         let replication = Arc::downgrade(self);
         let replica_id = self.context.log.replica_id(parent_id);
@@ -115,8 +116,10 @@ impl Replication {
     }
 }
 
-/// If a forked state has never run, makes its log begin after the split, and returns true. Without
-/// the vote, the group would elect a leader in term 1, below its own log.
+/// Initializes the log of a shard that was just split off, which has a state but no vote yet: makes
+/// the log begin after the split's entry, and saves a vote in that entry's term. Without the vote,
+/// the group would elect a leader in term 1, below the term of its own log. Returns false, and does
+/// nothing, for any other replica.
 pub(super) async fn prepare_log(log: &ShardLog, state: &ShardState) -> Result<bool, StorageError> {
     let (None, Some(split)) = (log.vote(), state.applied().log_id) else {
         return Ok(false);

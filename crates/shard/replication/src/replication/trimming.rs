@@ -257,8 +257,10 @@ async fn plan(shard: &Shard, mut log_status: LogStatus, bounds: &Bounds) -> Plan
     Plan::new(&log_status, bounds, shard.log())
 }
 
-/// Returns the last entry that all archives have, if the shard has any.
+/// Returns the index of the last entry that all archives have stored, after which the log should be
+/// kept; `None` if the shard has no archives.
 async fn last_archived(shard: &Shard) -> Option<u64> {
+    // Try memory first. If that fails, read the disk on a blocking thread, with a time limit.
     if let Ok(archived) = archiving::needed_after(&MemoryView::new(shard.state())) {
         return archived;
     }

@@ -371,8 +371,9 @@ impl Batcher {
             batch,
         );
 
-        // A read may have failed for want of the disk or the new key ring. Whatever the command has
-        // concluded from that is void, so it is evaluated again.
+        // A read may have failed only because it needed the disk, or a newer key ring. The
+        // command's outcome is then meaningless, so it is discarded, and the command is evaluated
+        // again.
         if scheduling.needs_own_thread() {
             assert_eq!(
                 thread,
@@ -490,8 +491,9 @@ fn command_record(command: &pb::Command, procedure: Option<(String, u64)>) -> pb
     }
 }
 
-/// Runs a command in a transaction of its own, which respects users' locks and the ends of the
-/// shard.
+/// Evaluates one command in its own transaction, and returns its effects without applying them.
+/// Defers the command if it meets a locked user, and defers or fails it if it needs data of other
+/// shards.
 fn run_command(
     evaluator: &mut dyn Evaluator,
     envelope: &mut Envelope,
@@ -591,8 +593,9 @@ fn check_users_are_free(lock: &pb::Lock, view: &dyn View, head: &ShardHead) -> R
     Err(Deferral::UserLocks(blocked).into())
 }
 
-/// Returns what becomes of an interrupted command. `cpu` is the processor time of the discarded
-/// run.
+/// Decides how to continue with a command that was interrupted: it waits for locks, is passed to
+/// the coordinator to get other shards' data, or fails if it may not use other shards. `cpu` is the
+/// processor time of the discarded evaluation.
 fn stopped_by(interruption: Interruption, boundary: Boundary, cpu: Duration) -> Stopped {
     match interruption {
         Interruption::Blocked(blocked) => Deferral::UserLocks(blocked).into(),
@@ -610,6 +613,7 @@ fn stopped_by(interruption: Interruption, boundary: Boundary, cpu: Duration) -> 
 fn needs_isolation(command: &pb::Command, head: &ShardHead) -> bool {
     match command.kind {
         // These use a single key, so only a lock can be in their way.
+        // `lock_buckets` is 0 if the shard has no locks.
         Some(Kind::Put(_) | Kind::Delete(_) | Kind::Increment(_)) => head.lock_buckets != 0,
         _ => describe(command).properties().isolated,
     }

@@ -187,7 +187,8 @@ impl Evaluation {
         Ok((finished.input, finished.batch))
     }
 
-    /// Has the shard's own thread fill a batch, and returns the end at which that arrives.
+    /// Sends a batch's input to the shard's own thread for evaluation. Returns the receiver for the
+    /// result.
     fn start_job(
         &mut self,
         input: BatchInput,

@@ -27,7 +27,8 @@ pub trait Evaluator: Send + 'static {
     /// therefore needs the shard's own thread.
     fn may_run_long(&self, command: &Command) -> bool;
 
-    /// Returns where the shard ends.
+    /// Returns the shard's slots, and whether a command may use data outside them through a
+    /// transaction across shards.
     fn boundary(&self, _head: &ShardHead) -> Result<Boundary, Failure> {
         Ok(Boundary {
             slots: SlotRange::ALL,

@@ -161,8 +161,9 @@ fn segment_after(cursor: &LogCursor, batch: AppliedBatch) -> Result<LogSegment, 
     Ok(segment)
 }
 
-/// Whether the entries up to a cursor are those that its reader has passed. Entries that were
-/// purged cannot tell.
+/// Whether a cursor belongs to this log's history: the entries up to the cursor must be the ones
+/// that its reader has read. Returns true if that cannot be checked, for example because the
+/// entries were purged.
 ///
 /// Nodes that are started from old copies of their directories use the same indexes again, and
 /// often the same terms and sequence numbers. But their changes have later times.
@@ -171,6 +172,7 @@ fn fits(log: &ShardLog, cursor: &LogCursor) -> Result<bool, Failure> {
     let mut fence = cursor.fence.unwrap_or_default();
     let mut skipped = 0;
     for index in (0..=cursor.index).rev().take(COMPARED_MAX) {
+        // A read returns at least one entry, even with a size limit of 0.
         let entries = log.read(index..index + 1, 0).map_err(Failure::internal)?;
         let Some(encoded) = entries.first() else {
             break;
@@ -227,7 +229,8 @@ fn proposal_in(encoded: &EncodedEntry) -> Result<Option<Proposal>, Failure> {
     }
 }
 
-/// Whether readers get to see a proposal: it splits the shard, or does more than maintenance.
+/// Whether a proposal is shown to readers of the log. That is the case if it splits the shard, or
+/// has a command that is not maintenance.
 fn is_history(proposal: &Proposal) -> bool {
     let is_split = proposal.new_shard_head.is_some();
     let mut commands = proposal.commands.iter();
@@ -272,7 +275,8 @@ fn read(log: &ShardLog, cursor: &LogCursor, applied: u64) -> Result<LogSegment, 
     })
 }
 
-/// Adds a proposal that has taken effect, as far as readers get to see it.
+/// Adds an applied proposal to a segment for readers of the log, with its secrets removed. Leaves
+/// out a proposal that only does maintenance.
 fn add(segment: &mut LogSegment, index: u64, mut proposal: Proposal) -> Result<(), Failure> {
     // Only the proposals of version 0.1 have no time.
     if proposal.clock_ms == 0 {

@@ -122,8 +122,9 @@ impl Envelope {
         }
     }
 
-    /// Whether this is a later step of a SQL transaction. The commands that fill its user's share
-    /// may be waiting for just that.
+    /// Whether this is a later step of a SQL transaction that already holds its lock. Such a step
+    /// is exempt from the limits on waiting commands, since those commands may be waiting for this
+    /// transaction to end.
     pub(crate) fn continues_sql_transaction(&self) -> bool {
         matches!(self.command.kind, Some(Kind::SqlCommit(_))) && self.acquires.is_none()
     }
@@ -178,7 +179,8 @@ pub(crate) struct Mailbox {
     capacity: usize,
 }
 
-/// Turns a limiter's refusal into the shard's. `doing` says what the counted commands do.
+/// Converts a limiter's refusal into a MAILBOX_FULL error. `doing` completes the message "too many
+/// commands …", for example with "wait for the shard".
 pub(crate) fn mailbox_full(refusal: Failure, doing: &str) -> Failure {
     let number = |name| refusal.metadata.get(name).map_or("?", String::as_str);
     let message = format!(
@@ -224,8 +226,9 @@ impl Mailbox {
         self.send(envelope, permit)
     }
 
-    /// Queues a step of a transaction that holds locks. The waiting commands may be waiting for
-    /// just that, so it must not be refused.
+    /// Queues a step of a transaction that holds locks, even if the mailbox is full. The step must
+    /// not be refused, since the waiting commands may be waiting for the transaction to release its
+    /// locks.
     pub(crate) fn submit_beyond_bound(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
         self.send(envelope, self.limiter.acquire_beyond_limit())
     }

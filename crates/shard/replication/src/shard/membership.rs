@@ -384,7 +384,8 @@ impl Shard {
         let is_announced =
             leader.wait_for(|view| view.leader.as_ref().is_some_and(|node| node.node_id == to));
 
-        // A new leader that cannot connect to this node only shows in its answers to pings.
+        // A new leader that cannot connect to this node is never announced here. This node learns
+        // of it only from its answers to pings, so check those, too.
         let is_reported = async {
             while self.successor() != Some(to) {
                 tokio::time::sleep(SUCCESSOR_POLL).await;

@@ -437,8 +437,9 @@ impl Shard {
             .is_some_and(|vote| vote.term == term && vote.replica_id == replica_id)
     }
 
-    /// Whether this replica runs, accepts that leader, and has applied a log that ends where the
-    /// leader's does.
+    /// Whether this replica may sleep under the idle leader that makes this claim: it is running,
+    /// its newest vote is for that leader and term, its log ends where the leader's does, and it
+    /// has applied all of it.
     pub(crate) fn rests_at(&self, claim: &Leadership) -> bool {
         if !self.takes_part() || !self.holds_to(claim.replica_id, claim.term) {
             return false;
@@ -490,8 +491,8 @@ impl Shard {
         self.applied.wait(index, deadline)
     }
 
-    /// Checks a leader's request. After a contradiction, the replica takes no further part in its
-    /// group.
+    /// Checks that a leader's append request does not contradict the entries that this replica has
+    /// committed. If it does, the replica takes no further part in its group.
     pub(crate) fn check_history(&self, request: &AppendRequest) -> Result<(), String> {
         let Some(committed) = self.log.committed() else {
             return Ok(());

@@ -92,7 +92,9 @@ impl Shard {
                 self.lease
                     .confirm(self.id, &self.group, &self.applied)
                     .await?;
-                // openraft's word is not enough: without our own lease, a quorum must confirm.
+                // openraft's check is not enough, since it also counts requests that were dropped
+                // or never answered. If our own lease has expired, a quorum must confirm the
+                // leadership.
                 if self.holds_lease() {
                     Ok(())
                 } else {

@@ -94,8 +94,9 @@ impl ShardReport {
 }
 
 impl Shard {
-    /// Whether a replica may be on a node. One that this replica does not know may have been added
-    /// by entries that it still lacks.
+    /// Whether the replica `replica_id` may be on the node `node_id`. Returns true for a replica
+    /// that is not in the known membership, since it may have been added by entries that this
+    /// replica still lacks.
     pub(crate) fn may_be_on(&self, replica_id: u64, node_id: u64) -> bool {
         let members = self.stored_membership();
         match members.membership().get_node(&replica_id) {

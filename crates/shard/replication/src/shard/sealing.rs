@@ -49,7 +49,8 @@ pub(crate) fn seal(
     generations.sort_unstable_by_key(|holder| holder.leaf);
     generations.dedup();
     if matches!(command.kind, Some(Kind::RemoveErased(_))) {
-        // These are the last changes to the former holder's data.
+        // This command removes the data of an erased user, so its effects belong to the generation
+        // before the erasure, not to the current one.
         for holder in generations {
             holder.generation -= 1;
         }

@@ -159,15 +159,17 @@ impl Sleep {
         state.has_slept = state.is_asleep;
     }
 
-    /// Ends the shared heartbeats for the rest of the term. If the hand-over fails, the replicas
-    /// must time out, and elect anew.
+    /// Records that this leader is handing over its leadership, which stops its shared heartbeats
+    /// for the rest of `term`. If the hand-over fails, the followers must time out and elect a new
+    /// leader, which these heartbeats would prevent.
     pub(crate) fn hand_over(&self, term: u64) {
         self.state.lock().handed_over_in = Some(term);
     }
 
     fn set_asleep(&self, state: &mut State, is_asleep: bool) {
         state.has_slept |= is_asleep;
-        // Every write comes by here, and each use of a switch costs a round of openraft's core.
+        // Switch the timers only after a real change: this runs for every write, and each switch
+        // costs a round of openraft's core.
         if state.is_asleep != is_asleep {
             state.is_asleep = is_asleep;
             self.switch_timers(state);
@@ -217,7 +219,8 @@ impl Sleep {
         }
     }
 
-    /// Advances by one heartbeat. Adds the shard to the round if it is idle.
+    /// Updates the replica's sleep mode; called at each heartbeat interval. If the replica is an
+    /// idle leader, adds its shard to the shared heartbeats in `round`.
     pub(crate) fn step(&self, shard: &Shard, now: Instant, round: &mut Round) {
         let mut state = self.state.lock();
         let previous = std::mem::take(&mut state.mode);

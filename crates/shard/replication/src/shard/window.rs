@@ -128,7 +128,8 @@ impl Window {
         round_trip
     }
 
-    /// Returns the distance of the farthest voter that a quorum needs.
+    /// Returns the round-trip time to the farthest voter that a quorum needs; zero if none is
+    /// known.
     fn round_trip_to_quorum(&self) -> Duration {
         let members = self
             .group
@@ -140,7 +141,8 @@ impl Window {
 
         let mut distances = Vec::new();
         for voter in &voters {
-            // This node itself has no distance.
+            // `distance` is `None` for this node itself, and for nodes that are down or not
+            // measured yet.
             if let Some(node) = members.membership().get_node(voter)
                 && let Some(distance) = self.links.peers().distance(node.node_id)
             {

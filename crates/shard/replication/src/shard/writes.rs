@@ -113,7 +113,8 @@ impl Shard {
         }
     }
 
-    /// The executor does not know who leads after it, so this adds that to its NOT_LEADER.
+    /// Replaces the executor's NOT_LEADER, which names no leader, with an error that redirects the
+    /// caller to the current one. Returns other failures unchanged.
     fn name_leader(&self, failure: Failure) -> Failure {
         if failure.reason == Reason::NotLeader {
             self.elsewhere()

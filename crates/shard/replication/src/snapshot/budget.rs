@@ -28,6 +28,7 @@ impl TransferBudget {
     pub(crate) async fn spend(&self, bytes: usize) {
         let rate = self.bytes_per_second.load(Ordering::Relaxed);
         let now = Instant::now();
+        // A rate of 0 means unlimited.
         if rate == 0 {
             return;
         }

@@ -50,8 +50,9 @@ struct Follower {
 }
 
 impl Follower {
-    /// openraft waits for all answers on a stream that it no longer needs, and keeps the shard's
-    /// files open meanwhile. A follower whose disk hangs would never send them.
+    /// Ends the append stream to this follower, if there is one. Otherwise openraft would wait for
+    /// all answers on a stream that it no longer needs, and keep the shard's files open meanwhile.
+    /// A follower whose disk hangs would never send them.
     fn end_stream(&self) {
         if let Some(entries) = self.entries.upgrade() {
             entries.forget();

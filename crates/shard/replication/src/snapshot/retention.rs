@@ -64,8 +64,9 @@ impl Bounds {
         }
     }
 
-    /// Returns the limits for a quiet shard. A follower that lacks more than a quarter of the
-    /// state's size may as well get the state.
+    /// Returns tighter limits for a shard that is hardly written. Its log is limited to a quarter
+    /// of the state's size, but not below `QUIET_BYTES_MIN`, since a follower that lacks more than
+    /// that may as well get a snapshot.
     pub(crate) fn when_quiet(self, state_bytes: u64, has_deletions: bool) -> Self {
         let bytes_max = (state_bytes / 4).max(QUIET_BYTES_MIN);
         // A snapshot flushes the deletions, so one entry is then enough to take it.

@@ -117,7 +117,9 @@ fn request_to(
 /// A flag that is added to the number of sent parts once all parts have been sent.
 const ALL_SENT: u64 = 1 << 63;
 
-/// Returns when the transfer has made no progress for too long.
+/// Watches the counter of sent parts, and returns an error message once the transfer has made no
+/// progress for too long. After the last part, the limit is longer, since the receiver is then
+/// installing the snapshot.
 async fn standstill(sent: &AtomicU64) -> String {
     loop {
         let before = sent.load(Ordering::Relaxed);

@@ -64,7 +64,8 @@ impl Leaders {
         });
     }
 
-    /// Stores what a third node says about a node that this one does not reach.
+    /// Stores which shards `node` leads, as reported by a third node, because this node has no
+    /// working link to `node`. Such a report expires unless it is repeated.
     pub(crate) fn note_passed_on(&self, node: &Node, terms: Terms) {
         self.store(Report {
             node: node.clone(),

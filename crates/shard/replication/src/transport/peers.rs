@@ -149,6 +149,7 @@ impl Known {
             // Its data is from before a start that this node knows.
             return true;
         };
+        // `start_id` is 0 if this node knows the latest start only from the catalog.
         let has_met_latest_start = self.start_id != 0;
         if new_starts == 0 && has_met_latest_start {
             // Another process with the same number of starts runs on a copy.
@@ -292,6 +293,7 @@ impl Peers {
             if let Some(why) = outdated.borrow_and_update().clone() {
                 return why;
             }
+            // Without a sender, the value can never change, so wait forever.
             if outdated.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -566,7 +568,9 @@ impl Peers {
         if let Some(known) = self.known.lock().get(&node.node_id)
             && known.node.incarnation == node.incarnation
         {
-            // A node that runs is where it was met. Otherwise, it may have moved to the hint.
+            // The hint is the unverified address from the node's last greeting. If the node is
+            // running, try its verified address first. Otherwise try the hint first, since the node
+            // may have moved.
             if known.runs() {
                 addresses.extend([known.node.address.clone(), known.hint.clone()]);
             } else {

@@ -121,8 +121,9 @@ impl Scheduler {
                 return Some(job);
             }
 
-            // Nobody waits for the answer, so the command gives up its place. As an event, this
-            // also makes the executor look at those who have waited for the command.
+            // The command was rejected or its client has left, so remove it from the waiters.
+            // Sending an event for that also wakes the executor, which then runs the commands that
+            // have waited for this one.
             self.mailbox.notify(Event::Answered(job.place));
         }
         None
@@ -206,7 +207,9 @@ impl Scheduler {
         }
     }
 
-    /// Returns the command, unless its task still runs, or has failed.
+    /// Returns the command if it has no background task left to wait for. Otherwise returns `None`:
+    /// while the task runs, the command is parked or goes back to its coordinator, and if the task
+    /// has failed, the command fails, too.
     #[inline]
     pub(super) fn check_task(&mut self, envelope: Box<Envelope>) -> Option<Box<Envelope>> {
         let Some(place) = envelope.place else {
@@ -250,8 +253,10 @@ impl Scheduler {
         }
     }
 
-    /// Answers a run or a Lock that has had no effect. The answer need not wait for a commit, since
-    /// it only makes the coordinator go on.
+    /// Sends a step of a transaction across shards back to its coordinator without any effect. The
+    /// step is either a run (an evaluation of the client's command), whose coordinator gets
+    /// `outcome`, or a `Lock` command, which is answered with a conflict. The answer need not wait
+    /// for a commit, since it only makes the coordinator go on.
     pub(super) fn return_to_coordinator(&mut self, envelope: Box<Envelope>, outcome: RunOutcome) {
         match &envelope.run {
             Some(run) => {

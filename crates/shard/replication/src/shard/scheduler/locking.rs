@@ -128,7 +128,8 @@ impl Scheduler {
             self.reserve_users(place, Footprint::of_lock(lock));
         }
 
-        // The reserver is older, and whoever holds locks does not wait for an older one.
+        // Wait-die: a transaction that holds locks must not wait for an older one, such as the
+        // reserver. It begins again instead.
         if holds_user_locks(&envelope) {
             return self.return_to_coordinator(envelope, RunOutcome::Conflict);
         }
@@ -265,8 +266,9 @@ impl Scheduler {
             return;
         };
 
-        // A command that has yielded too often may hold its shard up. Only preparations that were
-        // outdated count towards that. Otherwise a few locks would earn a command that right.
+        // A command that has yielded too often is allowed to block its shard while it runs. Only
+        // preparations that became outdated should count towards that limit, not those that are
+        // discarded for a wait like this one, so reset the count.
         envelope.yields = 0;
         envelope.preparation = None;
 

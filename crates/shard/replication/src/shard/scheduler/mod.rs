@@ -182,7 +182,7 @@ impl Scheduler {
         &self.local_locks
     }
 
-    /// Returns about how many commands [`Self::next`] may have. With 0, it has none.
+    /// Estimates how many commands [`Self::next`] can return. A result of 0 is exact.
     pub(crate) fn runnable_count(&self) -> usize {
         let woken = if self.waiters_slice.is_running() {
             self.waiters.woken_count()
@@ -315,8 +315,9 @@ impl Scheduler {
         self.waiters.wake_user(user);
     }
 
-    /// Gives a command a place, and exchanges its room in the mailbox for room among the blocked
-    /// commands. Answers it if there is none.
+    /// Moves a command that must wait out of the mailbox, so that it does not keep new commands
+    /// out: it gets a place among the waiters, and counts towards the limit on blocked commands
+    /// instead. If that limit is reached, fails the command with MAILBOX_FULL, and returns `None`.
     fn leave_mailbox(&mut self, mut envelope: Box<Envelope>) -> Option<Box<Envelope>> {
         envelope.permit = None;
         let has_left_before = envelope
@@ -346,7 +347,7 @@ impl Scheduler {
         }
     }
 
-    /// Returns whose share of the blocked commands a command takes.
+    /// Returns the tenant against whose share of the limit on blocked commands this command counts.
     fn tenant_of(envelope: &Envelope) -> Tenant {
         let user: &[u8] = match &envelope.command.kind {
             Some(Kind::Lock(lock)) => match lock.users.first() {

@@ -219,9 +219,11 @@ impl Waiters {
         }
     }
 
-    /// Gives a waiter a grace period that counts from `start`, and is half as long as it had waited
-    /// by then. So its grace periods grow until they outlast the transactions that keep passing it,
-    /// and one transaction that stays open earns it nothing.
+    /// Starts a waiter's grace period, during which its reservation keeps younger commands from
+    /// taking the locks that it needs. The period counts from `start`, and lasts half as long as
+    /// the waiter had waited by then, but at least `GRACE_MIN`. So the periods grow until they
+    /// outlast the transactions that keep overtaking the waiter, but do not grow while a single
+    /// transaction stays open.
     pub(super) fn begin_grace(&mut self, place: Place, start: Instant) {
         let age = Duration::from_millis(self.now_ms.saturating_sub(place.began_at_ms));
         let age_at_start = age.saturating_sub(start.elapsed());

@@ -87,7 +87,7 @@ impl ContentionMeter {
         hot_users.sort_by_key(|(_, waits)| Reverse(*waits));
     }
 
-    /// Stores what a look at the locks has shown.
+    /// Records how many transactions currently hold locks, and the age of the oldest lock.
     pub fn note_locks(&self, locks: u64, oldest_lock_ms: u64) {
         let mut state = self.current_state();
         state.contention.locks = locks;

@@ -13,8 +13,8 @@ use crate::shard::Shard;
 use crate::state_view::{MemoryView, StateView};
 
 impl Shard {
-    /// Returns the applied locks that a read with this footprint must wait for; all locks without a
-    /// footprint.
+    /// Returns the locks in the applied state that a read with this footprint must wait for. If
+    /// `footprint` is `None`, returns all locks.
     ///
     /// # Errors
     /// INTERNAL if the state is unreadable.
@@ -37,7 +37,8 @@ impl Shard {
             .map_err(Failure::internal)?
     }
 
-    /// Whether the applied state may have locks.
+    /// Whether the applied state may have locks. Never reads the disk: if the shard's head is not
+    /// in memory, returns true.
     #[inline]
     pub fn may_have_locks(&self) -> bool {
         self.head_in_memory()

@@ -83,8 +83,9 @@ impl Run {
         *self.discarded.lock() = Some(outcome);
     }
 
-    /// Whether the locks are certain to be held, and the values that were read under them are not
-    /// those of an erased user.
+    /// Whether this run may still commit. Its transaction must still be open in the term in which
+    /// it began, which guarantees that its locks are held. And this node must agree with the other
+    /// shards on how often each locked user was erased, so that no erased user's values are used.
     pub(crate) fn may_commit(
         &self,
         open: &OpenIds,
