@@ -107,6 +107,7 @@ impl Appender {
         bytes: usize,
     ) -> Result<(), StorageError> {
         let runs = self.collect_runs(core, operations, bytes)?;
+        // Only a relocation was requested, and there is nothing to move, so write no record.
         if runs.is_empty() && operations.iter().all(Operation::is_relocation) {
             core.is_sparse.store(false, Ordering::Relaxed);
             return Ok(());
@@ -137,7 +138,8 @@ impl Appender {
         Ok(())
     }
 
-    /// Chooses the entries that are relocated together with a batch of `batch_bytes`.
+    /// Chooses old entries to copy to the log's end together with a batch of `batch_bytes`, so that
+    /// the oldest segment can be freed. A run is a sequence of consecutive entries of one shard.
     fn collect_runs(
         &mut self,
         core: &Core,

@@ -268,7 +268,7 @@ impl NodeLog {
             files: SegmentFiles::new(recovered.files),
             owner: Mutex::new(recovered.owner),
             last_record,
-            // The writer finds out.
+            // Assume that the log needs compacting. The writer corrects this with its first batch.
             is_sparse: AtomicBool::new(true),
             _lock: lock,
             #[cfg(test)]
@@ -442,6 +442,7 @@ fn logged_replica(on_disk: OnDisk) -> Option<LoggedReplica> {
 }
 
 fn refuse_earlier_format(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
+    // Every RocksDB directory has a file named CURRENT.
     if disk.exists(&directory.join("CURRENT")) {
         return Err(StorageError::Refused(format!(
             "{} holds the log of an earlier version of Cirrus, in RocksDB, which this one does \

@@ -96,8 +96,8 @@ impl OnDisk {
         })
     }
 
-    /// Recalculates the running totals, since the sizes of relocated entries were unknown during
-    /// replay.
+    /// Recalculates the running totals of the entries' sizes after recovery, since the sizes of
+    /// relocated entries were unknown during replay.
     pub(super) fn measure(&mut self) {
         let mut total = self.start;
         for (position, end) in self.positions.iter().zip(&mut self.ends) {

@@ -128,6 +128,7 @@ impl Preparer {
         }
     }
 
+    /// Waits for the segment that was requested last.
     fn receive(&mut self) -> Prepared {
         self.asked = false;
         let received = match &mut self.worker {
@@ -211,8 +212,8 @@ impl SpareFiles {
 
     fn recycle_or_create(&mut self, number: u64) -> Prepared {
         if self.spares.is_empty() {
-            // Recycling a freed segment is much faster than filling a new file. If there is none, a
-            // new file does.
+            // Try to turn a freed segment into a spare, which is much faster than filling a new
+            // file. The result does not matter: without a spare, a new file is created below.
             let _ = self.put_away_oldest();
         }
 
@@ -225,8 +226,8 @@ impl SpareFiles {
         open(&*self.disk, &path)
     }
 
-    /// Recycles or removes the oldest freed segment. Breaks if there is none, or after a failure.
-    /// That only wastes disk space, so the thread tries again after the next request.
+    /// Recycles or removes the oldest freed segment. Returns `Break` if there is none, or after a
+    /// failure. A failure only wastes disk space, so the thread tries again after the next request.
     fn put_away_oldest(&mut self) -> ControlFlow<()> {
         let Some((number, file)) = self.retired.pop_front() else {
             return ControlFlow::Break(());
@@ -239,6 +240,8 @@ impl SpareFiles {
         ControlFlow::Continue(())
     }
 
+    /// Keeps a freed segment as a spare if it can be reused and there are too few spares. Otherwise
+    /// deletes it.
     fn put_away(&mut self, number: u64, file: &Arc<dyn DiskFile>) -> Result<(), StorageError> {
         let path = path_of(&self.directory, number, SEGMENT);
         let length = file

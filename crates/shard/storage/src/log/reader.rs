@@ -69,6 +69,8 @@ pub(super) fn read(
     read_locations(shard_id, &locations)
 }
 
+/// Reads and checks the entries at these locations. Entries that lie close together in one segment
+/// are fetched with a single read.
 pub(super) fn read_locations(
     shard_id: u32,
     locations: &[EntryLocation],
@@ -117,6 +119,8 @@ pub(super) fn read_locations(
     Ok(entries)
 }
 
+/// Verifies the checksum and the index of an entry that was read from disk, and returns a copy of
+/// it.
 fn check(
     shard_id: u32,
     location: &EntryLocation,

@@ -161,6 +161,8 @@ impl RecordBuffer {
 
     /// Completes the record, and returns its bytes for writing.
     pub(super) fn finish(&mut self, id: RecordId) -> Result<&[u8], StorageError> {
+        // The header stores the payload's length in 32 bits, so refuse a payload of nearly 4 GiB or
+        // more.
         let length = u32::try_from(self.bytes.len() - HEADER_BYTES)
             .ok()
             .filter(|length| *length < u32::MAX - (1 << 20))
@@ -202,6 +204,8 @@ impl IntactRecord {
                 header[from + 3],
             ])
         };
+        // The header has the checksum at offset 4, the sequence number at 16, the payload's length
+        // at 24, and the salt at 28.
         let sequence = u64::from(number(16)) | u64::from(number(20)) << 32;
         let start = offset + HEADER_BYTES;
         let end = start.checked_add(number(24) as usize)?;

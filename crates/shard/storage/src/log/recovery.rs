@@ -139,6 +139,7 @@ pub(super) fn recover(
     })
 }
 
+/// Creates the first segment of a new log, and returns the position for its first record.
 fn first_segment(
     disk: &dyn Disk,
     directory: &Path,
@@ -222,6 +223,8 @@ fn read_segment(
     let mut offset = 0;
     let mut last = 0..0;
     while let Some(record) = IntactRecord::parse(contents, offset, number) {
+        // All records of a segment have the salt of its first one. Anything else only looks like a
+        // record.
         if salt.is_some_and(|salt| salt != record.id.salt) {
             break;
         }
@@ -243,6 +246,8 @@ fn read_segment(
     }
 
     let end = offset.min(contents.len());
+    // No further record could be read at `offset`. If a later sector has an intact record with a
+    // higher sequence number, the one at `offset` had been fsynced, and was damaged afterwards.
     for later in (offset..contents.len()).step_by(SECTOR_BYTES).skip(1) {
         let record = IntactRecord::parse(contents, later, number);
         if record.is_some_and(|record| {

@@ -42,6 +42,8 @@ pub(super) fn collect(
     {
         let file = core.files.get(segment);
         let mut locations = Vec::new();
+        // The index at which the next call continues; `None` if all of the shard's entries in this
+        // segment are moved now.
         let mut next = None;
         for (index, position) in core
             .known_shard(shard_id)?

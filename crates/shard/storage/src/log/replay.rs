@@ -101,6 +101,9 @@ impl Replay {
         Ok(())
     }
 
+    /// Handles the summaries of all shards with which a segment begins. Those in the oldest segment
+    /// are the starting point of the replay. Those in later segments must match what has been
+    /// replayed so far.
     fn restated(&mut self, shards: Vec<LogShard>) -> Result<(), String> {
         if !std::mem::replace(&mut self.started, true) {
             for shard in shards {
@@ -134,6 +137,8 @@ impl Replay {
         }
     }
 
+    /// Replays one operation on a shard's log, and updates which disk space is in use. Returns
+    /// `Damaged` if its entries contradict the earlier records.
     fn operation(
         &mut self,
         shard_id: u32,

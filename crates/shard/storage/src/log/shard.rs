@@ -198,6 +198,8 @@ impl ShardLog {
         self.remove(|tail| Ok(tail.purge(log_id)?.map(|_| Change::Purge { log_id })))
     }
 
+    /// Like `push`, for a change that removes entries: also subtracts their memory from the size of
+    /// the node's cache.
     fn remove(
         &self,
         change: impl FnOnce(&mut Tail) -> Result<Option<Change>, StorageError>,
@@ -215,7 +217,7 @@ impl ShardLog {
     }
 
     /// Changes the tail and queues the operation while holding the tail's lock, so that the queue
-    /// has the same order as the log.
+    /// has the same order as the log. `change` returns `None` if there is nothing to write.
     fn push(
         &self,
         change: impl FnOnce(&mut Tail) -> Result<Option<Change>, StorageError>,
@@ -252,6 +254,8 @@ impl ShardLog {
                 continue;
             }
             let mut entries = outcome?;
+            // Add the cached entries only if the read from disk was complete. Otherwise there would
+            // be a gap.
             if entries.len() as u64 == plan.disk.end - plan.disk.start {
                 let mut bytes: usize = entries.iter().map(|entry| entry.bytes.len()).sum();
                 for entry in plan.cached {

@@ -177,6 +177,7 @@ impl Tail {
         while let Some(cached) = self.cached.pop_back_if(|cached| cached.entry.index >= from) {
             self.cached_bytes -= cached.entry.memory_bytes();
         }
+        // If the first entry was removed too, the log is now empty.
         self.entries = log_id
             .filter(|_| from > first)
             .map(|log_id| (first, log_id));

@@ -84,7 +84,8 @@ impl Writer {
 }
 
 impl Batches {
-    /// Writes one batch, and calls its callbacks. Returns false if the log has failed.
+    /// Writes one batch, and calls its callbacks. `sequence` is the sequence number of the batch's
+    /// last operation. Returns false if the log has failed.
     fn write(&mut self, sequence: u64) -> bool {
         let Batches {
             core,

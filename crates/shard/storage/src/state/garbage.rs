@@ -69,7 +69,9 @@ impl ChangeKind {
 }
 
 impl Garbage {
-    /// Adds what a buffer will free. Call this before the store gets the buffer.
+    /// Estimates how much space a buffer's deletions and overwrites turn into garbage, and adds
+    /// that to the total. Call this before the buffer is written to the store, which must still
+    /// have the old values.
     pub(super) fn estimate(&self, buffer: &Buffer, store: &dyn Store) -> Result<(), StorageError> {
         for table in TABLES {
             for kind in [ChangeKind::Deletion, ChangeKind::Put] {
@@ -135,8 +137,8 @@ fn estimate_freed_bytes(
 
         samples += 1;
         read_bytes += old_bytes;
-        // A value that was replaced by one of about its size brings enough new data for RocksDB's
-        // own compactions.
+        // Count only what exceeds twice the new size. A value that was replaced by one of about its
+        // size brings enough new data to trigger RocksDB's own compactions.
         freed_bytes += old_bytes.saturating_sub(2 * new_bytes) as u64;
         if read_bytes >= SAMPLED_BYTES {
             break;
@@ -146,5 +148,6 @@ fn estimate_freed_bytes(
     if freed_bytes == 0 {
         return Ok(0);
     }
+    // Extrapolate from the sample to all changes.
     Ok(freed_bytes * changes().count() as u64 / samples)
 }

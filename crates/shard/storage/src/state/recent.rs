@@ -232,8 +232,9 @@ impl Recent {
         read(&self.buffers.read())
     }
 
-    /// Remembers a range in which a scan that began in `epoch` has found only tombstones, either in
-    /// RocksDB or altogether.
+    /// Remembers a range in which a scan has found only tombstones, so that later scans can skip
+    /// it. The scan may have looked only at RocksDB, so keys that have a value in the buffers are
+    /// left out of the range. `epoch` is the buffers' epoch when the scan began.
     pub(super) fn note_empty(
         &self,
         table: Table,
@@ -243,7 +244,8 @@ impl Recent {
         tombstones: usize,
     ) {
         let mut buffers = self.buffers.write();
-        // Within an epoch, the buffers have every value that the scan has not seen.
+        // If a write-back has begun or ended since, values that the scan has not seen may have left
+        // the buffers, so the range cannot be checked.
         if buffers.epoch != epoch {
             return;
         }

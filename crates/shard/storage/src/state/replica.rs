@@ -142,7 +142,7 @@ fn names_no_replica(path: &Path) -> StorageError {
     StorageError::Damaged(format!("{}: does not name a replica", path.display()))
 }
 
-/// Empties the directory, and gives it to a replica.
+/// Empties the directory, and records that it belongs to the replica `replica_id`.
 fn start_empty(disk: &dyn Disk, directory: &Path, replica_id: u64) -> Result<(), StorageError> {
     remove_directory(disk, directory)?;
     create_directory(disk, directory)?;

@@ -248,9 +248,10 @@ impl StoreSnapshot for Snapshot<'_> {
             iterator
         };
 
-        // RocksDB tells of tombstones only by giving up among them. The scan then goes on after the
-        // last key that it has visited, and gives up later each time, which shows roughly how many
-        // there are.
+        // The scan reports long runs of tombstones, so that later scans can skip them. RocksDB does
+        // not count them for us, but it fails with `Incomplete` after skipping `skipped_max` of
+        // them. The scan then resumes after the last visited key with a higher limit. The last
+        // limit that was exceeded is a lower bound on their number.
         let mut unseen = scan.start.to_vec();
         let mut tombstones_min = 0;
         loop {

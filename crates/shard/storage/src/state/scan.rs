@@ -66,7 +66,8 @@ impl TableScan<'_> {
                 break;
             }
 
-            // If a key that has cut an empty range is gone again, the two halves can be joined.
+            // Record the rest of this part as empty if it has many tombstones. Also do so if the
+            // whole part has no key and lies between two empty ranges, which joins them.
             let found_no_key = unseen == part_start;
             let is_between_empty_ranges = part_end != end && part_start != start;
             if tombstones.get() >= TOMBSTONES_MAX || (found_no_key && is_between_empty_ranges) {

@@ -32,7 +32,7 @@ pub(super) trait Store: Send + Sync {
     fn flush(&self) -> Result<(), StorageError>;
 
     /// Frees the space of deleted values in a table, from `start` on, for about one file. Returns
-    /// where the rest of the table begins.
+    /// the key at which the next call should start, or `None` if the table is finished.
     fn compact(&self, table: &str, start: &[u8]) -> Result<Option<Vec<u8>>, StorageError>;
 
     /// Returns a consistent snapshot.
