@@ -48,8 +48,9 @@ type RunningUpgrade = Shared<BoxFuture<'static, Result<(), Failure>>>;
 
 /// An upgrade that has run on a private copy, and is not stored yet.
 struct UpgradeAttempt {
-    /// `Ok(None)` if nothing has changed.
+    /// The change to store, or why the upgrade has failed. `Ok(None)` if nothing has changed.
     outcome: Result<Option<PendingChange>, Failure>,
+    /// A failure can only be recorded for a database that exists, since it goes into its entry.
     database_exists: bool,
 }
 
@@ -199,19 +200,27 @@ fn failure_for_waiters(failure: Failure) -> Failure {
     }
 }
 
-/// Makes a copy, and upgrades it. Blocks.
+/// Computes the change that upgrades a database to its schema, without storing it. The upgrade runs
+/// on a private copy, so that it does not hold up the shard's executor, however long it takes.
+/// Blocks.
+///
+/// # Errors
+/// Only if the copy cannot be made. A failure of the upgrade itself is in the attempt's `outcome`,
+/// because the caller may have to record it in the database's entry.
 fn upgrade_copy(target: &Target, upgrade: &Upgrade) -> Result<UpgradeAttempt, Failure> {
     let CopyAndSchema { mut copy, schema } = target.copy()?;
     let database_exists = copy.stored().is_some();
 
+    // During a rollout, `schema` is the stable version, which requests still use. Only the rollout
+    // itself moves databases on to the newest version.
     let mut schema = schema.unwrap_or_default();
     if upgrade.is_rollout {
         schema = schema.newest();
     }
 
     let outcome = match copy.upgrade(&schema) {
-        Ok(_) => {
-            let (change, _) = copy.finish();
+        Ok(_was_outdated) => {
+            let (change, _temporary_tables) = copy.finish();
             Ok(change)
         }
         Err(failure) => Err(failure),
