@@ -1,5 +1,5 @@
-//! Tells caches of erasures. Destroying a user's key does not reach what a node holds unencrypted
-//! in its memory.
+//! Notifies caches when users are erased. Destroying a user's key only makes the stored data
+//! unreadable, so each cache must drop the unencrypted copies in its memory itself.
 
 use std::time::Duration;
 

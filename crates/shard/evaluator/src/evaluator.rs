@@ -117,7 +117,8 @@ impl ShardEvaluator {
             return Err(Failure::internal(problem).into());
         }
 
-        // These commands bring the rights and the keys, so they cannot wait for them.
+        // The cluster's own commands to the catalog, and `RequireCatalog`, are how rights and keys
+        // reach the shards. So they skip `run_guarded`, which waits for those.
         let brings_rights =
             self.shard_id == CATALOG_SHARD || matches!(command.kind, Some(Kind::RequireCatalog(_)));
         if brings_rights && matches!(command.principal(), Principal::Cluster) {
@@ -203,8 +204,8 @@ impl ShardEvaluator {
         }
     }
 
-    /// Runs users' code through the quarantine. If this fails, the transaction must not be used any
-    /// more.
+    /// Runs users' code through the quarantine. `Err` means that the quarantine has refused or
+    /// aborted the code, and the transaction must then not be used any more.
     #[inline]
     fn supervised<R>(
         &mut self,
@@ -428,6 +429,7 @@ impl ShardEvaluator {
     ) -> Result<reply::Kind, Failure> {
         self.catalog.check_applied(request.catalog_index)?;
 
+        // After a recovery, the old requirements may name catalog entries that were lost.
         if request.replaces {
             transaction.require_nothing();
         }

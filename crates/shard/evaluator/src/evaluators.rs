@@ -140,6 +140,8 @@ impl Evaluators {
         );
     }
 
+    /// After each erasure, drops the readers' caches and the erased users' SQL connections, which
+    /// may hold their data unencrypted. Never returns.
     async fn forget_erased_users(&self) {
         let mut erasures = self.erasures();
         loop {
@@ -150,7 +152,7 @@ impl Evaluators {
         }
     }
 
-    /// Returns what tells a cache of erasures.
+    /// Returns a watcher with which a cache learns that users were erased.
     pub fn erasures(&self) -> Erasures {
         Erasures::new(self.context.rights.keys())
     }
@@ -170,7 +172,7 @@ impl Evaluators {
         &self.context.quarantine
     }
 
-    /// Returns what serves clients' connections to databases.
+    /// Returns the server for clients' SQL connections.
     pub fn sql_connections(&self) -> &Arc<SqlConnections> {
         &self.connections
     }
@@ -433,7 +435,8 @@ fn new_call_context(
     }
 }
 
-/// Returns `None` if the node does not encrypt, and 0 while it has no key ring yet.
+/// Returns the version of the node's key ring: `None` if the node does not encrypt, and 0 while it
+/// has no key ring yet.
 fn key_ring_version(rights: &Rights) -> Option<u64> {
     let keys = rights.keys();
     if !keys.encrypts() {

@@ -77,7 +77,8 @@ impl Rights {
         self.clock.get_or_init(|| clock.clone());
     }
 
-    /// Without a clock, all credentials that can expire have expired.
+    /// Returns the time by which credentials expire. Until a clock is set, it is `u64::MAX`, so
+    /// that all credentials that can expire count as expired.
     fn now_ms(&self) -> u64 {
         self.clock
             .get()
@@ -99,8 +100,8 @@ impl Rights {
         &self.settings.keys
     }
 
-    /// Puts the records in this node's replica of the catalog into force. First blocks, for at most
-    /// `wait`, until it has applied `index`.
+    /// Reloads the access policy and the encryption keys from this node's replica of the catalog.
+    /// First blocks, for at most `wait`, until the replica has applied `index`.
     ///
     /// # Errors
     /// NOT_READY; INTERNAL if the records are unreadable.
@@ -114,7 +115,8 @@ impl Rights {
             .map_or(0, |applied| applied.index + 1);
 
         let _one_at_a_time = self.refreshing.lock();
-        // A replica that is filled again passes through earlier versions.
+        // Never go back to older rights: a replica that is being rebuilt passes through earlier
+        // versions.
         if applied_next <= self.applied_next.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -211,8 +213,8 @@ impl Rights {
         Ok(self.policy())
     }
 
-    /// Puts the rights into force that the shard's head requires, after waiting for this node's
-    /// catalog. The head is read on another thread, since that may need the disk.
+    /// Waits until this node's catalog has the rights that the shard's head requires, and loads
+    /// them. The head is read on another thread, since that may need the disk.
     async fn catch_up(&self, shard: &Shard, deadline: Instant) -> Result<(), Failure> {
         let state = shard.state().clone();
         let head = threads::spawn_blocking(move || ShardHead::load(&StateView(&state)))
@@ -225,7 +227,7 @@ impl Rights {
         self.refresh(head.security_index, Duration::ZERO)
     }
 
-    /// Checks that a caller's credentials count. `request` names the request in the audit log.
+    /// Checks that a caller's credentials are valid. `request` names the request in the audit log.
     ///
     /// # Errors
     /// UNAUTHENTICATED; NOT_READY while a secure cluster has no administrator yet.
@@ -268,7 +270,8 @@ impl Rights {
             });
     }
 
-    /// Decides for the node that has received a request. `needs` lists what the request needs.
+    /// Checks that the caller has the rights for a request, by this node's current policy, and
+    /// passes the decisions to the audit log. `needs` lists the rights that the request needs.
     ///
     /// # Errors
     /// UNAUTHENTICATED, PERMISSION_DENIED, NOT_READY; those of `needs`.

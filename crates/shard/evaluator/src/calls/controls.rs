@@ -27,7 +27,7 @@ pub(crate) struct CallControls(Mutex<HashMap<RuntimeId, Arc<CallControl>>>);
 impl CallControls {
     pub(crate) fn register(&self, runtime: RuntimeId, control: Arc<CallControl>) {
         let mut controls = self.0.lock();
-        // Nobody else has the control of a runtime that was dropped.
+        // Forget the runtimes that were dropped: only this map still refers to their controls.
         controls.retain(|_, control| Arc::strong_count(control) > 1);
         controls.insert(runtime, control);
     }

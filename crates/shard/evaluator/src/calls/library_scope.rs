@@ -66,7 +66,7 @@ impl LibraryScope<'_> {
         self.rights.enforce(&caller, decision, action, resource)
     }
 
-    /// Fails unless the call may have this handler called with this key.
+    /// Checks that the call may set a timer or send a message that runs `procedure` on `key`.
     pub(super) fn check_handler(&self, procedure: &str, key: &[u8]) -> Result<(), Failure> {
         let decision = self
             .policy

@@ -226,7 +226,8 @@ impl LogBook {
     }
 }
 
-/// Returns how many kept lines a request asks for.
+/// Returns how many kept lines a request asks for. By default, a request that follows the log gets
+/// none of them, and any other gets all.
 pub fn last_of(request: &FollowLogsRequest) -> usize {
     match request.last {
         Some(last) => last as usize,
@@ -327,7 +328,8 @@ impl LogSink for RunnerLines {
         self.book.write(self.shard_id.load(Ordering::Relaxed), line);
     }
 
-    /// No erasure reaches the node's log, so it must not get what may have to be erased.
+    /// Whether lines must stay out of the node's own log. That holds in a cluster that encrypts:
+    /// lines may contain a user's data, and erasing the user cannot remove them from that log.
     fn is_exclusive(&self) -> bool {
         (self.book.key_ring_version)().is_some()
     }

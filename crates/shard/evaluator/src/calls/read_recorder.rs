@@ -20,7 +20,7 @@ const ENTRY_BYTES: usize = 32;
 /// Beyond this number, the last range grows.
 const RANGES_MAX: usize = READ_USERS_MAX;
 
-/// What a call has read so far. It may name more, but never less.
+/// What a call has read so far. To stay small, it may cover more than was read, but never less.
 #[derive(Default)]
 pub(super) struct Reads {
     keys: BTreeSet<Bytes>,

@@ -123,8 +123,8 @@ impl CallRunner {
         self.answer(request, &callee, transaction, thread, sql)
     }
 
-    /// Like [`call`](Self::call), but the procedure must be declared read-only. Also returns what
-    /// it has read, with `reports_reads`.
+    /// Like [`call`](Self::call), but the procedure must be declared read-only. If `reports_reads`
+    /// is set, also returns the keys and databases that it has read.
     pub(crate) fn read(
         &mut self,
         principal: Principal<'_>,

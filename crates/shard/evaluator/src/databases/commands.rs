@@ -47,8 +47,9 @@ pub(crate) struct CallUpgrades {
 }
 
 impl CallUpgrades {
-    /// Applies the database's prepared upgrade, if there is one. An upgrade in the next request
-    /// then has the slice.
+    /// Prepares for one of a call's SQL requests: applies the database's upgrade if that has
+    /// already run on a snapshot, and sets the time slice for any upgrade that the request itself
+    /// triggers.
     fn begin_request(
         &mut self,
         databases: &mut Databases,
@@ -238,7 +239,7 @@ impl SqlCommands {
         let Some(meters) = &mut self.meters else {
             return outcome;
         };
-        // A request that will run again is counted then.
+        // A request that has yielded or was discarded runs again, and only that run counts.
         let has_yielded = self.databases.as_ref().is_some_and(Databases::has_yielded);
         if !has_yielded && !transaction.is_discarded() {
             // If the request was prepared, its statements ran before it began here.
@@ -388,7 +389,8 @@ impl SqlCommands {
                     let executed = databases.execute(transaction, request);
                     executed.map(|executed| executed.results)
                 };
-                // Only this counts: a prepared upgrade has taken none of the call's time.
+                // Only the request's own cost is recorded: a prepared upgrade has taken none of the
+                // call's time.
                 self.spent = databases.spent();
                 outcome
             }
@@ -519,8 +521,9 @@ impl SqlCommands {
         outcome.map_err(|failure| self.handle_failure(failure, id.clone(), is_rollout, transaction))
     }
 
-    /// Takes a step in storing a private copy. `erasures` is how often its user has been erased by
-    /// now.
+    /// Evaluates one step of committing a private copy of a database. `erasures` is how often its
+    /// user has been erased by now. If that has changed since the transaction began, no data is
+    /// stored.
     pub(crate) fn commit(
         &mut self,
         command: &pb::SqlCommit,
@@ -540,7 +543,8 @@ impl SqlCommands {
 
         match step {
             Step::Begin(_) => {
-                // The read waits for a transaction across shards that has locked the user.
+                // The value is not needed. The read only makes this step wait for a transaction
+                // across shards that has locked the user.
                 transaction.read(pb::Table::Objects, &cirrus_sql::entry_key(&id))?;
             }
             Step::Stage(part) => self.databases()?.stage(
@@ -571,7 +575,8 @@ impl SqlCommands {
             }
         }
 
-        // The command brings its client's reply, so that this is stored under the request id.
+        // The command carries the reply for its client. Returning it here stores it under the
+        // request id, where a retry finds it.
         let reply = pb::Reply::decode(command.reply.clone()).map_err(Failure::internal)?;
         Ok(reply.kind.unwrap_or(reply::Kind::Done(pb::Done {})))
     }

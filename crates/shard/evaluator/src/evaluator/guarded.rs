@@ -93,8 +93,8 @@ impl ShardEvaluator {
         transaction: &mut Transaction<'_>,
         attempt: Attempt,
     ) -> Outcome {
-        // A call that is refused for the debt of its own earlier runs would begin anew, and never
-        // finish.
+        // Only a command's first run is checked for debt. If a later run were refused for the debt
+        // of the earlier ones, the call would start over, and never finish.
         let has_run = attempt.is_prepared
             || transaction.replay().is_some()
             || matches!(command.kind, Some(Kind::ReadCall(_)));

@@ -19,8 +19,8 @@ pub(super) struct Participant<'e> {
 }
 
 impl Participant<'_> {
-    /// Locks users for another shard's transaction. Tells it what each has stored, and how often
-    /// each has been erased.
+    /// Locks users for another shard's transaction. The reply has each user's stored bytes, for the
+    /// quota check, and its key generation, which is how often it has been erased.
     pub(super) fn lock(
         &self,
         command: &Lock,

@@ -7,8 +7,8 @@ use cirrus_quarantine::{Code, Suspect};
 
 use crate::quotas::Claim;
 
-/// Returns `None` if the command runs no users' code, or if only its evaluation finds out which, as
-/// for timers, schedules and scripts.
+/// Describes the users' code that a command runs, for the quarantine. Returns `None` if it runs
+/// none, or if only its evaluation finds out which, as for timers, schedules and scripts.
 #[inline]
 pub(super) fn of_command(command: &Command) -> Option<Suspect<'_>> {
     let code = match command.kind.as_ref()? {

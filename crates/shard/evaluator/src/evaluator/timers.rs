@@ -57,8 +57,8 @@ pub(super) fn run(
         None
     };
 
-    // If the handler is quarantined, this command fails. The next one brings that failure, and
-    // records it.
+    // If the quarantine stops the handler, this command fails and writes nothing. The next command
+    // for the timer carries that failure in `request.failure`, and only records it.
     let suspect = Suspect {
         code: Code::Handler(&timer.stored.procedure),
         principal: Principal::Cluster,
@@ -89,7 +89,7 @@ pub(super) fn run(
         Err(stopped) => return Err(stopped),
     };
 
-    // A failure writes the record again, with its value.
+    // Failed attempts are charged, too, since they rewrite the timer's record with its value.
     shares.charge_bytes(claim, transaction.write_set_bytes(), true);
     let turn = TimerTurn {
         outcome: outcome.into(),

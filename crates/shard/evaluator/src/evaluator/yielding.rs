@@ -67,7 +67,8 @@ pub(super) fn may_yield(command: &Command) -> bool {
 }
 
 impl Yielding {
-    /// Returns how long the next command's SQL may run before it yields.
+    /// Returns how long the next command's SQL may run before it yields. `None` means that it runs
+    /// to its end without yielding.
     fn next_slice(&mut self, attempt: Attempt) -> Option<Duration> {
         if !attempt.may_yield {
             return None;
@@ -94,7 +95,9 @@ impl Yielding {
 }
 
 impl ShardEvaluator {
-    /// Evaluates a command for which [`may_yield`] holds.
+    /// Evaluates a command whose slow work is all SQL (see [`may_yield`]), with a time slice. If
+    /// the SQL exceeds the slice, defers the command until its statements have run on another
+    /// thread.
     pub(super) fn run_in_slice(
         &mut self,
         command: &Arc<Command>,
@@ -163,7 +166,8 @@ impl ShardEvaluator {
 }
 
 impl SqlPreparation {
-    /// Runs the statements, and returns their outcomes.
+    /// Runs the command's statements ahead of its evaluation, and returns their outcomes for the
+    /// executor to reuse.
     fn record_outcomes(&self, transaction: &mut Transaction<'_>) -> Result<Prepared, Failure> {
         let schemas = Schemas::Catalog(self.catalog.clone());
         let mut sql = SqlCommands::for_preparation(self.limits, schemas);

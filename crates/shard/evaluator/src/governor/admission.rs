@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use super::Governor;
 
 impl Governor {
-    /// Checks whether a call may wait for its turn on this node. If that is uncertain, admits the
-    /// call.
+    /// Refuses an arriving call early if its procedure is suspended or its library's budget is used
+    /// up. If a lookup fails here, the call is admitted, since it is checked again when it begins.
     ///
     /// # Errors
     /// PROCEDURE_SUSPENDED, LIBRARY_BUDGET_EXCEEDED.

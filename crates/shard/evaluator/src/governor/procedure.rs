@@ -32,7 +32,7 @@ const SUSPECTS_MAX: usize = 64;
 /// Whatever the settings say, it takes this many callers to suspend a procedure for everybody.
 const CALLERS_MIN: u32 = 2;
 
-/// What a call is to each of its breakers.
+/// For each of a call's breakers, whether the call is an ordinary one or its probe.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Passes {
     user: Pass,
@@ -201,7 +201,8 @@ impl Breakers {
         Ok(())
     }
 
-    /// Records the end of a call that had begun. Returns the change that concerns the most calls.
+    /// Records the end of a call in its three breakers. If several of them change, returns the
+    /// change with the widest effect: for everybody, else for the caller, else for the user.
     pub(super) fn end(
         &mut self,
         called: &Called<'_>,

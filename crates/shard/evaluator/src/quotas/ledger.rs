@@ -263,8 +263,9 @@ impl Ledger {
             .is_none_or(|tenant| tenant.running == 0)
     }
 
-    /// Records who has added `debt` to an account's debt: a user with this load, or nobody in
-    /// particular.
+    /// Records which user has caused `debt`, which was just added to the debt of the account `id`.
+    /// If that user is one of the account's heavy users (its debtors), the other users need not
+    /// wait for this part. `user` is `None` if the request was not for one user.
     pub(super) fn attribute(
         &mut self,
         id: u64,
@@ -291,8 +292,9 @@ impl Ledger {
             .map_or(0.0, |tenant| tenant.sums.load_s)
     }
 
-    /// Whether a tenant may start another request. With `permits`, it may take that many, and
-    /// otherwise about as many as the others have.
+    /// Whether a tenant may start another request. While other tenants are busy, `permits` limits
+    /// its running requests. With `None`, the limit is its fair share, which is about as many as
+    /// the others have.
     pub(super) fn has_permit(&self, id: u64, permits: Option<usize>) -> bool {
         // Everybody may run one request.
         let tenant = match self.tenants.get(&id) {
@@ -340,7 +342,8 @@ impl Ledger {
         self.crowd += (self.busy as f64 - self.crowd) / AVERAGED_REQUESTS;
     }
 
-    /// Counts a request as ended. If the ledger is full, drops its tenant unless that matters.
+    /// Counts a request as ended. If the ledger is full, also drops the tenant, unless it has other
+    /// requests, a debt or a partly used quota.
     pub(super) fn end(&mut self, id: u64, now: Instant) {
         let is_full = self.tenants.len() > KEPT_MAX;
         let tenant = self.tenant(id, b"", now);

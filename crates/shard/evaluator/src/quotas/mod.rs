@@ -49,7 +49,7 @@ const USERS: usize = 1;
 const REQUESTS: usize = 0;
 const CPU: usize = 1;
 
-/// Those for whom a request counts.
+/// The caller and the user to whom a request is charged.
 #[derive(Clone, Copy)]
 pub struct Claim<'a> {
     /// The cluster's own requests never wait.
@@ -430,6 +430,7 @@ impl Shares {
                 tenant,
             };
 
+            // If the queue is too long, the request is refused unless it can go on at once.
             let give_up_at = if queue_length > WAITING_MAX {
                 Instant::now()
             } else {
@@ -488,8 +489,8 @@ impl Shares {
         }
     }
 
-    /// Counts a request that cannot wait, because it must keep its order. Its sender asks
-    /// [`Shares::has_room`] before it takes requests.
+    /// Admits a request without queueing, because it must keep its place in a sequence of requests.
+    /// To slow down instead, its sender can ask [`Shares::has_room`] before it takes more requests.
     ///
     /// # Errors
     /// QUOTA_EXCEEDED.

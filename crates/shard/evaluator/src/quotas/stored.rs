@@ -98,8 +98,8 @@ impl StoredBytes {
             )
             .map_err(Failure::internal)?;
 
-        // An erasure that was interrupted leaves entries behind, which the name's next holder can
-        // neither see nor delete.
+        // An interrupted erasure leaves entries behind. They must not count for a new user with the
+        // same name, who can neither see nor delete them.
         let is_erased = |user: &[u8], table: Table, key: &[u8], stored: &[u8]| {
             let (Some(cipher), Some(sealer)) = (cipher, &sealer) else {
                 return false;
@@ -200,8 +200,8 @@ impl StoredBytes {
         Ok(())
     }
 
-    /// Counts the collections' pages that a sweep has freed. Those of databases have stopped
-    /// counting when they were replaced.
+    /// Subtracts the pages of collections that a sweep has freed from their users' stored bytes.
+    /// Pages of databases were already subtracted when they were replaced.
     pub(crate) fn count_swept(
         &self,
         shard_id: u32,

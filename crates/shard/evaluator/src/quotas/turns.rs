@@ -34,7 +34,8 @@ impl Shares {
             .sum()
     }
 
-    /// Takes a place in the queue, until the future is dropped.
+    /// Queues a stream's next request among the caller's other requests. The future resolves when
+    /// it is the stream's turn, and dropping it leaves the queue.
     ///
     /// A task keeps the place, since a stream is not polled while its client does not read, and
     /// would then hold up all behind it.
@@ -60,7 +61,8 @@ impl Shares {
             _in_use: Some(in_use),
         };
         if grant.send(turn).is_ok() {
-            // A stream that comes later still starts its one request.
+            // The timeout is ignored: a stream that misses it still starts its request, but no
+            // longer holds up the queue.
             let _ = tokio::time::timeout(TURN_MAX, used.closed()).await;
         }
     }

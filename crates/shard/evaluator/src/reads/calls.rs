@@ -106,7 +106,7 @@ impl ReadCalls {
     }
 
     fn new_reader(&self) -> Reader {
-        // Each call sets the runner's shard anew.
+        // The shard id 0 is a placeholder: each call sets the runner's shard.
         let runner = CallRunner::new(0, &self.context);
         self.controls.register(
             RuntimeId::Reader(self.made.fetch_add(1, Relaxed)),
@@ -138,7 +138,8 @@ struct ReadCall {
 }
 
 impl ReadCall {
-    /// Runs the call on a snapshot.
+    /// Runs the call on a snapshot. The inner `Result` is the call's own outcome. The outer error
+    /// means that the call could not start, or was aborted by the quarantine.
     fn run(
         &self,
         reader: &mut Reader,

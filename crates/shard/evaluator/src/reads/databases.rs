@@ -205,7 +205,8 @@ impl SqlReads {
             });
             let outcome = SqlAttempt::of(outcome, &mut reader.databases);
 
-            // An attempt that will be repeated is counted then.
+            // An attempt that needs an upgrade is repeated, and only the repetition counts in the
+            // metrics.
             if !matches!(outcome, Ok(SqlAttempt::NeedsUpgrade)) {
                 reader
                     .meters
@@ -218,8 +219,9 @@ impl SqlReads {
     }
 }
 
-/// Returns whether a read has its database's upgrade stored first. The leader does that, so that
-/// not every query repeats the upgrade. A stale read does not, since it must not need a quorum.
+/// Decides whether a read of an outdated database may wait for its upgrade to be stored
+/// (`Staging::Upgrade`), so that not every query repeats the upgrade. Only reads on the leader do
+/// so, and no stale ones, since those must not need a quorum.
 pub(super) fn staging_for_reads(
     catalog: &CatalogHandle,
     shard: &Shard,
@@ -264,7 +266,8 @@ pub fn check_user(shard: &Shard, user: &[u8]) -> Result<(), Failure> {
     }
 }
 
-/// Returns `None` if the query opens no database.
+/// Describes the user's code that a query runs, for the quarantine. Returns `None` if the query
+/// opens no database, and so needs no quarantine.
 fn code_of(query: &query::Kind) -> Option<Code<'_>> {
     match query {
         query::Kind::SqlList(_) => None,

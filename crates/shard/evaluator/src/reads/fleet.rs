@@ -100,7 +100,8 @@ pub(super) fn query_page(
     Ok(answer)
 }
 
-/// Upgrades a private copy of a database, and drops it. Blocks.
+/// Tests a schema's upgrade on a private copy of a database, and stores nothing. Reports the sizes
+/// before and after, the duration, and the upgrade's failure, if any. Blocks.
 pub(super) fn try_upgrade(
     trial: &SqlTryUpgrade,
     state: &Arc<ShardState>,

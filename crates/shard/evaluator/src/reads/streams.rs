@@ -106,7 +106,8 @@ impl QueryStream<'_> {
         });
         let outcome = SqlAttempt::of(streamed, &mut databases);
 
-        // An attempt that will be repeated is counted then.
+        // An attempt that needs an upgrade is repeated, and only the repetition counts in the
+        // metrics.
         if !matches!(outcome, Ok(SqlAttempt::NeedsUpgrade)) {
             // Count only the query's CPU time, which does not include waiting for its client.
             let took = databases.spent().cpu;

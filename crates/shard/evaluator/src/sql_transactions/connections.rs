@@ -187,6 +187,7 @@ impl SqlConnections {
 
             // Requests extend the lease meanwhile, so its end is only the time to look again.
             let leadership_lost = leader.wait_for(|view| !view.is_here);
+            // `Err` is the timeout, which means that this node still leads the shard.
             is_leader = tokio::time::timeout_at(lease_end, leadership_lost)
                 .await
                 .is_err();

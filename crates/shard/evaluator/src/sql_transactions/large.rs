@@ -191,7 +191,8 @@ impl LargeChanges {
 /// Returns what the requests that wait for an upgrade are told of its failure.
 fn failure_for_waiters(failure: Failure) -> Failure {
     match failure.reason {
-        // The requests that wait have done nothing yet.
+        // These reasons describe the upgrade's commit. The waiting requests have had no effect yet,
+        // so they get NO_LEADER, after which clients retry.
         Reason::OutcomeUnknown | Reason::TransactionAborted => Failure {
             reason: Reason::NoLeader,
             ..failure
@@ -244,8 +245,9 @@ async fn execute_once(
     }
 
     match execute_and_commit(&target, execute, &commit_id, &mut permit).await {
-        // The failure is stored as the reply. Otherwise each attempt would begin anew, and none
-        // would last long enough to see it.
+        // Store the failure as the request's reply. A client's attempt times out before a large
+        // change ends, so without a stored reply each retry would run the statements again, and
+        // none would see the failure.
         Err(failure) if failure.advice() == Advice::FixRequest => {
             let reply = failure_reply(failure).kind;
             target.send(Step::Abort(Done {}), &commit_id, reply).await

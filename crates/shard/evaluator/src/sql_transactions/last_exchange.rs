@@ -56,7 +56,8 @@ impl LastExchange {
     }
 }
 
-/// Whether a state is the next one after that of a request.
+/// Whether `state` directly follows the state that the request has sent: its sequence number is one
+/// higher.
 fn leads_to(request: &SqlRunRequest, state: &SqlConnection) -> bool {
     let sequence_before = match &request.connection {
         Some(before) => before.sequence,

@@ -136,12 +136,13 @@ impl<'r> ConnectionRequest<'r> {
         Ok(response)
     }
 
-    /// Whether the client takes a transaction to be open. The leader may have lost it.
+    /// Whether the client believes that a transaction is open. The leader may have lost it.
     fn client_in_transaction(&self) -> bool {
         self.client_state.transaction != 0
     }
 
-    /// Returns the part of the client's state that needs nothing on the leader.
+    /// Returns the client's state without a transaction or a handle, so that it refers to nothing
+    /// on the leader.
     fn detached_state(&self) -> SqlConnection {
         SqlConnection {
             transaction: 0,
@@ -183,8 +184,9 @@ impl ConnectionRequest<'_> {
         Ok(())
     }
 
-    /// Counts the request. One that ends a transaction always runs, and the others of a transaction
-    /// do not queue behind those who wait for its lock.
+    /// Admits a request within an open transaction. COMMIT and ROLLBACK are always admitted. Other
+    /// statements wait for the caller's debt, but skip its queue, where they could be stuck behind
+    /// requests that wait for this transaction's lock.
     async fn admit_in_transaction(&self) -> Result<(), Failure> {
         if matches!(self.kind, StatementKind::Commit | StatementKind::Rollback) {
             return Ok(());
@@ -206,8 +208,8 @@ impl ConnectionRequest<'_> {
         let has_lock = transaction.lock.is_some();
         let read_check = self.check_may_read().await;
 
-        // Whoever may no longer write must not keep the others from it, even if it may no longer
-        // read either.
+        // A caller who has lost the right to write must give up the lock, which blocks other
+        // writers. So this is checked before a failure of `read_check` is returned.
         let keeps_lock = has_lock && self.kind != StatementKind::Rollback;
         // `may_write` comes first, so that only a denial reaches the audit log.
         if keeps_lock
@@ -320,7 +322,8 @@ impl ConnectionRequest<'_> {
 
         match transaction.run(&self.target, action.clone()).await {
             Ok(after) => self.conclude(connection, after).await,
-            // Nobody retries this, so the client must learn now that its transaction is gone.
+            // Clients do not retry after such a failure, so this response must tell them that the
+            // transaction is rolled back.
             Err(mut failure) if failure.advice() == Advice::FixRequest => {
                 failure.message += ROLLED_BACK_SUFFIX;
                 Ok(refusal(self.client_state.clone(), failure))
@@ -436,7 +439,7 @@ impl ConnectionRequest<'_> {
                 let old_tables = connection.temporary_tables.as_ref();
                 Ok(refusal(between_transactions(&state, old_tables), failure))
             }
-            // Whoever asks again learns whether it has committed.
+            // The commit may have happened. The client's retry finds out, by the commit's id.
             Err(failure) => Err(failure),
         }
     }
@@ -453,7 +456,8 @@ impl ConnectionRequest<'_> {
         refusal(self.client_state.clone(), failure.into())
     }
 
-    /// Answers with what an earlier attempt has stored.
+    /// Clears the connection, and answers with the response that an earlier attempt has stored
+    /// under the commit's id. Without such a response, reports the transaction as aborted.
     fn replay(
         &self,
         connection: &mut ServerConnection,
@@ -466,7 +470,7 @@ impl ConnectionRequest<'_> {
         }
     }
 
-    /// Answers a request whose handle names nothing any more.
+    /// Answers a request whose transaction or temporary tables the leader no longer has.
     pub(super) async fn answer_lost(&self) -> Result<SqlRunResponse, Failure> {
         if matches!(self.message.action, Some(Action::Close(_))) {
             return Ok(success(self.detached_state()));
@@ -490,8 +494,10 @@ impl ConnectionRequest<'_> {
         })
     }
 
-    /// Makes sure that no commit of a lost connection can follow. Returns the response if one has
-    /// happened already, or if nobody can tell any more.
+    /// Sends an abort under the commit's id, so that a delayed commit of the lost connection can no
+    /// longer take effect. Returns `None` if the caller may report that nothing was written.
+    /// Returns the client's response if the commit has already happened, or if its outcome is
+    /// unknown.
     async fn use_up_commit_id(&self) -> Result<Option<SqlRunResponse>, Failure> {
         // Only such a request can be a repetition of the one that has committed.
         let may_commit = matches!(self.kind, StatementKind::Commit | StatementKind::Release)

@@ -83,7 +83,8 @@ impl ServerConnection {
         Some(&last_exchange.state.handle)
     }
 
-    /// Whether it still has what the state in its last response has promised.
+    /// Whether the connection can continue from `last_state`, the state in its last response: its
+    /// epoch is current, it is not empty, and it has a transaction exactly if that state says so.
     pub(super) fn is_intact(&self, last_state: &SqlConnection, current_epoch: Epoch) -> bool {
         let expects_transaction = last_state.transaction != 0;
         self.epoch == current_epoch
@@ -91,8 +92,8 @@ impl ServerConnection {
             && self.transaction.is_some() == expects_transaction
     }
 
-    /// Returns until when it may go on without another request. Ask again then, since it may get
-    /// more time.
+    /// Returns the time at which the connection expires unless another request arrives. Call this
+    /// again at that time, since the lease may have been extended.
     pub(super) fn lease_end(&self, limits: &SqlLimits) -> Instant {
         match &self.transaction {
             Some(transaction) => transaction.lease_end(self.used_at, limits),

@@ -125,7 +125,8 @@ pub(super) struct CopyAndSchema {
     pub(super) schema: Option<Arc<Schema>>,
 }
 
-/// What makes a commit happen once.
+/// Identifies a commit, so that a retry gets the stored reply instead of committing twice. The
+/// default has no request id.
 #[derive(Default)]
 pub(super) struct CommitId {
     pub(super) request_id: Option<RequestId>,
@@ -171,6 +172,8 @@ impl Target {
         Claim::new(self.principal.as_principal(), &self.id.user)
     }
 
+    /// Reserves a place and memory for one private copy. Fails at once if the node's limit or the
+    /// caller's share is used up.
     pub(super) fn permit(&self) -> Result<CopyPermit, Failure> {
         let tenant = Tenant::of_principal_for_user(self.principal.as_principal(), &self.id.user);
         Ok(CopyPermit {
@@ -179,8 +182,8 @@ impl Target {
         })
     }
 
-    /// Runs work on another thread, at the caller's cost. If the work crashes, whatever it owns is
-    /// leaked, so it must own no lock.
+    /// Runs blocking work on another thread, through the quarantine, and charges its processor time
+    /// to the caller. If the work crashes, whatever it owns is leaked, so it must own no lock.
     pub(super) async fn blocking<R: Send + 'static>(
         &self,
         work: impl FnOnce(&Target) -> Result<R, Failure> + Send + 'static,
@@ -213,7 +216,8 @@ impl Target {
         .await
     }
 
-    /// Waits for work that has the database. Fails with DATABASE_BUSY shortly before the deadline.
+    /// Waits for other work that keeps the database busy, such as its upgrade. Fails with
+    /// DATABASE_BUSY shortly before the deadline.
     pub(super) async fn wait_for<T>(&self, work: impl Future<Output = T>) -> Result<T, Failure> {
         tokio::time::timeout_at(self.deadline - REFUSAL_MARGIN, work)
             .await
@@ -241,7 +245,8 @@ impl Target {
         }
     }
 
-    /// Waits until a copy has all acknowledged writes.
+    /// Waits until this replica has applied all acknowledged writes, so that a copy made afterwards
+    /// includes them.
     pub(super) async fn await_readable(&self) -> Result<(), Failure> {
         self.shard.read_barrier(self.deadline).await?;
 
@@ -253,7 +258,8 @@ impl Target {
         Ok(())
     }
 
-    /// Makes a copy. Blocks.
+    /// Opens a private copy of the database on a snapshot of the shard, and looks up its schema.
+    /// Fails if a split has moved the user to another shard. Blocks.
     pub(super) fn copy(&self) -> Result<CopyAndSchema, Failure> {
         let catalog = &self.context.catalog;
         let limits = &self.context.limits;
@@ -269,14 +275,16 @@ impl Target {
         Ok(CopyAndSchema { copy, schema })
     }
 
-    /// Stores a change. Returns `reply`, or what was stored earlier with this id.
+    /// Stores a private copy's change in the shard. If it is too large for one command, its pages
+    /// are staged in several commands first. Returns `reply`, or the earlier reply if `commit_id`
+    /// has been used before.
     pub(super) async fn commit(
         &self,
         change: PendingChange,
         commit_id: &CommitId,
         reply: Option<reply::Kind>,
     ) -> Result<Option<reply::Kind>, Failure> {
-        // The set 0 is that of pages that were never staged.
+        // The id is never 0, which stands for pages that were never staged.
         let page_set = rand::random::<u64>().max(1);
         let write_set_bytes = self.shard.limits().write_set_bytes;
         let is_staged_for_test =
@@ -300,8 +308,8 @@ impl Target {
         self.send(step, commit_id, reply).await
     }
 
-    /// Refuses a change before its pages are replicated, if the executor would refuse the switch to
-    /// them.
+    /// Checks a large change against the user's storage quota, so that no pages are replicated for
+    /// a commit that the executor would refuse. Returns the change unmodified. Upgrades are exempt.
     async fn check_quota(&self, change: PendingChange) -> Result<PendingChange, Failure> {
         let limit_bytes = self.quota_bytes();
         let has_quota = limit_bytes > 0;
@@ -338,7 +346,8 @@ impl Target {
         Ok(())
     }
 
-    /// Has the executor take a step. Returns `reply`, or what was stored earlier with this id.
+    /// Sends one step of a commit to the shard's executor, and waits for it. Returns `reply`, or
+    /// the earlier reply if `commit_id` has been used before.
     pub(super) async fn send(
         &self,
         step: Step,
@@ -398,8 +407,8 @@ struct StagedSet {
 }
 
 impl StagedSet {
-    /// Replicates all pages of the changed database, part by part. Returns what remains of the
-    /// change: the switch to them.
+    /// Replicates all pages of the changed database, with one command for each part. Returns the
+    /// rest of the change, which only switches the database to the staged pages.
     async fn stage(
         &self,
         mut change: PendingChange,
@@ -431,8 +440,8 @@ impl StagedSet {
         }
     }
 
-    /// The command has no caller, since the pages count towards a quota only once the database uses
-    /// them.
+    /// Builds the command for a step on this page set. It is the cluster's own command, since the
+    /// pages count towards a quota only once the database uses them.
     fn command(&self, step: Step) -> Command {
         let commit = SqlCommit {
             page_set: self.page_set,

@@ -117,8 +117,9 @@ impl SqlTransaction {
         }
     }
 
-    /// Makes the copy, for a transaction that has no lock yet. Returns `None` if an upgrade must be
-    /// stored first. Any other belongs to the transaction. Blocks.
+    /// Creates a transaction on a new private copy; the caller adds the lock. Returns `None` if the
+    /// database needs an upgrade that must be stored first. Any other upgrade runs on the copy, as
+    /// part of the transaction. Blocks.
     fn open(
         target: &Target,
         options: &BeginOptions,
@@ -187,8 +188,8 @@ impl SqlTransaction {
         }
     }
 
-    /// Returns until when the transaction may go on without another request. Ask again then, since
-    /// it may get more time.
+    /// Returns the time at which the transaction expires unless another request arrives. Call this
+    /// again at that time, since the lease may have been extended.
     pub(super) fn lease_end(&self, used_at: Instant, limits: &SqlLimits) -> Instant {
         let if_contended = used_at + Duration::from_millis(limits.transaction_idle_ms);
         let if_alone = if_contended.max(used_at + UNCONTENDED_IDLE_MAX);
@@ -203,7 +204,8 @@ impl SqlTransaction {
         idle_end.min(latest_end)
     }
 
-    /// Runs or describes a statement. If this itself fails, the transaction is gone.
+    /// Runs or describes a statement on another thread. The statement's own failure is part of the
+    /// returned value. `Err` means that the transaction is lost, and so rolled back.
     pub(super) async fn run(
         mut self,
         target: &Target,
@@ -256,7 +258,8 @@ impl SqlTransaction {
         }
     }
 
-    /// Returns the error of the failed upgrade, if that is why a statement has failed.
+    /// Returns the error to report for a failed statement: that of the database's failed upgrade if
+    /// this is the cause, and otherwise `failure` itself.
     pub(super) fn explain(&self, failure: Failure) -> Failure {
         match &self.failed_upgrade {
             // A transaction that still has its lock is a repair, which expects the old version.
