@@ -94,11 +94,12 @@ pub fn change_backups(
     Ok(reply::Kind::Done(pb::Done {}))
 }
 
-/// Stops writing to all URLs, since a recovered cluster uses log indexes again that they may
-/// already have.
+/// Stops all backups and the archive after a recovery. A recovered cluster reuses log indexes, and
+/// the backups may already have other entries with those indexes.
 ///
-/// The version leaps above all that the catalog may have lost. A data shard keeps its log for an
-/// archive until it sees a later version without that archive.
+/// The record's version jumps above every version that the catalog may have lost. This is needed
+/// because a data shard keeps its log for an archive until it sees a later version without that
+/// archive.
 pub(super) fn stop_after_recovery(
     recoveries: u64,
     transaction: &mut Transaction<'_>,

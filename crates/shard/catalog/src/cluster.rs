@@ -73,7 +73,7 @@ pub fn check_level_has_timers(level: u32) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the id for a history that begins now.
+/// Returns a random id, never 0, for the history of a new or recovered cluster.
 pub(super) fn new_history_id() -> u64 {
     rand::random::<u64>().max(1)
 }

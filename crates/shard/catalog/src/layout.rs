@@ -50,6 +50,7 @@ pub fn change_layout(
         .clone()
         .ok_or_else(|| Failure::invalid_field("layout", "is missing"))?;
     let before = read(transaction)?;
+    // The command carries the version of the layout that its sender has read.
     if layout.version != before.version {
         let failure = Failure::new(Reason::NotReady, "another change to the cluster came first");
         return Err(failure.retry_after(Duration::from_millis(20)));
@@ -65,8 +66,9 @@ pub fn change_layout(
     let mut new_cluster = cluster.clone();
     new_cluster.feature_level = raised_feature_level(&cluster, command.feature_level)?;
     if is_recovery {
-        // The count cannot name the history: two groups of survivors may each be recovered, and
-        // then count the same number of recoveries.
+        // A recovery begins a new history, which gets a random id. The number of recoveries cannot
+        // identify it: two groups of survivors may each be recovered, and then have the same
+        // number.
         new_cluster.history_id = new_history_id();
     }
     if new_cluster != cluster {
@@ -175,7 +177,8 @@ fn check_removals(layout: &StoredLayout, before: &StoredLayout) -> Result<(), Fa
 /// Whether a node is leaving, and is no longer a voter of any shard.
 fn may_be_removed(node_id: u64, layout: &StoredLayout) -> bool {
     let Some(node) = layout.nodes.get(&node_id) else {
-        // A recovery also removes lost nodes whose arrival the catalog has lost.
+        // A recovery may remove a node that the layout does not list, since the catalog may have
+        // lost the entry that added it.
         return layout.is_recovering();
     };
 

@@ -42,7 +42,8 @@ pub(super) fn stored(reads: &dyn Reads, dbname: &str) -> Result<StoredRollout, F
     decode("rollout", bytes.unwrap_or_default())
 }
 
-/// Returns the version for requests, if a later one is being rolled out.
+/// Returns the stable version of a dbname's schema, which requests use while a newer version is
+/// being rolled out. Returns `None` if no rollout is unfinished.
 pub(super) fn stable(reads: &dyn Reads, dbname: &str) -> Result<Option<StoredSchema>, Failure> {
     let Some(bytes) = reads.get(&key(STABLE_PREFIX, dbname))? else {
         return Ok(None);
@@ -66,8 +67,8 @@ pub fn running_rollouts(view: &dyn View) -> Result<Vec<(String, StoredRollout)>,
     Ok(running)
 }
 
-/// Begins the rollout of a new version, if it has options, or if that of the version before is
-/// unfinished.
+/// Begins the rollout of the schema version `next`, if `options` ask for one, or if the rollout of
+/// the previous version, `before`, is unfinished. Otherwise requests use `next` at once.
 pub(super) fn begin(
     before: Option<StoredSchema>,
     next: &StoredSchema,
@@ -168,6 +169,7 @@ pub fn advance(
     };
 
     progress.revision = rand::random();
+    // No token means that the page was interrupted, and an empty one that it was the last.
     if let Some(token) = &page.next_page_token {
         progress.page_token = token.clone();
         progress.is_at_end = token.is_empty();

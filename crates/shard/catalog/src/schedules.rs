@@ -158,7 +158,8 @@ fn check_schedule_count(reads: &dyn Reads) -> Result<(), Failure> {
 /// Returns an id that no schedule has had, and records it as used.
 fn allocate_id(transaction: &mut Transaction<'_>) -> Result<u64, Failure> {
     let last_id = read_number(transaction, LAST_ID_KEY, "schedule id")?;
-    // The data shards may know ids up to the floor that the catalog has lost in a recovery.
+    // A recovery may have lost ids from the catalog that the data shards still know. None of them
+    // is above `floor`, so counting on from there never reuses an id.
     let floor = super::layout::read(transaction)?.number_floor();
     let id = last_id.max(floor) + 1;
 

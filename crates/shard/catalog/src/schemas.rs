@@ -68,7 +68,8 @@ pub fn all(reads: &dyn Reads) -> Result<Vec<SqlSchema>, Failure> {
     Ok(schemas)
 }
 
-/// Whether a request says the same as the current version.
+/// Whether a request has the same DDL, migrations and foreign key setting as the current version,
+/// so that no new version is needed.
 pub fn is_unchanged(current: &StoredSchema, request: &SqlPutSchemaRequest) -> bool {
     let migrations = cirrus_sql::in_stored_order(current, &request.migrations);
     let keeps_foreign_keys = request
@@ -140,7 +141,8 @@ pub fn put(
         None => check_schema_count(transaction)?,
     }
 
-    // The data shards may know versions up to the floor that the catalog has lost in a recovery.
+    // A recovery may have lost versions from the catalog that the data shards still know. None of
+    // them is above `floor`, so counting on from there never reuses a number.
     let floor = super::layout::read(transaction)?.number_floor();
     let last_version = before.as_ref().map_or(0, |before| before.version);
     let version = last_version.max(floor) + 1;

@@ -94,7 +94,8 @@ impl CatalogHandle {
         }
     }
 
-    /// Sets the replica. Called once the node knows its cluster.
+    /// Connects the handle to the node's replicas. Called once the node knows its cluster.
+    /// `shard_count` is the number of data shards with which the cluster was created.
     pub fn set(&self, replication: &Arc<Replication>, shard_count: u32) {
         let membership = Membership {
             replication: Arc::downgrade(replication),
@@ -147,7 +148,8 @@ impl CatalogHandle {
         ))
     }
 
-    /// Returns where the data shard with this head ends.
+    /// Returns the boundary of the data shard with this head: its slots, and whether the feature
+    /// level lets its requests use other shards.
     ///
     /// # Errors
     /// NOT_READY on a new node, which assumes the first feature level until it has read the
