@@ -49,6 +49,7 @@ pub trait Sealer: Send + Sync {
     /// INTERNAL if the keys are damaged.
     fn seal(&self, user: &[u8], table: Table, key: &[u8], plain: &[u8]) -> Result<Bytes, Failure>;
 
-    /// Returns the present holder of a name; `None` if the name was never erased.
+    /// Returns the current generation of the user with this name, which changes with each erasure;
+    /// `None` if the name was never erased.
     fn generation_of(&self, user: &[u8]) -> Option<UserGeneration>;
 }

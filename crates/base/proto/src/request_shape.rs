@@ -150,8 +150,8 @@ impl Tally {
         self.operations > self.operations_max || self.crossed_by.is_some()
     }
 
-    /// Whether there are so many operations that the others are not counted. Nobody is charged for
-    /// a request that is refused here, so it must be cheap.
+    /// Whether the message has so many operations that counting stops. Nobody is charged for a
+    /// request that is refused here, so refusing it must be cheap.
     #[inline]
     fn has_given_up(&self) -> bool {
         let counted_max = self

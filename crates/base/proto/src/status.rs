@@ -15,7 +15,7 @@ impl From<StatusScope> for StatusRequest {
 }
 
 impl NodeState {
-    /// Returns the word for the state. A node is active until the layout says otherwise.
+    /// Returns the state's name for people and JSON. An unspecified state counts as active.
     pub fn name(self) -> &'static str {
         match self {
             NodeState::Unspecified | NodeState::Active => "active",

@@ -32,8 +32,8 @@ fn buffers() -> BufferSettings {
     BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
 }
 
-/// Decodes a request. Its fields share the memory of `message`, unless most of that is padding,
-/// which no limit would count.
+/// Decodes a request. Its fields share the memory of `message`, unless at least half of that is
+/// padding, such as unknown fields, which would stay in memory without counting towards any limit.
 ///
 /// # Errors
 /// Fails if it is malformed, or if its repeated fields have too many elements.

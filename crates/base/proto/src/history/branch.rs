@@ -24,7 +24,8 @@ impl StoredLayout {
             .is_some_and(|branch| branch.running_recovery.is_some())
     }
 
-    /// Returns the number above which versions of schemas and ids of schedules go on.
+    /// Returns the number that new schema versions and schedule ids must exceed, so that none is
+    /// reused that the catalog has lost in a recovery.
     pub fn number_floor(&self) -> u64 {
         self.branch.as_ref().map_or(0, |branch| branch.number_floor)
     }

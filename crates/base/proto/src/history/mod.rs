@@ -128,7 +128,7 @@ impl LogSegment {
 }
 
 impl LogCursor {
-    /// Whether the reader follows this slot here.
+    /// Whether the reader reads this slot's changes through this cursor.
     pub fn follows(&self, slot: SlotRange) -> bool {
         self.slots.is_some_and(|slots| slots.covers(slot))
     }
@@ -212,8 +212,8 @@ impl LogCursor {
 }
 
 impl Failure {
-    /// Whether a log no longer has the wanted entries, so that the archive may help. It cannot if
-    /// the reader comes from another history.
+    /// Whether the failure only means that the shard's log has purged the wanted entries, which the
+    /// archive may still have. It is false if the reader's cursor comes from another history.
     pub fn is_only_purged(&self) -> bool {
         self.reason == Reason::HistoryPurged && !self.metadata.contains_key(OTHER_HISTORY)
     }
@@ -226,13 +226,13 @@ impl ArchiveEnd {
             return self.until_ms;
         }
 
-        // Earlier programs did not record it.
+        // Earlier versions of Cirrus left `until_ms` at 0, so it is computed from the shards.
         let shard_times_ms = self.shards.values().map(|end| end.until_ms);
         shard_times_ms.min().unwrap_or(0)
     }
 
-    /// Returns how far the archive reached before the gap at which a reader has arrived, if it has
-    /// arrived at one.
+    /// If the position `index` in a shard's log is at a gap in the archive, returns how far the
+    /// archive reached before that gap. Otherwise returns `None`.
     pub fn before_gap(&self, shard_id: u32, index: u64) -> Option<ShardEnd> {
         for gap in &self.gaps {
             let archived_index = gap.before.unwrap_or_default().index;
@@ -266,9 +266,10 @@ impl Moment {
         self.includes_commit(command.address, command.at_ms, command.committed_at_ms())
     }
 
-    /// Like [`Self::includes_change`], but a moment that is only a time has all parts of a
-    /// transaction or none. Its users stay locked from the commit until their parts arrive, so
-    /// nothing else happens to them in between.
+    /// Whether a command had happened at this moment. Unlike [`Self::includes_change`], a moment
+    /// that is only a time goes by the commit time, so that it includes all parts of a transaction
+    /// across shards or none. That is consistent, since the transaction's users stay locked from
+    /// the commit until their parts are applied.
     pub fn includes_commit(
         &self,
         address: ChangeAddress,
