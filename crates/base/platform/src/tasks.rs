@@ -85,9 +85,10 @@ pub trait Task: Send + 'static {
         tokio::time::sleep_until(until)
     }
 
-    /// Is told after each round whether it has failed, and whether the round before it ended
-    /// differently. By default, logs a failure when it first occurs: a fault as an error, and one
-    /// that passes by itself, such as an election, only for debugging.
+    /// Reports a round's outcome. `failure` is `None` if the round has succeeded, and `has_changed`
+    /// says whether the previous round ended differently. By default, logs a failure when it first
+    /// occurs: a permanent one as an error, and a transient one, such as an election, only for
+    /// debugging.
     fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {
         let Some(failure) = failure else {
             return;

@@ -1,4 +1,4 @@
-//! Pauses in which nobody sleeps: what has failed is avoided for a while.
+//! Backoff without sleeping: something that has failed is avoided for a while.
 
 use std::time::Duration;
 
@@ -26,8 +26,8 @@ struct Pause {
 }
 
 impl Cooldown {
-    /// Begins a pause, which is `first_pause` long unless there were failures before. A failure
-    /// during a pause only makes it begin again.
+    /// Records a failure, and begins a pause: `first_pause` at first, and twice as long after each
+    /// further recent failure. A failure during a pause restarts it without doubling it.
     pub fn fail(&mut self, now: Instant, first_pause: Duration) {
         let failures = match self.latest {
             Some(pause) if self.is_pausing(now) => pause.failures,
