@@ -133,9 +133,10 @@ impl Limiter {
 }
 
 impl Permit {
-    /// Changes the weight, to at least 1. The permit does not stand in its own way: it may take
-    /// whatever is free, as long as the tenant's other permits stay within its share of the rest.
-    /// So use this only for things that have a limit of their own.
+    /// Changes the permit's weight, to at least 1. Its own weight does not count against the
+    /// tenant's share: it may grow into all free capacity, as long as the tenant's other permits
+    /// stay within its share of the rest. So use this only for things that have a size limit of
+    /// their own.
     ///
     /// # Errors
     /// Like [`Limiter::try_acquire`], but only if the weight grows. The permit then stays as it

@@ -33,7 +33,8 @@ impl FairSemaphore {
         }
     }
 
-    /// Waits for a permit. A future that is no longer polled keeps the one that it is given.
+    /// Waits for a permit. Drop the future instead of leaving it unpolled, since it would keep the
+    /// permit that it is given.
     ///
     /// # Errors
     /// INTERNAL if a semaphore was closed, which nothing does.

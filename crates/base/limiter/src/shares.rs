@@ -2,8 +2,8 @@
 
 use crate::holdings::Held;
 
-/// A tenant may hold this many times what it leaves free, which is three quarters of what it has
-/// found.
+/// A tenant may hold this many times as many permits as remain free. So it can take three quarters
+/// of those that were free when it began.
 const HELD_PER_FREE: usize = 3;
 /// The same for an account whose user asks for its first permit: fifteen sixteenths.
 const HELD_PER_FREE_FOR_NEW_USER: usize = 15;
@@ -40,9 +40,11 @@ pub(crate) fn check(held: Held, free: usize, capacity: usize) -> Result<(), Exce
             at_most("the caller's account", account, share_for_new_user)
         }
         (Some(account), Some(user)) => {
-            // Each permit that the account takes also lowers its share.
+            // This is how many more permits the account can take. Each one adds 1 to what it holds,
+            // and lowers its share by `HELD_PER_FREE`, hence the divisor.
             let left_to_account = share.saturating_sub(account) / (HELD_PER_FREE + 1);
-            // A third of what is left is a quarter of what the user has found.
+            // The user may hold a third of what the account can still take, which is a quarter of
+            // what it could take before the user began.
             let user_share = left_to_account / HELD_PER_FREE;
             at_most("the user", user, user_share)
         }
