@@ -98,7 +98,8 @@ impl Drop for Entered {
     }
 }
 
-/// If work has reached the canary, gives the memory beyond the resident part back to the system.
+/// Gives the stack's memory beyond the resident part back to the system, if the last run went that
+/// deep, which an overwritten canary shows.
 #[allow(unsafe_code)]
 #[inline]
 fn release_deep_pages(stack: &mut DefaultStack) {

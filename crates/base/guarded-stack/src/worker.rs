@@ -145,8 +145,9 @@ impl Worker {
         };
     }
 
-    /// On the worker's thread: waits until the watchdog has made the report. Takes no lock, and
-    /// allocates nothing.
+    /// Asks the watchdog to report an abort, and waits until it has. Ends the process if that takes
+    /// too long. Runs on the worker's thread, possibly in a signal handler, so it takes no lock,
+    /// and allocates nothing.
     pub(crate) fn await_report(&self, trap: &Trap<'_>) {
         self.trap
             .store(ptr::from_ref(trap).cast_mut().cast(), Ordering::Release);
