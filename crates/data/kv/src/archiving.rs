@@ -45,7 +45,7 @@ fn read_archives(transaction: &Transaction<'_>) -> Result<StoredArchives, Failur
     Ok(decode(stored)?.unwrap_or_default())
 }
 
-/// Returns how far the log is in each archive.
+/// Returns, for each archive, how far the shard's log has been copied into it.
 pub fn logs(view: &dyn View) -> Result<Vec<ArchivedLogProgress>, Failure> {
     let stored = view.get(Table::Meta, KEY)?;
     let archives: StoredArchives = decode(stored)?.unwrap_or_default();
@@ -63,8 +63,9 @@ pub fn base(view: &dyn View, archive_id: u64) -> Result<Option<Base>, Failure> {
     Ok(Some(after_erasure(base, erased_at)))
 }
 
-/// If a copy began before an erasure, marks it, and forgets the keys at which its chunks begin and
-/// end, since they may be the user's.
+/// Sets `precedes_erasure` in the record of a copy of the state. If the copy began before the
+/// erasure, also overwrites the first and last keys of its chunks, since they may contain the
+/// erased user's name.
 fn after_erasure(mut base: Base, erased_at: Option<Bytes>) -> Base {
     // Both times are big-endian, so their bytes compare like the numbers.
     let began_at = base.start.unwrap_or_default().clock_ms.to_be_bytes();
@@ -91,7 +92,8 @@ fn store_base(
     Ok(())
 }
 
-/// Records that the copies which have begun until now may have the names of an erased user.
+/// Records the time of an erasure, since the copies of the state that have begun until now may
+/// contain the erased user's keys.
 pub fn note_erasure(transaction: &mut Transaction<'_>) -> Result<(), Failure> {
     let now = Bytes::copy_from_slice(&transaction.now_ms().to_be_bytes());
     transaction.write_unlimited(Table::Meta, Bytes::from_static(ERASED_KEY), Some(now));

@@ -77,8 +77,8 @@ pub fn staged_id(id: u64, token: u64) -> u64 {
     id ^ token
 }
 
-/// Stores pages for the restore of a user, which no key has yet. Each set must begin with its
-/// page 0.
+/// Stages the pages of collections for the restore of a user. No key refers to them until the
+/// restore is published. Each set must begin with its page 0.
 pub fn stage(
     user: &[u8],
     pages: &[Effect],

@@ -122,8 +122,9 @@ pub fn stage<S: Stageable>(
     S::write(set.record_key(), Some(stored), transaction)
 }
 
-/// Takes a staged set out of the reach of sweeps. The caller must switch the owner to it in the
-/// same transaction. Fails with `CONDITION_FAILED` unless it is staged with this `page_count`.
+/// Marks a staged set as in use by removing its record, so that no sweep deletes it. The caller
+/// must switch the owner to it in the same transaction. Fails with `CONDITION_FAILED` unless it is
+/// staged with this `page_count`.
 pub fn publish<S: Stageable>(
     set: &S,
     page_count: u32,
@@ -135,7 +136,7 @@ pub fn publish<S: Stageable>(
     S::write(set.record_key(), None, transaction)
 }
 
-/// Leaves a set to the next sweep. This takes constant time.
+/// Marks a set as retired, so that a sweep deletes its unused pages. This takes constant time.
 pub fn retire<S: Stageable>(set: &S, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
     let record = Bytes::from_static(RETIRED);
     S::write(set.record_key(), Some(record), transaction)

@@ -23,8 +23,9 @@ pub fn value_of(effect: &Effect) -> Result<Option<Value>, Failure> {
     }
 }
 
-/// Repeats an effect of another cluster. No limit applies, since that cluster may have had higher
-/// ones.
+/// Applies an effect that was evaluated elsewhere: in the cluster that is being restored, or in the
+/// home shard of a transaction. The value keeps its version. No limit applies, since another
+/// cluster may have had higher ones.
 pub fn load(effect: &Effect, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
     let table = effect.table();
     let key = effect.key.clone();
@@ -57,8 +58,9 @@ pub fn load(effect: &Effect, transaction: &mut Transaction<'_>) -> Result<(), Fa
     Ok(())
 }
 
-/// Deletes an entry whose data key was destroyed, or such a value's entry in the expiry index.
-/// Leaves what was written since. Returns whether it has deleted an entry outside the index.
+/// Cleans up after the erasure of a user: deletes an entry whose encryption key was destroyed, or
+/// such a value's entry in the expiry index. Keeps entries that were written after the erasure.
+/// Returns whether it has deleted an entry outside the index.
 pub fn remove_erased(
     table: Table,
     key: &Bytes,
@@ -100,7 +102,7 @@ fn remove_stale_expiry(
     Ok(())
 }
 
-/// Makes all later versions higher than this one.
+/// Raises the shard's revision to at least `version`, so that all later writes get higher versions.
 pub fn continue_above(version: u64, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
     if version >= VERSIONS_END {
         return Err(Failure::invalid_field(
@@ -113,8 +115,9 @@ pub fn continue_above(version: u64, transaction: &mut Transaction<'_>) -> Result
     Ok(())
 }
 
-/// Makes the leader notice changes in a user's slot, until [`publish`] is called with the same
-/// token. Replaces an earlier guard.
+/// Begins the restore of a user: sets a guard that any change in the user's slot removes, so that
+/// [`publish`] with the same token can detect the change. With `creations_only`, keys that already
+/// exist may change. Replaces an earlier guard.
 pub fn guard(user_key: &[u8], token: u64, creations_only: bool, transaction: &mut Transaction<'_>) {
     transaction.head_mut().guard = Some(Guard {
         token,
@@ -123,9 +126,9 @@ pub fn guard(user_key: &[u8], token: u64, creations_only: bool, transaction: &mu
     });
 }
 
-/// Gives a user's keys the contents of these effects, and leaves those that have them already.
-/// Fails with `CONDITION_FAILED` if the guard is gone: the caller's list of keys may then be
-/// incomplete.
+/// Finishes the restore of a user's keys: applies the effects, each of which stores or deletes one
+/// key. Skips keys that already have the restored contents. Fails with `CONDITION_FAILED` if a
+/// write has removed the guard with this token, since the effects may then miss some keys.
 pub fn publish(
     user: &[u8],
     token: u64,
@@ -155,8 +158,8 @@ pub fn publish(
     Ok(())
 }
 
-/// Gives one key the contents of an effect, unless it has them already. If the restored value has
-/// expired meanwhile, the key is deleted.
+/// Writes or deletes one key as the effect says, unless the key already has these contents. If the
+/// restored value has expired meanwhile, the key is deleted.
 fn restore_key(
     user: &[u8],
     token: u64,

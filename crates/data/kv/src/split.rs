@@ -151,8 +151,9 @@ pub fn check_slots(command: &Command, head: &ShardHead) -> Result<(), Failure> {
     own_slots.check(home_slots)
 }
 
-/// Takes one step of a walk through all keys and databases, including those of erased users.
-/// Returns the items, and the next position unless the walk has ended.
+/// Returns the next batch of the shard's entries from the position `from` on: first keys, then
+/// databases, including those of erased users. Also returns the position of the following batch;
+/// `None` after the last one.
 pub fn walk(
     transaction: &Transaction<'_>,
     from: &StatePosition,
@@ -230,7 +231,8 @@ fn sweep_position(transaction: &Transaction<'_>) -> Result<StatePosition, Failur
         .map_err(|error| Failure::internal(format!("the position of the last sweep: {error}")))
 }
 
-/// Makes the sweep begin again if its position is this key, which must not stay in the state.
+/// Restarts the sweep of leftovers if its stored position is this key. The key belongs to an erased
+/// user, so its name must not stay in the state.
 pub(crate) fn forget_position_at(
     key: &[u8],
     transaction: &mut Transaction<'_>,

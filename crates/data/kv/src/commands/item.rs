@@ -56,7 +56,8 @@ impl Description for ChangeItem {
     }
 }
 
-/// Whether the outcome is independent of what is stored.
+/// Whether the command is a blind write: a `set` without a cas value, whose outcome does not depend
+/// on what is stored.
 fn is_blind(command: &ChangeItem) -> bool {
     command.mode() == Mode::Set && command.cas.is_none()
 }

@@ -214,8 +214,9 @@ impl Description for SqlCommit {
     }
 }
 
-/// Whether a response may have given a connection this handle. It is empty if the leader keeps
-/// nothing, which is never so within a transaction.
+/// Whether a connection's handle has a form that a response could have given it. An empty handle
+/// means that the leader keeps no state for the connection, which is impossible within a
+/// transaction.
 fn has_plausible_handle(connection: &SqlConnection) -> bool {
     let is_in_transaction = connection.transaction != 0;
     if connection.handle.is_empty() {

@@ -322,6 +322,8 @@ fn check_sent_at(transaction: &Transaction<'_>, id: &RequestId) -> Result<(), Fa
     let sent_at_ms = id.sent_at_ms;
     let clock_ms = transaction.now_ms();
     let idle_ms = transaction.limits().session_idle_ms;
+    // The accepted window is as long as a session's idle time. A tenth of it allows for a client
+    // whose clock is ahead.
     let ahead_max_ms = idle_ms / 10;
     let behind_max_ms = idle_ms - ahead_max_ms;
     let accepted = clock_ms.saturating_sub(behind_max_ms)..=clock_ms.saturating_add(ahead_max_ms);
@@ -419,9 +421,10 @@ fn load(transaction: &Transaction<'_>, client_id: &[u8]) -> Result<Option<Stored
     }
 }
 
-/// Returns the session with which a caller begins if a backup has an anonymous one for its client
-/// id: the restored cluster may need credentials that the former one did not. The replies stay with
-/// the anonymous session.
+/// Returns the initial session of an authenticated caller: a copy of the anonymous session with the
+/// same client id, if that was restored from a backup. The restored cluster may need credentials
+/// that the former one did not, and earlier requests must not run again. The replies stay with the
+/// anonymous session.
 fn from_before_credentials(
     transaction: &Transaction<'_>,
     id: &RequestId,

@@ -21,7 +21,7 @@ use crate::{ExpiryCheck, ShardHead, View, Visit, page_sets};
 
 /// A batch or a transaction may read this many times as much as it may write.
 const READ_PER_WRITTEN_BYTE: usize = 16;
-/// It leaves a shared thread once it has read more bytes than this.
+/// A command moves from a shared thread to its shard's own once it has read more bytes than this.
 const SHARED_READ_BYTES_MAX: usize = 1 << 20;
 
 /// A view of the applied state, with the effects in flight and the command's own writes on top.
@@ -111,7 +111,8 @@ impl<'v> Transaction<'v> {
         self.is_discarded = true;
     }
 
-    /// Returns what a procedure must see in each run, if this is a transaction across shards.
+    /// Returns the time and the random seed that a procedure must see in each run, if this is a
+    /// transaction across shards.
     #[inline]
     pub fn replay(&self) -> Option<Replay> {
         self.isolation?.replay()
@@ -192,8 +193,9 @@ impl<'v> Transaction<'v> {
         self.scheduling
     }
 
-    /// Fails once too much was read. A request of a few bytes can name one large value thousands of
-    /// times.
+    /// Limits how much a command reads, since a request of a few bytes can name one large value
+    /// thousands of times. Above a small limit, a command on a shared thread is deferred, to run
+    /// again on its shard's own thread. Above a large one, it fails with `RESULT_TOO_LARGE`.
     pub(crate) fn check_reads(&self) -> Result<(), Failure> {
         let read_bytes = self.read_bytes();
         if read_bytes > SHARED_READ_BYTES_MAX && self.scheduling.is_thread_shared() {
@@ -225,7 +227,8 @@ impl<'v> Transaction<'v> {
         self.head.security_index = self.head.security_index.max(catalog_index);
     }
 
-    /// Forgets what the shard has required, since the catalog has lost these entries.
+    /// Resets the catalog indexes that requests to this shard must wait for, since the catalog has
+    /// lost these log entries.
     pub fn require_nothing(&mut self) {
         self.head.catalog_index = 0;
         self.head.security_index = 0;
@@ -319,8 +322,8 @@ impl<'v> Transaction<'v> {
             return false;
         }
 
-        // Another shard knows what it has stored, but not what this transaction has written in
-        // between.
+        // The shard that owns a remote key cleans up after its stored value by itself. It cannot do
+        // so for a value that this transaction has written earlier, and now replaces.
         !self.is_remote(key) || self.writes.get(Table::Data, key).is_some()
     }
 
@@ -527,8 +530,8 @@ impl<'v> Transaction<'v> {
     /// Writes data that the command did not ask for, such as session records. Its size counts
     /// towards the write set, but the write never fails.
     pub(crate) fn write_unlimited(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
-        // Whatever writes the due index passes here: a call, a restore, or a transaction of another
-        // shard.
+        // Every new entry of the timers' due index is written here, whether by a call, a restore,
+        // or another shard's transaction. So this is where the head learns of its due time.
         if table == Table::Objects
             && value.is_some()
             && let Some(due_at_ms) = due_time(&key)
@@ -592,8 +595,9 @@ impl<'v> Transaction<'v> {
         self.admitted.take()
     }
 
-    /// Updates the expiry index after a key has got a value with this expiry and these pages, and
-    /// leaves its old pages to a sweep. For both, 0 stands for none, as after a removal.
+    /// Updates the entries that depend on a key's value, after `old` was replaced or removed: moves
+    /// the key's entry in the expiry index, and retires the old value's pages, so that a sweep
+    /// deletes them. `expires_at_ms` and `page_set` are those of the new value; 0 means none.
     #[inline]
     pub(crate) fn move_dependent_entries(
         &mut self,

@@ -44,9 +44,9 @@ impl DueScan {
         self.next_key.is_none()
     }
 
-    /// Returns up to `count` further timers and queues, the earliest first. Each comes with the
-    /// most calls that it can make. Passes over those of the `skipped` users, and may then return
-    /// fewer.
+    /// Returns up to `count` further timers and message queues that are due, the earliest first,
+    /// each with the maximum number of handler calls to make for it. Leaves out those of the
+    /// `skipped` users, and may then return fewer.
     ///
     /// # Errors
     /// INTERNAL if the state is unreadable.
@@ -91,7 +91,8 @@ fn calls_max(transaction: &Transaction<'_>, id: &TimerId) -> Result<u64, Failure
     };
     let message_count = queue.next_sequence - queue.first_sequence;
 
-    // Commands for the messages behind one that has failed would probably only repeat its wait.
+    // If the first message has failed before, it will probably fail again, and the later ones
+    // cannot run before it. So only one call is tried.
     if message_count > 1
         && let Some(first) = Timer::due(transaction, id)?
         && first.stored.failure.is_some()

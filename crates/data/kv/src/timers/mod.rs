@@ -249,7 +249,7 @@ pub fn change(
     user: &[u8],
     request: &ChangeTimersRequest,
 ) -> Result<u32, Failure> {
-    // The request's own limit bounds the writes.
+    // No write-set limit is needed, since a request names at most `PAGE_SIZE_MAX` timers.
     transaction.raise_limits(usize::MAX);
 
     let mut changed = 0;

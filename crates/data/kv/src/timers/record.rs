@@ -121,7 +121,8 @@ impl Timer {
         })
     }
 
-    /// Stores it, unless that takes its user above a limit.
+    /// Stores this timer or message in place of `replaced`, and updates the due index and the
+    /// user's usage. Fails with TIMERS_FULL if the user would exceed a limit.
     pub(super) fn insert(
         &self,
         transaction: &mut Transaction<'_>,
@@ -209,8 +210,8 @@ impl Timer {
         Ok(None)
     }
 
-    /// Records a failure, and chooses the time of the next attempt. A failure that passes by itself
-    /// does not count as an attempt.
+    /// Records a failure of the handler, and schedules the next attempt, or gives up after too
+    /// many. A transient failure does not count as an attempt.
     pub fn fail(mut self, transaction: &mut Transaction<'_>, failure: Failure) -> TimerOutcome {
         let counts_as_attempt = failure.is_permanent();
         self.stored.failure = Some(shortened(failure).into());
@@ -259,7 +260,7 @@ impl Timer {
         Ok(())
     }
 
-    /// Returns what lists show of it.
+    /// Converts this timer or message to the form in which lists show it, without its value.
     pub(super) fn listed(self) -> v1::Timer {
         let StoredTimer {
             procedure,
@@ -272,7 +273,7 @@ impl Timer {
             attempts,
             failure,
         } = self.stored;
-        // A slice would keep the value in memory.
+        // The key is copied, since a slice of the record would keep the value in memory, too.
         let key = Bytes::copy_from_slice(&key);
         v1::Timer {
             id: Some(self.id),
@@ -387,8 +388,8 @@ pub(super) fn queue_of(
     }
 }
 
-/// Returns the effects that set a restored timer or message aside. One that has failed for good
-/// stays as it is.
+/// Returns the effects that pause a restored timer or message, so that it does not run until
+/// somebody retries it. One in the state `Failed` stays as it is.
 ///
 /// # Errors
 /// INTERNAL if the record is unreadable.

@@ -80,7 +80,8 @@ fn lies_in(write: &Effect, slots: SlotRange) -> bool {
     slot_of(write.table(), &write.key).is_some_and(|slot| slots.covers(slot))
 }
 
-/// Looks a record up. Only the executor knows whether a transaction without one is still open.
+/// Answers whether a transaction has committed, by looking up its commit record. `is_open` is
+/// always false here: only the executor knows whether a transaction without a record is still open.
 pub(crate) fn resolve(
     command: &Resolve,
     transaction: &Transaction<'_>,

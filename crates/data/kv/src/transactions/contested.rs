@@ -8,7 +8,7 @@ use cirrus_proto::internal::v1::{Lock, RemoteRead, Table};
 use super::footprint::lock_name;
 use crate::tables::database_keys::database_of_entry;
 
-/// The databases that a transaction has asked for in vain.
+/// The databases that a transaction has requested in Locks that were refused.
 ///
 /// A transaction that has locked a user cannot wait for that user's database, since the SQL
 /// transaction there needs the user to commit. So later attempts ask for these databases together
@@ -19,10 +19,11 @@ pub struct Contested {
 }
 
 impl Contested {
-    /// Notes a Lock that has lost, and returns the one with which the next attempt begins.
+    /// Turns a Lock that has lost a conflict into the first Lock of the transaction's next attempt,
+    /// and remembers the databases that it asked for.
     pub fn retry(&mut self, mut lost: Lock) -> Lock {
-        // It may read the data of users that an earlier round has locked. Those locks are gone, and
-        // no value may be read without one.
+        // The Lock may read data of users that an earlier round had locked. Those locks have been
+        // released, and no value may be read without one, so these users are locked again.
         let mut users: BTreeSet<Bytes> = lost.users.iter().cloned().collect();
         for read in &lost.reads {
             if let Some(user) = user_of(read) {

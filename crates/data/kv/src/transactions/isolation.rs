@@ -187,7 +187,8 @@ impl<'v> Isolation<'v> {
         Some(Interruption::Incomplete(needs))
     }
 
-    /// Adds what a loop over the request's users is likely to need next.
+    /// Requests the remote keys that a loop over the request's users is likely to read next, so
+    /// that the command needs fewer runs.
     fn read_ahead(&self) {
         let Some(remote) = self.remote else {
             return;
@@ -201,7 +202,8 @@ impl<'v> Isolation<'v> {
         }
     }
 
-    /// Adds the keys and databases that the request names, whether the run has got to them or not.
+    /// Requests all remote keys and databases that the request names and that are not fetched yet,
+    /// even if this run has not reached them.
     fn miss_named_entries(&self) {
         let miss_if_unknown = |table: Table, key: &[u8], user: &[u8]| {
             if self.is_remote_user(user) && !self.remote_value(table, key, user).is_known() {
@@ -339,8 +341,9 @@ impl<'v> Isolation<'v> {
     /// Discards the run if it lacks something that it needs to write an entry of another shard.
     fn check_remote_write(&self, table: Table, key: &[u8], user: &[u8]) {
         if !self.has_locked(user) {
-            // The next run may read the key. A database that read as absent writes pages that it
-            // would never read.
+            // A key is fetched together with the lock, since the next run may read it. Other
+            // entries are not: a database that has not been fetched looks empty, so this run writes
+            // pages that the next one may never read.
             if table == Table::Data {
                 self.miss_key(table, key, user);
             } else {
@@ -414,8 +417,9 @@ impl<'v> Isolation<'v> {
         parts
     }
 
-    /// Visits the pairs as far as they are known for all these parts, and notes the rest as missed.
-    /// Of this shard, it only visits keys.
+    /// Scans this shard's keys, merged with the data fetched for `parts` of other shards, up to the
+    /// first key that is not fetched yet. If the visitor wants more, discards the run and requests
+    /// the rest. For tables other than `TABLE_DATA`, only the fetched data is visited.
     fn scan_known(
         &self,
         table: Table,

@@ -10,9 +10,10 @@ use cirrus_proto::v1::SlotRange;
 
 use super::footprint::lock_name;
 
-/// A run notes names and keys of this size at most. The next run finds the others.
+/// Maximum total size of the user names and keys that one run records as missed. The next run finds
+/// the others.
 const BYTES_MAX: usize = 1 << 20;
-/// What each of them counts besides its length.
+/// The bytes that each name, key or range counts towards that limit, in addition to its length.
 const OVERHEAD_BYTES: usize = 32;
 
 /// A single key that a run has missed.

@@ -127,6 +127,7 @@ impl<'t, 'v> Reader<'t, 'v> {
             if self.is_full() {
                 break;
             }
+            // A read with an end is a range; one without is a single key.
             if read.end.is_some() {
                 self.read_range(read)?;
             } else {

@@ -16,7 +16,8 @@ use super::needs::MissedKey;
 use super::{Needs, RemoteData};
 use crate::tables::database_keys;
 
-/// A run that has missed more keys than this gets on by itself.
+/// Nothing is guessed for a run that has missed more keys than this, since it already finds many
+/// keys at a time.
 const MISSED_MAX: usize = 8;
 
 /// An entry that the next run is likely to read.

@@ -77,7 +77,8 @@ impl RemoteData {
         }
 
         for user in locked.users {
-            // The first generation counts, since values may have been read with it.
+            // If the user is known already, the earlier record stays, since values may have been
+            // read with its generation.
             self.users.entry(user.name.clone()).or_insert(user);
         }
 
@@ -185,7 +186,8 @@ impl RemoteData {
         lowest.map(Bytes::copy_from_slice)
     }
 
-    /// Follows the ranges that were read in the first of these slots, from `start` on.
+    /// Finds how far the keys of the first of these slots are known without a gap, by following
+    /// adjacent fetched ranges from `start` on.
     fn coverage<'d>(
         &'d self,
         table: Table,
