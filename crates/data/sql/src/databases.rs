@@ -105,8 +105,9 @@ impl Databases {
         })
     }
 
-    /// Begins a command. Its requests fail once they have taken `slice` together. They use the
-    /// `prepared` outcomes that still hold.
+    /// Prepares for the SQL requests of a new command. They yield, by failing, once they have
+    /// together run for the time `slice`; `None` means never. They reuse the `prepared` outcomes
+    /// that are still valid.
     pub fn begin_command(&mut self, slice: Option<Duration>, prepared: Option<Prepared>) {
         self.slice = slice;
         self.upgrade_slice = None;
@@ -126,8 +127,8 @@ impl Databases {
         self.has_yielded
     }
 
-    /// Returns the work that the last request has left to its caller, as [`Request::staging`]
-    /// allows. If there is any, ignore its error.
+    /// Returns the work that the last request found too large, and that the caller must run on a
+    /// private copy, as [`Request::staging`] allows. If there is any, ignore the request's error.
     pub fn take_needed_staging(&mut self) -> Staging {
         std::mem::take(&mut self.needed_staging)
     }
@@ -239,6 +240,7 @@ impl Databases {
         } else {
             Staging::Request
         };
+        // The variants of `Staging` are ordered: each allows what the earlier ones allow.
         let may_stage = staging <= request.staging;
         let write_set_bytes = transaction.limits().write_set_bytes;
         let written = &evaluated.written;
@@ -340,7 +342,7 @@ impl Databases {
             return Err(self.defer(Staging::Upgrade));
         }
 
-        // No shard waits for a query, so it gets time by the size of its database.
+        // A query blocks no shard, so its time limit may grow with the size of its database.
         let database_bytes = before.as_ref().map_or(0, size_bytes);
         let cpu_ms = self.limits.scaled_to(database_bytes).cpu_ms;
         self.read(reads, before.as_ref(), now_ms, request, parts, cpu_ms)

@@ -254,7 +254,8 @@ fn unhex(context: &mut Context<'_>) -> Result<Option<Vec<u8>>> {
     Ok(Some(bytes))
 }
 
-/// Fails now and then if the request must end. `done` counts the characters so far.
+/// Lets a loop over characters be stopped: at regular intervals, fails if the request must end.
+/// `done` counts the characters so far.
 fn poll(done: usize) -> Result<()> {
     let is_time_to_check = done % CHARACTERS_BETWEEN_CHECKS == CHARACTERS_BETWEEN_CHECKS - 1;
     if is_time_to_check && must_stop() {

@@ -44,7 +44,8 @@ impl Allowance {
     /// Allows this many more bytes. With `usize::MAX`, no allocation fails, even if the request's
     /// time is up.
     pub(crate) fn begin(bytes: usize) -> Allowance {
-        // Counting from 0 checks the same request at the same places, which simulations need.
+        // Resetting the counter makes a request check its budget at the same allocations in each
+        // run, which deterministic simulations need.
         ALLOCATIONS.set(0);
 
         let began = NET.get();

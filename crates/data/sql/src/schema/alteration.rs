@@ -33,7 +33,8 @@ pub(crate) fn alters_column(sql: &str) -> bool {
     AlterColumn::parse(sql).is_some()
 }
 
-/// Runs the statement if it needs help, and returns whether it did.
+/// Runs the two statements of ORMs that need special handling: libSQL's ALTER COLUMN, and the DROP
+/// TABLE of a table that Alembic has copied. Returns false, and runs nothing, for any other.
 pub(crate) fn run(session: &Session<'_>, sql: &str) -> Result<bool, Failure> {
     if let Some(alteration) = AlterColumn::parse(sql) {
         without_foreign_keys(session, || alteration.run(session))?;

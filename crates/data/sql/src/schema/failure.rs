@@ -44,7 +44,8 @@ pub(crate) fn record(failure: &Failure, generation: u64, now_ms: u64) -> StoredS
     }
 }
 
-/// Returns how the upgrade to this version has failed, unless it is worth another try.
+/// Returns the recorded failure of the database's upgrade to this version. Returns `None` if there
+/// is none, or if the upgrade should be tried again.
 pub(crate) fn recent(entry: &StoredDatabase, version: u64, now_ms: u64) -> Option<Failure> {
     let stored = entry.schema_failure.as_ref()?;
 
@@ -60,8 +61,9 @@ pub(crate) fn recent(entry: &StoredDatabase, version: u64, now_ms: u64) -> Optio
     Some(failure)
 }
 
-/// Returns the error for a statement that has failed on the old version: that of the upgrade, if
-/// the statement may need it.
+/// Chooses which error to report if an upgrade has failed, and a statement has then failed on the
+/// old schema version: the upgrade's, if the statement may have failed for lack of the upgrade, and
+/// otherwise the statement's own.
 pub fn blame_upgrade(upgrade: Failure, statement: Failure) -> Failure {
     let lacks_object =
         statement.reason == Reason::SqlInvalid && !statement.message.contains("syntax error");

@@ -57,8 +57,8 @@ impl Schema {
         Schema::load(next_version(None, &request, version, limits)?, limits)
     }
 
-    /// Takes a stored version. Only one without a plan needs SQLite, and can fail with
-    /// `SCHEMA_INVALID`.
+    /// Creates a schema from its stored form. If that has no upgrade plan, derives one with SQLite,
+    /// which can fail with `SCHEMA_INVALID`.
     pub fn load(stored: StoredSchema, limits: &SqlLimits) -> Result<Schema, Failure> {
         Ok(Schema {
             stored: planning::with_plan(stored, limits)?,

@@ -104,7 +104,8 @@ fn adopt_column_order(declared: &mut [SqlSchemaObject], upgraded: &Objects) {
     }
 }
 
-/// Returns migrations as they would be stored. A merge of branches may put a new one before those
+/// Returns the given migrations with the numbers and the order in which they would be stored: known
+/// ones keep their numbers, and new ones follow. A merge of branches may put a new one before those
 /// that databases have run. ORMs then run it last, and so does Cirrus.
 pub fn in_stored_order(before: &StoredSchema, given: &[SqlMigration]) -> Vec<SqlMigration> {
     let mut ordered = given.to_vec();
@@ -274,7 +275,8 @@ impl Planner<'_> {
         ))
     }
 
-    /// Refuses the DDL's columns that SQLite can only add to an empty table.
+    /// Tries the step on a database with made-up rows, to refuse new columns that SQLite can only
+    /// add to an empty table.
     fn check_with_rows(&self, step: &SqlUpgradeStep) -> Result<(), Failure> {
         on_empty_database(self.limits, |session| {
             Upgrade::new(session, self.before).create()?;
@@ -432,7 +434,8 @@ fn check_same_history(
     Ok(())
 }
 
-/// Returns what a database has at each version.
+/// Returns a database's objects after each version of the schema, by replaying the steps on an
+/// empty one.
 fn history(schema: &StoredSchema, limits: &SqlLimits) -> Result<Vec<Objects>, Failure> {
     on_empty_database(limits, |session| {
         let upgrade = Upgrade::new(session, schema);

@@ -94,7 +94,8 @@ impl<'u, 's> Upgrade<'u, 's> {
         self.migrate(|migration| migration.on_new || !self.has_ddl())
     }
 
-    /// Takes the steps after `version`. `migrated` is the number of the database's last migration.
+    /// Upgrades an existing database by running the steps of all schema versions after `version`.
+    /// `migrated` is the number of the database's last migration.
     fn catch_up(&self, version: u64, mut migrated: u64) -> Result<(), Failure> {
         if !self.has_ddl() {
             let run_by_orm = journal::run_by_orm(self.session, &self.schema.migrations)
@@ -146,7 +147,8 @@ impl<'u, 's> Upgrade<'u, 's> {
         self.take(step, migrated).map_err(|_| first_failure)
     }
 
-    /// Takes one step. `migrated` is the number of the database's last migration.
+    /// Runs the step to one schema version: its migrations, and its changes to tables and other
+    /// objects. `migrated` is the number of the database's last migration.
     pub(super) fn take(&self, step: &SqlUpgradeStep, migrated: u64) -> Result<(), Failure> {
         if step.tables_first {
             for table in step.objects.iter().filter(|object| object.kind == "table") {
@@ -184,15 +186,17 @@ impl<'u, 's> Upgrade<'u, 's> {
             return Ok(());
         }
 
-        // Initial rows meet the DDL's triggers, as they do in a new database.
+        // The DDL's tables, views and triggers are created first, so that the initial rows fire the
+        // triggers, as they do in a new database.
         for object in step.objects.iter().filter(|object| object.kind != "index") {
             self.ensure(object)?;
         }
         self.migrate(|migration| is_pending(migration) && migration.number > last_change)
     }
 
-    /// Whether an object has failed as an index on duplicates, in a step before the last. A later
-    /// version may remove the duplicates, or the index. It is tried again at the end.
+    /// Whether the failure to create an object may be ignored for now: it is a unique index that
+    /// existing rows violate, and this is not the last step. A later version may remove the
+    /// duplicates, or the index. It is tried again at the end of the upgrade.
     fn may_put_off(
         &self,
         step: &SqlUpgradeStep,
@@ -206,7 +210,8 @@ impl<'u, 's> Upgrade<'u, 's> {
         object.kind == "index" && violates_constraint && has_later_version
     }
 
-    /// Creates, extends, replaces or drops an object, unless the database has it as it is.
+    /// Makes a table, index, view or trigger match its declaration: creates, extends, replaces or
+    /// drops it. Does nothing if it matches already.
     fn ensure(&self, object: &SqlSchemaObject) -> Result<(), Failure> {
         let SqlSchemaObject {
             kind, name, sql, ..

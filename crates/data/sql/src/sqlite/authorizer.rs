@@ -229,7 +229,8 @@ impl Authorizer {
         Authorization::Deny
     }
 
-    /// Decides about what only a connection may do. Returns `None` for all other actions.
+    /// Decides about the actions that only `Mode::Connection` allows: transaction statements, and
+    /// the connection's and tuning pragmas. Returns `None` for all other actions.
     fn decide_for_connection(&self, action: &AuthAction<'_>) -> Option<Authorization> {
         if matches!(action, AuthAction::Transaction { .. }) {
             return Some(Authorization::Allow);

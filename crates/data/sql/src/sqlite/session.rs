@@ -134,7 +134,8 @@ impl<'s> Session<'s> {
             return Ok(result);
         }
 
-        // Setting a pragma that tunes a file does nothing. The client gets the value that holds.
+        // The authorizer ignores attempts to set a tuning pragma. The pragma is read instead, so
+        // that the client gets the value that is in effect.
         let read_only = false;
         self.run_single(
             &Statement::new(format!("PRAGMA {tuning_pragma}")),
@@ -225,7 +226,8 @@ impl<'s> Session<'s> {
         }
         let outcome = self.internal("ROLLBACK");
 
-        // After a stop, the rollback may be stopped as well. The connection is then closed instead.
+        // If the request was stopped, for example by its time limit, the rollback may be
+        // interrupted as well. Its error is ignored, since the connection is then closed.
         if self.running.budget.stopped().is_some() {
             return Ok(());
         }
@@ -413,7 +415,7 @@ impl<'s> Session<'s> {
     ) -> Result<(), Failure> {
         let mut is_bound = vec![false; statement.parameter_count()];
         for (name, cell) in cells {
-            // SQLite searches all names for each one.
+            // Looking up a name is linear in the number of parameters, so this loop can take long.
             self.check_time()?;
             let Some(number) = parameter_number(statement, name) else {
                 let problem = format!("the statement has no parameter {name:?}");
@@ -447,7 +449,8 @@ impl<'s> Session<'s> {
             let sql_bytes = statement.expanded_sql().map_or(usize::MAX, |sql| sql.len());
             check_virtual_table_size(sql_bytes)?;
         }
-        // Each statement may be too short to reach a check of its own.
+        // SQLite only checks the time every so many operations, which a short statement never
+        // reaches.
         self.check_time()?;
 
         self.running.authorizer.statement_compiled();
@@ -470,7 +473,7 @@ impl<'s> Session<'s> {
         if statement.readonly() {
             return Ok(());
         }
-        // SQLite counts these two as writes, even if they only ask.
+        // SQLite reports these two pragmas as writes, even if they only read a value.
         let tuning_pragma = self.running.authorizer.facts().tuning;
         if matches!(tuning_pragma, Some("journal_mode" | "wal_checkpoint")) {
             return Ok(());
@@ -606,6 +609,7 @@ impl<'s> Session<'s> {
         self.reply.set(reply);
         self.column_bytes.set(self.column_bytes.get() + added_bytes);
 
+        // A stream holds only its columns in memory; otherwise the whole reply is held.
         let held_bytes = match self.parts {
             Some(_) => self.column_bytes.get(),
             None => reply.bytes,

@@ -110,8 +110,9 @@ impl Vfs for RequestVfs {
     }
 }
 
-/// Answers a callback. Returns the code `failed` if no request is running, and after a panic, which
-/// must not unwind through SQLite's C code.
+/// Runs one of SQLite's file operations with the request that is running on this thread. Returns
+/// the error code `failed` if there is none, and after a panic, which must not unwind through
+/// SQLite's C code.
 fn answer<R>(failed: c_int, question: impl FnOnce(&Running<'_>) -> VfsResult<R>) -> VfsResult<R> {
     match catch_unwind(AssertUnwindSafe(|| ask(question))) {
         Ok(Some(outcome)) => outcome,

@@ -76,8 +76,9 @@ impl Stageable for DatabaseSet {
 }
 
 impl Databases {
-    /// Adds stored pages to a set above 0. The parts must come in order. The database itself stays
-    /// as it is.
+    /// Stages encoded pages in the page set `set`, which must be above 0, for a later switch of the
+    /// database to that set. The parts must come in order, or this fails with `NOT_READY`. The
+    /// database itself stays as it is.
     pub fn stage(
         &self,
         transaction: &mut Transaction<'_>,
@@ -109,8 +110,8 @@ impl Databases {
         page_sets::stage(&set, effects, page_count, transaction)
     }
 
-    /// Stores what has run on a private copy. Fails with `TRANSACTION_ABORTED` if the database has
-    /// changed since the copy was made.
+    /// Commits the changes that were made on a private copy of a database. Fails with
+    /// `TRANSACTION_ABORTED` if the database has changed since the copy was made.
     pub fn commit(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -224,7 +225,7 @@ fn carried_pages(change: &SqlChange, page_count: u32) -> Written {
     }
 }
 
-/// Has a set deleted, if it is still being staged.
+/// Gives up a staged set of pages, so that a sweep deletes it. Does nothing if it is not staged.
 pub fn discard_page_set(
     transaction: &mut Transaction<'_>,
     id: &DatabaseId,

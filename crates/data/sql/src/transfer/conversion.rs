@@ -27,8 +27,8 @@ pub(crate) fn convert(
     let cpu = Duration::from_millis(limits.scaled_to(image.len()).import_cpu_ms);
     let running = Running::without_shard(image, Budget::new(cpu, &killed));
 
-    // Other pages may double the size of a file, and SQLite doubles the memory of a file that
-    // grows.
+    // Hence the factor 4: another page size may double the size of the file, and SQLite doubles the
+    // memory of an in-memory file when it grows.
     let _allowance = Allowance::begin(limits.memory_bytes + 4 * limits.database_bytes);
     run(&running, || {
         let connection = open(limits.page_bytes, Purpose::Import, limits)
@@ -39,7 +39,8 @@ pub(crate) fn convert(
         check_values(&session, limits)?;
 
         let mut file = copy(&session, limits.page_bytes)?;
-        // Some rows waste much space in smaller pages. The database then keeps its own.
+        // Some rows waste much space in smaller pages. If the file has become too large, it keeps
+        // its original page size instead.
         if file.len() > limits.database_bytes && page_bytes != limits.page_bytes {
             file = copy(&session, page_bytes)?;
         }

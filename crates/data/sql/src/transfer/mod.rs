@@ -320,7 +320,8 @@ fn check_part(part: &ImportPart, limits: &SqlLimits) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Leaves out what follows the pages that the header counts. SQLite ignores it, too.
+/// Cuts off any bytes after the number of pages that the file's header states. SQLite ignores them,
+/// too.
 fn without_excess(file: &[u8]) -> &[u8] {
     match size_in_header(file) {
         Some(bytes) if bytes <= file.len() => &file[..bytes],
@@ -386,7 +387,8 @@ fn as_invalid(failure: Failure) -> Failure {
         Reason::SqlTimeout | Reason::SqlMemory | Reason::SqlTooLarge | Reason::DatabaseTooLarge => {
             failure
         }
-        // An import's statements are allowed everything, unless SQLite's question cannot be read.
+        // The authorizer allows an import everything, so an action is only refused if a name in it
+        // cannot be decoded.
         Reason::SqlNotAllowed => Failure::new(
             Reason::DatabaseInvalid,
             "the name of a table, column, index or view is not UTF-8",
