@@ -15,6 +15,11 @@ use crate::{Transaction, Value, collections, effect, split, tables};
 /// log entry.
 pub const USER_KEY_BYTES_MAX: usize = 16 << 20;
 
+/// Maximum size of the write set of a user's restore. Twice the size of the keys and values leaves
+/// room for what is written with them: entries of the expiry index, the records of page sets, and
+/// the entries of databases.
+const USER_WRITE_SET_BYTES_MAX: usize = 2 * USER_KEY_BYTES_MAX;
+
 /// Returns the value that an effect stores in `TABLE_DATA`; `None` if it removes the key.
 pub fn value_of(effect: &Effect) -> Result<Option<Value>, Failure> {
     match effect::value_after(effect) {
@@ -132,7 +137,7 @@ pub fn guard(user_key: &[u8], token: u64, creations_only: bool, transaction: &mu
 pub fn publish(
     user: &[u8],
     token: u64,
-    keys: &[Effect],
+    effects: &[Effect],
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
     let guard = transaction.head_mut().guard.take();
@@ -144,9 +149,9 @@ pub fn publish(
         ));
     }
 
-    // A restore is bounded by `USER_KEY_BYTES_MAX`, not by the limits of an ordinary command.
-    transaction.raise_limits(2 * USER_KEY_BYTES_MAX);
-    for effect in keys {
+    // A restore is not held to the limits of an ordinary command.
+    transaction.raise_limits(USER_WRITE_SET_BYTES_MAX);
+    for effect in effects {
         if routing_key(&effect.key) != user {
             return Err(Failure::invalid_field(
                 "keys",
