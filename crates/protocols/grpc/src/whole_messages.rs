@@ -43,7 +43,7 @@ pub(super) struct RequestBody {
     arriving: Option<ArrivingBody>,
     /// The bytes that have arrived and are not counted.
     uncounted: usize,
-    messages: Splitter,
+    splitter: Splitter,
 }
 
 /// Finds the messages in a body's bytes.
@@ -52,17 +52,17 @@ struct Splitter {
     /// Longer messages are not held back, since decoders refuse them by their prefix.
     bytes_max: usize,
     /// Number of messages of which at least one byte has arrived.
-    begun: usize,
+    messages_begun: usize,
     /// The bytes of an incomplete prefix.
     prefix: Vec<u8>,
     /// Number of bytes of the current message that have not arrived yet.
-    missing: usize,
+    missing_bytes: usize,
     /// Whether the current message is large. For a small one, memory may be allocated in advance.
     is_holding: bool,
     /// The parts of an incomplete large message that have arrived.
-    held: Vec<Bytes>,
-    /// The parts that may be passed on.
-    whole: VecDeque<Bytes>,
+    held_parts: Vec<Bytes>,
+    /// The parts that are ready for the decoder: of small messages, and of complete large ones.
+    ready_parts: VecDeque<Bytes>,
 }
 
 impl RequestBody {
@@ -77,7 +77,7 @@ impl RequestBody {
         } else {
             MESSAGE_BYTES_MAX
         };
-        let messages = Splitter {
+        let splitter = Splitter {
             bytes_max,
             ..Splitter::default()
         };
@@ -88,19 +88,20 @@ impl RequestBody {
             expected,
             arriving: None,
             uncounted: 0,
-            messages,
+            splitter,
         }
     }
 
-    /// Splits newly arrived bytes into messages, and counts those that stay in memory.
+    /// Gives newly arrived bytes to the splitter, and counts those that stay in memory towards the
+    /// node's limit on arriving requests.
     fn take(&mut self, part: Bytes) -> Result<(), Failure> {
-        let was_holding = self.messages.is_holding;
-        let begun_before = self.messages.begun;
+        let was_holding = self.splitter.is_holding;
+        let begun_before = self.splitter.messages_begun;
         let bytes = part.len();
-        self.messages.take(part);
-        let is_holding = self.messages.is_holding;
+        self.splitter.take(part);
+        let is_holding = self.splitter.is_holding;
 
-        if self.expected == Expected::One && self.messages.begun > 1 {
+        if self.expected == Expected::One && self.splitter.messages_begun > 1 {
             return Err(Failure::invalid_field(
                 "request",
                 "this method takes only one message",
@@ -108,12 +109,13 @@ impl RequestBody {
         }
 
         // Each large message has its own count and deadline, which end once it is complete.
-        let has_next_begun = self.messages.begun != begun_before;
+        let has_next_begun = self.splitter.messages_begun != begun_before;
         if was_holding && (!is_holding || has_next_begun) {
             self.arriving = None;
         }
 
-        // Only a single small message stays in memory without being held here.
+        // Bytes stay in memory if they are held here, or if they belong to a request's only
+        // message, which its method collects.
         let is_single_small = self.expected == Expected::One && !was_holding;
         if is_holding || is_single_small {
             self.uncounted += bytes;
@@ -162,27 +164,30 @@ impl RequestBody {
     /// Frees all that has arrived, and returns the failure as the next frame.
     fn fail(&mut self, failure: Failure) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.arriving = None;
-        self.messages = Splitter::default();
+        self.splitter = Splitter::default();
         Poll::Ready(Some(Err(failure.into())))
     }
 }
 
 impl Splitter {
-    /// Adds the next bytes of the body, which may begin and end anywhere in a message.
+    /// Takes the next bytes of the body, and queues them for the decoder, or holds them back if
+    /// they belong to an incomplete large message. `part` may begin and end anywhere in a message.
     fn take(&mut self, mut part: Bytes) {
         while !part.is_empty() {
-            if self.missing > 0 {
-                let arrived = part.split_to(part.len().min(self.missing));
-                self.missing -= arrived.len();
-                self.hold_or_pass(arrived);
+            // Within a message's contents: take as many bytes as belong to this message.
+            if self.missing_bytes > 0 {
+                let arrived = part.split_to(part.len().min(self.missing_bytes));
+                self.missing_bytes -= arrived.len();
+                self.queue_part(arrived);
                 continue;
             }
 
+            // Otherwise, a length prefix comes next. If none of it has arrived, a message begins.
             if self.prefix.is_empty() {
-                self.begun += 1;
+                self.messages_begun += 1;
                 // A part that is exactly one message needs no splitting.
                 if length(&part).is_some_and(|length| PREFIX_BYTES + length == part.len()) {
-                    self.whole.push_back(part);
+                    self.ready_parts.push_back(part);
                     return;
                 }
             }
@@ -200,23 +205,24 @@ impl Splitter {
         let Some(length) = length(&self.prefix) else {
             return;
         };
-        self.missing = length;
+        self.missing_bytes = length;
         self.is_holding = length > SMALL_BODY_BYTES && length <= self.bytes_max;
         let prefix = std::mem::take(&mut self.prefix);
-        self.hold_or_pass(prefix.into());
+        self.queue_part(prefix.into());
     }
 
-    /// Queues a part of the current message. The last part releases all that were held back.
-    fn hold_or_pass(&mut self, part: Bytes) {
+    /// Queues a part of the current message: in `held_parts` if the message is large, and otherwise
+    /// in `ready_parts`. Once the message is complete, all held parts become ready.
+    fn queue_part(&mut self, part: Bytes) {
         if self.is_holding {
-            self.held.push(part);
+            self.held_parts.push(part);
         } else {
-            self.whole.push_back(part);
+            self.ready_parts.push_back(part);
         }
 
-        if self.missing == 0 {
+        if self.missing_bytes == 0 {
             self.is_holding = false;
-            self.whole.extend(self.held.drain(..));
+            self.ready_parts.extend(self.held_parts.drain(..));
         }
     }
 }
@@ -235,7 +241,7 @@ impl Body for RequestBody {
             {
                 return self.fail(failure);
             }
-            if let Some(part) = self.messages.whole.pop_front() {
+            if let Some(part) = self.splitter.ready_parts.pop_front() {
                 return Poll::Ready(Some(Ok(Frame::data(part))));
             }
 
@@ -257,17 +263,19 @@ impl Body for RequestBody {
                 }
                 // If the body ends within a message, pass on the parts that have arrived. The code
                 // that reads them reports that the rest is missing.
-                None if self.messages.held.is_empty() => return Poll::Ready(None),
+                None if self.splitter.held_parts.is_empty() => return Poll::Ready(None),
                 None => {
-                    let held = std::mem::take(&mut self.messages.held);
-                    self.messages.whole.extend(held);
+                    let held = std::mem::take(&mut self.splitter.held_parts);
+                    self.splitter.ready_parts.extend(held);
                 }
             }
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.messages.whole.is_empty() && self.messages.held.is_empty() && self.body.is_end_stream()
+        self.splitter.ready_parts.is_empty()
+            && self.splitter.held_parts.is_empty()
+            && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -309,10 +317,10 @@ mod tests {
             let mut passed = Vec::new();
             for part in sent.chunks(part_bytes) {
                 body.take(Bytes::copy_from_slice(part));
-                passed.extend(body.whole.drain(..).flatten());
+                passed.extend(body.ready_parts.drain(..).flatten());
             }
             assert!(
-                passed == sent && body.held.is_empty(),
+                passed == sent && body.held_parts.is_empty(),
                 "{part_bytes} bytes at a time"
             );
         }
@@ -326,10 +334,10 @@ mod tests {
         };
         let large = message(1 << 20);
         body.take(Bytes::copy_from_slice(&large[..1000]));
-        assert!(body.whole.is_empty(), "nobody makes room for it");
+        assert!(body.ready_parts.is_empty(), "nobody makes room for it");
         body.take(Bytes::copy_from_slice(&large[1000..]));
         assert_eq!(
-            body.whole.iter().map(Bytes::len).sum::<usize>(),
+            body.ready_parts.iter().map(Bytes::len).sum::<usize>(),
             large.len()
         );
     }

@@ -20,8 +20,9 @@ use crate::command::Request;
 
 const READ_BYTES: usize = 4096;
 const READ_BYTES_MAX: usize = 64 << 10;
-/// The largest first request that is awaited before the login. The free buffer then still has room
-/// for an incomplete header.
+/// Maximum size of a first request that is awaited before the login. Until then, the input is
+/// limited to `FREE_BYTES`. The framer counts a header only once it is complete, so 32 bytes, the
+/// maximum length of a header, are left for an incomplete one.
 const FIRST_REQUEST_BYTES_MAX: usize = FREE_BYTES - 32;
 /// Maximum size of the requests that wait while their client does not read, or is blocked.
 const INPUT_BYTES_MAX: usize = 64 << 20;
@@ -99,15 +100,22 @@ impl Socket {
         read.await.unwrap_or(Err(Closed))
     }
 
-    /// Waits for the first request, unless it is large, and returns whether it may be a login. The
-    /// request stays in the input.
+    /// Returns whether the client's first request is AUTH or HELLO, which may carry credentials.
+    /// Waits for that request, unless it is too large for a login. The request stays in the input.
     pub(crate) async fn begins_with_credentials(&mut self) -> Result<bool, Closed> {
-        while let Ok(None) = Framer::default().frame(&self.input, FIRST_REQUEST_BYTES_MAX) {
-            self.read().await?;
+        loop {
+            match Framer::default().frame(&self.input, FIRST_REQUEST_BYTES_MAX) {
+                Ok(None) => self.read().await?,
+                Ok(Some(_complete_length)) => break,
+                Err(_too_large_or_malformed) => break,
+            }
         }
 
+        // Parsing consumes its input, so it gets a copy. `FREE_BYTES` is enough for any request
+        // that `next_request` accepts before the login.
         let length = self.input.len().min(FREE_BYTES);
         let mut start = Bytes::copy_from_slice(&self.input[..length]);
+        // This fails if the request is malformed, empty, or not completely in the copy.
         let Ok(words) = request::take(&mut start) else {
             return Ok(false);
         };
