@@ -131,8 +131,8 @@ impl Authorizer {
         self.cluster.info().is_none() || self.state.awaits_finalization()
     }
 
-    /// Whether the caller has a right that a method does not need, but that adds to its answer. A
-    /// caller without it is not audited.
+    /// Whether the caller has an optional right, with which a method's answer includes more. A
+    /// denial is not recorded in the audit log.
     pub(crate) fn allows(&self, caller: &Caller, action: Action, method: &str) -> bool {
         let policy = self.rights().policy();
         if self.rights().check_caller(&policy, caller, method).is_err() {
@@ -145,8 +145,8 @@ impl Authorizer {
         policy.decide(caller, action, &resource).allowed
     }
 
-    /// Checks a request that no shard's leader checks again, with all changes of rights that have
-    /// been acknowledged.
+    /// Authorizes a request against the latest rights, which it first fetches from the catalog's
+    /// leader. This is for requests that no shard's leader checks again.
     pub(crate) async fn check_with_latest(
         &self,
         caller: &Caller,
@@ -177,7 +177,8 @@ impl Authorizer {
         self.rights().policy().is_enforced() && caller.kind() != CallerKind::Node
     }
 
-    /// Records something that a client was allowed to do, where no decision has recorded it.
+    /// Records an allowed action in the audit log, for cases in which no check of rights has
+    /// recorded it.
     pub(crate) fn note(
         &self,
         level: AuditLevel,

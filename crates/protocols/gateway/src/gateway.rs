@@ -403,7 +403,7 @@ impl Gateway {
         self.node.cluster().now_ms()
     }
 
-    /// Returns what tells a protocol's caches of erasures.
+    /// Returns a handle that reports erased users, so that a protocol can clear its caches.
     pub fn erasures(&self) -> Erasures {
         self.node.evaluators().erasures()
     }

@@ -43,8 +43,8 @@ impl Meter {
         Claim::of_caller(&self.caller, &self.user)
     }
 
-    /// Counts the request, after waiting for any debt to be paid. Fails with QUOTA_EXCEEDED or
-    /// SHARE_EXCEEDED.
+    /// Admits the request, after waiting until any use beyond the share or quota (the debt) is paid
+    /// off. Fails with QUOTA_EXCEEDED or SHARE_EXCEEDED.
     pub(crate) async fn enter(&self, deadline: Instant) -> Result<Running, Failure> {
         self.evaluators
             .shares()
@@ -70,6 +70,7 @@ impl Meter {
         work: impl FnOnce() -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let suspect = self.claim().suspect(Code::Sql(&[]));
+        // The outer result is the quarantine's refusal, and the inner one is that of `work`.
         self.measure(|| self.evaluators.quarantine().run(&suspect, work))?
     }
 

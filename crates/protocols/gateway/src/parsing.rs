@@ -108,8 +108,9 @@ impl ParserPool {
         Meter::new(&self.evaluators, caller, b"")
     }
 
-    /// Waits for a permit in a task of its own: a stream is not polled while its client reads no
-    /// answers, and would sit on the permit.
+    /// Runs a job on a blocking thread, once a parser permit is free. The wait happens in a
+    /// separate task: a stream is not polled while its client reads no answers, and would hold a
+    /// granted permit without using it.
     async fn run(&self, caller: &Caller, meter: Meter, job: Job) -> Result<(), Failure> {
         let permits = self.permits.clone();
         let holder = [caller.label().as_bytes(), b"/", &caller.only_user].concat();

@@ -33,8 +33,8 @@ pub(crate) struct Shards {
 }
 
 impl Shards {
-    /// `requests` counts the running requests. A read steps aside there while it waits for its
-    /// client.
+    /// `requests` limits the running requests. A read does not count towards it while it waits for
+    /// its client to read earlier answers.
     pub(crate) fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,

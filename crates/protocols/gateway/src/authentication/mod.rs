@@ -57,7 +57,7 @@ pub struct Authenticated {
 }
 
 impl Authenticated {
-    /// Returns those for whom the client's requests count.
+    /// Returns the tenant to whose share of the limits the client's requests count.
     #[inline]
     pub fn tenant(&self) -> Tenant {
         self.tenant
@@ -153,7 +153,7 @@ impl Authenticator {
         provider.follow(forget_jwts).await;
     }
 
-    /// Returns `None` if a password must be verified.
+    /// Authenticates a client without waiting. Returns `None` if a password must be verified first.
     pub(crate) fn try_client(
         &self,
         credentials: &impl Credentials,
@@ -204,13 +204,14 @@ impl Authenticator {
         self.audit_refusal(request_name, self.check_node(credentials, peer))
     }
 
-    /// Checks that an identified caller's credentials still count.
+    /// Checks that an identified caller's credentials have neither expired nor been revoked.
     fn accept(&self, caller: Caller, request_name: &str) -> Result<Authenticated, Failure> {
         match self
             .rights()
             .check_caller(&self.rights().policy(), &caller, request_name)
         {
-            // The operation decides: two of them work before the node has the cluster's roles.
+            // NOT_READY is left to the operation's own check, since two operations work before the
+            // node has the cluster's roles.
             Err(failure) if failure.reason == Reason::NotReady && !caller.is_anonymous() => {}
             checked => checked?,
         }
@@ -297,7 +298,8 @@ impl Authenticator {
         Ok(())
     }
 
-    /// Returns `None` if a password must be verified.
+    /// Returns the caller that the authorization header names, or else the certificate or the
+    /// stated node id. Returns `None` if a password must be verified first.
     fn identify(&self, credentials: &impl Credentials) -> Result<Option<Caller>, Failure> {
         self.check_transport(credentials)?;
 
@@ -348,8 +350,9 @@ impl Authenticator {
             let Some(caller) = remembered else {
                 return Ok(None);
             };
-            // If the caller no longer counts, the password is verified anew: the account may have
-            // been given the same one again. A password does not expire, so any time will do.
+            // If the remembered caller was revoked, the password is verified again: the account may
+            // have been given the same one again. Passwords do not expire, so 0 will do as the
+            // time.
             let still_counts = self.rights().policy().check_caller(&caller, || 0).is_ok();
             return Ok(still_counts.then_some(caller));
         }
@@ -390,7 +393,8 @@ impl Authenticator {
     fn remember(&self, header: &[u8], caller: Caller) -> Caller {
         let mut verified = self.verified.write();
         if verified.len() >= VERIFIED_MAX {
-            // Tokens are quickly verified again, but passwords, which never expire, are not.
+            // Evict the tokens first, which are cheap to verify again. Passwords are slow to
+            // verify. They never expire, so their `expires_at_ms` is 0.
             verified.retain(|_, caller| caller.expires_at_ms == 0);
         }
         if verified.len() >= VERIFIED_MAX {

@@ -60,11 +60,13 @@ impl Passwords {
         });
         let mut turn = self.turn.clone().lock_owned().await;
         let given = given.to_owned();
+        // The same credentials were the last to be verified successfully.
         if *turn == candidate {
             return Ok(caller);
         }
 
-        // The thread keeps the turn, even if the client leaves.
+        // The closure owns the lock `turn`, so the next verification waits for this one and its
+        // pause, even if the client disconnects.
         let verify = move || {
             let began = Instant::now();
             let matches = password::matches(&given, &account.password_hash);

@@ -52,7 +52,7 @@ impl CatalogWatch {
         was_unconfirmed || self.is_unconfirmed
     }
 
-    /// Begins anew, for a query that now reads other databases.
+    /// Takes a new digest of the catalog, for a query that now reads other databases.
     pub(super) fn reset(
         &mut self,
         services: &Services,
@@ -60,7 +60,8 @@ impl CatalogWatch {
         databases: &[SqlDatabase],
     ) {
         let current = CatalogWatch::new(services, call, databases);
-        // A change that was still to be noticed cannot be told from the new list's digest.
+        // The digests of different lists of databases cannot be compared. So if the catalog has
+        // changed since the last check, assume that the change concerns the query.
         *self = CatalogWatch {
             is_unconfirmed: self.is_unconfirmed || current.read_at != self.read_at,
             ..current

@@ -55,7 +55,8 @@ impl Source {
 
     fn request(&self) -> FollowRequest {
         match self.clone() {
-            // Such a feed has more than is needed, which `concerns` leaves out.
+            // The name is too long for a filter, so follow all changes. `concerns` ignores those
+            // that do not affect the query.
             Source::User(name) | Source::Prefix(name) if name.len() > NAME_BYTES_MAX => {
                 FollowRequest::default()
             }
@@ -172,8 +173,9 @@ impl Dependencies {
         &self.reads.databases
     }
 
-    /// Takes what a run has read. Returns whether its feeds were open during that run. If not, a
-    /// change may have been missed.
+    /// Replaces the dependencies with what a run has read, and closes the feeds that are no longer
+    /// needed. Returns whether all needed feeds were open during that run. If not, a change may
+    /// have been missed.
     pub(super) fn replace(&mut self, mut reads: ReadSet, limits: &SqlLimits) -> bool {
         // A procedure may try names that nothing can have, and catch the error.
         reads
@@ -182,8 +184,8 @@ impl Dependencies {
         reads.users.retain(|user| !user.is_empty());
 
         let sources = sources_of(&reads);
-        // The last feeds stay, since their messages are also what makes the runner look at the
-        // catalog.
+        // If the run has read nothing, the previous feeds stay open, since their messages also make
+        // the runner check the catalog for changes.
         if sources.is_empty() {
             return true;
         }

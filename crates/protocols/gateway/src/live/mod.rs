@@ -65,8 +65,8 @@ struct Services {
 }
 
 impl Services {
-    /// Checks again, without an entry in the audit log, that a subscriber has the right to its
-    /// query. One who is quarantined has not, so no run that others share is made in its name.
+    /// Checks again, without an entry in the audit log, that a subscriber may run its query. A
+    /// quarantined subscriber fails too, so that no shared run is made in its name.
     fn check_right(&self, definition: &Definition, caller: &Caller) -> Result<(), Failure> {
         let rights = self.authorizer.rights();
         rights.check_quietly(&rights.policy(), caller, |check| definition.needs(check))?;

@@ -269,6 +269,7 @@ impl Runner {
             let began = Instant::now();
             // This run serves all changes and subscribers that have arrived so far.
             self.dependencies.skip_arrived();
+            // Clear a pending notification, which would cause a needless further run.
             let _ = self.shared.joined.notified().now_or_never();
             let run = self.shared.runs_begun.fetch_add(1, SeqCst) + 1;
 
@@ -315,8 +316,9 @@ impl Runner {
         }
     }
 
-    /// Returns the first subscriber who still has the right. Another one only leaves when its
-    /// client reads on, which may be never.
+    /// Returns the first subscriber who still has the right to the query, and moves it to the
+    /// front. Subscribers who have lost the right stay in the list until their clients read the
+    /// stream, which may be never.
     fn allowed_subscriber(&self) -> Option<Arc<RequestContext>> {
         let mut subscribers = self.shared.subscribers.lock();
         let place = subscribers.iter().position(|context| {
@@ -413,7 +415,8 @@ impl Runner {
     ) -> Result<(), Interrupted> {
         let message = self.meter.measure(|| with_digest(outcome));
 
-        // The last outcome makes room first. Returning false wakes no subscriber for that.
+        // Drop the previous outcome first, to release its memory permit. The closure returns false
+        // so that this wakes no subscriber.
         self.shared.outcome.send_if_modified(|last| {
             *last = None;
             false
@@ -427,7 +430,8 @@ impl Runner {
         Ok(())
     }
 
-    /// Takes what a call has read. Returns whether all of it had a feed.
+    /// Makes the query depend on what a call has read. Returns whether feeds for all of it were
+    /// open during the call.
     fn depend_on(&mut self, reads: ReadSet) -> bool {
         let before = self.dependencies.databases().to_vec();
         let is_settled = self
@@ -450,8 +454,8 @@ impl Runner {
         routed.value.kind.ok_or_else(mismatched_reply)
     }
 
-    /// A failure is an outcome if another state of the data, or another version of the library, may
-    /// end it.
+    /// Classifies the failure of a read. It becomes the query's outcome if a change of the data or
+    /// of the library may fix it. Any other failure interrupts the run, temporarily or for good.
     async fn outcome_of_failure(
         &mut self,
         failure: Failure,
@@ -519,7 +523,8 @@ fn outcome_of(response: CallResponse) -> Outcome {
     }
 }
 
-/// Returns what follows from a failure that does not simply depend on the data that was read.
+/// Decides how a query continues whose outcome is a failure: `Err` ends it, `Some` retries it even
+/// without a change, and `None` treats the failure like any other outcome.
 fn after_failure(failure: Failure) -> Result<Option<Next>, Interrupted> {
     match failure.reason {
         // An operator has stopped it, or it has not run at all.

@@ -47,7 +47,7 @@ impl Subscriber {
         known_digest: &[u8],
         _permit: Permit,
     ) -> Subscriber {
-        // Copied and cut, so that the client's bytes take little memory.
+        // The digest is truncated and copied, so that it does not keep the request in memory.
         let digest_length = known_digest.len().min(DIGEST_BYTES_MAX);
         let digest = Bytes::copy_from_slice(&known_digest[..digest_length]);
         let outcomes = membership.shared().outcome.subscribe();

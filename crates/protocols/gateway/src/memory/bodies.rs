@@ -148,8 +148,9 @@ impl Requests {
         Some(request)
     }
 
-    /// Returns the newest request of the heaviest tenant, if that holds more than twice as much as
-    /// this one.
+    /// Chooses a request to cancel in favour of `tenant`: the newest one of the tenant that holds
+    /// the most bytes, if those are more than twice as many as `tenant` holds. Requests without a
+    /// tenant are never chosen.
     fn of_heavier_than(&self, tenant: u64) -> Option<u64> {
         let bytes_of = |tenant| self.by_tenant.get(&tenant).copied().unwrap_or(0);
         let tenants = self.by_tenant.range(NO_TENANT + 1..);

@@ -93,7 +93,8 @@ async fn describe(
     })
 }
 
-/// Returns another account as a caller, if the caller may act for it.
+/// Returns a `Caller` for the account `name`, after checking that the request's caller has the
+/// right to manage access. `purpose` describes the request in the audit log.
 async fn impersonate(
     gateway: &Gateway,
     context: &RequestContext,

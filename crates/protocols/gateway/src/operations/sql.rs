@@ -210,7 +210,8 @@ async fn run_on_connection(
             Err(failure) if failure.reason == Reason::OutcomeUnknown && retries.can_retry() => {
                 unknown_outcome = Some(failure)
             }
-            // This only proves that the last attempt had no effect.
+            // This failure only proves that the last attempt had no effect. If an earlier outcome
+            // is unknown, that is reported instead.
             Err(failure) => return Err(unknown_outcome.unwrap_or(failure)),
         }
         retries.pause().await;
@@ -334,12 +335,12 @@ async fn check_offered_at_leader(
         .definitions()
         .sphivedb_offers(dbfile, &database.dbname, context.deadline)
         .await?;
-    // `check_offered` expects the range of dbfiles that may be used: here only the request's, or
-    // only a different one.
+    // `check_offered` expects the range of offered dbfiles. If the request's dbfile is not offered,
+    // its bitwise complement serves as a range that excludes it.
     let offered = if has_dbfile { dbfile } else { !dbfile };
     check_offered(call, &(offered..=offered), |_| has_dbname)?;
 
-    // The call goes on, and will count at its shard.
+    // The call's shard will count it towards the quota, so it must not count here too.
     running.refund();
     Ok(())
 }

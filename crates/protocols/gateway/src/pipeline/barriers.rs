@@ -50,7 +50,8 @@ impl<T> Default for Barriers<T> {
 }
 
 impl<T> Barriers<T> {
-    /// Whether a request to a single shard may begin without asking.
+    /// Whether no barrier is running and no request waits. A request to a single shard may then
+    /// bypass this queue.
     pub(super) fn is_empty(&self) -> bool {
         self.running.is_empty() && self.waiting.is_empty()
     }
@@ -70,7 +71,8 @@ impl<T> Barriers<T> {
         self.waiting.insert(place, (footprint, request));
     }
 
-    /// Lets requests pass the one with this number, if it is a barrier that has begun.
+    /// Removes the running barrier with this request number, if there is one, so that the requests
+    /// behind it may begin.
     pub(super) fn lift(&mut self, number: u64) {
         self.running.retain(|barrier| barrier.number != number);
     }

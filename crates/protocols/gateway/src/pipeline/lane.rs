@@ -233,8 +233,8 @@ impl<T> Lane<T> {
         });
     }
 
-    /// Takes out a request that this lane will not send again. It had no effect here, in `runner`,
-    /// or else on another node.
+    /// Stops counting a request that had no effect, and that this lane will not send again.
+    /// `runner` is where it was to run on this node; `None` if it was relayed to another node.
     pub(super) fn withdraw(&mut self, runner: Option<Runner>) {
         match runner {
             Some(runner) => {

@@ -71,7 +71,8 @@ pub(super) trait Routing: Send + Unpin + 'static {
     fn has_share(&self) -> bool;
     /// Returns how many of the caller's requests and pipelines wait for that share.
     fn waiting(&self) -> usize;
-    /// Takes a place behind them.
+    /// Joins the queue for the caller's share. The future completes when it is this pipeline's
+    /// turn.
     fn queue_for_turn(&self) -> BoxFuture<'static, Turn>;
     /// Opens a pipeline to another node.
     fn open(
@@ -378,7 +379,7 @@ where
         ];
         let lane = self.lane(pending.shard_id);
         match runner {
-            // Such a request overtakes no other.
+            // The request had no effect, so it is not recorded as having overtaken others.
             _ if is_refusal(&response) || has_reason(&response, &never_ran) => {
                 lane.withdraw(runner)
             }

@@ -35,8 +35,9 @@ pub(crate) trait PageSource: Sync {
         bytes_max: usize,
     ) -> impl Future<Output = Result<ShardScanResult, Failure>> + Send;
 
-    /// If a page has failed because of a split, switches to the newer shard map. Returns each new
-    /// shard, after the shard that had its slots until now. Returns any other failure.
+    /// If a page has failed because of a split, switches to the newer shard map, and returns the
+    /// ids of the parent and of the new shard for each split. Any other failure is returned as the
+    /// error.
     fn follow_splits(&mut self, failure: Failure) -> Result<Vec<(u32, u32)>, Failure> {
         Err(failure)
     }

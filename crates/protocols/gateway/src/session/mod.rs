@@ -90,7 +90,7 @@ impl Session {
     /// Returns why the client's credentials no longer count, if they have expired or were revoked
     /// since the login.
     pub fn revocation(&self) -> Option<Failure> {
-        // A node that is not sure of the rights lets each request wait until it is.
+        // Other failures, such as NOT_READY, are no revocation. Each request waits those out.
         self.check_caller()
             .err()
             .filter(|failure| failure.reason == Reason::Unauthenticated)
@@ -104,8 +104,8 @@ impl Session {
             .allowed
     }
 
-    /// Counts a command that the protocol answers by itself, after waiting for the client's debt
-    /// and its user's quota.
+    /// Admits a command that the protocol answers without a shard: checks the credentials, and
+    /// waits until the client's share and its user's quota allow another request.
     ///
     /// # Errors
     /// Like [`Session::read`].

@@ -81,8 +81,8 @@ impl Reader {
         self.meter.charge_time(read_time);
         self.uncounted_cpu += read_time;
 
-        // The stream counts as another request now and then. A refusal that names a delay only
-        // makes it wait.
+        // After each `CPU_PER_REQUEST` of processor time, the stream must be admitted like a new
+        // request. If the refusal has a retry delay, it waits and tries again.
         while self.uncounted_cpu >= CPU_PER_REQUEST {
             match Box::pin(self.meter.enter(Instant::now() + DEBT_WAIT_MAX)).await {
                 Ok(_) => self.uncounted_cpu = Duration::ZERO,
@@ -144,9 +144,9 @@ impl Watched {
         }
     }
 
-    /// Returns the watched user, so that the feed leaves out everything from before that name's
-    /// last erasure: a right to a name does not cover its former holder's history. Returns `None`
-    /// if no single user is watched, or if the caller may read everybody's data.
+    /// Returns the user whose changes from before their last erasure the feed must leave out: the
+    /// name may have belonged to somebody else then. Returns `None` if no single user is watched,
+    /// or if the caller may read everybody's data.
     fn holder_of(&self) -> Option<&[u8]> {
         let policy = self.authorizer.rights().policy();
         let user = self.resource().user()?;

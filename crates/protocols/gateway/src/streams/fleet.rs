@@ -244,8 +244,8 @@ impl FleetQuery {
         .await
     }
 
-    /// Returns `None` if the range's shard has been split. Waits out elections and the caller's
-    /// debts.
+    /// Queries the next page of a range's databases, and retries after temporary failures. Returns
+    /// `None` if the range's shard has been split, so that the range must be divided.
     async fn page(&self, range: &Unread) -> Result<Option<SqlShardQueryResult>, Failure> {
         let router = self.shards.router();
         let slots = range.slots;
@@ -330,8 +330,8 @@ impl FleetQuery {
         Ok(())
     }
 
-    /// Moves a message's rows into the summary's table. A mistake in the summary shows at the first
-    /// page.
+    /// Moves a message's rows into the summary's table. For the first page, creates the table and
+    /// checks the summary statement, so that a mistake in it is reported early.
     async fn collect(
         &self,
         table: Option<Summary>,
@@ -365,7 +365,8 @@ impl FleetQuery {
         .await
     }
 
-    /// Returns `None` if the client has left, which stops the statement.
+    /// Runs the summary statement on the collected rows. Returns `None` if the client has left,
+    /// which stops the statement.
     async fn run_summary(
         &self,
         table: Summary,

@@ -51,7 +51,7 @@ pub(crate) async fn run(
     database_id(&database).check(&limits)?;
 
     // A user who is above its quota, or in debt, must not make the node receive and convert a file.
-    // The first stored part will count.
+    // This is only a check, so it is refunded: storing the first part counts as the request.
     let meter = Meter::new(shards.evaluators(), &context.caller, &database.user);
     meter.enter(deadline).await?.refund();
     let permit = imports.try_acquire(context.tenant)?;

@@ -32,7 +32,7 @@ impl Plan {
     /// default. `last` is the highest id of a shard.
     pub(crate) fn of(request: VerifyRequest, last: u32) -> Result<Plan, Failure> {
         let mut shard_ids = request.shard_ids;
-        // The catalog's shard counts too.
+        // There are `last + 1` shards, including the catalog's.
         if shard_ids.len() > last as usize + 1 {
             let problem = format!(
                 "has {} ids, and the limit is {}, the number of shards",

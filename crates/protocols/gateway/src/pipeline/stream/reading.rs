@@ -46,8 +46,8 @@ where
         {
             match queued.turn.as_mut().poll(context) {
                 Poll::Ready(granted) => turn = Some(granted),
-                // The first in the queue overtakes nobody, and learns of room sooner than the queue
-                // does.
+                // The first in the queue may go on as soon as the share has room, even before its
+                // turn is granted, since it overtakes nobody.
                 Poll::Pending if queued.is_first && self.shards.has_share() => {}
                 Poll::Pending => {
                     self.queued = Some(queued);

@@ -67,8 +67,8 @@ where
         self.has_newer_map() && self.shards.route(operation) != Ok(pending.shard_id)
     }
 
-    /// Takes a request that has had no effect out of its lane. It has no `runner` if it was
-    /// relayed.
+    /// Moves a request that has had no effect from its lane to `held`, to be routed again after a
+    /// split. `runner` is `None` if it was relayed.
     pub(super) fn hold(&mut self, runner: Option<Runner>, pending: Pending, operation: Operation) {
         self.lane(pending.shard_id).withdraw(runner);
         self.held.push((pending, operation));
@@ -89,8 +89,8 @@ where
         }
     }
 
-    /// Records the map of the node that has refused a request, unless an earlier refusal has stated
-    /// it.
+    /// Records the shard count that another node's refusal states, so that paused lanes wait until
+    /// this node's shard map is as new. Does nothing if at least this count is already awaited.
     pub(super) fn note_map_of(&mut self, refusal: &Response, pending: &Pending) {
         let Response::Failure(failure) = refusal else {
             return;
@@ -105,7 +105,7 @@ where
             return;
         }
 
-        // The request needs the other half of its time to run.
+        // Wait for at most half of the request's timeout, so that it still has time to run.
         let until = pending.started + self.bounds.deadline / 2;
         self.awaited_map = Some((shard_count, until));
     }
