@@ -24,7 +24,8 @@ const KEY_BYTES: usize = 512;
 /// A waiting command counts as this many times its length.
 const COMMAND_FACTOR: usize = 3;
 
-/// Returns the reply. `feeds` are kept for the connection's next blocking command.
+/// Runs a blocking command, such as BLPOP, and repeats it whenever one of its keys changes, until
+/// it has a reply or times out. `feeds` are kept for the connection's next blocking command.
 pub(crate) async fn run(
     session: &Session,
     socket: &mut Socket,
@@ -47,6 +48,7 @@ pub(crate) async fn run(
         Err(failure) => return Ok(session.encode(Err(failure.into()))),
     };
     let waiter = tenant.waiters.add(&wait);
+    // A timeout of 0 means to wait forever.
     let deadline = match wait.timeout_ms {
         0 => None,
         timeout_ms => began.checked_add(Duration::from_millis(timeout_ms)),
@@ -69,7 +71,8 @@ pub(crate) async fn run(
         }
 
         tokio::select! {
-            // A client that has left must not take an element with it.
+            // Check for a disconnect first: another attempt would pop an element that nobody
+            // receives.
             biased;
             closed = socket.closed() => return Err(closed),
             () = client.killed.notified() => return Err(Closed),

@@ -75,7 +75,8 @@ impl Client {
         self.details.lock().subscription_counts != ByFamily::default()
     }
 
-    /// Never waits for the client.
+    /// Queues a published message for this subscriber, without waiting. If its outbox exceeds a
+    /// memory limit, drops all queued messages and disconnects the client.
     pub(crate) fn send(&self, backend: &dyn Backend, message: &Reply) {
         let resp3 = self.details.lock().resp3;
         let mut outbox = self.outbox.lock();

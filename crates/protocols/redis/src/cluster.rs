@@ -227,6 +227,7 @@ impl Topology {
 fn info(status: &StatusResponse) -> Reply {
     let mut served = 0;
     for shard in &status.shards {
+        // The id 0 means that the shard has no leader.
         if shard.leader_node_id == 0 {
             continue;
         }
@@ -256,7 +257,8 @@ fn shard_with(status: &StatusResponse, wanted: SlotRange) -> Option<&ShardStatus
     status.shards.iter().find(has_slots)
 }
 
-/// Without a leader that it can reach, a node names itself, and its requests wait.
+/// Returns the node that is presented as a shard's master: its leader or, if no leader is
+/// reachable, this node, where the shard's requests then wait for one.
 fn master_of<'s>(status: &'s StatusResponse, shard: &ShardStatus) -> Option<&'s NodeStatus> {
     let find_node = |node_id| status.nodes.iter().find(|node| node.node_id == node_id);
     match find_node(shard.leader_node_id) {

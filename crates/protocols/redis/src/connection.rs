@@ -94,8 +94,8 @@ async fn log_in(socket: &mut Socket, login: &dyn Login) -> Result<LoggedIn, Clos
     socket.payer = None;
     socket.flush().await?;
 
-    // Trying without credentials first would put a refusal into the audit log for each client that
-    // has some.
+    // Try a login without credentials only if the client does not begin by sending some. Otherwise,
+    // each client with a password would cause a refusal in the audit log.
     if !socket.begins_with_credentials().await?
         && let Ok(backend) = login.log_in(None).await
     {
@@ -210,13 +210,15 @@ impl<'c> Connection<'c> {
                 self.drain().await?;
             }
 
-            // Commands that are answered at once never wait.
+            // Yield now and then: commands that are answered at once never do, and could starve
+            // other tasks.
             tokio::task::consume_budget().await;
         }
         Ok(())
     }
 
-    /// Answers what has arrived. If there was nothing to answer, waits for more.
+    /// Does the next step when no complete request is left in the input: runs the pipeline, or else
+    /// flushes the output, or else waits for input or published messages.
     async fn wait(&mut self) -> Result<(), Closed> {
         self.is_verified = false;
         if !self.pipeline.is_empty() {
@@ -229,7 +231,8 @@ impl<'c> Connection<'c> {
                 biased;
                 flushed = self.socket.flush() => flushed,
                 () = client.killed.notified() => {
-                    // Otherwise, the last flush in `serve` would send it again from its start.
+                    // The output may be partly sent. The last flush in `serve` would send it again
+                    // from its start.
                     self.socket.output.clear();
                     Err(Closed)
                 }
@@ -478,7 +481,8 @@ impl<'c> Connection<'c> {
 
         match admitted {
             Ok(()) => Ok(()),
-            // The commands that follow may rely on this one, as on a SELECT.
+            // Close the connection, since the commands that follow may rely on the refused one, for
+            // example on a SELECT.
             Err(failure) => self.close_with(failure.into()).await,
         }
     }

@@ -69,8 +69,9 @@ impl Feeds {
         })
     }
 
-    /// Returns once the sink is certain to get all later changes of the narrow prefix. The wide one
-    /// includes it, and is preferred if the caller may read it.
+    /// Follows the changes of the prefix `narrow`, and returns once the sink is certain to get all
+    /// later ones. If the caller may read the prefix `wide`, which includes `narrow`, follows that
+    /// instead, so that more connections can share the stream.
     pub(crate) async fn follow(
         self: &Arc<Self>,
         wide: &[u8],
@@ -169,7 +170,7 @@ impl Feeds {
     }
 }
 
-/// Wakes the stream's connections only the first time.
+/// Sets the state to `Open`. Wakes the waiting connections only if it was `Opening` before.
 fn mark_open(state: &watch::Sender<State>) {
     state.send_if_modified(|state| {
         let was_opening = matches!(state, State::Opening);

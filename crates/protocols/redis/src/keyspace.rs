@@ -37,7 +37,8 @@ struct Walk<'s> {
 }
 
 impl<'s> Walk<'s> {
-    /// The pattern only narrows the walk to its literal beginning. The keys must still be matched.
+    /// Begins a walk over the keys that start with `prefix` and the literal beginning of `glob`.
+    /// The caller must still match them against `glob`.
     async fn new(session: &'s Session, prefix: &[u8], glob: &[u8]) -> Result<Self, Error> {
         matching::check_length(glob)?;
         let slots = if session.is_cluster() {
@@ -154,8 +155,8 @@ async fn scan(session: &Session, options: ScanOptions<'_>) -> Result<Reply, Erro
     let backend = session.backend();
     let cursors = &session.service.cursors;
 
-    // A scan keeps the slots with which it began, since its client may be done with their new
-    // master already.
+    // A continued scan keeps the slots with which it began. If a slot has moved meanwhile, the
+    // client may have finished scanning its new master, and would miss its keys.
     let mut walk = Walk::new(session, b"", options.pattern).await?;
     if let Some((next, slots)) = cursors.lock().get(options.cursor, &walk.prefix) {
         walk.next = Some(next);

@@ -77,7 +77,7 @@ struct Job {
 }
 
 impl Job {
-    /// Returns what it counts as towards [`BYTES_TARGET`].
+    /// Returns the job's size in bytes, as counted towards [`BYTES_TARGET`].
     fn weight(&self) -> usize {
         let weight = |pending: &PendingUnit| pending.unit.commands.len().max(UNIT_BYTES_MIN);
         self.units.iter().map(weight).sum()
@@ -124,8 +124,9 @@ impl Lanes {
             Err(failure) => failure,
         };
 
-        // Another unit may be the cause: a deletion must succeed although a neighbour exceeds the
-        // quota. So the first unit gets a request of its own.
+        // The rejection may be due to another unit in the shared request: a deletion must succeed
+        // even if another unit exceeds the quota. So the first unit is retried in a request of its
+        // own.
         if failure.is_rejection() {
             return match Box::pin(self.execute(vec![&units[0]])).await {
                 Ok(results) => Ok(results),
@@ -172,7 +173,7 @@ impl Lanes {
     async fn serve(self: Arc<Self>, lane: Lane) {
         let mut jobs = Vec::new();
         loop {
-            // The connections whose requests have arrived together get their turn first.
+            // Yield, so that other connections with pending input can add their jobs first.
             tokio::task::yield_now().await;
             self.fill_or_close(&lane, &mut jobs);
             if jobs.is_empty() {

@@ -17,7 +17,8 @@ pub(crate) async fn measured<F: Future>(backend: &dyn Backend, work: F) -> F::Ou
     .await
 }
 
-/// Lets other tasks run between two steps of long work, for as long as the caller owes them.
+/// Yields between two steps of long work, and then sleeps for as long as the caller must pause to
+/// pay for its processor time.
 pub(crate) async fn pause(backend: &dyn Backend) {
     // Yielding ends the poll, so the last step is charged before the debt is read.
     tokio::task::yield_now().await;

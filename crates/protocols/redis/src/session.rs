@@ -84,7 +84,7 @@ impl Session {
         outcome.unwrap_or_else(Reply::from).to_bytes(self.resp3)
     }
 
-    /// Makes a unit of some commands.
+    /// Builds the unit that a shard runs for a single command, or for a transaction's commands.
     pub(crate) async fn prepare(
         &self,
         commands: &[Command],

@@ -35,7 +35,8 @@ pub(crate) struct Closed;
 pub(crate) struct Socket {
     stream: Box<dyn Stream>,
     timeout: Duration,
-    /// Who pays for large buffers. Before the login, there are none.
+    /// The logged-in caller, to whose memory share large buffers count. `None` before the login,
+    /// when large input is refused.
     pub(crate) payer: Option<Arc<dyn Backend>>,
     input: BytesMut,
     framer: Framer,
@@ -154,7 +155,8 @@ impl Socket {
         let room = (2 * self.held_bytes).clamp(READ_BYTES, READ_BYTES_MAX);
         self.input.reserve(room);
         let Poll::Ready(read) = pin!(self.stream.read_buf(&mut self.input)).poll(context) else {
-            // Once it pauses, the little that is left moves out, so that the large buffer is freed.
+            // The client has paused. Copy the remaining input to a small buffer, so that the large
+            // one is freed.
             if self.held_bytes > READ_BYTES && self.input.len() <= READ_BYTES {
                 self.input = BytesMut::from(&self.input[..]);
                 self.held_bytes = 0;
@@ -212,14 +214,15 @@ impl Socket {
         outcome
     }
 
-    /// Keeps reading meanwhile, since many clients send a whole pipeline before they read any
-    /// reply.
+    /// Writes the output from `sent` on, within a timeout. Keeps reading meanwhile, since many
+    /// clients send a whole pipeline before they read any reply.
     async fn flush_slowly(&mut self, mut sent: usize) -> Result<(), Closed> {
         let mut reservation = Reservation::default();
         let is_paid = match &self.payer {
             Some(payer) => payer.reserve(&mut reservation, self.output.len()).is_ok(),
             None => false,
         };
+        // Output without a memory reservation may only be held for a short time.
         let timeout = if is_paid { self.timeout } else { GRACE };
 
         let mut is_reading = true;

@@ -57,7 +57,9 @@ impl Tenant {
         })
     }
 
-    /// A script's text may contain its user's data, so the name's next holder must not find it.
+    /// Empties the script cache if the caller's user has been erased since the last check. A
+    /// script's text may contain that user's data, which a new user with the same name must not
+    /// find.
     pub(crate) fn forget_scripts_if_erased(&self) {
         let erasures = self.backend.erasures();
         if erasures == 0 {

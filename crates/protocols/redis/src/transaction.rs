@@ -87,7 +87,7 @@ impl Transaction {
             return fail("Command not allowed inside a transaction");
         }
 
-        // The client is redirected now or never: EXEC forwards.
+        // MOVED can only be returned now, since EXEC forwards the transaction to its shard.
         if session.is_cluster()
             && let Some(key) = command.keys().next()
         {

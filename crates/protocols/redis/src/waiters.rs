@@ -83,6 +83,8 @@ impl Waiters {
         }
     }
 
+    /// Wakes the clients that a changed key may unblock: the one that has waited longest for the
+    /// key's type, and all that wait for a stream.
     pub(crate) fn note_change(&self, pair: &KeyValuePair) {
         let queues = self.queues.lock();
         let Some(queue) = queues.by_key.get(&pair.key) else {
@@ -113,8 +115,8 @@ impl Drop for Waiter<'_> {
                 continue;
             }
 
-            // If this client was the first, changes have woken nobody else, although the key may
-            // have elements left.
+            // Changes wake only the first waiter. If that was this client, wake the next one, since
+            // the key may have elements left.
             if value_type != ValueType::Stream
                 && let Some((next, changed)) = queue.waiting_for(value_type).next()
                 && next.ticket > ticket
