@@ -130,8 +130,8 @@ impl Dispatcher {
             self.hosts.admit(headers, certificate)?;
         }
 
-        // This comes before authentication, whose refusal would not tell a node that has reached
-        // the wrong one to drop its connection.
+        // Check the addressee before authenticating. A node that has reached the wrong node must
+        // get this error, since an authentication failure would not make it drop its connection.
         if let Some(next_node) = self.transit.next_node(headers)? {
             self.authenticate_peer(&credentials, Peer::Member, path)?;
             return Ok(self.pass_on(next_node, request));
@@ -175,7 +175,8 @@ impl Dispatcher {
                 self.authenticate_peer(credentials, Peer::Member, path)?;
                 Ok(Sender::Peer)
             }
-            // Without credentials, the gateway does not check how secure the connection is.
+            // Health checks are allowed without TLS: given no credentials, the gateway does not
+            // check the transport.
             ("grpc.health.v1.Health", _) => self
                 .gateway
                 .authenticate_anonymous(None::<&HeaderCredentials<'_>>, path)

@@ -159,8 +159,8 @@ where
         let message = read_single_message(&mut call.body, call.message_bytes_max).await?;
         drop(call.body);
 
-        // `streaming` repeats this choice on purpose. A shared `async fn` would add a layer to each
-        // put.
+        // `streaming` repeats this code on purpose. A shared `async fn` would add a nested future
+        // to every request, such as each put.
         let operation: O = if message.len() < LARGE_REQUEST_BYTES {
             decode_request(message)?
         } else {
@@ -206,7 +206,7 @@ fn decode_large<'a, M: Message + Default + Shaped + 'static>(
             .parse_request(head, message.len(), move || decode_request(message))
             .await??;
 
-        // The client's time has been running meanwhile.
+        // Decoding has used up some of the client's timeout.
         if let Some(timeout) = &mut head.timeout {
             *timeout = timeout.saturating_sub(began.elapsed());
         }
