@@ -125,8 +125,9 @@ impl Connections {
         let accepting = async move {
             let mut open = JoinSet::new();
             loop {
-                // While the server is behind, new connections wait in the kernel. They would
-                // otherwise displace those that it has not read.
+                // Accept only once `clients` has room, which is all that the reservation is for.
+                // Until then, new connections wait in the kernel, where they cannot displace those
+                // that the server has not read yet.
                 let next = async {
                     drop(clients.reserve().await);
                     self.next().await

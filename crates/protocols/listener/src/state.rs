@@ -112,8 +112,8 @@ impl ConnectionState {
         )
     }
 
-    /// Records that a request was authenticated. Until then, the connection makes way for others,
-    /// so strangers cannot take all slots.
+    /// Records the tenant of an authenticated request. Until this is called, a new connection may
+    /// replace this one, so that unauthenticated clients cannot take all slots.
     pub fn belongs_to(&self, tenant: Tenant) {
         self.account.store(tenant.account_id(), Ordering::Relaxed);
         self.user.store(tenant.user_id(), Ordering::Relaxed);

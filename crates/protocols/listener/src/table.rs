@@ -88,8 +88,9 @@ struct Open {
     taken_at: Instant,
 }
 
-/// Returns the id of the user or account that has the most of something, if that is more than a
-/// sixteenth of all, or its account has more than half. `amount` measures one connection.
+/// Returns the id of the tenant that uses the most of a resource, among those that use too much:
+/// more than a sixteenth of the total, or any amount above 1 if their account uses more than half.
+/// `amount` returns one connection's use.
 fn greedy_tenant(
     open: &BTreeMap<u64, Open>,
     amount: impl Fn(&ConnectionState) -> usize,
@@ -202,8 +203,9 @@ impl ConnectionTable {
         }
     }
 
-    /// Gives the connections that hold these permits slots of their own. Strangers, whose
-    /// unfinished requests take memory, get no more.
+    /// Adds one slot for each permit of `subscriptions` that is in use. Raising the fixed limit
+    /// instead would also admit more unauthenticated clients, whose unfinished requests take
+    /// memory.
     pub fn with_slots_for(self, subscriptions: Limiter) -> ConnectionTable {
         ConnectionTable {
             subscriptions: Some(subscriptions),
@@ -251,10 +253,9 @@ impl ConnectionTable {
         Some(state)
     }
 
-    /// Returns the connection to replace: the oldest one that never sent a complete request, or
-    /// else the oldest one that waits for its client's next request, or else the newest one of a
-    /// greedy tenant. The first two change places while fewer than half of the slots lack a
-    /// complete request.
+    /// Chooses the connection to close when all slots are taken: the oldest one that never sent a
+    /// complete request, or else the oldest idle one, or else the newest one of a greedy tenant.
+    /// Idle ones are chosen first while fewer than half of the connections lack a complete request.
     fn displaceable(&self, open: &BTreeMap<u64, Open>) -> Option<u64> {
         let oldest = |makes_way: fn(&ConnectionState) -> bool| {
             open.iter()
