@@ -46,7 +46,8 @@ impl<'s> Connection<'s> {
     async fn run(&mut self, transport: &dyn Transport) -> Result<(), End> {
         let store = self.authenticate(transport).await?;
         loop {
-            // Commands that are answered at once never wait.
+            // Yield now and then: commands that are answered at once never do, and could starve
+            // other tasks.
             tokio::task::consume_budget().await;
             let (line, value) = self.read().await?;
             let request = value.map(|value| request::parse(&line, value));
@@ -61,7 +62,8 @@ impl<'s> Connection<'s> {
                 store.admit().await?;
             }
 
-            // The outer error refuses the value, and the inner one the line.
+            // The outer error means that the value was refused, and the inner one that the line is
+            // malformed.
             match request {
                 Ok(Ok(request)) => self.answer(&store, request).await?,
                 Ok(Err(error)) => self.refuse(error.to_owned())?,
@@ -95,8 +97,8 @@ impl<'s> Connection<'s> {
     /// As in memcached, a client that must log in sends its credentials as the value of a `set`.
     async fn log_in(&mut self, transport: &dyn Transport) -> Result<Session, End> {
         let sessions = &self.service.sessions;
-        // A hopeless attempt would put a refusal into the audit log for each client that has a
-        // secret.
+        // Try a login without a secret only if it can succeed. Otherwise, each client with a
+        // password would cause a refusal in the audit log.
         if !sessions.needs_secret(transport) {
             match sessions.log_in(transport, None).await {
                 Err(failure) if failure.reason == Reason::Unauthenticated => {}
@@ -106,8 +108,8 @@ impl<'s> Connection<'s> {
 
         let (line, value) = self.read().await?;
         if !line.starts_with(b"set ") {
-            // This client really tries without a secret. It gets the refusal, and so does the audit
-            // log.
+            // The client sends no credentials. Attempt the login anyway, so that the refusal
+            // reaches the client and the audit log.
             sessions.log_in(transport, None).await?;
             return Err(End::Closed);
         }

@@ -46,8 +46,8 @@ pub(crate) fn words(line: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
         .filter(|word| !word.is_empty())
 }
 
-/// Returns the length of the value that follows a line, if one does. After an error, nobody knows
-/// where the next command begins.
+/// Returns the length of the value that follows a line; `None` if the command has no value. After
+/// an error, the connection must close, since the start of the next command is unknown.
 pub(crate) fn value_bytes(line: &[u8]) -> Parsed<Option<usize>> {
     // `length_index` says which word is the length. `words_max` does not include `noreply`.
     let (length_index, words_max) = match words(line).next().unwrap_or_default() {
