@@ -70,7 +70,7 @@ impl Tags {
         Ok(Some(Tags::Versions(versions)))
     }
 
-    /// `version` is 0 if there is no value.
+    /// Whether the tags match a key's version, which is 0 if the key has no value.
     fn match_version(&self, version: u64) -> bool {
         match self {
             Tags::Any => version != 0,
@@ -156,7 +156,7 @@ impl Conditions {
             .is_none_or(|tags| tags.match_version(version))
     }
 
-    /// Whether a client that reads has this version already, and gets status 304.
+    /// Whether `If-None-Match` matches this version. A read then gets status 304.
     pub(super) fn is_known(&self, version: u64) -> bool {
         self.if_none_match
             .as_ref()
@@ -167,7 +167,7 @@ impl Conditions {
         self.if_match_allows(version) && !self.is_known(version)
     }
 
-    /// Fails with CONDITION_FAILED if a client that reads wants another version.
+    /// Fails with CONDITION_FAILED if `If-Match` does not allow the version that was read.
     pub(super) fn check_read(&self, version: u64) -> Result<(), Failure> {
         if self.if_match_allows(version) {
             return Ok(());
@@ -209,13 +209,14 @@ impl Conditions {
         Err(Failure::new(Reason::ConditionFailed, problem).into())
     }
 
-    /// Returns a condition for the shard that implies the request's.
+    /// Returns the shard's condition for the first attempt of a write. Whenever it holds, the
+    /// request's conditions hold too, but not always the other way round.
     fn first_guess(&self) -> Option<Kind> {
         match (&self.if_match, &self.if_none_match) {
             (None, None) => None,
             (None, Some(_)) => Some(Kind::IfAbsent(true)),
             (Some(Tags::Any), None) => Some(Kind::IfPresent(true)),
-            // This cannot hold, but the shard's answer has the key's version.
+            // This condition always fails, but the shard's answer reveals the key's version.
             (Some(Tags::Any), Some(_)) => Some(Kind::IfVersion(UNTAGGED)),
             (Some(Tags::Versions(versions)), _) => {
                 let newest = versions
@@ -228,9 +229,11 @@ impl Conditions {
         }
     }
 
-    /// Like `first_guess`, after the shard has found a version that the conditions allow.
+    /// Returns the shard's condition for the next attempt, after the shard has found a version that
+    /// the request's conditions allow. `None` writes unconditionally.
     fn next_guess(&self, found: u64) -> Option<Kind> {
-        // Versions only grow, so one that the key has passed will not come back.
+        // Versions only grow. Once the key's version is above all that `If-None-Match` excludes,
+        // that header can no longer fail.
         let is_past_excluded = match &self.if_none_match {
             Some(Tags::Versions(excluded)) => excluded.iter().all(|version| *version < found),
             _ => false,

@@ -23,8 +23,8 @@ pub type ConsoleFiles = &'static [(&'static str, &'static [u8])];
 const INDEX: &str = "index.html";
 const WITHOUT_CONSOLE: ConsoleFiles = &[(INDEX, include_bytes!("without_console.html"))];
 
-/// The page shows text that its user's clients have chosen. With trusted types and no policy for
-/// them, no text can become markup.
+/// The Content-Security-Policy. The page shows untrusted text, such as keys and values. With
+/// trusted types required and no policy for them, no text can become markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' \
                       data:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types \

@@ -18,7 +18,7 @@ pub(super) struct Converter {
     pub(super) user: Bytes,
 }
 
-/// A text that counts until it has been sent.
+/// A text whose memory counts towards its client's share until it has been sent.
 struct Counted {
     text: String,
     _permit: Option<Permit>,

@@ -67,8 +67,8 @@ pub(super) fn event_stream(
     ([(CONTENT_TYPE, "text/event-stream")], UNBUFFERED, body).into_response()
 }
 
-/// Fills the pauses between events with comments. A node with many streams sends them messages only
-/// rarely.
+/// Sends a comment line whenever no event has come for `SILENCE_MAX`, so that proxies keep the
+/// stream open. A node with many streams sends them its own progress messages too rarely for that.
 fn without_pauses(
     events: impl Stream<Item = Result<Bytes, Failure>> + Send + 'static,
 ) -> impl Stream<Item = Bytes> {

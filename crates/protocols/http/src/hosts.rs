@@ -60,8 +60,8 @@ impl HttpHosts {
         self.check(headers)
             .map_err(|problem| Failure::new(Reason::OriginNotAllowed, problem))?;
 
-        // A browser sends its certificate unasked, and some requests need no preflight that could
-        // forbid that.
+        // Browsers send client certificates automatically, even with requests that have no CORS
+        // preflight. So a page from another origin must not be authenticated by one.
         let relies_on_certificate = certificate.is_some() && !headers.contains_key(AUTHORIZATION);
         if relies_on_certificate && self.is_listed(headers) {
             let problem = "a page from another server needs a token, and cannot use a certificate";

@@ -131,8 +131,8 @@ pub(super) fn has_events(path: &str) -> bool {
     }
 }
 
-/// Whether the answer lasts for as long as a page is open. Such requests have a limit of their own,
-/// so that they keep no write out.
+/// Whether a path opens a long-lived stream, such as a watch. Such requests have a separate limit,
+/// so that they cannot use up the permits of other requests.
 fn is_subscription(path: &str) -> bool {
     match path
         .strip_prefix("/cirrus.v1.")

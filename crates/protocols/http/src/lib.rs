@@ -170,8 +170,8 @@ fn refuse_http2(headers: &HeaderMap) -> Response {
     (StatusCode::HTTP_VERSION_NOT_SUPPORTED, problem).into_response()
 }
 
-/// Marks an answer that is a part of the program, and takes no memory. If it counted, strangers
-/// could use up the clients' budget.
+/// Marks an answer whose body is compiled into the binary, and so does not count towards the limit
+/// on waiting answers. Otherwise, unauthenticated clients could use up that limit.
 #[derive(Clone, Copy)]
 struct StaticBody;
 

@@ -77,7 +77,7 @@ async fn serve(method: Method, request: Result<ApiRequest, Problem>) -> Response
     outcome.unwrap_or_else(error_response)
 }
 
-/// The status and the headers are those of the other paths, and the body is Hrana's.
+/// Converts a failure to a response with the API's usual status and headers, and Hrana's body.
 fn error_response(failure: Failure) -> Response {
     let (mut head, _) = Problem(failure.clone()).into_response().into_parts();
     head.headers.insert(CONTENT_TYPE, JSON);
@@ -141,8 +141,8 @@ async fn pipeline(
     Ok(([(CONTENT_TYPE, JSON)], body).into_response())
 }
 
-/// The baton comes first and has the state after the batch, so the batch runs before anything is
-/// sent.
+/// Answers `v3/cursor`: runs a batch, and returns its results as lines of JSON. They cannot be
+/// streamed, since the first line has the baton, which contains the state after the batch.
 async fn cursor(request: &ApiRequest, database: SqlDatabase) -> Result<Response, Failure> {
     let CursorRequest { baton, batch } = request.parse_body(parse_json).await?;
     let mut stream = Stream::open(request, database.clone(), Version::V3, baton).await?;

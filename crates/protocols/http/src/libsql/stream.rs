@@ -131,7 +131,7 @@ impl<'r> Stream<'r> {
 
     /// Answers one request of a pipeline.
     pub(super) async fn answer(&mut self, request: Request) -> Result<Response, Failure> {
-        // Some requests never wait, and there may be a hundred thousand of them.
+        // Yield now and then: some requests never do, and there may be a hundred thousand.
         tokio::task::consume_budget().await;
 
         self.answer_bytes += REQUEST_BYTES;
@@ -211,7 +211,8 @@ impl<'r> Stream<'r> {
     async fn sequence(&mut self, text: Text) -> Result<(), Failure> {
         let script: Arc<str> = self.resolve_text(text)?.into();
 
-        // A small stored text that is used again and again is as much work as a large one.
+        // Repeated uses of a small stored text add up. Once they reach `LARGE_REQUEST_BYTES`, the
+        // script is split on another thread, like a large one.
         let work_bytes = script
             .len()
             .max(self.used_text_bytes.min(LARGE_REQUEST_BYTES));
@@ -257,9 +258,9 @@ impl<'r> Stream<'r> {
         Ok(results)
     }
 
-    /// Runs a batch's statement. In version 2, `@libsql/client` cannot ask whether SQLite has
-    /// rolled its transaction back, so the rest of the transaction would commit statement by
-    /// statement. It gets the error that it would raise itself in version 3.
+    /// Runs a batch's statement, unless it belongs to a transaction that SQLite has rolled back. In
+    /// version 2, `@libsql/client` cannot detect that, so the remaining statements would each
+    /// commit on their own. They get the error that the client raises itself in version 3.
     async fn step(&mut self, statement: Statement) -> Result<StatementResult, Error> {
         // The driver wants rows from the application's statements, and none from its own.
         let is_from_driver = !statement.wants_rows();
