@@ -70,7 +70,7 @@ impl Meter {
         work: impl FnOnce() -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let suspect = self.claim().suspect(Code::Sql(&[]));
-        // The outer result is the quarantine's refusal, and the inner one is that of `work`.
+        // The outer result comes from the quarantine, and the inner one from `work`.
         self.measure(|| self.evaluators.quarantine().run(&suspect, work))?
     }
 
