@@ -227,7 +227,8 @@ pub async fn run(
     Ok(())
 }
 
-/// Returns how many connections each port but that for HTTP may have, with a limit on open files.
+/// Returns the maximum number of connections for each of the gRPC, Redis and memcached ports.
+/// `files` is the limit on open files, half of which is divided among the enabled ports.
 fn connections_per_port(config: &ServerConfig, files: usize) -> usize {
     let addresses = [
         &config.listen,
@@ -346,14 +347,17 @@ pub(crate) fn node_config(
     }
 }
 
-/// Returns how many subscriptions over HTTP fit into a limit on open files. Even a low limit allows
-/// some.
+/// Returns the maximum number of subscriptions over HTTP that the limit on open files allows.
 fn subscriptions_by_files(files: usize) -> usize {
+    // Half of the files is for the other ports. Subscriptions get what ordinary HTTP connections
+    // and storage leave of the second half, but at least an eighth of all files, so that even a low
+    // limit allows some.
     let left = (files / 2).saturating_sub(HTTP_CONNECTIONS_MAX + STORAGE_FILES_MIN);
     left.max(files / 8)
 }
 
-/// Raises the limit on open files as far as the system allows, and returns it.
+/// Raises the limit on open files as far as the system allows, and returns it. Returns `usize::MAX`
+/// if the limit is unknown.
 fn raise_open_files_limit() -> usize {
     let (soft, hard) = match getrlimit(Resource::RLIMIT_NOFILE) {
         Ok(limits) => limits,
@@ -375,6 +379,7 @@ fn raise_open_files_limit() -> usize {
     usize::try_from(files).unwrap_or(usize::MAX)
 }
 
+/// Listens on an optional port. An empty address means that the port is disabled, and gives `None`.
 async fn listen_if_set(
     address: &str,
 ) -> Result<Option<(tokio::net::TcpListener, SocketAddr)>, ServeError> {

@@ -115,8 +115,9 @@ async fn accept(
                 stream,
             };
 
-            // A simulated node has one port, so the first byte tells the protocols apart. HTTP/2
-            // begins with a capital.
+            // A simulated node has one port, so the first byte tells the protocols apart:
+            // memcached's commands begin with a lowercase letter, Redis's with `*`, and HTTP/2 with
+            // a capital.
             match first_byte {
                 LINK_FIRST_BYTE => node.replication().serve_link(connection, None).await,
                 b'a'..=b'z' => cirrus_memcached::serve(&memcached, Box::new(connection), &()).await,

@@ -180,6 +180,8 @@ fn advertised_addresses(config: &ServerConfig) -> Result<(), ConfigError> {
     }
 }
 
+/// Checks the settings with which a node creates or joins a cluster: `node_id`, `expect` and
+/// `join`.
 fn founding(config: &ServerConfig) -> Result<(), ConfigError> {
     let expected = config.expect;
     let named = config.join.len();
@@ -227,7 +229,8 @@ fn audit(config: &ServerConfig) -> Result<(), ConfigError> {
     )
 }
 
-/// A provider needs all of its keys, issuer and audience. Without any of them, there is none.
+/// Checks the settings for an identity provider. `keys`, `issuer` and `audience` must either all be
+/// set, or all be empty, which means that no provider is used.
 fn identity_provider(config: &ServerConfig) -> Result<(), ConfigError> {
     let jwt = &config.jwt;
     let required = [

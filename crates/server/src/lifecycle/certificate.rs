@@ -36,7 +36,8 @@ pub(crate) fn without_tls(config: &ServerConfig) -> SecurityConfig {
     }
 }
 
-/// Returns the node's settings. With an invitation, first gets its certificate.
+/// Returns the node's security settings. If the node has an invitation but no certificate yet,
+/// first exchanges the invitation for one.
 pub(crate) async fn prepare(
     config: &ServerConfig,
     listening: &[SocketAddr],
@@ -94,8 +95,8 @@ fn check_may_run_without_tls(
     Ok(())
 }
 
-/// Takes away the rights of other users to an existing data directory. New directories never have
-/// them.
+/// Makes an existing data directory accessible only to its owner. A directory that the node creates
+/// has these permissions from the start.
 // Simulated nodes do not call this.
 #[allow(clippy::disallowed_methods)]
 fn close_directory(directory: &Path) {
@@ -173,7 +174,8 @@ async fn enroll(config: &ServerConfig, files: &Files) -> Result<(), ServeError> 
     let mut retries = ENROLL_RETRY.start();
     let mut logged_problem = String::new();
     loop {
-        // All nodes are asked before a refusal counts.
+        // A refusal of the invitation ends the attempts, but only after all other nodes in `join`
+        // have been asked, too.
         let mut refusal = None;
         let mut problem = String::new();
         for address in &config.join {

@@ -11,8 +11,8 @@ use tonic_health::server::HealthReporter;
 /// How often the node's state is checked. Requests do not depend on this, since they notice changes
 /// themselves.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// The same for a node that is ready. Each check visits all shards, so each of them adds to the
-/// interval.
+/// How often the state of a ready node is checked. Each check visits all shards, so the interval
+/// grows by `READY_LOOK_PER_SHARD` for each shard.
 const READY_LOOK_INTERVAL: Duration = Duration::from_millis(250);
 const READY_LOOK_PER_SHARD: Duration = Duration::from_millis(1);
 
@@ -36,7 +36,7 @@ pub(crate) enum State {
     Ready,
     /// The node is handing over its leadership and finishing its requests.
     Stopping,
-    /// The same, but the process will start again by itself.
+    /// The node is stopping, and its process will then start again by itself.
     Restarting,
     /// The node has failed, and a restart may help.
     Failed(String),

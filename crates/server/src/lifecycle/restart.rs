@@ -38,8 +38,8 @@ pub(crate) fn force_after_timeout(quarantine: &Quarantine, state: watch::Receive
 
 /// Runs the program again with the same arguments. Exits if that fails.
 pub(crate) fn restart_process() -> ! {
-    // If the file was replaced for an upgrade, only /proc still has this version. Otherwise its
-    // path keeps the name of the process.
+    // Prefer the executable's own path, since it preserves the name of the process. If an upgrade
+    // has replaced that file, the running version is only available through /proc.
     let path = std::env::current_exe().ok().filter(|path| path.exists());
     let mut command = Command::new(path.unwrap_or_else(|| PathBuf::from("/proc/self/exe")));
 

@@ -116,7 +116,8 @@ impl Running {
     }
 }
 
-/// Returns the provider whose tokens count and the source of its keys, if one is configured.
+/// Returns the identity provider whose JWTs the node accepts, and the file or URL with its public
+/// keys. Returns `None` if no provider is configured.
 fn identity_provider(jwt: &JwtSection) -> Option<(Provider, String)> {
     if jwt.keys.is_empty() {
         return None;

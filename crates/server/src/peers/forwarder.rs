@@ -29,8 +29,9 @@ pub(crate) struct GrpcForwarder {
 }
 
 impl GrpcForwarder {
-    /// At most `slow_streams` exports and queries are open at a time. None of them may hold up
-    /// another.
+    /// Creates a forwarder. `slow_streams` is the maximum number of exports and streaming queries
+    /// that are open at a time. It sets the size of the flow-control windows, so that a stream
+    /// whose reader stalls does not block the others.
     pub(crate) fn new(
         replication: &Replication,
         router: &Arc<Router>,

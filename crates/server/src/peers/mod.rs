@@ -40,7 +40,8 @@ pub(crate) async fn serve_links(
     }
 }
 
-/// Whether a node has opened a link. A link has no headers, so only its connection can show that.
+/// Returns whether a link was opened by a current or removed node of this cluster. A link has no
+/// headers, so only its connection is authenticated.
 fn is_from_peer(gateway: &Gateway, link: &Opened) -> bool {
     let credentials = HeaderCredentials {
         headers: &HeaderMap::new(),

@@ -28,7 +28,7 @@ static EXECUTE: MethodMetrics = MethodMetrics::new("Node/Execute");
 static JOIN: MethodMetrics = MethodMetrics::new("Node/Join");
 static HASH_REPLICA: MethodMetrics = MethodMetrics::new("Node/HashReplica");
 
-/// The sender has already chosen this node.
+/// Requests from other nodes are never forwarded, since the sender has already chosen this node.
 const MAY_FORWARD: bool = false;
 
 /// Returns the service for other nodes.
@@ -82,7 +82,8 @@ impl NodeService {
                     .query_inline(shard_id, &query, deadline, MAY_FORWARD)
                     .await?;
 
-                // A large answer without room is dropped, and read again once there is room.
+                // If the memory budget for unsent answers has no room for this one, free the
+                // answer, wait until there is room, and then run the query again.
                 let origin = extensions
                     .get::<RequestInfo>()
                     .and_then(RequestInfo::origin);
@@ -141,7 +142,8 @@ impl NodeService {
     }
 }
 
-/// Returns the id in the certificate of a request's sender, if it has shown that of a node.
+/// Returns the node id in the TLS certificate of a request's sender. Returns `None` if the sender
+/// has presented no node certificate.
 fn certified_node(extensions: &http::Extensions) -> Option<u64> {
     extensions
         .get::<RequestInfo>()?
@@ -151,7 +153,8 @@ fn certified_node(extensions: &http::Extensions) -> Option<u64> {
         .node_id()
 }
 
-/// Checks that a node with a certificate greets as itself.
+/// Checks that the node id in a greeting is the one in the sender's certificate, so that no node
+/// can impersonate another. Senders without a node certificate are not checked here.
 fn check_sender(extensions: &http::Extensions, greeting: Option<&Greeting>) -> Result<(), Failure> {
     let Some(certified_id) = certified_node(extensions) else {
         return Ok(());

@@ -17,8 +17,8 @@ use tower_service::Service as _;
 
 /// Maximum number of calls that are passed on at the same time.
 const CALLS_MAX: usize = 1024;
-/// The methods whose receiver believes the certificate of the connection. Passed on, they would let
-/// the sender speak as this node.
+/// The methods that identify their sender by the connection's certificate. If this node passed them
+/// on, the receiver would see this node's certificate, so the sender could impersonate it.
 const NEVER_PASSED_ON: [&str; 3] = ["InstallSnapshot", "Greet", "Join"];
 
 /// The calls that this node passes on.
@@ -38,6 +38,7 @@ impl PeerTransit {
         })
     }
 
+    /// Passes a request on to the node whose id is in `to`, and returns its streaming response.
     async fn call_next_node(
         &self,
         to: &HeaderValue,
@@ -59,8 +60,9 @@ impl PeerTransit {
                 .unwrap_or_else(|| Failure::new(Reason::OutcomeUnknown, broke_off(status)))
         })?;
 
-        // The answer's body keeps the permit until the stream ends. Its errors lose their causes,
-        // which HTTP/2 would pass on as if they concerned the caller's own connection.
+        // The answer's body holds the permit until the stream ends. Its errors are replaced by
+        // plain INTERNAL ones, since HTTP/2 would pass the original causes on as if they concerned
+        // the caller's own connection.
         let keep_permit = move |frame| {
             let _held = &permit;
             frame

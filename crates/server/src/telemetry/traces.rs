@@ -81,7 +81,8 @@ impl Traces {
     }
 }
 
-/// Follows the client's decision. Of the requests without one, traces one in `one_in`, or none if
+/// Returns the sampler that chooses which requests are traced. If a request's trace context has a
+/// sampling decision, that applies. Of the other requests, one in `one_in` is traced, or none if
 /// that is 0.
 fn sampler(one_in: u32) -> Sampler {
     let share = if one_in == 0 {
