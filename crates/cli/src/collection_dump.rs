@@ -230,8 +230,9 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
         }
     }
 
-    /// Reads a collection with a cursor. For each word that `command` takes for an element, `order`
-    /// has its index among the element's words in the reply to `scan`.
+    /// Reads a hash, set or sorted set with the cursor command `scan`, such as HSCAN, and adds
+    /// `command`s that insert its elements. `order` rearranges the words of each element: it lists
+    /// their indexes in the reply, in the order in which `command` takes them.
     async fn scan(&mut self, scan: &str, command: &'static str, order: &[usize]) -> Result<()> {
         let template = format!("{scan} ? COUNT {PAGE_ELEMENTS}");
 
@@ -285,7 +286,8 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
         // XADD accepts only increasing ids.
         entries.sort_by_cached_key(|entry| id_sort_key(&entry.id));
 
-        // Nothing else creates a stream that has no entries.
+        // Create the stream by adding and removing a temporary group. Without this, a stream that
+        // has no entries would not be created.
         for command in ["XGROUP CREATE new 0 MKSTREAM", "XGROUP DESTROY new"] {
             self.commands.push(words(command, &[]));
         }

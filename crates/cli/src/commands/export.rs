@@ -202,7 +202,8 @@ async fn version_line(client: &Client, library: Library) -> Result<Line, Command
         .get_library(library.name.clone(), library.version)
         .await?;
 
-    // A requirement that names its version in the source needs no pin.
+    // Only `require`s without a version need a pin. For those, the text in the source (`written`)
+    // is just the library's name.
     let pins = library
         .requires
         .into_iter()
@@ -316,8 +317,9 @@ async fn last_migration(client: &Client, database: &SqlDatabase) -> Result<u64, 
     info.map(|info| info.migration).ok_or(refusal)
 }
 
-/// Returns a database's file, and the number of the last migration that this file has had.
-/// `earlier` is that number at an earlier time.
+/// Exports a database's file, and returns it with the number of the last migration that was applied
+/// to it. `earlier` is that number as the caller has read it before, if it has. Passing it saves a
+/// request.
 pub(super) async fn file_and_migration(
     client: &Client,
     database: &SqlDatabase,

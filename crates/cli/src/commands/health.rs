@@ -22,7 +22,8 @@ pub(super) async fn run(global: &Global, address: &str, live: bool) -> Outcome {
 
     let Health { is_healthy, reason } = match ask(&url, timeout).await {
         Ok(health) => health,
-        // Docker knows only the exit codes 0 and 1, so a node that does not answer is no error.
+        // Docker's health checks allow only the exit codes 0 and 1. So a node that does not answer
+        // is reported as unhealthy (1), not as an error (2).
         Err(error) => Health {
             is_healthy: false,
             reason: format!("no answer: {:#}", anyhow::anyhow!(error)),
@@ -56,7 +57,7 @@ async fn ask(url: &str, timeout: Duration) -> reqwest::Result<Health> {
     })
 }
 
-/// Replaces an address that stands for all of the machine's with the loopback address.
+/// Replaces a wildcard address, such as 0.0.0.0, with the loopback address.
 fn reachable(address: &str) -> String {
     match address.parse::<SocketAddr>() {
         Ok(SocketAddr::V4(any)) if any.ip().is_unspecified() => format!("127.0.0.1:{}", any.port()),

@@ -114,7 +114,7 @@ fn lost_nodes(answer: &RecoverResponse) -> String {
         .join(",")
 }
 
-/// Returns the command that goes on with the survivors.
+/// Returns the command line that recovers the cluster from its surviving nodes.
 fn recovery_command(answer: &RecoverResponse) -> String {
     if answer.lost_node_ids.is_empty() {
         return "cirrus recover --accept-data-loss".to_owned();
@@ -177,6 +177,7 @@ fn advice_before_recovery(answer: &RecoverResponse) -> Vec<String> {
         ));
     }
 
+    // Node id 0 means that no replica of the shard has survived.
     let lacks_survivor = answer.shards.iter().any(|shard| shard.node_id == 0);
     let next_step = if lacks_survivor {
         "Some shards have no surviving replica, so the cluster cannot be recovered. Restore a \

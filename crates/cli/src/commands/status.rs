@@ -167,7 +167,8 @@ fn print_warnings(status: &StatusResponse) -> io::Result<()> {
 }
 
 fn node_row(node: &NodeStatus) -> [String; 13] {
-    // Without a node's details, its measurements are unknown, and a count of 0 may only mean that.
+    // If a node's details are missing, its measurements are unknown, and are left blank. So is a
+    // count of 0, which may then only mean that the count is unknown.
     let is_known = node.details.is_some();
     let if_known = |text: String| if is_known { text } else { String::new() };
     let count = |count: u32| {

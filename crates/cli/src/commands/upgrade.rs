@@ -113,8 +113,9 @@ pub(super) fn unsupported_level(level: u32) -> Option<String> {
     ))
 }
 
-/// Returns what `cirrus upgrade check` has against a restart of this node, as far as waiting can
-/// change it.
+/// Returns the problems of the other nodes that make it unsafe to stop this node now. Unlike
+/// `cirrus upgrade check`, this ignores the feature level and the number of voters, since waiting
+/// would not change them.
 pub(super) async fn obstacles_to_stopping(
     client: &Client,
     node_id: u64,
@@ -212,8 +213,8 @@ impl Nodes {
         Some(format!("does not reach node {other_id}"))
     }
 
-    /// Returns a running node to which the answering one has no link. Without a third node, these
-    /// two could not form a majority.
+    /// Returns the id of a running node that the answering node cannot reach, if there is one.
+    /// These two could not form a majority while a third node restarts.
     fn unreached_by(&self, answer: &StatusResponse) -> Option<u64> {
         for running in self.answers() {
             let node_id = running.answering_node_id;

@@ -77,13 +77,15 @@ async fn wait(
             Ok(status) => status,
             Err(error) => return Err(stopped_waiting(error.into(), &begun.url)),
         };
+        // `running` is the number of the running backup, or 0 if none is running.
         let running_target = status
             .targets
             .into_iter()
             .find(|target| target.url == begun.url && target.running != 0);
 
-        // Numbers begin again if a place was emptied, so an old backup may have the same number.
-        // The list of recent backups therefore counts only once this backup has stopped running.
+        // Backup numbers start over if the files at the URL were deleted, so an old backup may have
+        // the same number. Therefore search the recent backups only once this backup has stopped
+        // running.
         let running_number = running_target.as_ref().map(|target| target.running);
         if running_number != Some(begun.number)
             && let Some(backup) = find_complete(status.recent, begun)
@@ -132,7 +134,7 @@ fn explain_progress(target: &BackupTargetStatus) {
     }
 }
 
-/// Adds to an error that it ends only the waiting, and not the backup.
+/// Adds a note to an error: the command has stopped waiting, but the backup continues.
 fn stopped_waiting(error: CommandError, url: &str) -> CommandError {
     error.map_message(|message| {
         format!(

@@ -59,7 +59,8 @@ async fn set_schedule(global: &Global, every_ms: Option<u64>, keep: Option<Reten
     let schedule = match every_ms {
         Some(every_ms) => BackupSchedule {
             every_ms,
-            // `--keep all` is a retention without a rule. A schedule has no retention then.
+            // `--keep all` is parsed as a retention without a rule. A schedule expresses the same
+            // with `None`.
             keep: keep.or(earlier_keep).filter(|keep| keep.rule.is_some()),
         },
         None => BackupSchedule::default(),

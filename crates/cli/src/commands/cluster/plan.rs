@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often to print the progress if there is no terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Prints the plan. If the command `waits`, it does so once nothing is left to move or to split.
+/// Prints the plan. With `waits`, first waits until nothing is left to move or to split.
 pub(super) async fn run(global: &Global, waits: bool) -> Outcome {
     let client = global.client().await?;
     if waits {
@@ -58,7 +58,7 @@ pub(super) struct Change {
     pub(super) command: Option<String>,
 }
 
-/// What a node is at the end of a change.
+/// The state that a node must reach for a change to be complete.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Goal {
     Active,
@@ -227,7 +227,7 @@ pub(in crate::commands) async fn wait(
     }
 }
 
-/// Adds to an error that it ends only the waiting, and not the change.
+/// Adds a note to an error: the command has stopped waiting, but the change continues.
 fn stopped_waiting(error: ClientError) -> CommandError {
     CommandError::from(error).map_message(|message| {
         format!("{message}. The cluster goes on by itself: `cirrus cluster plan --wait` follows it")

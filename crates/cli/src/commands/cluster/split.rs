@@ -25,8 +25,8 @@ pub(super) async fn run(global: &Global, arguments: SplitArgs) -> Outcome {
         dry_run: options.dry_run,
     };
     if arguments.shard.is_some() {
-        // With the resulting number of shards in it, the request splits only once, however often it
-        // has to be sent.
+        // Make the request idempotent: if it names the resulting number of shards, a retry does not
+        // split the shard a second time.
         request.shard_count = count_after_split(&client, request).await?;
     }
 

@@ -34,8 +34,8 @@ pub(crate) async fn run(global: &Global, arguments: VerifyArgs) -> Outcome {
     verdict(&shards)
 }
 
-/// The exit status is 1 if replicas differ, since that is an answer. It is 2 if some could not be
-/// compared, since the answer is then unknown.
+/// Returns the outcome of the command. The exit status is 1 if replicas differ, and otherwise 2 if
+/// some could not be compared.
 fn verdict(shards: &[VerifyResponse]) -> Outcome {
     let different = list_shards(shards, VerifyOutcome::Different);
     if !different.is_empty() {

@@ -38,8 +38,8 @@ use crate::scheduling::processors;
 
 /// Number of lines to show from the end of a failed node's log.
 const LOG_LINES: usize = 10;
-/// How long a request to start a running node waits for its end, since it may have been killed just
-/// before.
+/// How long to wait for a node to exit if it is still running when it is to be started again. It
+/// may have been killed just before.
 const EXIT_WAIT: Duration = Duration::from_secs(3);
 
 /// Starts a cluster, says how to use it once it is ready, and runs it until a signal arrives.

@@ -28,6 +28,7 @@ pub(super) async fn run(
 ) -> Outcome {
     let dev = find_dev(data_dir).map_err(CommandError::local)?;
     let cluster = dev.cluster.clone();
+    // The outer error is a failure of the socket. The inner one says why the node did not start.
     let started = dev.start_node(node_id)?;
     let (pid, log) = started.map_err(CommandError::local)?;
 

@@ -18,11 +18,12 @@ use crate::output::{self, cell, time};
 
 /// How far back the search reaches by default.
 const SEARCHED_MS: u64 = 24 * 3600 * 1000;
-/// A data shard's clock may be behind the catalog's.
+/// A search that begins at a library's upload starts this much earlier, since a data shard's clock
+/// may be behind the catalog's.
 const SKEW_MS: u64 = 10_000;
 
-/// Follows whether a user's data contains one of the changes that are to be undone. A restore may
-/// take them out, or bring them back.
+/// Tracks whether a user's data is damaged, which means that it contains one of the changes that
+/// are to be undone. A restore may remove these changes, or bring them back.
 #[derive(Default)]
 struct Damage {
     /// The changes that have altered what [`Damage::begins_after`] returns, in their order.
@@ -188,7 +189,7 @@ impl<'a> Search<'a> {
         )))
     }
 
-    /// Returns the answer that the search has found no change of `whom`.
+    /// Returns the error for a search that has found no change to the data of `whom`.
     fn nothing_found(&self, whom: &str) -> CommandError {
         let author = self.author();
         let since = time(self.since_ms);

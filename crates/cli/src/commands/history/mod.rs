@@ -161,8 +161,8 @@ fn shell_word(name: &Bytes) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-/// Says from when the history is complete. With 0, it reaches back far enough, and this says
-/// nothing.
+/// Warns that the history is complete only from `begins_at_ms` on. Prints nothing for 0, which
+/// means that it covers the whole requested period.
 fn explain_beginning(begins_at_ms: u64) {
     if begins_at_ms != 0 {
         output::explain(format!(

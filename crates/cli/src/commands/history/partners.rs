@@ -9,7 +9,8 @@ use serde_json::{Map, Value, json};
 use crate::arguments::Format;
 use crate::output::{self, cell, insert_bytes, time_with_ms};
 
-/// What a restore does with the partners.
+/// What a restore does with the partners: the other users who took part in the transactions that it
+/// undoes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Treatment {
     /// They are restored too, because of `--with-partners`.

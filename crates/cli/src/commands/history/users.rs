@@ -84,8 +84,8 @@ pub(crate) async fn restore(global: &Global, arguments: RestoreUserArgs) -> Outc
     run(global, &client, request).await
 }
 
-/// Checks the name for a copy of a user, and returns it. An empty name or the user's own would
-/// change the user, although a copy was asked for.
+/// Checks the name for a copy of a user, and returns it. Refuses an empty name and the user's own,
+/// since with those the request would overwrite the user instead of making a copy.
 fn name_of_copy(user: &Bytes, name: Bytes) -> Result<Bytes, CommandError> {
     if name.is_empty() || name == user {
         return Err(CommandError::local("the copy needs a name of its own"));

@@ -44,7 +44,7 @@ pub(crate) async fn run(global: &Global, arguments: WatchArgs) -> Outcome {
 
         position = message.position;
         for change in &message.changes {
-            // Changes of nothing but databases are not shown.
+            // Skip changes that affect only databases.
             if !change.keys.is_empty() {
                 print(global.output, change, &position)?;
             }
@@ -63,7 +63,8 @@ fn follow_request(arguments: WatchArgs, format: Format) -> FollowRequest {
         None => arguments.since.map(Start::SinceMs),
     };
     let batch_size = match format {
-        // Each change is printed with its position, which only a message of its own gives it.
+        // JSON output has a position for each change, but a message has only one position. So ask
+        // for one change per message.
         Format::Json => 1,
         // The node chooses the size.
         Format::Table => 0,

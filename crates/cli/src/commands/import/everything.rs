@@ -165,8 +165,8 @@ fn split_into_runs(entries: Vec<(u64, Item)>) -> Vec<Run> {
     runs
 }
 
-/// Only a cluster can check definitions, since they depend on each other. A dry run has checked
-/// their fields.
+/// A dry run counts all definitions as stored. Parsing has checked their fields, and only a cluster
+/// could check more, since definitions depend on each other.
 impl Sink<Line> for Checks {
     async fn store(&self, lines: Vec<(u64, Line)>) -> Result<Stored, ClientError> {
         Ok(Stored {
@@ -400,7 +400,8 @@ async fn put_schema(client: &Client, request: SqlPutSchemaRequest) -> Result<Eff
     }
 }
 
-/// Uploads a version of a library under its old number, unless the cluster has it already.
+/// Uploads a version of a library under the number that it has in the export, unless the cluster
+/// has it already.
 async fn upload_version(
     client: &Client,
     request: UploadLibraryRequest,
@@ -409,7 +410,8 @@ async fn upload_version(
     let version = u64::from(request.version);
     match client.admin().get_library(name, version).await {
         Ok(found) if found.source == request.source => return Ok(Effect::Existing),
-        // The number belongs to other code. The upload's error reports that.
+        // The cluster has a different source under this version number. Go on, so that the upload
+        // fails and reports the conflict.
         Ok(_) => {}
         // The cluster has no such version.
         Err(error) if is_refused(&error) => {}

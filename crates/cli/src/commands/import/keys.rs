@@ -210,8 +210,9 @@ pub(super) fn is_refused(error: &ClientError) -> bool {
         return false;
     };
 
-    // Below feature level 3, a split can separate a batch's keys, which causes CROSS_SHARD. No
-    // earlier attempt has stored such a batch, or the cluster would have repeated its reply.
+    // CROSS_SHARD counts as having no effect even if an earlier attempt's outcome is unknown. It
+    // occurs below feature level 3, when a split has separated a batch's keys. If an earlier
+    // attempt had stored the batch, the cluster would have repeated that attempt's reply.
     let had_no_effect = !error.outcome_unknown || reason == Reason::CrossShard;
     had_no_effect && reason.advice() == Advice::FixRequest
 }

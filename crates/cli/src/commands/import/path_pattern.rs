@@ -70,8 +70,9 @@ impl PathPattern {
             .any(|group| group == Some(name))
     }
 
-    /// Returns the database at a path, or `None` if the path does not match the pattern. The user
-    /// is empty if the pattern has none.
+    /// Returns the name of the database at a path, or `None` if the path does not match the
+    /// pattern. The error means that it matches, but has an invalid dbname or dbfile. The user is
+    /// empty if the pattern has none.
     pub(super) fn database(&self, path: &[u8]) -> Option<Result<SqlDatabase, String>> {
         let fields = self.expression.captures(path)?;
         Some(self.database_from(&fields))

@@ -23,7 +23,8 @@ use crate::commands::cluster::plan;
 use crate::failure::CommandError;
 use crate::{first_certificates, output};
 
-/// A node with data must not wait for the cluster, which may need it for a majority.
+/// Time limit for asking the cluster whether this node was removed. It is short, since the cluster
+/// may be unable to answer until this node has started and completes a majority.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Gives the pod's volume a certificate, unless it belongs to a node that has one.
@@ -55,7 +56,8 @@ pub(super) async fn run(global: &Global, pod: &Pod, data_dir: &Path) -> Result<(
         }
     }
 
-    // A certificate from an interrupted start may be that of a cluster which never came to be.
+    // Delete any certificate that an interrupted start has left. It may belong to a cluster that
+    // was never created.
     remove_directory(files.path())?;
     let attempt = async || install_certificate(global, pod, &secret, &files).await;
     let node_id = retry_forever(attempt).await?;
@@ -109,8 +111,8 @@ async fn was_removed(global: &Global, node_id: u64) -> bool {
     false
 }
 
-/// Moves a removed node's data directory out of the way, in place of any earlier one. It is not
-/// deleted, since a node that a recovery has given up may have writes that no other has.
+/// Renames a removed node's data directory, and replaces any that was set aside earlier. The data
+/// is kept, since a node that `cirrus recover` has removed may have writes that no other node has.
 fn set_aside(data_dir: &Path, node_id: u64) -> io::Result<()> {
     let aside = data_dir.with_extension("removed");
     remove_directory(&aside)?;

@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// its restart may be the repair.
 const UNREADY_MAX: Duration = Duration::from_secs(10);
 
-/// The state of one pod's end.
+/// The state of the pre-stop hook while it delays a pod's termination.
 struct Stop<'p> {
     pod: &'p Pod,
     api: Api,
@@ -92,14 +92,15 @@ impl LocalNode {
 }
 
 impl Stop<'_> {
-    /// Takes the next step. Returns why the node must go on, or `None` if it may stop.
+    /// Makes one attempt to prepare the node for stopping. Returns the reason why it must keep
+    /// running for now, or `None` if it may stop.
     async fn obstacle(&mut self, global: &Global) -> Option<String> {
         match self.replicas().await {
             // All pods go, so there is no cluster to keep available.
             Ok(0) => return None,
             Ok(replicas) => self.is_surplus = self.pod.ordinal >= replicas,
-            // Without an answer, a shrinking StatefulSet looks like a restart, after which several
-            // pods would be gone for good.
+            // Keep waiting. Without the number of replicas, a scale-down could be mistaken for a
+            // restart, and several nodes would stop for good without having been removed.
             Err(error) => {
                 return Some(format!(
                     "Kubernetes does not say whether it returns: {}",
@@ -124,7 +125,8 @@ impl Stop<'_> {
         }
     }
 
-    /// Notes that the node is not ready. That holds it back, but only for [`UNREADY_MAX`].
+    /// Returns the reason to keep an unready node running. Returns `None`, which lets it stop, once
+    /// it has been unready for [`UNREADY_MAX`].
     fn obstacle_while_unready(&mut self) -> Option<String> {
         let unready_since = self.unready_since.get_or_insert_with(Instant::now);
         if unready_since.elapsed() < UNREADY_MAX {
@@ -152,8 +154,8 @@ impl Stop<'_> {
         Ok(stateful_set["spec"]["replicas"].as_u64().unwrap_or(1))
     }
 
-    /// Works towards the end of a node that is ready: its removal if the pod is surplus, and
-    /// otherwise its restart. Returns what is still in the way.
+    /// Prepares a ready node for stopping: for its removal if the pod is surplus, and otherwise for
+    /// its restart. Returns the reasons why it cannot stop yet.
     async fn prepare(
         &mut self,
         client: &Client,

@@ -122,7 +122,8 @@ async fn drain_or_remove(
     nodes: &[NodeStatus],
 ) -> Result<(), CommandError> {
     for node in nodes {
-        // A node that runs is removed by its pod when that ends. A node that is down may not be.
+        // A running node is only drained, since its pod's pre-stop hook removes it. For a node that
+        // is down, the hook may not do that, so it is removed here.
         if node.reachable {
             let request = DrainNodeRequest {
                 node_id: node.node_id,

@@ -47,8 +47,8 @@ async fn set_up(
         create_cluster(&client, api, name, founders).await?;
     }
 
-    // Applications can only trust the cluster from here on, when no second one can have its
-    // authority any more.
+    // Publish the CA certificate for applications only now. The CA's key has left the Secret, so no
+    // second cluster can be created with the same CA.
     let config_map = credentials::config_map(name, secret.path())?;
     api.apply(&config_map).await?;
 
@@ -85,6 +85,7 @@ async fn create_cluster(
 
     // The key may only go once the cluster is ready, since it has stored its authority by then.
     check_ready(client).await?;
+    // In a merge patch, null deletes the field.
     let without_key = credentials::secret(name, json!({ "ca.key": null }));
     api.merge(&without_key).await?;
 
@@ -128,8 +129,8 @@ async fn set_up_backups(
         url: url.to_owned(),
         ..Default::default()
     };
-    // The cluster has written to the new place by the time it answers, so a wrong URL does not cost
-    // it the old archive.
+    // Try the new URL before stopping the old archive. The cluster writes there before it answers,
+    // so a wrong URL fails here and leaves the old archive running.
     let begun = client.admin().create_backup(request.clone()).await?;
     if !begun.is_archive {
         // The cluster has another archive, for which the empty URL stands. Once that is stopped,
@@ -138,7 +139,7 @@ async fn set_up_backups(
         client.admin().create_backup(request).await?;
     }
 
-    // `all` is a retention without a rule. A schedule has no retention then.
+    // `all` is parsed as a retention without a rule. A schedule expresses the same with `None`.
     let has_rule = options.backup_keep.rule.is_some();
     let schedule = BackupSchedule {
         every_ms: options.backup_every,

@@ -150,6 +150,7 @@ fn explain(answer: &CallResponse) {
     }
 
     if let Some(dry_run) = &answer.dry_run {
+        // An empty report has neither effects nor a failure.
         if *dry_run == DryRun::default() {
             output::explain("it would write nothing");
         } else if dry_run.failure.is_none() {

@@ -99,8 +99,8 @@ async fn change(
     action: TimerAction,
 ) -> Outcome {
     let client = global.client().await?;
-    // A timer that keeps setting itself is a new one by the time of the change. The user still
-    // means to drop it, unless it was chosen by its state.
+    // A timer that sets itself again may be replaced between the listing and the change. Drop its
+    // replacement, too, unless the timers were selected by their state.
     let includes_renewed =
         action == TimerAction::Drop && request.state() == TimerState::Unspecified;
 

@@ -91,8 +91,9 @@ async fn print_merged(
     Ok(())
 }
 
-/// Follows one node. After an interruption, goes on with the events that it has kept meanwhile.
-/// Returns only for a request that ends at the present, and then says whether nothing was missing.
+/// Streams one node's audit events into `batches`. After an interruption, reconnects and resumes
+/// after the last event received. With `until_now`, makes only one attempt, and returns whether it
+/// got all events. Otherwise, it returns only if the node refuses the request.
 async fn follow_node(
     client: &Client,
     node: &NodeStatus,
@@ -123,7 +124,8 @@ async fn follow_node(
             .follow_audit(&node.address, request, pass_on)
             .await;
 
-        // The other nodes' events must not wait for a stream that has ended.
+        // Send an empty batch, which tells the printer to stop waiting for this node's past events.
+        // Otherwise it would hold back those of the other nodes.
         let events = Vec::new();
         let _ = batches.send(Batch { node_id, events }).await;
 

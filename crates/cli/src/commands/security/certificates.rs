@@ -164,8 +164,8 @@ async fn issue(
     Ok(issued.expires_at_ms)
 }
 
-/// Replaces the certificate with which this command runs, so that a rotation does not shut its
-/// administrator out.
+/// Renews the account certificate that this command uses, so that rotating the authority does not
+/// lock the administrator out.
 async fn renew_own(global: &Global) -> Result<(), CommandError> {
     if let Some(directory) = &global.target()?.credentials
         && let Some(Holder::Account { name, .. }) = certificate_holder(directory)

@@ -21,6 +21,7 @@ const COPY_AGAIN: &str = "\n\n\
 
 /// Returns a paragraph that asks an operator to destroy a key, with the blank line before it.
 fn abandoned_key_paragraph(key: &AbandonedKey) -> String {
+    // Node id 0 means that the key belongs to the cluster from which this one was restored.
     let origin = match key.node_id {
         0 => "The cluster from whose backup this one was restored has it, and needs it as long as \
               it runs"

@@ -13,7 +13,7 @@ use crate::arguments::{AuthCommand, Global, TokenArgs, TokenCommand};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes, on_one_line, time};
 
-/// No account's name is this long, and every token is longer.
+/// An argument of up to this length is taken as an account's name, and a longer one as a token.
 const NAME_BYTES_MAX: usize = 64;
 /// The length of a token's id, in hexadecimal digits.
 const ID_DIGITS: usize = 16;

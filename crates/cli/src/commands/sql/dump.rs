@@ -37,7 +37,8 @@ fn write_statements(file: &[u8], migration: u64, out: &mut dyn Write) -> Result<
 
 /// Writes the statements between BEGIN and COMMIT.
 fn write_contents(file: &[u8], out: &mut dyn Write) -> Result<()> {
-    // SQLite ignores the CHECK constraints of a read-only database.
+    // Open the copy as writable. SQLite ignores the CHECK constraints of a read-only database, so
+    // `breaks_checks` would find no violations.
     let read_only = false;
     let mut connection = Connection::open_in_memory()?;
     connection.deserialize_read_exact(MAIN_DB, file, file.len(), read_only)?;
@@ -269,8 +270,9 @@ impl Dump<'_> {
             terminator(sql).with_context(|| format!("the statement of {name} has no end"))?;
         writeln!(self.out, "{sql}{terminator}")?;
 
-        // Its strings may have lost invalid bytes, and SQLite's shell drops carriage returns at the
-        // ends of lines. The stored text is then put into the schema afterwards.
+        // The statement above may not reproduce its string literals exactly: invalid bytes were
+        // replaced, and SQLite's shell drops carriage returns at the ends of lines. In that case,
+        // also write an UPDATE that puts the exact text into the schema.
         let has_strings = sql.contains('\'');
         let may_be_inexact = sql.contains('\u{fffd}') || sql.contains("\r\n");
         if has_strings && may_be_inexact {

@@ -18,6 +18,7 @@ const SCALE: f64 = f64::from_bits((1023 + 600) << 52);
 /// The characters that end a line, with the escapes that stand for them in a literal.
 const LINE_BREAKS: [(char, &str); 2] = [('\n', "\\n"), ('\r', "\\r")];
 
+/// Returns an SQL expression that SQLite evaluates to exactly this floating-point number.
 pub(super) fn real(value: f64) -> String {
     // SQL has no word for infinity, but SQLite reads a number that overflows as such.
     if value.is_infinite() {

@@ -38,7 +38,8 @@ pub(super) fn precedes_dump(sql: &str) -> bool {
     name.is("foreign_keys") && value.is_any(&["off", "0"])
 }
 
-/// Whether the statements only fill a database, and begin with an empty one.
+/// Returns whether the statements look like a dump: all are of kinds that dumps contain, and the
+/// first one that is not a pragma defines a schema object.
 pub(super) fn is_dump(statements: &[String]) -> bool {
     let first_change = statements.iter().find(|sql| !begins_with(sql, &["pragma"]));
     if let Some(sql) = first_change
@@ -54,7 +55,7 @@ fn may_be_in_dump(sql: &str) -> bool {
         return tokens(sql).nth(1).is_some_and(|name| name.is_any(&PRAGMAS));
     }
 
-    // The file that is built from a dump would lack temporary objects.
+    // Temporary objects are ruled out, since the file that is built from a dump would lack them.
     let keywords = ["create", "insert", "update", "delete", "analyze", "reindex"];
     begins_with(sql, &keywords) && !is_temporary(sql)
 }

@@ -102,6 +102,7 @@ async fn query(global: &Global, arguments: QueryArguments) -> Outcome {
         consistency: ReadConsistency::from(arguments.consistency).into(),
     };
     let parts = global.client().await?.raw().stream_sql(request);
+    // The outer error is one in printing, and the inner one is the query's.
     let query_outcome = results::print_parts(global.output, parts).await?;
     query_outcome?;
     Ok(ExitCode::SUCCESS)

@@ -39,7 +39,7 @@ pub(super) async fn run(
     if action == RolloutAction::Watch && options != SqlRolloutOptions::default() {
         return Err(CommandError::local("watch changes nothing: use resume"));
     }
-    // A promotion goes on to all users, unless it names a further canary.
+    // `promote` extends the rollout to all users, unless `--canary` names a percentage.
     if action == RolloutAction::Promote && options.percent.is_none() {
         options.percent = Some(100);
     }

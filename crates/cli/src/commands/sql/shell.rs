@@ -269,7 +269,8 @@ impl Shell {
 
         self.typed.push_str(line);
         self.typed.push('\n');
-        // Do not search a long statement again for a line that ends neither it nor a comment.
+        // Avoid parsing a long statement again for each of its lines: only a line with `;` or `*/`
+        // can end a statement or a comment.
         let may_end_something = line.contains(';') || line.contains("*/");
         if continues_statement && !may_end_something {
             return Ok(());
@@ -493,7 +494,7 @@ impl Shell {
         }
     }
 
-    /// Prints an error after which a script must not go on. A person may.
+    /// Prints an error, and ends the shell if it runs a script. An interactive shell continues.
     fn report_and_end_script(&mut self, mut error: CommandError) {
         self.failed = true;
         if self.is_script {
@@ -527,6 +528,8 @@ impl Shell {
         Ok(())
     }
 
+    /// Reports an unsupported dot command. If it would have changed what later statements do, a
+    /// script ends here.
     fn refuse_command(&mut self, command: &str) {
         let problem = format!("there is no command {command}; .help lists them");
         let name = command.split_whitespace().next().unwrap_or_default();

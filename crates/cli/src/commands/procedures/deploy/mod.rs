@@ -146,7 +146,8 @@ impl Deployment {
         !changes_schema && self.changed_libraries() == 0
     }
 
-    /// Prints what would be deployed. `outcome` says in JSON why it is not.
+    /// Prints the plan without deploying it. `outcome` is the value for the JSON field of that
+    /// name: "planned" for a dry run, or "unchanged".
     fn report_plan(&self, format: Format, outcome: &str) -> io::Result<()> {
         if format == Format::Json {
             let mut libraries = Vec::new();
@@ -245,6 +246,7 @@ async fn count_line_changes(
             answer.source
         }
         (Change::New, _) => Bytes::new(),
+        // The source is unchanged, so it is compared with itself.
         _ => library.source.clone(),
     };
 

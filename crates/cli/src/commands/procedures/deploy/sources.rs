@@ -84,8 +84,8 @@ pub(super) async fn read(
         missing: RefCell::default(),
     };
 
-    // The linker cannot wait for the cluster. So it fails, what it lacked is fetched, and it runs
-    // again, until it lacks nothing that has not been requested yet.
+    // The linker is synchronous, so it cannot fetch libraries from the cluster. Instead, run it,
+    // fetch the libraries that it did not find, and repeat until no new one is missing.
     let mut requested: BTreeSet<LibraryReference> = BTreeSet::new();
     loop {
         let linked = link(&sources, &names);
@@ -125,7 +125,8 @@ fn link(sources: &Sources, names: &[String]) -> Result<Vec<LocalLibrary>, Failur
     for name in names {
         let linked = linker.find(name, None)?;
         for library in linked.required.iter().chain([&linked.source]) {
-            // A library that is required in a numbered version is not the one to deploy.
+            // Only the directory's own libraries are deployed. They have version 0, unlike a
+            // library that is required with a version number.
             let is_local = library.version == 0 && names.contains(&library.name);
             let is_listed = libraries.iter().any(|listed| listed.name == library.name);
             if is_local && !is_listed {
