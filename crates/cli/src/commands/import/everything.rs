@@ -266,8 +266,8 @@ async fn has_library(client: &Client, name: &str) -> Result<bool, ClientError> {
     Ok(libraries.iter().any(|library| library.name == name))
 }
 
-/// Returns whether the cluster has a line's schema or schedule, or else SPHiveDB's settings. For
-/// libraries, see [`has_library`].
+/// Returns whether the cluster already has the schema, schedule or SPHiveDB settings that a line
+/// defines. Other lines are never passed here. For libraries, see [`has_library`].
 async fn is_present(client: &Client, line: &Line) -> Result<bool, ClientError> {
     match line {
         Line::Schema { dbname, .. } => {
@@ -279,10 +279,16 @@ async fn is_present(client: &Client, line: &Line) -> Result<bool, ClientError> {
             let mut schedules = statuses.into_iter().filter_map(|status| status.schedule);
             Ok(schedules.any(|schedule| schedule.name == *name))
         }
-        _ => {
+        Line::Sphivedb { .. } => {
             let answer = client.admin().list_schemas_with_dbfiles().await?;
             Ok(answer.sphivedb_dbfiles.is_some())
         }
+        Line::LibraryVersion { .. }
+        | Line::Library { .. }
+        | Line::Begin { .. }
+        | Line::Collection { .. }
+        | Line::Database { .. }
+        | Line::End { .. } => Err(Failure::internal("this line cannot be looked up").into()),
     }
 }
 
