@@ -84,7 +84,7 @@ impl CallControl {
         self.killed.clone()
     }
 
-    /// Shows this call as the running one, under the next number.
+    /// Records that this call is now running, and gives it the next sequence number.
     pub(crate) fn begin(&self, invocation: &Invocation<'_>) {
         let mut state = self.state.lock();
         state.is_running = true;

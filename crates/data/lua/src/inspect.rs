@@ -103,8 +103,9 @@ struct Loaded {
     requires: Vec<Requirement>,
 }
 
-/// Runs a library's top level. Whenever it requires a library that is not pinned yet, pins that
-/// library and starts again.
+/// Runs a library's top level to find its exports and requirements. Whenever it requires a library
+/// that is not loaded yet, chooses that library's version (pins it), loads it, and runs the top
+/// level again.
 fn load(
     machine: &VirtualMachine,
     name: &str,
@@ -120,7 +121,8 @@ fn load(
         let require = machine.require(&requires, &modules).map_err(to_failure)?;
         let outcome = load_once(machine, name, bytecode, &require);
 
-        // These two come before the outcome, since the source may have caught their errors.
+        // A timeout and a missing library take precedence over the outcome, since the source may
+        // have caught their errors.
         if machine.budget().is_exhausted() {
             let limit = Duration::from_millis(limits.call_cpu_ms);
             let message = format!("{name} did not finish loading within {limit:?}");

@@ -280,12 +280,12 @@ impl Runtime {
         self.memory_bytes = machine.taken_bytes();
 
         let was_killed = self.control.killed().load(Ordering::Relaxed);
-        // Asked once. If its patience ended between two readings of the clock, a quick call would
-        // time out instead of moving.
+        // The budget is checked only once. If `patience` ran out between two checks, a quick call
+        // would fail with a timeout instead of being repeated on its own thread.
         let is_exhausted = budget.is_exhausted();
 
-        // A call that was stopped because other tasks must not wait for it, or for the disk, runs
-        // again on its own thread.
+        // With `patience`, the call shares its thread with other tasks. If it was stopped so that
+        // they need not wait for it or for the disk, it is repeated on its own thread.
         let others_wait = invocation.patience.is_some();
         let was_stopped = is_exhausted || access.fault.is_some();
         let must_move = others_wait && was_stopped;
@@ -299,7 +299,8 @@ impl Runtime {
             access.log.release();
         }
 
-        // These two come before the script's result, since the script may have caught their errors.
+        // An exhausted budget and a fault of the node take precedence over the script's result,
+        // since the script may have caught their errors.
         if is_exhausted {
             let cpu_limit = Duration::from_millis(limits.call_cpu_ms);
             return Err(call_timeout(&library.name, function, cpu_limit));
@@ -394,8 +395,9 @@ impl Runtime {
         }
     }
 
-    /// Ends a call that [`cirrus_guarded_stack::supervise`] has aborted. Leaks all that the call
-    /// may have left half changed.
+    /// Makes the runtime usable again after [`cirrus_guarded_stack::supervise`] has aborted a call.
+    /// The virtual machine, the libraries and the extension's state are leaked instead of dropped,
+    /// since the call may have left them half changed.
     pub fn reset_after_abort(&mut self) {
         let machine = self.machine.take();
         let libraries = std::mem::take(&mut self.libraries);

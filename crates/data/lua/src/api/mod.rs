@@ -281,6 +281,7 @@ impl<'a, 'v> Access<'a, 'v> {
     fn note_error(&mut self, operation: &Operation, raised: Raised) -> mlua::Result<String> {
         let (text, failure) = match raised {
             Raised::Lua(error) => return Err(error),
+            // Wrong arguments are an ordinary error of the script, with no failure to remember.
             Raised::Misuse(problem) => return Ok(format!("{}: {problem}", operation.name)),
             Raised::Status { text, failure } => (text, failure),
             Raised::Failure(failure) => {

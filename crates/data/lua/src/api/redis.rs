@@ -67,6 +67,7 @@ fn run(access: &mut Access<'_, '_>, arguments: &[Value]) -> cirrus_redis_command
 }
 
 impl TimeLimit for CpuBudget {
+    /// Fails once the call's budget is used up, however much work the command has done.
     fn check(&self, _work: usize) -> Result<(), Failure> {
         if self.is_exhausted() {
             return Err(Failure::new(Reason::CallTimeout, "out of CPU time"));
