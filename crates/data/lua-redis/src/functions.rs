@@ -24,11 +24,12 @@ fn function_field(name: &[u8]) -> Bytes {
     names::stored(FUNCTION_PREFIX, &name.to_ascii_lowercase())
 }
 
+/// Whether the command runs as in a Redis Cluster, where keys get no database prefix.
 fn is_cluster(context: &Context<'_, '_>) -> bool {
     context.prefix.is_empty()
 }
 
-/// Runs a command on the hash.
+/// Runs a Redis command on the hash that stores the libraries. `arguments` follow its key.
 fn call_on_hash(
     context: &mut Context<'_, '_>,
     command: &'static str,
@@ -38,7 +39,7 @@ fn call_on_hash(
     let words = [&[command.into(), key], arguments].concat();
     let spec = table::find(&words)?;
 
-    // The key is a stored one already, so the command must not add the database's prefix.
+    // The key is already in its stored form, so the command must not add the database's prefix.
     let prefix = std::mem::take(&mut context.prefix);
     let outcome = context.call(spec, &words);
     context.prefix = prefix;
@@ -69,7 +70,7 @@ fn read_entries(context: &mut Context<'_, '_>) -> Result<Vec<Entry>> {
     Ok(entries)
 }
 
-/// Runs the library that has a function, and returns that function.
+/// Finds the function with this name for FCALL. Its library's source is run to define it.
 pub(crate) fn find(
     machine: &mut Machine,
     context: &mut Context<'_, '_>,
@@ -174,13 +175,15 @@ pub(crate) fn delete(context: &mut Context<'_, '_>, name: &[u8]) -> Result<Reply
     let library = library_field(name);
     let mut fields = Vec::new();
     for Entry { field, value } in read_entries(context)? {
+        // The library's own entry has this field, and its functions' entries have it as value.
         if field == library || value == library {
             fields.push(field);
         }
     }
 
     if fields.is_empty() {
-        // Another master of the Redis Cluster has had the same command.
+        // Clients of a Redis Cluster send this to every master, and all masters share the
+        // libraries, so another master may have deleted it already.
         if is_cluster(context) {
             return Ok(Reply::OK);
         }

@@ -71,8 +71,8 @@ pub(crate) struct Machine {
     vm: VirtualMachine,
     /// What `environment.luau` returns.
     exports: Table,
-    /// By source, so that nobody can put code under another's hash. The one that was used last
-    /// comes last.
+    /// The cache of compiled code, the most recently used last. The key is the source, not its
+    /// hash, so that a hash collision cannot substitute other code.
     compiled: LinkedHashMap<Vec<u8>, Compiled>,
 }
 
@@ -134,8 +134,9 @@ impl ExtensionState for Stateless {
     fn end_call(&mut self) {}
 }
 
-/// The environment must not be marked as safe: Luau would then use the names that it has found
-/// among the procedures' globals.
+/// Compiles a source to a function whose globals are `environment`. That table must not be marked
+/// as safe: Luau would then use the values that it has looked up among the procedures' globals
+/// instead.
 fn load(lua: &Lua, environment: Table, chunk_name: &str, source: &[u8]) -> mlua::Result<Function> {
     let levels = Levels {
         optimization: 1,
@@ -224,7 +225,8 @@ impl Machine {
         self.compiled.keys().map(Vec::len).sum()
     }
 
-    /// Starts the limits of one command. A transaction's scripts share their time.
+    /// Starts to enforce the limits for one command. The scripts of a transaction share one CPU
+    /// time limit, so this one gets what the earlier ones have left.
     pub(crate) fn begin(&self, context: &Context<'_, '_>) -> Result<()> {
         let limits = context.transaction().limits();
         let allowed_ms = limits.call_cpu_ms * SCRIPT_CPU_FACTOR;
@@ -237,7 +239,8 @@ impl Machine {
         self.vm.begin(&remaining, None).map_err(failure)
     }
 
-    /// Fails if the command has run out of time, whatever it has returned.
+    /// Charges the command's CPU time to `context`. Fails if the command has exceeded its limit of
+    /// time or work, whatever it has returned.
     pub(crate) fn end(&self, context: &mut Context<'_, '_>) -> Result<()> {
         let used = self.vm.budget().used();
         context.script_time += used;
@@ -391,7 +394,7 @@ impl CommandRunner<'_, '_, '_> {
     }
 }
 
-/// Returns what a script is told if its words do not fit any command.
+/// Converts the error of a failed command lookup to the message that a script gets for it.
 fn reword_lookup_error(name: &[u8], error: Error) -> Error {
     if is(name, "client") || is(name, "cluster") || is(name, "config") {
         Error::new("This Redis command is not allowed from script")

@@ -29,6 +29,7 @@ impl MachineCache {
         self.idle.remove(owner).map(|idle| idle.machine)
     }
 
+    /// Keeps a machine for its owner's next script, and evicts machines that exceed the limits.
     pub(crate) fn put(&mut self, owner: ScriptOwner, machine: Machine) {
         let held_bytes = machine.held_bytes();
         self.idle.insert(
@@ -42,8 +43,8 @@ impl MachineCache {
             self.idle.pop_front();
         }
 
-        // The largest goes first, so that one caller's garbage does not cost the others their
-        // compiled scripts.
+        // Evict the largest machine first, so that one caller's garbage does not evict the other
+        // callers' compiled scripts.
         while self.held_bytes() > HELD_BYTES_MAX
             && let Some(owner) = self.owner_of_largest()
         {

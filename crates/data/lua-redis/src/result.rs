@@ -5,7 +5,7 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::{Context, Error, Reply, Result};
 use mlua::{LuaString, Table, Value};
 
-/// A table may contain itself.
+/// Maximum nesting of a result's tables. A limit is needed, since a table may contain itself.
 pub(crate) const DEPTH_MAX: usize = 100;
 /// What converting one value counts as, in bytes.
 const VALUE_WORK: usize = 256;
@@ -33,6 +33,8 @@ pub(crate) fn failure(error: mlua::Error) -> Error {
     Failure::new(Reason::ProcedureFailed, message).into()
 }
 
+/// Converts a script's result to a reply. A table below `depth_left` levels of nesting becomes an
+/// error reply. `Err` means that the whole command fails, as when it exceeds its limit of work.
 pub(crate) fn convert(context: &Context<'_, '_>, value: Value, depth_left: usize) -> Result<Reply> {
     context.spend(VALUE_WORK)?;
     Ok(match value {
@@ -43,6 +45,7 @@ pub(crate) fn convert(context: &Context<'_, '_>, value: Value, depth_left: usize
         Value::Boolean(true) => Reply::Integer(1),
         Value::Table(_) if depth_left == 0 => Error::new("reached lua stack limit").into(),
         Value::Table(table) => convert_table(context, &table, depth_left - 1)?,
+        // Nil, false in RESP2, and values without a Redis type, such as functions.
         _ => Reply::Null,
     })
 }

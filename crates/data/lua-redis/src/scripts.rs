@@ -40,6 +40,7 @@ impl Scripts for Interpreter {
             "function|list" => functions::list(&mut machine, context, &words[2..]),
             "function|delete" => functions::delete(context, &words[2]),
             "function|flush" => functions::flush(context, &words[2..]),
+            // EVAL, EVALSHA and FCALL, and their read-only forms.
             _ => invoke(&mut machine, context, spec, words, sources),
         });
         let ended = machine.end(context);
@@ -67,7 +68,8 @@ fn compile_script(
     Ok(Callable { function, access })
 }
 
-/// Checks a script's shebang, such as `#!lua flags=no-writes,allow-stale`.
+/// Returns whether a script declares that it may write. Fails if its shebang, such as `#!lua
+/// flags=no-writes,allow-stale`, is invalid.
 fn declared_access(source: &[u8]) -> Result<Access> {
     let Some(Shebang { engine, options }) = Shebang::parse(source) else {
         return Ok(Access::Undeclared);
@@ -116,6 +118,7 @@ fn invoke(
         ),
         "fcall" | "fcall_ro" => (functions::find(machine, context, code)?, code.clone()),
         _ => {
+            // EVALSHA and EVALSHA_RO name the script by its hash.
             let script = find_script(sources, code)?;
             (
                 compile_script(machine, context, &script.source)?,
