@@ -60,7 +60,7 @@ fn dispatch(
     arguments: &[Value],
 ) -> Result<bool, Raised> {
     match (name, arguments) {
-        // These can fail.
+        // These may return false, for which the script gets nil.
         (b"putkeep", [_key, _value, ..]) => {
             return records::put_keep(access, lua, arguments).map(is_true);
         }
@@ -124,7 +124,8 @@ fn push_existing(
     for key in keys {
         check_budget(access.budget)?;
 
-        // The key comes before its value, so it is taken back if there is none.
+        // The key must precede its value in the list, so it is pushed first, and removed again if
+        // it has no value.
         let key_position = list.raw_len() + 1;
         list.raw_push(key)?;
         let has_value = push_value(access, lua, list, key)?;

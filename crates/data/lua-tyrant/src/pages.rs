@@ -104,7 +104,8 @@ impl Pages {
                 continue;
             }
 
-            // Loops move upwards, so only the greatest key decides whether a write is ahead of one.
+            // Loops visit keys in ascending order, so the greatest written key alone decides
+            // whether a loop has yet to reach a changed pair.
             let greatest = page.greatest_written.as_deref();
             if greatest.is_none_or(|greatest| key > greatest) {
                 page.greatest_written = Some(Bytes::copy_from_slice(key));

@@ -88,7 +88,7 @@ fn lock(_access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer 
     one(Value::Boolean(true))
 }
 
-/// Stands in for Tokyo Tyrant's functions on files, which always fail.
+/// Always fails. It replaces Tokyo Tyrant's file functions, since scripts may not access files.
 fn refuse(_access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
     Err(Raised::Misuse(
         "refused: a procedure cannot touch the server's files".to_owned(),

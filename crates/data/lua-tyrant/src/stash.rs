@@ -114,7 +114,8 @@ impl Stash {
         }
     }
 
-    /// Stores the value that the key had before the call, unless that is already stored.
+    /// Saves the value that the key had before the call, so that the call can be undone. Does
+    /// nothing if it is saved already.
     fn save_original(&mut self, key: &Bytes) -> Result<(), Failure> {
         if self.originals.contains_key(key) {
             return Ok(());
