@@ -81,8 +81,8 @@ impl LiveResults {
     /// The query's failure, or that no node has served it for as long as the client's timeout.
     /// Unless [`Self::has_ended`], a later call waits for the next outcome.
     pub async fn next(&mut self) -> Result<LiveResult, ClientError> {
-        // The timeout starts only once there is no stream, since a result may stay the same for
-        // any time.
+        // The client's timeout starts only once there is no open stream, since a result may stay
+        // unchanged for any length of time.
         let mut retry: Option<Retry> = None;
         loop {
             if let Some(error) = &self.ended {
@@ -121,7 +121,8 @@ impl LiveResults {
         }
     }
 
-    /// Opens a stream for the query on any node. An error that would only repeat ends the query.
+    /// Opens a stream for the query on any node. If another attempt would fail with the same error,
+    /// ends the query for good.
     async fn subscribe(
         &mut self,
         retry: &mut Retry,
@@ -149,6 +150,7 @@ impl LiveResults {
             Some(Outcome::Call(response)) => Received::Result(LiveResult::Call(Box::new(response))),
             Some(Outcome::Failure(failure)) => {
                 let failure = Failure::from(failure);
+                // A temporary failure is not shown to the caller at once: the query is retried.
                 let may_pass = matches!(failure.code(), Code::Unavailable | Code::DeadlineExceeded);
                 if may_pass && !message.has_ended {
                     return Received::Interrupted(failure.to_string());

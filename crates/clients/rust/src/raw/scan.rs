@@ -80,6 +80,8 @@ struct Progress {
     ended: bool,
 }
 
+/// One step of the stream of pages: returns the next page or an error, with the state for the next
+/// step. `None` ends the stream.
 async fn next_page(
     mut progress: Progress,
 ) -> Option<(Result<Vec<KeyValuePair>, ClientError>, Progress)> {

@@ -67,6 +67,8 @@ struct Progress {
 }
 
 impl Progress {
+    /// One step of the stream: returns the next part or an error, with the state for the next step.
+    /// `None` ends the stream.
     async fn next(mut self) -> Option<(Result<SqlQueryStreamResponse, ClientError>, Progress)> {
         if self.ended {
             return None;
@@ -89,6 +91,8 @@ impl Progress {
         Some((part, self))
     }
 
+    /// Reads the next part; `None` if the node has ended the stream. Only the first part is retried
+    /// on another node.
     async fn part(&mut self) -> Result<Option<SqlQueryStreamResponse>, ClientError> {
         let Some((node, parts)) = &mut self.open else {
             return self.first_part().await;

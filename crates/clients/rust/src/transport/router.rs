@@ -173,13 +173,14 @@ impl Router {
 
         match table.leader(route) {
             Some(leader) if !avoided(leader) && !leader.is_suspect() => return Arc::clone(leader),
+            // The request belongs to no shard, so the lack of a leader calls for no refresh.
             None if route == Route::Any => {}
             // The leader is unknown or in doubt, so the map may be out of date.
             _ => self.refresh_soon(),
         }
 
-        // Any node forwards the request. Take the next one in turn, and ask less of it as long as
-        // none qualifies.
+        // Every node can forward the request, so use the nodes in turn. Each further search drops
+        // one condition, in case no node meets them all.
         let start = self.next.fetch_add(1, Ordering::Relaxed);
         let count = table.order.len();
         let in_turn = || (0..count).map(|offset| &table.order[start.wrapping_add(offset) % count]);
@@ -194,7 +195,7 @@ impl Router {
 
     /// Stores a hint about the leader of a request's shard.
     pub(crate) fn learn_leader(self: &Arc<Self>, route: Route<'_>, address: &str) {
-        // A hint that says nothing new needs no write lock.
+        // If the hint names the leader that is known already, avoid the write lock.
         if let Some(leader) = self.table.read().leader(route)
             && leader.address() == address
         {
@@ -278,11 +279,12 @@ impl Router {
         self.ask(NODES_ASKED, limit).await
     }
 
-    /// Asks all endpoints for the first shard map. Gives nodes that are only slow as long as any
-    /// request may take, but fails at once if all of them refuse the connection or the request.
+    /// Fetches the first shard map from all endpoints. Retries until the client's timeout if the
+    /// nodes may only be slow, but fails at once if all of them refuse the connection or the
+    /// request.
     pub(crate) async fn connect(&self) -> Result<(), ClientError> {
         let deadline = Instant::now() + self.config.timeout;
-        // After a shorter pause, a node would only repeat its last failure.
+        // Within `REDIAL_PAUSE`, `Node::dial` would only return its last failure again.
         let mut retries = RetryPolicy::fixed(REDIAL_PAUSE)
             .with_margin(self.config.connect_timeout)
             .start_until(deadline);

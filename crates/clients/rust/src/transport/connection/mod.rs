@@ -171,6 +171,7 @@ impl Connection {
             })
     }
 
+    /// Whether the connection can still take new requests.
     pub(crate) fn is_open(&self) -> bool {
         !self.ended.load(Ordering::Acquire)
     }
