@@ -93,7 +93,7 @@ impl Change {
     }
 }
 
-/// Moves `from` and everything below it to `to`, which loses what it had.
+/// Moves `from` and everything below it to `to`, replacing whatever was there.
 fn rename_tree(names: &mut BTreeMap<PathBuf, Inode>, from: &Path, to: &Path) {
     names.retain(|name, _| !name.starts_with(to));
 

@@ -57,7 +57,8 @@ impl Interference {
         due_actions
     }
 
-    /// Plans the blow of the oldest ambush that waits for this kind of message, if there is one.
+    /// Triggers the oldest ambush that waits for this kind of message, if there is one: schedules
+    /// its fault for the message's sender or receiver.
     fn spring_ambush(&mut self, now: Duration, overheard: &Overheard) {
         let waiting = self
             .ambushes

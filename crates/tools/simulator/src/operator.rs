@@ -61,6 +61,7 @@ pub(crate) async fn resize(client: Client, progress: Arc<Progress>) {
         match rand::random_range(0..3) {
             0 => operator.drain(node_id).await,
             1 => operator.let_die(node_id).await,
+            // The node is removed while it still runs and has replicas.
             _ => {}
         }
         operator.remove(node_id).await;
@@ -118,7 +119,7 @@ impl Operator {
         .await;
     }
 
-    /// Takes the cluster at its word: destroys the node as soon as it is said to be safe to stop.
+    /// Drains a node, and destroys it as soon as the cluster reports it as drained.
     async fn drain(&self, node_id: u64) {
         self.insist(&format!("node {node_id} is drained"), async || {
             let plan = self

@@ -45,7 +45,7 @@ pub(crate) async fn run(config: ClientConfig, site: Site) {
     *site.progress.ended.lock() = Some(ended.map_err(|error| format!("{error:#}")));
 }
 
-/// Runs all clients beside the faults, and checks their promises once the world has healed.
+/// Runs all workloads during the faults, and checks their results once the faults have ended.
 async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
     let Site {
         settings, progress, ..

@@ -416,7 +416,7 @@ impl World {
         Ok(())
     }
 
-    /// Stops counting a node as damaged once it has got over the damage.
+    /// Removes a node from `damaged` once it is ready and has no lost replicas.
     fn notice_repair(&mut self, id: usize, node: &ClusterNode) {
         if !self.damaged.contains(&id) {
             return;
@@ -428,8 +428,8 @@ impl World {
         }
     }
 
-    /// Ends a node that cannot go on, and plans its next start. Only a fault of its disk excuses
-    /// such a failure.
+    /// Kills a node that has failed, and schedules its restart. Fails the run unless a simulated
+    /// disk error or a damaged disk explains the failure.
     fn restart_failed(&mut self, id: usize, problem: &str) -> Result<()> {
         let is_disk_error = problem.contains(DISK_ERROR);
         let is_damaged = self.damaged.contains(&id);
@@ -442,7 +442,8 @@ impl World {
             .line(&format!("node {id} failed and starts again: {problem}"));
         self.crash(id, false);
         if is_damaged && !is_disk_error {
-            // What the error says: remove the data, so that the other nodes fill it again.
+            // Follow the error's advice: remove the data, so that the other nodes replicate it
+            // again.
             self.damaged.remove(&id);
             self.nodes[id - 1].wipe();
         }

@@ -300,8 +300,9 @@ impl Contention {
 type RunsByTarget = BTreeMap<Target, Vec<u64>>;
 
 impl Write {
-    /// Whether these rows fit the write's answer: none, unless it was acknowledged, or the same
-    /// runs 1, 2, and so on in each of its databases, unless it was refused.
+    /// Whether the rows that a write has left are consistent with its answer. An acknowledged write
+    /// must have rows, and a refused one must have none. If there are rows, each of its databases
+    /// must have the same runs 1, 2, and so on.
     fn explains(&self, found: &RunsByTarget) -> bool {
         let Some(runs) = found.values().next() else {
             // A schedule may be deleted before its first tick.

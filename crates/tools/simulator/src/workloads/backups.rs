@@ -24,9 +24,9 @@ use crate::progress::PATIENCE;
 use crate::time::true_ms;
 
 const URL: &str = "s3://bucket/archive";
-/// How far a node's clock is from the true time if no clock was ever wrong, and otherwise. Each
-/// node stays within 500 ms of the median.
+/// How far a node's clock may be from the true time if no clock was ever wrong.
 const SKEW_MS: u64 = 5;
+/// The same once a clock was wrong. Each node stays within 500 ms of the median.
 const SKEW_AFTER_WRONG_CLOCK_MS: u64 = 1500;
 /// A restore may time out because its machine is slow.
 const ATTEMPTS: usize = 3;
@@ -127,10 +127,12 @@ impl Backups {
         Ok(backups)
     }
 
-    /// Lists the archive, and forgets the claims that this confirms.
+    /// Lists the archive, and removes from `claims_ms` the moments that it covers. Those are the
+    /// moments that the cluster's status has reported as archived.
     async fn list(&mut self) -> Result<Listed> {
         let listed = Listed::now(&self.site).await?;
-        // What the store has lost was true when the cluster said it.
+        // If the store has gone back to an older state, a missing moment is not the cluster's
+        // fault, so all claims are dropped.
         self.claims_ms
             .retain(|at_ms| !listed.covers(*at_ms) && !self.site.services.bucket.has_gone_back());
         Ok(listed)
@@ -173,8 +175,9 @@ impl Backups {
         .await
     }
 
-    /// Checks that the archive has all that the cluster has claimed. Then restores a backup, a
-    /// moment, and the archive as it was during the faults, and compares each with the models.
+    /// Checks that the archive covers every moment that the cluster has reported as archived. Then
+    /// restores a backup, a point in time, and the archive as it was during the faults, and
+    /// compares each with the bank's and the ledger's records.
     pub(super) async fn check(
         mut self,
         ledger: &Ledger,

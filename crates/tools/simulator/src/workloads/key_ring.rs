@@ -37,8 +37,9 @@ pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<Ke
     };
     while site.goes_on(pause_ms_max).await {
         match &copy {
-            // The copy's key is destroyed. Whether a change explains that shows only once all nodes
-            // answer, so no further change is made, which would explain it in any case.
+            // The copy's cluster key was destroyed. Only an erasure or a rotation may do that,
+            // which is checked below, once all nodes answer. Until then, make no further change,
+            // since it would hide a key that was destroyed without a reason.
             Some(copy) if !site.services.keys.has(&copy.cluster_key_id) => {
                 while site.goes_on(1000).await {}
             }

@@ -111,8 +111,8 @@ async fn run(client: Client, site: Site) -> Result<()> {
     }
 }
 
-/// Returns only if a promise is broken. Subscribes anew now and then, and must not go back in time
-/// even then.
+/// Reads a live query, and checks that its number never decreases, even across the new
+/// subscriptions that it makes now and then. Returns only if a check fails.
 async fn read<T>(
     subscribe: impl Fn() -> Live<T>,
     number_of: fn(T) -> Result<i64>,

@@ -66,8 +66,9 @@ pub(super) async fn start(client: &Client, site: &Site) -> Result<JoinHandle<Res
     Ok(spawn_local(run(client.clone(), site.clone())))
 }
 
-/// Sets no timer or schedule. These would outlast the faults, and would also crash the clusters
-/// into which backups are restored.
+/// Sends poison up to twice, and checks that each such request fails. Uses no timer or schedule:
+/// these would outlast the faults, and would also crash the clusters into which backups are
+/// restored.
 async fn run(client: Client, site: Site) -> Result<()> {
     let progress = &site.progress;
     for _ in 0..rand::random_range(1..=2) {

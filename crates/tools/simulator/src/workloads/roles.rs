@@ -112,7 +112,8 @@ pub(super) async fn enforce(client: &Client) -> Result<String> {
     Ok(issued.token)
 }
 
-/// Each round has a new account, so that a request which arrives late cannot undo a later one.
+/// Grants and revokes access repeatedly, and checks that both take effect at once. Each round has a
+/// new account, so that a request which arrives late cannot undo a later one.
 pub(super) async fn run(client: Client, config: ClientConfig, site: Site) -> Result<()> {
     let pause_ms_max = if site.settings.is_bank_only {
         3000

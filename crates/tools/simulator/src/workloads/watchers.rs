@@ -91,7 +91,8 @@ pub(super) async fn run(client: Client, site: Site) -> Result<()> {
     }
 }
 
-/// Returns only if a promise is broken.
+/// Watches a prefix, and checks that each counter rises by exactly one with each change. Returns
+/// only if a check fails.
 async fn watch(client: &Client, watcher: Watcher, seen: &Seen) -> Result<()> {
     let Watcher {
         prefix,

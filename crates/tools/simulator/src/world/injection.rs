@@ -34,7 +34,8 @@ pub(super) enum Condition {
 }
 
 impl World {
-    /// Plans a step. The end of a condition replaces the end that was planned before.
+    /// Schedules `later` to happen after `delay`. If it ends a condition, it replaces any end that
+    /// was scheduled for that condition before.
     pub(super) fn do_later(&mut self, delay: Duration, later: Later) {
         self.last_step += 1;
         if let Later::End(condition) = &later {
@@ -70,7 +71,7 @@ impl World {
                     Condition::FullDisk(id) => self.nodes[id - 1].disk.leave_free(None),
                 }
             }
-            // The condition has happened again, so another step ends it.
+            // The same fault was injected again, and the step scheduled then will end it.
             Later::End(_) => {}
         }
         Ok(())
@@ -95,7 +96,8 @@ impl World {
         }
     }
 
-    /// Ends the processes whose disks have stopped. Only now does their fault count.
+    /// Crashes the nodes whose interrupted disks have used up their last operations, and schedules
+    /// their restarts. The fault is only counted now, since it had no effect before.
     pub(super) fn crash_doomed(&mut self) {
         while let Some((&id, &loses_power)) = self
             .doomed

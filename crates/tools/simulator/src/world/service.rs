@@ -33,7 +33,8 @@ impl World {
         }
 
         let wanted = self.progress.in_service.lock().clone();
-        // Only a disaster takes all nodes. Its survivors may use the terms of the lost nodes again.
+        // Only the disaster workload switches all nodes off. After the recovery, the survivors may
+        // lead in terms that the lost nodes had used, so the recorded leaders are forgotten.
         if wanted.is_empty() {
             self.leaders.clear();
         }
