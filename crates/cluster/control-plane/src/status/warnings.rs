@@ -528,7 +528,7 @@ fn describe_disagreement(name: &str, nodes_by_value: &NodesByValue) -> String {
 pub(super) fn has_hung_disk(node: &NodeStatus) -> bool {
     let disk = DiskHealth {
         wait: Duration::from_millis(node.disk_wait_ms),
-        has_failed: node.disk_failed,
+        ..DiskHealth::default()
     };
     disk.hangs()
 }

@@ -12,6 +12,8 @@ const WAIT_MAX: Duration = Duration::from_secs(3);
 pub struct DiskHealth {
     /// How long the log has been waiting for the disk.
     pub wait: Duration,
+    /// How long an fsync of the log typically takes. Zero if the node does not report it.
+    pub sync_latency: Duration,
     /// Whether a write has failed. The log then refuses all writes until the node is restarted.
     pub has_failed: bool,
 }
@@ -20,6 +22,7 @@ impl DiskHealth {
     pub(crate) fn of(log: &NodeLog) -> DiskHealth {
         DiskHealth {
             wait: log.waits_for(),
+            sync_latency: log.sync_latency(),
             has_failed: log.failure().is_some(),
         }
     }

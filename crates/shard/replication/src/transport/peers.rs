@@ -251,6 +251,7 @@ impl Peers {
         pb::Ping {
             last_record,
             disk_wait_ms: disk.wait.as_millis() as u64,
+            sync_latency_us: disk.sync_latency.as_micros() as u64,
             disk_failed: disk.has_failed,
             clock_ms: self.clock.system_ms(),
             disk_low: self.space.is_low(),
@@ -486,6 +487,7 @@ impl Peers {
         if let Some(known) = self.known.lock().get_mut(&node_id) {
             known.disk = DiskHealth {
                 wait: Duration::from_millis(ping.disk_wait_ms),
+                sync_latency: Duration::from_micros(ping.sync_latency_us),
                 has_failed: ping.disk_failed,
             };
         }

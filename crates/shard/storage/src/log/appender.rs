@@ -116,7 +116,12 @@ impl Appender {
 
         let started = Instant::now();
         let record = self.write_record(core)?;
-        self.fsync_seconds.record(started.elapsed());
+        let sync_time = started.elapsed();
+        self.fsync_seconds.record(sync_time);
+        // A simulated fsync takes no time here. The writer waits for it, and records that.
+        if !core.disk.is_simulated() {
+            core.sync_times.lock().record(sync_time);
+        }
         self.batch_operations.record(operations.len() as f64);
         self.append_bytes.increment(appended_bytes);
 

@@ -47,6 +47,7 @@
 //! | `queue` | the queue to the writer |
 //! | `writer` | writes one batch with one fsync, then calls the callbacks |
 //! | `appender` | encodes a batch as one record, writes and fsyncs it, and records where its entries are |
+//! | `sync_times` | how long the last fsyncs took |
 //! | `record` | the layout of a record on disk |
 //! | `segment`, `preparer` | the files, which are prepared before they are needed, and recycled when they are freed |
 //! | `space`, `relocation` | decide which segments to free, and move the entries that are still needed out of them |
@@ -66,6 +67,7 @@ mod replay;
 mod segment;
 mod shard;
 mod space;
+mod sync_times;
 mod tail;
 mod writer;
 
@@ -95,6 +97,7 @@ use queue::{Change, Operation, Queue};
 use record::SECTOR_BYTES;
 use segment::SegmentFiles;
 use shard::{REMOVED, Shard};
+use sync_times::SyncTimes;
 use writer::Writer;
 
 /// Minimum and maximum size of a segment, in bytes. A configured size outside this range is
@@ -167,6 +170,7 @@ struct Core {
     last_record: AtomicU64,
     /// Whether the files are much larger than the entries that are still needed.
     is_sparse: AtomicBool,
+    sync_times: Mutex<SyncTimes>,
     /// Prevents other processes from opening the log.
     _lock: Box<dyn Any + Send + Sync>,
     #[cfg(test)]
@@ -270,6 +274,7 @@ impl NodeLog {
             last_record,
             // Assume that the log needs compacting. The writer corrects this with its first batch.
             is_sparse: AtomicBool::new(true),
+            sync_times: Mutex::default(),
             _lock: lock,
             #[cfg(test)]
             fsyncs: AtomicU64::new(0),
@@ -406,6 +411,13 @@ impl NodeLog {
     /// the disk does not respond.
     pub fn waits_for(&self) -> Duration {
         self.core.queue.waits_for()
+    }
+
+    /// Returns how long it typically takes to write and fsync a record: the median of the last few.
+    /// An fsync that has not ended does not count (see [`Self::waits_for`]), and the value stays as
+    /// it is while nothing is written.
+    pub fn sync_latency(&self) -> Duration {
+        self.core.sync_times.lock().median()
     }
 
     /// Writes the queued operations, and then refuses all further changes with `Closed`. Reads

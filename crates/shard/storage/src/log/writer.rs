@@ -125,7 +125,9 @@ impl Batches {
 async fn write_as_task(batches: Arc<Mutex<Batches>>) {
     let core = batches.lock().core.clone();
     while core.queue.wait().await {
-        tokio::time::sleep(core.disk.simulated_sync_time()).await;
+        let sync_time = core.disk.simulated_sync_time();
+        tokio::time::sleep(sync_time).await;
+        core.sync_times.lock().record(sync_time);
         batches.lock().write_queued();
     }
 }
