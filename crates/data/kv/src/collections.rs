@@ -17,8 +17,9 @@ use crate::tables::collection_keys::{self, PageSet};
 use crate::transactions::locks::may_be_locked;
 use crate::{Transaction, Value};
 
-/// The number of the page that names the key which owns the set.
-const OWNER_PAGE: u64 = 0;
+/// The number of the page that names the key which owns a set of pages. A sweep spares the set
+/// while that key still has it.
+pub const OWNER_PAGE: u64 = 0;
 /// The `page_count` in the records of staged collections, whose pages are not counted.
 const UNCOUNTED: u32 = 0;
 

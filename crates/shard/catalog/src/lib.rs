@@ -47,4 +47,4 @@ pub use schemas::{is_unchanged, offers_dbfile};
 pub use security::replace_record;
 pub use security::{Record, record};
 pub use terms::{Called, Terms};
-pub use view::{CATALOG_WAIT, CatalogHandle, Found};
+pub use view::{ANY_INDEX, CATALOG_WAIT, CatalogHandle, Found};

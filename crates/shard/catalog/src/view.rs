@@ -32,7 +32,7 @@ pub const CATALOG_WAIT: Duration = Duration::from_millis(500);
 const ENTRY_WAIT: Duration = Duration::from_secs(5);
 
 /// The log index that requires nothing: any state of the catalog will do.
-const ANY_INDEX: u64 = 0;
+pub const ANY_INDEX: u64 = 0;
 
 /// Access to this node's replica of the catalog, which exists once the node belongs to a cluster.
 pub struct CatalogHandle {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use cirrus_catalog::{CATALOG_SHARD, CatalogHandle, offers_dbfile, schemas};
+use cirrus_catalog::{ANY_INDEX, CATALOG_SHARD, CatalogHandle, offers_dbfile, schemas};
 use cirrus_kv::Transaction;
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_proto::internal::v1::command::Kind;
@@ -38,9 +38,6 @@ use crate::quotas::{Shares, StoredBytes};
 use crate::reads::{QueryStream, ReadCalls, ReadOutcome, Reader, SqlReads};
 use crate::rights::{Rights, RightsSettings};
 use crate::sql_transactions::{CopyContext, Gate, LargeChanges, SqlConnections};
-
-/// A log index that every replica of the catalog has reached.
-const ANY_INDEX: u64 = 0;
 
 /// The settings that all evaluators of a node share.
 #[derive(Clone, Copy, Debug)]

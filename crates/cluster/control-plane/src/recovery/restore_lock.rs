@@ -16,7 +16,7 @@ use crate::planning::Draft;
 use crate::status::survey::Surveyor;
 
 /// The token in the layout while no restore holds the lock.
-const NO_TOKEN: u64 = 0;
+pub const NO_TOKEN: u64 = 0;
 
 /// The lock that a restore holds on the whole cluster.
 pub struct RestoreLock {

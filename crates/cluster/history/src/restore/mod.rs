@@ -23,7 +23,7 @@ use bytes::Bytes;
 use cirrus_archive::{ArchivedLog, Stores, base_of};
 use cirrus_auth::Policy;
 use cirrus_catalog as catalog;
-use cirrus_control_plane::RestoreLock;
+use cirrus_control_plane::{NO_TOKEN, RestoreLock};
 use cirrus_encryption::Keys;
 use cirrus_kv::tables::{self, Restore, UserData, is_definition};
 use cirrus_kv::{MemoryView, ShardHead, effect, restoring, revisions, schedules, sessions};
@@ -45,7 +45,7 @@ use self::loader::{ANY_REVISION, Loader};
 use self::plan::RestorePlan;
 use self::survey::{Needs, Survey};
 use crate::past::excerpt::apply_copy;
-use crate::token::{NO_TOKEN, new_token};
+use crate::token::new_token;
 use crate::transactions::ledger::Ledger;
 
 const SHARDS_AT_ONCE: usize = 4;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use cirrus_evaluator::databases::{database_id, database_message};
-use cirrus_kv::collections::staged_id;
+use cirrus_kv::collections::{OWNER_PAGE, staged_id};
 use cirrus_kv::page_sets::PART_BYTES;
 use cirrus_kv::tables::collection_keys::{PageSet, is_collection_entry};
 use cirrus_kv::{MemoryView, Value, View, effect, restoring};
@@ -30,8 +30,6 @@ const PAGE_KEY_BYTES: usize = 700;
 /// Up to this size, all of a user's keys are sent, whether they differ or not. Clients may then
 /// keep changing them.
 const ALL_KEYS_BYTES_MAX: usize = 1 << 20;
-/// The page of a collection's set that has the key of the collection.
-const OWNER_PAGE: u64 = 0;
 
 pub(super) struct DesiredState {
     /// The user who gets the data.

@@ -80,9 +80,6 @@ const SMALL_LEAF_BYTES: usize = PAGE_BYTES / 4;
 /// A leaf below this size has room for a small one.
 const ROOMY_LEAF_BYTES: usize = PAGE_BYTES / 2;
 
-/// The page that names the key which owns a set of pages. A sweep spares the set while that key
-/// still has it.
-const OWNER_PAGE: u64 = 0;
 /// An odd factor, which spreads consecutive revisions over all stamps.
 const STAMP_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
@@ -679,7 +676,7 @@ impl Tree {
 
     fn write_owner_page(&self, context: &mut Context<'_, '_>) -> Result<()> {
         debug_assert!(self.has_page_set(), "only a set of pages has an owner");
-        self.write_page(context, OWNER_PAGE, self.stored_key.clone())
+        self.write_page(context, collections::OWNER_PAGE, self.stored_key.clone())
     }
 
     fn page_key(&self, number: u64) -> Bytes {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use cirrus_catalog::{self as catalog, CatalogHandle};
+use cirrus_catalog::{self as catalog, ANY_INDEX, CatalogHandle};
 use cirrus_lua::{Handlers, check_trigger};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::Trigger;
@@ -37,10 +37,9 @@ impl Handlers for CatalogHandlers<'_> {
 
         let name = ProcedureName::parse(procedure)?;
         // The running call has already waited for the catalog that its shard requires.
-        let any_index = 0;
         let found = self
             .catalog
-            .runnable(&name, key, any_index, Duration::ZERO)?;
+            .runnable(&name, key, ANY_INDEX, Duration::ZERO)?;
         let runnable = found.runnable;
         if !runnable.exports(name.function) {
             let text = format!(

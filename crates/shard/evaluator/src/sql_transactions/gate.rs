@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_catalog::ANY_INDEX;
 use cirrus_kv::transactions::lock_name_of_user;
 use cirrus_kv::{Transaction, deferred};
 use cirrus_proto::internal::v1::{Command, Lock, Table};
@@ -185,11 +186,10 @@ impl Gate {
         // This thread must not wait for the catalog. If that lags, the transaction finds the
         // database outdated, and is retried.
         let context = &self.large_changes.context;
-        let any_index = 0;
         let schema =
             context
                 .catalog
-                .schema(&id.dbname, any_index, Duration::ZERO, &context.limits)?;
+                .schema(&id.dbname, ANY_INDEX, Duration::ZERO, &context.limits)?;
         let Some(schema) = schema else {
             return Ok(false);
         };
