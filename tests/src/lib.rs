@@ -16,6 +16,8 @@
 //!   an unknown outcome;
 //! - [`command_line`] runs the binary as people and scripts do;
 //! - [`python`] creates environments for Python clients, and runs programs in them;
+//! - [`node_js`] installs the packages of programs in JavaScript;
+//! - [`haproxy`] puts a load balancer in front of a cluster;
 //! - [`redis`] speaks Redis's protocol, starts a real Redis, and checks histories of lists;
 //! - [`pages`] runs the commands in the documentation, as its readers would;
 //! - [`sql`] sends requests for SQLite databases to one node;
@@ -58,4 +60,4 @@ pub mod wait;
 use cirrus_sqlite as _;
 pub use databases::{random_database, sql, sql_logic};
 pub use load::{bank, checker, history, post, steady_load, workload, writers};
-pub use programs::{command_line, pages, python};
+pub use programs::{command_line, haproxy, node_js, pages, python};

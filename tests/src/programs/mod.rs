@@ -1,6 +1,8 @@
-//! Runs other programs against a cluster: the binary, Python clients, and the commands in the
-//! documentation.
+//! Runs other programs against a cluster: the binary, a load balancer, clients in Python and
+//! JavaScript, and the commands in the documentation.
 
 pub mod command_line;
+pub mod haproxy;
+pub mod node_js;
 pub mod pages;
 pub mod python;

@@ -14,8 +14,8 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, ensure};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
-use cirrus_tests::python;
 use cirrus_tests::wait::PATIENCE;
+use cirrus_tests::{node_js, python};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{ChildStdout, Command};
 
@@ -28,7 +28,7 @@ fn python_jobs() -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bullmq_runs_every_acknowledged_job_while_leaders_are_killed() -> TestResult {
-    install_node_modules().await?;
+    node_js::install_modules(Path::new(PROGRAMS)).await?;
     runs_every_acknowledged_job(
         Path::new("node"),
         "bullmq_jobs.js",
@@ -55,27 +55,6 @@ async fn celery_runs_every_acknowledged_job_while_leaders_are_killed() -> TestRe
         python_jobs(),
     )
     .await
-}
-
-async fn install_node_modules() -> Result<()> {
-    let modified = |name: &str| {
-        Path::new(PROGRAMS)
-            .join(name)
-            .metadata()
-            .and_then(|file| file.modified())
-            .ok()
-    };
-    // npm writes the first file last, so it is also missing after an installation that was
-    // interrupted.
-    if modified("node_modules/.package-lock.json") < modified("package-lock.json") {
-        let mut npm = Command::new("npm");
-        npm.args(["ci", "--ignore-scripts", "--prefer-offline", "--no-audit"])
-            .current_dir(PROGRAMS);
-        python::run(&mut npm, 2 * PATIENCE)
-            .await
-            .context("this test needs Node.js and npm")?;
-    }
-    Ok(())
 }
 
 async fn runs_every_acknowledged_job(interpreter: &Path, program: &str, jobs: usize) -> TestResult {

@@ -9,4 +9,5 @@ mod an_upgrade_goes_node_by_node;
 mod every_remedy_works;
 mod nodes_know_whom_they_reach;
 pub(crate) mod operators_see_what_is_wrong;
+mod rolling_restarts_go_unnoticed;
 mod shards_split_while_they_serve;
