@@ -55,6 +55,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} cannot write its log. Repair its disk, and restart it."
+      - alert: CirrusNodeSlow
+        expr: cirrus_node_slow > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The {{ $labels.resource }} of {{ $labels.instance }} is much slower than those of its peers. Repair it, or use `cirrus cluster drain`."
       - alert: CirrusGroupFailed
         expr: increase(cirrus_group_failures_total[30m]) > 0
         labels: { severity: warning }

@@ -51,6 +51,7 @@ int rename(const char *from, const char *to) {
 int fdatasync(int file) {
     REAL(fdatasync);
     while (has("DiskHangs")) usleep(10000);
+    if (has("DiskIsSlow")) usleep(1500000);
     if (!has("DiskFails")) return real(file);
     errno = EIO;
     return -1;

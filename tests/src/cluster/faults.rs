@@ -19,6 +19,8 @@ const KILL_AT: &str = "kill-at";
 pub enum Fault {
     /// The log's fsyncs do not return.
     DiskHangs,
+    /// Each of the log's fsyncs takes 1.5 s.
+    DiskIsSlow,
     /// The log's fsyncs fail.
     DiskFails,
     /// The disk reports less free space than the default reserve.

@@ -13,8 +13,9 @@ const FAILOVER_GROUP: &str = "failover";
 /// The timeouts of a test cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timeouts {
-    /// Long enough that a node which waits for a processor does not count as failed. A leader that
-    /// is killed is still replaced at once, since its machine refuses connections.
+    /// Long enough that a node which waits for a processor does not count as failed, and it never
+    /// counts as slow. A leader that is killed is still replaced at once, since its machine refuses
+    /// connections.
     Patient,
     /// The defaults of Cirrus, for tests of failover. Such a test must tolerate an election at any
     /// time.
@@ -29,6 +30,7 @@ impl Timeouts {
                 ("CIRRUS_REPLICATION_HEARTBEAT_MS", "200"),
                 ("CIRRUS_REPLICATION_ELECTION_MIN_MS", "1200"),
                 ("CIRRUS_REPLICATION_ELECTION_MAX_MS", "1600"),
+                ("CIRRUS_REPLICATION_AVOID_SLOW_NODES", "false"),
             ];
             // A node that polls for work takes processor time from other tests. Those with the
             // timeouts of production still poll.

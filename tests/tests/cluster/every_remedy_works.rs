@@ -16,7 +16,7 @@ use super::a_node_starts_only_on_its_own_data::copy;
 use super::operators_see_what_is_wrong::wait_for_warning;
 
 /// How each row of the page's table begins, and its test.
-const REMEDIES: [(&str, &str); 20] = [
+const REMEDIES: [(&str, &str); 21] = [
     (
         "A node dies",
         "writes_resume_and_nothing_acknowledged_is_lost",
@@ -30,6 +30,10 @@ const REMEDIES: [(&str, &str); 20] = [
         "killing_all_nodes_at_once_loses_nothing_acknowledged",
     ),
     ("A node hangs", "a_disk_that_hangs_is_replaced"),
+    (
+        "A node's disk is slow",
+        "a_node_with_a_slow_disk_is_named_and_leads_nothing",
+    ),
     ("Lua or SQL crashes", "until_an_operator_lifts_it"),
     ("A node's clock is wrong", "a_wrong_clock_is_set"),
     ("A disk is nearly full", "freeing_space_needs_no_restart"),

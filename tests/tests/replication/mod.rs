@@ -16,6 +16,7 @@ mod faults_keep_histories_linearizable;
 mod idle_shards_sleep;
 mod killing_all_nodes_loses_nothing;
 mod killing_the_leader_loses_nothing;
+mod leaders_leave_a_slow_node;
 mod replicas_are_identical;
 mod the_banks_checker_catches_anomalies;
 mod the_checker_catches_violations;

@@ -5,7 +5,7 @@
 //! [`threads::cpu_time`](crate::threads::cpu_time).
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_getcpuclockid, clock_gettime};
 use nix::unistd::Pid;
@@ -32,4 +32,13 @@ pub fn process_time() -> Duration {
 pub fn process_time_of(process_id: u32) -> io::Result<Duration> {
     let clock = clock_getcpuclockid(Pid::from_raw(process_id.cast_signed()))?;
     Ok(clock_gettime(clock)?.into())
+}
+
+/// Uses all the processor time that the calling thread can get for `duration`. Returns how much
+/// time has passed, which is more if the thread did not run at the end.
+#[allow(clippy::disallowed_methods)]
+pub fn spin(duration: Duration) -> Duration {
+    let began = Instant::now();
+    while began.elapsed() < duration {}
+    began.elapsed()
 }

@@ -82,6 +82,15 @@ pub fn cpu_time() -> Duration {
     cpu_clock::thread_time()
 }
 
+/// Returns the processor time that all threads of this process have used. In a simulation, work
+/// takes none.
+pub fn process_cpu_time() -> Duration {
+    if are_simulated() {
+        return Duration::ZERO;
+    }
+    cpu_clock::process_time()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

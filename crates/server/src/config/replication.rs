@@ -33,6 +33,8 @@ pub struct ReplicationSection {
     /// After a shard was hardly written for this many seconds, its deletions free their disk space,
     /// and its log shrinks to a quarter of its data or 1 MiB. 0: never.
     pub quiet_after_seconds: u64,
+    /// Whether leaders leave a node whose disk or processor is much slower than those of its peers.
+    pub avoid_slow_nodes: bool,
 }
 
 impl ReplicationSection {
@@ -49,6 +51,7 @@ impl ReplicationSection {
             catch_up_log_bytes: self.catch_up_log_mib << 20,
             node_log_bytes: self.node_log_mib << 20,
             quiet_after_ms: self.quiet_after_seconds.saturating_mul(1000),
+            avoids_slow_nodes: self.avoid_slow_nodes,
             ..Timing::default()
         }
     }
@@ -68,6 +71,7 @@ impl Default for ReplicationSection {
             catch_up_log_mib: timing.catch_up_log_bytes >> 20,
             node_log_mib: timing.node_log_bytes >> 20,
             quiet_after_seconds: timing.quiet_after_ms / 1000,
+            avoid_slow_nodes: timing.avoids_slow_nodes,
         }
     }
 }

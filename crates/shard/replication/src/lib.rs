@@ -12,7 +12,7 @@
 //! | `raft` | openraft's types and traits: log, state machine and network |
 //! | `snapshot` | takes and sends snapshots, and decides how much log to keep |
 //! | `transport` | links and gRPC connections to other nodes, and what is known about these peers |
-//! | `health` | the condition of clocks, disks and links |
+//! | `health` | the condition of clocks, disks, processors and links |
 //!
 //! The path of a write through this crate:
 //!
@@ -49,6 +49,7 @@ pub use health::clock::{NodeClock, ShardClock, wall_clock};
 pub use health::connectivity::Connectivity;
 pub use health::disk_health::DiskHealth;
 pub use health::disk_space::ReadDiskUsage;
+pub use health::speed::NodeSpeed;
 pub use node::{Incarnation, Node};
 pub use replication::{MakeEvaluator, Replication, ReplicationConfig, WantedReplica};
 pub use shard::batcher::is_final;

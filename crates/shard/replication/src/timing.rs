@@ -43,6 +43,8 @@ pub struct Timing {
     /// After a shard was hardly written for this long, its log shrinks and its deletions free their
     /// space. In milliseconds; 0: never.
     pub quiet_after_ms: u64,
+    /// Whether this node gives up its leaderships while it is much slower than its peers.
+    pub avoids_slow_nodes: bool,
 }
 
 impl Default for Timing {
@@ -61,6 +63,7 @@ impl Default for Timing {
             catch_up_log_bytes: 2 << 30,
             node_log_bytes: 4 << 30,
             quiet_after_ms: 20_000,
+            avoids_slow_nodes: true,
         }
     }
 }

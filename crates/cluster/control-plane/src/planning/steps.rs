@@ -54,7 +54,7 @@ pub(crate) struct NodeObservations {
     /// still busy catching up. Nodes that do not connect to this one, or have just failed to take
     /// over, are left out.
     pub(crate) settled: BTreeSet<u64>,
-    /// The nodes that should not lead, because of their disks or because they are leaving.
+    /// The nodes that should not lead, because they are slow, have bad disks, or are leaving.
     pub(crate) unfit: BTreeSet<u64>,
     pub(crate) links: Connectivity,
     /// The nodes that have just failed to take over in a [`Step::Resign`].

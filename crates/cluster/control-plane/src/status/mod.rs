@@ -108,12 +108,14 @@ impl LocalStatus {
         let refusals = self.replication.refusals();
         let low_on_space = self.replication.low_on_space();
         let disks = self.replication.disks();
+        let speeds = self.replication.speeds();
         let clocks = self.replication.clock().peers_ahead_ms();
         let links = self.replication.connectivity();
 
         let mut statuses = Vec::new();
         for (node_id, node) in self.cluster.members() {
             let disk = disks.get(&node_id);
+            let speed = speeds.get(&node_id).copied().flatten().unwrap_or_default();
             let laid_out = layout.nodes.get(&node_id).cloned().unwrap_or_default();
             let round_trip = self.replication.round_trip(node_id).unwrap_or_default();
             statuses.push(NodeStatus {
@@ -126,6 +128,10 @@ impl LocalStatus {
                 disk_low: low_on_space.contains(&node_id),
                 disk_wait_ms: disk.map_or(0, |disk| disk.wait.as_millis() as u64),
                 disk_failed: disk.is_some_and(|disk| disk.has_failed),
+                disk_slow: speed.is_disk_slow,
+                sync_latency_us: disk.map_or(0, |disk| disk.sync_latency.as_micros() as u64),
+                processor_slow: speed.is_processor_slow,
+                processor_delay_us: speed.processor_delay.as_micros() as u64,
                 clock_ahead_ms: clocks.get(&node_id).copied().unwrap_or(0),
                 state: laid_out.state,
                 zone: laid_out.zone,

@@ -20,6 +20,8 @@ const LAG_ENTRIES_MAX: u64 = 10_000;
 const LOCK_AGE_MAX_MS: u64 = 5000;
 /// A disk that will be full sooner than this is reported.
 const DISK_FULL_IN_SECONDS_MIN: u64 = 24 * 60 * 60;
+/// A disk whose fsyncs take longer is reported even if the other disks are no quicker.
+const SYNC_LATENCY_MAX_US: u64 = 400_000;
 /// What a shard reports as its leader if it knows none.
 const NO_LEADER: u64 = 0;
 
@@ -34,6 +36,8 @@ pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<St
     for node in &status.nodes {
         warnings.extend(presence_warning(node, status, layout));
         warnings.extend(disk_warning(node));
+        warnings.extend(slow_disk_warning(node));
+        warnings.extend(slow_processor_warning(node));
         warnings.extend(clock_warning(node, status));
         warnings.extend(command_line_warning(node, status));
     }
@@ -345,8 +349,8 @@ fn silence_warning(
     layout: &StoredLayout,
 ) -> Option<String> {
     let id = node.node_id;
-    // The node runs, and its link has a warning of its own.
-    if has_broken_link(node, status) {
+    // The node runs, and its link or its processor has a warning of its own.
+    if has_broken_link(node, status) || node.processor_slow {
         return None;
     }
 
@@ -462,6 +466,44 @@ fn disk_warning(node: &NodeStatus) -> Option<String> {
     None
 }
 
+/// Warns of a disk that works, but slowly.
+fn slow_disk_warning(node: &NodeStatus) -> Option<String> {
+    if node.disk_failed || has_hung_disk(node) {
+        return None;
+    }
+
+    let id = node.node_id;
+    let latency_ms = node.sync_latency_us / 1000;
+    if node.disk_slow {
+        return Some(format!(
+            "the disk of node {id} is slow, or was so recently: an fsync now takes {latency_ms} \
+             ms. If it does not recover: `cirrus cluster drain {id}`"
+        ));
+    }
+    if node.sync_latency_us > SYNC_LATENCY_MAX_US {
+        return Some(format!(
+            "the disk of node {id} is slow: an fsync takes {latency_ms} ms. Check the disk, its \
+             limits, and what else uses it"
+        ));
+    }
+    None
+}
+
+/// Warns of a node that is starved of processor time.
+fn slow_processor_warning(node: &NodeStatus) -> Option<String> {
+    if !node.processor_slow {
+        return None;
+    }
+
+    let id = node.node_id;
+    let delay_ms = node.processor_delay_us / 1000;
+    Some(format!(
+        "the processor of node {id} is slow, or was so recently: work now waits {delay_ms} ms for \
+         it. Check the node's quota and what else runs on its machine, or `cirrus cluster drain \
+         {id}`"
+    ))
+}
+
 /// Warns of a clock that differs from the median. The answering node's clock is no standard, since
 /// it may be the wrong one.
 fn clock_warning(node: &NodeStatus, status: &StatusResponse) -> Option<String> {
@@ -564,6 +606,22 @@ mod tests {
                 && !found.contains("`cirrus cluster"),
             "{found}"
         );
+    }
+
+    #[test]
+    fn a_slow_disk_is_named_even_if_the_others_are_slow_too() {
+        let warning = |sync_latency_us, disk_slow| {
+            slow_disk_warning(&NodeStatus {
+                node_id: 2,
+                sync_latency_us,
+                disk_slow,
+                ..Default::default()
+            })
+        };
+        assert_eq!(warning(150_000, false), None);
+        for found in [warning(150_000, true), warning(1_000_000, false)] {
+            assert!(found.is_some_and(|text| text.starts_with("the disk of node 2 is slow")));
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cirrus_storage::NodeLog;
 
 use crate::health::disk_health::DiskHealth;
+use crate::health::speed::too_slow_to_lead;
 use crate::transport::peers::Peers;
 
 /// Returns the condition of each reachable node's disk.
@@ -14,7 +15,7 @@ pub(crate) fn disks(log: &NodeLog, peers: &Peers) -> BTreeMap<u64, DiskHealth> {
     disks
 }
 
-/// Returns the nodes whose disks hang, have failed or are nearly full.
+/// Returns the nodes whose disks hang, have failed or are nearly full, and those that are slow.
 pub(crate) fn unfit_to_lead(log: &NodeLog, peers: &Peers) -> BTreeSet<u64> {
     let mut unfit = BTreeSet::new();
     for (node_id, disk) in disks(log, peers) {
@@ -23,5 +24,6 @@ pub(crate) fn unfit_to_lead(log: &NodeLog, peers: &Peers) -> BTreeSet<u64> {
         }
     }
     unfit.extend(peers.space().low_nodes(peers.own().node_id));
+    unfit.extend(too_slow_to_lead(&peers.speeds()));
     unfit
 }

@@ -1,5 +1,5 @@
-//! The condition of the nodes' clocks, disks and links. Nodes report it to each other in their
-//! pings.
+//! The condition of the nodes' clocks, disks, processors and links. Nodes report it to each other
+//! in their pings.
 
 pub(crate) mod clock;
 pub(crate) mod connectivity;
@@ -7,3 +7,6 @@ pub(crate) mod contacts;
 pub(crate) mod disk_health;
 pub(crate) mod disk_reports;
 pub(crate) mod disk_space;
+mod processor;
+mod slowness;
+pub(crate) mod speed;

@@ -92,7 +92,7 @@ impl<'a> HandOver<'a> {
         }
     }
 
-    /// Chooses the next leader among the reachable voters that have caught up. A healthy disk
+    /// Chooses the next leader among the reachable voters that have caught up. A healthy node
     /// counts most, and then few broken links.
     fn best_target(
         &self,

@@ -41,6 +41,7 @@ use crate::health::clock::{NodeClock, keep_correct};
 use crate::health::disk_health::DiskHealth;
 use crate::health::disk_reports;
 use crate::health::disk_space::{self, DiskSpace, ReadDiskUsage};
+use crate::health::speed::{NodeSpeed, watch_speed};
 use crate::node::{Incarnation, Node};
 use crate::raft::completions::Completions;
 use crate::replication::failover::replace_ended_leaders;
@@ -199,6 +200,7 @@ impl Replication {
         tokio::spawn(keep_peer_records(peer_records, peers.clone()));
 
         let log = Arc::downgrade(&self.context.log);
+        tokio::spawn(watch_speed(log.clone(), peers.clone(), timing.clone()));
         tokio::spawn(keep_logs_short(
             groups(),
             log,
@@ -257,8 +259,13 @@ impl Replication {
         disk_reports::disks(&self.context.log, self.context.links.peers())
     }
 
-    /// Returns the nodes that should lead no shard, because their disks hang, have failed or are
-    /// nearly full.
+    /// Returns the speed of each reachable node, or `None` for one that does not report it.
+    pub fn speeds(&self) -> BTreeMap<u64, Option<NodeSpeed>> {
+        self.context.links.peers().speeds()
+    }
+
+    /// Returns the nodes that should lead no shard, because they are slow, or because their disks
+    /// hang, have failed or are nearly full.
     pub fn unfit_to_lead(&self) -> BTreeSet<u64> {
         disk_reports::unfit_to_lead(&self.context.log, self.context.links.peers())
     }

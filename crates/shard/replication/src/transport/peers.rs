@@ -34,6 +34,7 @@ use crate::health::clock::NodeClock;
 use crate::health::contacts::Contacts;
 use crate::health::disk_health::DiskHealth;
 use crate::health::disk_space::DiskSpace;
+use crate::health::speed::{NodeSpeed, Speeds};
 use crate::node::{Incarnation, Node};
 use crate::transport::leaders::Leaders;
 use crate::transport::timeouts::SILENCE_MAX;
@@ -54,6 +55,7 @@ pub(crate) struct Peers {
     outdated: watch::Sender<Option<String>>,
     clock: Arc<NodeClock>,
     space: Arc<DiskSpace>,
+    speed: Mutex<NodeSpeed>,
     known: Mutex<BTreeMap<u64, Known>>,
     /// The reasons why other nodes refuse this one, by the ids of these nodes.
     refusals: Mutex<BTreeMap<u64, String>>,
@@ -80,6 +82,8 @@ struct Known {
     /// The highest log record number that this incarnation has reported.
     last_record: u64,
     disk: DiskHealth,
+    /// `None` if the node's version does not report its speed.
+    speed: Option<NodeSpeed>,
     round_trip: Option<Duration>,
     /// The round trip without the waits that load adds: it falls with every quicker ping, and rises
     /// only slowly.
@@ -117,6 +121,7 @@ impl Known {
             start_id: 0,
             last_record: 0,
             disk: DiskHealth::default(),
+            speed: None,
             round_trip: None,
             distance: None,
             heard: None,
@@ -196,6 +201,7 @@ impl Peers {
             outdated: watch::Sender::new(None),
             clock,
             space,
+            speed: Mutex::default(),
             known: Mutex::default(),
             refusals: Mutex::default(),
             logged: Mutex::default(),
@@ -243,7 +249,7 @@ impl Peers {
         is_any_voter_low && unusable_voters * 2 >= voters.len()
     }
 
-    /// Returns a ping, which reports on this node's log, clock and disk.
+    /// Returns a ping, which reports on this node's log, clock, disk and speed.
     pub(crate) fn ping(&self) -> pb::Ping {
         let log = self.log.upgrade();
         let last_record = log.as_deref().map_or(0, NodeLog::last_record);
@@ -257,6 +263,7 @@ impl Peers {
             disk_low: self.space.is_low(),
             leads: self.leaders.own().borrow().clone(),
             contacts: Vec::new(),
+            speed: Some(self.own_speed().into()),
         }
     }
 
@@ -482,9 +489,10 @@ impl Peers {
         true
     }
 
-    /// Stores the condition of a node's disk, as reported on its link.
-    pub(crate) fn note_disk(&self, node_id: u64, ping: &pb::Ping) {
+    /// Stores the condition of a node's disk and its speed, as reported on its link.
+    pub(crate) fn note_health(&self, node_id: u64, ping: &pb::Ping) {
         if let Some(known) = self.known.lock().get_mut(&node_id) {
+            known.speed = ping.speed.map(NodeSpeed::from);
             known.disk = DiskHealth {
                 wait: Duration::from_millis(ping.disk_wait_ms),
                 sync_latency: Duration::from_micros(ping.sync_latency_us),
@@ -528,6 +536,26 @@ impl Peers {
             .filter(|(_, known)| known.runs())
             .map(|(node_id, known)| (*node_id, known.disk))
             .collect()
+    }
+
+    pub(crate) fn own_speed(&self) -> NodeSpeed {
+        *self.speed.lock()
+    }
+
+    pub(crate) fn set_own_speed(&self, speed: NodeSpeed) {
+        *self.speed.lock() = speed;
+    }
+
+    /// Returns the speed of each running node, including this one.
+    pub(crate) fn speeds(&self) -> Speeds {
+        let mut speeds = Speeds::new();
+        for (node_id, known) in self.known.lock().iter() {
+            if known.runs() {
+                speeds.insert(*node_id, known.speed);
+            }
+        }
+        speeds.insert(self.own.node_id, Some(self.own_speed()));
+        speeds
     }
 
     /// Returns the records about other nodes, to be restored when this node is started again.

@@ -207,7 +207,7 @@ impl Appender {
                 buffer.operation(shard_id, StoredChange::TruncateFrom(*removed.start()));
             }
             Change::Purge { log_id } => buffer.operation(shard_id, StoredChange::Purge(*log_id)),
-            Change::Relocate => {}
+            Change::Relocate | Change::Probe => {}
         }
     }
 
@@ -449,7 +449,7 @@ fn account_operation(
             on_disk.truncate_from(*removed.start(), |old| space.freed(old));
         }
         Change::Purge { log_id } => on_disk.purge(*log_id, |old| space.freed(old)),
-        Change::Owner { .. } | Change::Relocate => {}
+        Change::Owner { .. } | Change::Relocate | Change::Probe => {}
     }
     Ok(())
 }

@@ -420,6 +420,19 @@ impl NodeLog {
         self.core.sync_times.lock().median()
     }
 
+    /// Writes a record even if nothing has changed, so that [`Self::sync_latency`] gets a new
+    /// measurement. Does not wait.
+    ///
+    /// # Errors
+    /// The error that stopped the log, or `Closed`.
+    pub fn probe(&self) -> Result<(), StorageError> {
+        self.core.queue.push(Operation {
+            shard_id: 0,
+            change: Change::Probe,
+        })?;
+        Ok(())
+    }
+
     /// Writes the queued operations, and then refuses all further changes with `Closed`. Reads
     /// still work.
     pub fn close(&self) {

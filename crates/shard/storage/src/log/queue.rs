@@ -72,6 +72,9 @@ pub(super) enum Change {
     /// Changes no entry, but lets the record move as many as it may. The operation's shard id is
     /// ignored.
     Relocate,
+    /// Changes nothing, but has a record written, which measures the disk. The operation's shard id
+    /// is ignored.
+    Probe,
 }
 
 impl Operation {
@@ -117,7 +120,8 @@ impl Operation {
             Change::Committed { .. }
             | Change::Truncate { .. }
             | Change::Purge { .. }
-            | Change::Relocate => {}
+            | Change::Relocate
+            | Change::Probe => {}
         }
     }
 }

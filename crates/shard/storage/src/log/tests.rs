@@ -112,3 +112,23 @@ fn lazy_operations_are_fsynced_within_their_delay() {
         std::thread::sleep(Duration::from_millis(1));
     }
 }
+
+#[test]
+fn a_probe_is_an_fsync_of_a_record_that_changes_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    // Only the second record is empty, since the first one begins a segment.
+    for _ in 0..2 {
+        let node = open(directory.path(), config());
+        let first_record = node.last_record();
+        node.probe().unwrap();
+        node.close();
+        assert_eq!(fsyncs(&node), 1);
+        assert_eq!(node.last_record(), first_record + 1);
+        assert!(node.sync_latency() > Duration::ZERO);
+        drop(node);
+
+        let reopened = open(directory.path(), config());
+        assert_eq!(reopened.last_record(), first_record + 1);
+        assert!(reopened.shard_ids().is_empty());
+    }
+}

@@ -245,6 +245,8 @@ impl Default for Settings {
             heartbeat_ms: 100,
             election_min_ms: 400,
             election_max_ms: 700,
+            // Which node leads must not depend on the speed of the machine.
+            avoids_slow_nodes: false,
             ..Timing::default()
         };
         Settings {
