@@ -595,6 +595,24 @@ async fn a_scan_goes_on_behind_the_last_pair_read() {
 }
 
 #[tokio::test]
+async fn requests_that_any_node_can_serve_avoid_a_slow_one() {
+    let (slow, well, client) = two_nodes(1).await;
+    // Only a node that has been reached is preferred.
+    client.put("key", "value").await.unwrap();
+    for node in [&slow, &well] {
+        node.script().status.nodes[0].processor_slow = true;
+    }
+    client.raw().refresh().await.unwrap();
+
+    for _ in 0..4 {
+        let mut pairs = client.raw().scan(v1::ScanRequest::default());
+        assert!(pairs.next().await.is_none());
+    }
+    assert!(slow.script().scans.is_empty());
+    assert_eq!(well.script().scans.len(), 4);
+}
+
+#[tokio::test]
 async fn values_larger_than_the_flow_control_windows_arrive_whole() {
     let (_first, second, client) = two_nodes(1).await;
     let value = vec![7u8; 3 * 1024 * 1024];

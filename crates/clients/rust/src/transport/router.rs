@@ -1,5 +1,5 @@
 //! Chooses the node for each request. To do this, it keeps the shard map current, and avoids nodes
-//! that are down.
+//! that are down or slow.
 //!
 //! The client learns the shards' leaders from `Cluster.Status` and, between refreshes, from hints
 //! in the nodes' answers. This information need not be correct, since every node forwards requests
@@ -61,6 +61,8 @@ struct Table {
     nodes: BTreeMap<String, Arc<Node>>,
     /// The same nodes as a list, to use them in turn.
     order: Vec<Arc<Node>>,
+    /// The addresses of the nodes that were slow at the last refresh.
+    slow_addresses: BTreeSet<String>,
     /// Set if the cluster has one node.
     only_node: Option<OnlyNode>,
 }
@@ -133,6 +135,7 @@ impl Router {
             leaders: Vec::new(),
             nodes: BTreeMap::new(),
             order: Vec::new(),
+            slow_addresses: BTreeSet::new(),
             only_node: None,
         };
         for endpoint in &config.endpoints {
@@ -185,8 +188,11 @@ impl Router {
         let count = table.order.len();
         let in_turn = || (0..count).map(|offset| &table.order[start.wrapping_add(offset) % count]);
         let is_usable = |node: &Arc<Node>| !avoided(node) && !node.is_suspect();
+        let is_proven = |node: &Arc<Node>| is_usable(node) && node.was_reached();
+        let is_slow = |node: &Arc<Node>| table.slow_addresses.contains(node.address());
         let chosen = in_turn()
-            .find(|node| is_usable(node) && node.was_reached())
+            .find(|node| is_proven(node) && !is_slow(node))
+            .or_else(|| in_turn().find(|node| is_proven(node)))
             .or_else(|| in_turn().find(|node| is_usable(node)))
             .or_else(|| in_turn().find(|node| !avoided(node)))
             .or_else(|| in_turn().next());
@@ -423,6 +429,7 @@ impl Router {
         table.order.retain(|node| stays(node.address()));
 
         table.leaders = leaders;
+        table.slow_addresses = view.slow_addresses;
         table.hinted.clear();
         table.map = Some(map);
     }
@@ -456,6 +463,7 @@ mod tests {
                 .flatten()
                 .map(|leader| (*leader).to_owned())
                 .collect(),
+            slow_addresses: BTreeSet::new(),
         }
     }
 

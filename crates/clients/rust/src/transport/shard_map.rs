@@ -15,6 +15,8 @@ pub(crate) struct ShardMapView {
     pub(crate) leaders: Vec<Option<String>>,
     /// The addresses of all nodes.
     pub(crate) addresses: BTreeSet<String>,
+    /// The addresses of the nodes that are much slower than their peers.
+    pub(crate) slow_addresses: BTreeSet<String>,
 }
 
 impl ShardMapView {
@@ -28,6 +30,9 @@ impl ShardMapView {
             if !node.address.is_empty() {
                 address_of.insert(node.node_id, &node.address);
                 view.addresses.insert(node.address.clone());
+            }
+            if node.disk_slow || node.processor_slow {
+                view.slow_addresses.insert(node.address.clone());
             }
         }
 
