@@ -61,6 +61,7 @@ pub use shard::load::Load;
 pub use shard::mailbox::{CommandResult, Executed, PipelineId};
 pub use shard::scheduler::LocalLock;
 pub use shard::transactions::{Contention, ContentionMeter, Handover, OpenTransaction, RunOutcome};
+pub use shard::{ArrivalMark, Quiesced, Quiescence, TransactionPermit};
 pub use shard::{LeaderView, LockOutcome, LogTail, Shard, ShardReport, Submitted};
 pub use state_view::{MemoryView, OwnedSnapshot, SnapshotView, StateView};
 pub use timing::Timing;

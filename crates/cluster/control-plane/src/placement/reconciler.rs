@@ -9,8 +9,8 @@ use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, RequireCatalog, SplitShard};
-use cirrus_proto::{Failure, feature_level};
-use cirrus_replication::{MemoryView, Node, Replication, Shard, ShardReport, StateView};
+use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_replication::{MemoryView, Node, Quiesced, Replication, Shard, ShardReport, StateView};
 use cirrus_routing::{CatalogSnapshot, ClusterView, Router};
 use tokio::time::Instant;
 
@@ -260,7 +260,13 @@ impl Task for Reconciler {
 
         let mut taking = Vec::new();
         for (shard, step) in &steps {
-            taking.push(take_step(shard, *step, &catalog, &observations));
+            taking.push(take_step(
+                &self.replication,
+                shard,
+                *step,
+                &catalog,
+                &observations,
+            ));
         }
         let outcomes = futures::future::join_all(taking).await;
 
@@ -296,7 +302,38 @@ async fn load_head(shard: &Shard) -> Result<ShardHead, Failure> {
     }
 }
 
+/// Quiesces a shard before a step that would abort its open transactions. A leader with broken
+/// links ([`Step::Resign`]) does not wait, since requests may be failing until it has left.
+async fn quiesce_for(
+    replication: &Replication,
+    shard: &Shard,
+    step: Step,
+    observations: &NodeObservations,
+) -> Result<Option<Quiesced>, Failure> {
+    if !matches!(step, Step::HandOver(_) | Step::Split(_)) {
+        return Ok(None);
+    }
+    let quiesced = shard.quiesce(replication.disk()).await;
+    let Step::HandOver(node_id) = step else {
+        return Ok(Some(quiesced));
+    };
+
+    // A hand-over to a node that has gone in the meantime would stall the shard's writes.
+    if !replication.is_connected(node_id) {
+        let text = format!("node {node_id} is no longer reached");
+        return Err(Failure::new(Reason::NoLeader, text));
+    }
+    // One that has begun to stop in the meantime may already have handed over its own shards.
+    let was_fit = !observations.unfit.contains(&node_id);
+    if was_fit && replication.unfit_to_lead().contains(&node_id) {
+        let text = format!("node {node_id} is no longer fit to lead");
+        return Err(Failure::new(Reason::NoLeader, text));
+    }
+    Ok(Some(quiesced))
+}
+
 async fn take_step(
+    replication: &Replication,
     shard: &Shard,
     step: Step,
     catalog: &CatalogSnapshot,
@@ -331,6 +368,7 @@ async fn take_step(
             .await?;
     }
 
+    let _quiesced = quiesce_for(replication, shard, step, observations).await?;
     match step {
         Step::AddLearner(id) => shard.add_learner(member(id)?, CHANGE_TIMEOUT).await,
         Step::CompleteChange => shard.complete_change(CHANGE_TIMEOUT).await,

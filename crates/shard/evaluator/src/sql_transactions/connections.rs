@@ -79,8 +79,24 @@ impl SqlConnections {
     ) -> Result<SqlRunResponse, Failure> {
         let request =
             ConnectionRequest::new(&self.large_changes, shard, command, request, deadline)?;
+        let outcome = self.serve(&request).await;
+
+        // The caller routes such a request again, which is pointless until a planned change has
+        // ended. By now, the request holds no lock and no permit that others could need.
+        let is_routed_again = outcome.as_ref().is_err_and(Failure::has_missed_leader);
+        if is_routed_again && !request.client_in_transaction() {
+            request.target.wait_until_resumed().await;
+        }
+        outcome
+    }
+
+    /// Serves a request on its connection, and keeps that connection if it needs to be kept.
+    async fn serve(
+        self: &Arc<Self>,
+        request: &ConnectionRequest<'_>,
+    ) -> Result<SqlRunResponse, Failure> {
         let old_handle = &request.client_state.handle;
-        let old_key = ConnectionKey::new(old_handle, &request);
+        let old_key = ConnectionKey::new(old_handle, request);
 
         let shared = match self.find(&old_key) {
             Some(shared) => shared,
@@ -104,8 +120,8 @@ impl SqlConnections {
         if new_handle != Some(old_handle) {
             self.remove(&old_key);
             if let Some(new_handle) = new_handle {
-                let new_key = ConnectionKey::new(new_handle, &request);
-                self.insert(new_key, shared.clone(), shard);
+                let new_key = ConnectionKey::new(new_handle, request);
+                self.insert(new_key, shared.clone(), &request.target.shard);
             }
         }
         outcome

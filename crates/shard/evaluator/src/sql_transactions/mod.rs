@@ -30,6 +30,9 @@
 //! `Step::Abort` would have been the first to use the id, and the client would have got
 //! TRANSACTION_ABORTED.
 //!
+//! A planned hand-over or split therefore first lets open transactions end, and makes new ones wait
+//! (`Shard::quiesce`).
+//!
 //! Invariants:
 //! - A statement that belongs to a transaction never runs outside it. If the leader does not have
 //!   the transaction, all its statements fail until the client ends it.

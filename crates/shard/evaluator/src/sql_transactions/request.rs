@@ -19,7 +19,7 @@ use cirrus_proto::v1::{
     ReadConsistency, RequestId, SqlConnection, SqlRunRequest, SqlRunResponse, SqlTransactionMode,
 };
 use cirrus_proto::{Advice, Failure, Principal, Reason};
-use cirrus_replication::Shard;
+use cirrus_replication::{ArrivalMark, Shard, TransactionPermit};
 use cirrus_sql::text::StatementKind;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -48,6 +48,7 @@ pub(super) struct ConnectionRequest<'r> {
     /// The connection as the client has sent it.
     pub(super) client_state: SqlConnection,
     kind: StatementKind,
+    arrival: ArrivalMark,
 }
 
 impl<'r> ConnectionRequest<'r> {
@@ -80,6 +81,7 @@ impl<'r> ConnectionRequest<'r> {
             caller,
             client_state: message.connection.clone().unwrap_or_default(),
             kind,
+            arrival: shard.quiescence().mark_arrival(),
         })
     }
 
@@ -137,7 +139,7 @@ impl<'r> ConnectionRequest<'r> {
     }
 
     /// Whether the client believes that a transaction is open. The leader may have lost it.
-    fn client_in_transaction(&self) -> bool {
+    pub(super) fn client_in_transaction(&self) -> bool {
         self.client_state.transaction != 0
     }
 
@@ -296,7 +298,7 @@ impl ConnectionRequest<'_> {
             };
 
             self.check_may_read().await?;
-            let after = transaction.run(&self.target, action.clone()).await?;
+            let mut after = transaction.run(&self.target, action.clone()).await?;
 
             // For some statements, only SQLite knows whether they write. They are tried without
             // the lock first.
@@ -304,8 +306,24 @@ impl ConnectionRequest<'_> {
                 needs_lock = true;
                 continue;
             }
+
+            // A statement that commits by itself needs no permit. If its leader changes, it simply
+            // runs again on the next one.
+            if after.transaction.copy.in_transaction() {
+                after.transaction.permit = Some(self.admit_transaction()?);
+            }
             return self.conclude(connection, after).await;
         }
+    }
+
+    /// Admits a new transaction that spans requests. While its shard is being handed over or split,
+    /// fails with NO_LEADER, after which the request is routed again.
+    fn admit_transaction(&self) -> Result<TransactionPermit, Failure> {
+        let shard = &self.target.shard;
+        shard.quiescence().admit(self.arrival).ok_or_else(|| {
+            let text = format!("shard {} is being handed over or split", shard.id());
+            Failure::new(Reason::NoLeader, text)
+        })
     }
 
     /// Runs the action in the transaction that has been taken out of the connection.
@@ -398,7 +416,7 @@ impl ConnectionRequest<'_> {
     }
 
     /// Stores the change of a transaction that SQLite has committed, and drops any other. The lock
-    /// is held until this returns.
+    /// and the permit are held until this returns.
     async fn end_transaction(
         &self,
         connection: &mut ServerConnection,
@@ -406,7 +424,12 @@ impl ConnectionRequest<'_> {
         state: SqlConnection,
         mut response: SqlRunResponse,
     ) -> Result<SqlRunResponse, Failure> {
-        let SqlTransaction { copy, lock, .. } = transaction;
+        let SqlTransaction {
+            copy,
+            lock,
+            permit: _permit,
+            ..
+        } = transaction;
 
         // After a rollback, free pages may still have the transaction's rows, so its pages are
         // never stored.

@@ -224,6 +224,15 @@ impl Target {
             .map_err(|_| busy())
     }
 
+    /// Waits while the shard is being handed over or split, but only until shortly before the
+    /// deadline.
+    pub(super) async fn wait_until_resumed(&self) {
+        let quiescence = self.shard.quiescence();
+        quiescence
+            .wait_until_resumed(self.deadline - REFUSAL_MARGIN)
+            .await;
+    }
+
     /// Locks the database, and waits until all earlier writes are applied.
     pub(super) async fn lock(&self, commit_id: &CommitId) -> Result<Locked, Failure> {
         let begin = self.command(Step::Begin(Done {}), commit_id, None);

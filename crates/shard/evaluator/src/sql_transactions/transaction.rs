@@ -9,7 +9,7 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::{SqlConnection, SqlResult, SqlRunResponse, SqlTransactionMode};
 use cirrus_proto::{Failure, Reason};
-use cirrus_replication::LocalLock;
+use cirrus_replication::{LocalLock, TransactionPermit};
 use cirrus_sql::{Described, PrivateCopy, TemporaryTables, blame_upgrade};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -34,6 +34,9 @@ pub(super) struct SqlTransaction {
     pub(super) copy: Box<PrivateCopy>,
     /// `None` if the transaction only reads.
     pub(super) lock: Option<LocalLock>,
+    /// Makes planned hand-overs and splits wait for the transaction. `None` until it outlives its
+    /// first request.
+    pub(super) permit: Option<TransactionPermit>,
     /// Why the database has an old version.
     failed_upgrade: Option<Failure>,
     began: Instant,
@@ -155,6 +158,7 @@ impl SqlTransaction {
         Ok(Some(SqlTransaction {
             copy: Box::new(copy),
             lock: None,
+            permit: None,
             failed_upgrade,
             began: Instant::now(),
         }))

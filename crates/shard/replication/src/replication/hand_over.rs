@@ -9,12 +9,13 @@ use std::time::Duration;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_storage::NodeLog;
 use openraft::async_runtime::watch::WatchReceiver as _;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use crate::health::connectivity::Connectivity;
+use crate::health::disk_health::DiskHealth;
 use crate::health::disk_reports::unfit_to_lead;
 use crate::raft::quorum::is_quorum;
-use crate::shard::{LeaderView, Shard};
+use crate::shard::{LeaderView, Quiesced, Shard};
 use crate::transport::links::Links;
 
 /// Time limit for a voter to become leader. A healthy voter needs only a few milliseconds.
@@ -34,25 +35,34 @@ impl<'a> HandOver<'a> {
         HandOver { links, log }
     }
 
-    /// Returns once other nodes lead these shards, or after `bound`.
+    /// Returns once other nodes lead these shards. Each shard gets `bound` for that, after the wait
+    /// for its open transactions.
     pub(super) async fn run(
         &self,
         shards: &BTreeMap<u32, Arc<Shard>>,
         bound: Duration,
         preferred: impl Fn(u32, &BTreeSet<u64>) -> Option<u64>,
     ) {
-        let deadline = Instant::now() + bound;
         let handed_over = shards.values().map(|shard| {
             shard.resign();
             let preferred = preferred(shard.id(), &shard.report().voters);
             async move {
+                let _quiesced = self.quiesce(shard).await;
                 let handing_over = self.hand_over_shard(shard, preferred);
-                if timeout_at(deadline, handing_over).await.is_err() {
+                if timeout(bound, handing_over).await.is_err() {
                     tracing::warn!(shard = shard.id(), "leadership was not handed over in time");
                 }
             }
         });
         futures::future::join_all(handed_over).await;
+    }
+
+    /// Lets the shard's open transactions end, unless no other node could take the shard over.
+    async fn quiesce(&self, shard: &Shard) -> Option<Quiesced> {
+        if shard.has_no_other_voter() || !self.reaches_quorum(shard) {
+            return None;
+        }
+        Some(shard.quiesce(DiskHealth::of(self.log)).await)
     }
 
     /// Returns once another node leads the shard, or no other node can.

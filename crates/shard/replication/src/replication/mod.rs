@@ -341,7 +341,8 @@ impl Replication {
 
     /// Hands over the leadership of every shard that has another reachable voter, and waits until
     /// the new leader has taken over. `preferred` suggests a voter, which is chosen if it is ready.
-    /// All groups keep running, but no longer start elections.
+    /// All groups keep running, but no longer start elections. The wait for open transactions
+    /// ([`Shard::quiesce`]) comes on top of `bound`.
     pub async fn hand_over(
         &self,
         bound: Duration,

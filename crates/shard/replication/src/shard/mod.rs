@@ -18,6 +18,7 @@ mod lifecycle;
 pub(crate) mod load;
 pub(crate) mod mailbox;
 mod membership;
+mod quiescence;
 pub(crate) mod read_index;
 mod reads;
 mod report;
@@ -76,6 +77,7 @@ use crate::transport::links::Links;
 
 pub use self::history::LogTail;
 pub use self::leader_view::LeaderView;
+pub use self::quiescence::{ArrivalMark, Quiesced, Quiescence, TransactionPermit};
 pub use self::report::ShardReport;
 pub use self::submitted::Submitted;
 pub use self::writes::LockOutcome;
@@ -106,6 +108,7 @@ pub struct Shard {
     lifecycle: Lifecycle,
     divergence: Divergence,
     open: OpenIds,
+    quiescence: Quiescence,
     contention: Arc<ContentionMeter>,
 }
 
@@ -287,6 +290,7 @@ impl Shard {
             lifecycle,
             divergence: Divergence::default(),
             open,
+            quiescence: Quiescence::default(),
             contention,
         }))
     }
