@@ -21,14 +21,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use cirrus_evaluator::{Claim, Evaluators, ReadOutcome, Running};
-use cirrus_kv::{slots_of_command, slots_of_query};
+use cirrus_kv::{sessions, slots_of_command, slots_of_query};
 use cirrus_proto::internal::v1::{
     Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, ReadCall, Reply, command,
     execute_request, execute_response, query, query_result, reply,
 };
 use cirrus_proto::v1::{ReadConsistency, SqlRunRequest};
 use cirrus_proto::{
-    CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Reason, ShardMap, feature_level,
+    CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Principal, Reason, ShardMap,
+    feature_level,
 };
 use cirrus_replication::{Executed, Node, PipelineId, Recipient, Replication, Shard, Submitted};
 use futures::future::BoxFuture;
@@ -44,6 +45,9 @@ use crate::view::ClusterView;
 /// the leadership. A working node answers within this time. Without this limit, a hung node would
 /// hold up the request until its deadline.
 const DEPOSED_GRACE: Duration = Duration::from_millis(500);
+/// How much longer a client's command without a request id waits for a deposed leader that still
+/// works. Only that node knows the outcome, and the client cannot safely send the command again.
+const DEPOSED_EXTENSION: Duration = Duration::from_secs(3);
 /// How often a forwarded request checks whether the node that received it still leads.
 const DEPOSED_POLL: Duration = Duration::from_millis(100);
 
@@ -321,7 +325,9 @@ impl Router {
                 shard_id,
                 kind: Some(execute_request::Kind::Command(command.clone())),
             };
-            let response = self.forward(&leader, request, deadline).await?;
+            let response = self
+                .forward(&leader, request, Some(command), deadline)
+                .await?;
 
             let Some(execute_response::Kind::Reply(reply)) = response.kind else {
                 return Err(Failure::internal(format!(
@@ -464,7 +470,7 @@ impl Router {
                 kind: Some(execute_request::Kind::Query(query.clone())),
             };
             let response = self
-                .forward(&leader, request, deadline)
+                .forward(&leader, request, None, deadline)
                 .await
                 .map_err(read_failure)?;
 
@@ -493,26 +499,27 @@ impl Router {
     }
 
     /// Sends a request to the shard's leader. Gives up if that node has been deposed and does not
-    /// answer.
+    /// answer. `command` is the request's command, or `None` for a query.
     async fn forward(
         &self,
         leader: &Recipient,
         request: ExecuteRequest,
+        command: Option<&Command>,
         deadline: Instant,
     ) -> Result<ExecuteResponse, Failure> {
         let shard_id = request.shard_id;
         tokio::select! {
             answered = self.peers.execute(leader, request, deadline) => answered,
-            () = self.deposed(shard_id, leader.node_id) => Err(Failure::new(
+            () = self.deposed(shard_id, leader.node_id, command) => Err(Failure::new(
                 Reason::OutcomeUnknown,
                 format!("{leader} no longer leads shard {shard_id} and does not answer"),
             )),
         }
     }
 
-    /// Returns after this node has learned of a leader other than `node_id`, and [`DEPOSED_GRACE`]
-    /// has passed.
-    async fn deposed(&self, shard_id: u32, node_id: u64) {
+    /// Returns after this node has learned of a leader other than `node_id`, and that node has had
+    /// its time to answer.
+    async fn deposed(&self, shard_id: u32, node_id: u64, command: Option<&Command>) {
         let first_term = self.leader_of(shard_id).term;
         let is_other = |node: Node| node.node_id != node_id;
         loop {
@@ -523,7 +530,30 @@ impl Router {
             }
         }
         tokio::time::sleep(DEPOSED_GRACE).await;
+
+        // After a planned hand-over, the answer may only be late: the old leader may be slow, or
+        // the command may be waiting for a lock in another shard.
+        if command.is_some_and(is_unrepeatable) {
+            let gives_up_at = Instant::now() + DEPOSED_EXTENSION;
+            while Instant::now() < gives_up_at && self.is_working(node_id) {
+                tokio::time::sleep(DEPOSED_POLL).await;
+            }
+        }
     }
+
+    /// Whether another node answers calls, and has a disk that neither hangs nor has failed.
+    fn is_working(&self, node_id: u64) -> bool {
+        let disks = self.replication.disks();
+        let has_broken_disk = disks
+            .get(&node_id)
+            .is_some_and(|disk| disk.hangs() || disk.has_failed);
+        self.replication.is_answering(node_id) && !has_broken_disk
+    }
+}
+
+/// Whether a command is a client's, and could take effect twice if it were sent again.
+fn is_unrepeatable(command: &Command) -> bool {
+    matches!(command.principal(), Principal::Client(_)) && sessions::request_id(command).is_none()
 }
 
 /// Wraps a reply that does not come from the shard's executor, and so has no log index.
