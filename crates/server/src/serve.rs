@@ -148,11 +148,8 @@ pub async fn run(
     ))
     .await?;
     restart::force_after_timeout(node.evaluators().quarantine(), stop.state.subscribe());
-    background.spawn(readiness::follow(
-        Arc::clone(&node),
-        stop.state.clone(),
-        stop.streams.clone(),
-    ));
+    let follow_readiness =
+        readiness::follow(Arc::clone(&node), stop.state.clone(), stop.streams.clone());
     let health = HealthReporter::new();
     background.spawn(readiness::report(stop.state.subscribe(), health.clone()));
 
@@ -207,6 +204,8 @@ pub async fn run(
         "listening"
     );
     supervisor::started();
+    // The node must not be reported as ready before all its ports serve.
+    background.spawn(follow_readiness);
 
     let after = running.serve(accepted, || (), &mut shutdown).await;
 

@@ -120,6 +120,7 @@ fn shard_to_json(shard: &ShardStatus) -> Value {
         "voters": shard.voters,
         "learners": shard.learners,
         "lost_voters": shard.lost_voters,
+        "voters_awaiting_snapshot": shard.voters_awaiting_snapshot,
         "changing": shard.changing,
         "lag_entries": shard.lag_entries,
         "entries_per_second": shard.entries_per_second,

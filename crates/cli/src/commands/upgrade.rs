@@ -1,23 +1,30 @@
 //! `cirrus upgrade`: checks, shows and finalizes an upgrade. It asks each node itself, since the
 //! nodes may all run the previous version.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use cirrus_client::Client;
 use cirrus_client::v1::{
     NodeDetails, NodeState, NodeStatus, ShardStatus, StatusResponse, StatusScope,
 };
+use cirrus_platform::retry::RetryPolicy;
 use cirrus_proto::feature_level;
 use futures::future::join_all;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use crate::arguments::{Format, Global, UpgradeCommand};
 use crate::failure::{CommandError, Outcome};
 use crate::output;
 use crate::version::VERSION;
 
-/// A voter that lacks more entries than this would hold up writes if another voter stopped.
-const LAG_ENTRIES_MAX: u64 = 1000;
+/// A voter that needs longer than this to apply what the others have would hold up writes if
+/// another voter stopped. The number of entries does not tell, since a few may be very large.
+const CATCH_UP_MAX: Duration = Duration::from_secs(2);
+/// How often the nodes are asked during that time.
+const CATCH_UP_POLL: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(200)).without_margin();
 
 /// With fewer voters, a shard has no majority while one of them restarts.
 const VOTERS_MIN: usize = 3;
@@ -25,6 +32,9 @@ const VOTERS_MIN: usize = 3;
 /// The cluster's nodes, with their answers.
 struct Nodes {
     nodes: Vec<Node>,
+    /// For each shard, the highest index that a replica had applied when the nodes were first
+    /// asked. Every voter must reach it.
+    applied_indexes: BTreeMap<u32, u64>,
 }
 
 struct Node {
@@ -38,7 +48,7 @@ pub(crate) async fn run(global: &Global, command: UpgradeCommand) -> Outcome {
     let client = global.client().await?;
     let nodes = Nodes::ask(&client).await?;
     match command {
-        UpgradeCommand::Check => check(global.output, &nodes),
+        UpgradeCommand::Check => check(global.output, &nodes.await_catch_up(&client).await?),
         UpgradeCommand::Status => {
             match global.output {
                 Format::Json => output::json(&nodes.object())?,
@@ -120,7 +130,10 @@ pub(super) async fn obstacles_to_stopping(
     client: &Client,
     node_id: u64,
 ) -> Result<Vec<String>, CommandError> {
-    Ok(Nodes::ask(client).await?.problems_of_nodes(Some(node_id)))
+    let nodes = Nodes::ask(client).await?.await_catch_up(client).await?;
+    let mut obstacles = nodes.problems_of_nodes(Some(node_id));
+    obstacles.extend(nodes.missing_leader());
+    Ok(obstacles)
 }
 
 impl Nodes {
@@ -135,8 +148,42 @@ impl Nodes {
         }
 
         let requests = status.nodes.into_iter().map(|node| Node::ask(client, node));
-        let nodes = join_all(requests).await;
-        Ok(Nodes { nodes })
+        Ok(Nodes::new(join_all(requests).await))
+    }
+
+    fn new(nodes: Vec<Node>) -> Nodes {
+        let mut applied_indexes = BTreeMap::new();
+        let answers = nodes.iter().filter_map(|node| node.answer.as_ref());
+        for replica in answers.flat_map(|answer| &answer.shards) {
+            let highest = applied_indexes.entry(replica.shard_id).or_default();
+            *highest = replica.applied_index.max(*highest);
+        }
+        Nodes {
+            nodes,
+            applied_indexes,
+        }
+    }
+
+    /// Asks the nodes again while a voter is behind, but for [`CATCH_UP_MAX`] at most. Under load,
+    /// even healthy voters are always a little behind.
+    async fn await_catch_up(mut self, client: &Client) -> Result<Nodes, CommandError> {
+        let mut retries = CATCH_UP_POLL.start_until(Instant::now() + CATCH_UP_MAX);
+        while self.is_any_voter_behind() && retries.can_retry() {
+            retries.pause().await;
+            self.nodes = Nodes::ask(client).await?.nodes;
+        }
+        Ok(self)
+    }
+
+    fn is_any_voter_behind(&self) -> bool {
+        self.answers()
+            .any(|answer| self.lagging_shard(answer).is_some())
+    }
+
+    /// Returns what the nodes report about a shard. A shard's id is its position in an answer.
+    fn reports(&self, shard_id: u32) -> impl Iterator<Item = &ShardStatus> {
+        self.answers()
+            .filter_map(move |answer| answer.shards.get(shard_id as usize))
     }
 
     fn answers(&self) -> impl Iterator<Item = &StatusResponse> {
@@ -167,6 +214,7 @@ impl Nodes {
             problems.push(problem);
         }
         problems.extend(self.problems_of_nodes(None));
+        problems.extend(self.missing_leader());
 
         let mut leaders = self
             .answers()
@@ -179,6 +227,14 @@ impl Nodes {
             ));
         }
         problems
+    }
+
+    /// Names a shard for which no node knows a leader. Nodes stay ready during an election.
+    fn missing_leader(&self) -> Option<String> {
+        let mut shard_ids = self.applied_indexes.keys().copied();
+        let shard_id =
+            shard_ids.find(|id| self.reports(*id).all(|report| report.leader_node_id == 0))?;
+        Some(format!("shard {shard_id} has no leader"))
     }
 
     /// Returns what is wrong with the nodes, except for drained ones and one that is about to stop.
@@ -206,8 +262,11 @@ impl Nodes {
         if node.status.disk_low {
             return Some("has a disk that is nearly full".to_owned());
         }
-        if self.lags(answer) {
-            return Some("is still catching up".to_owned());
+        if let Some(problem) = self.missing_data(node.status.node_id) {
+            return Some(problem);
+        }
+        if let Some(shard_id) = self.lagging_shard(answer) {
+            return Some(format!("is still catching up in shard {shard_id}"));
         }
         let other_id = self.unreached_by(answer)?;
         Some(format!("does not reach node {other_id}"))
@@ -228,24 +287,41 @@ impl Nodes {
         None
     }
 
-    /// Whether the answering node is far behind in a shard in which it votes.
-    fn lags(&self, answer: &StatusResponse) -> bool {
-        answer
-            .shards
-            .iter()
-            .filter(|replica| replica.voters.contains(&answer.answering_node_id))
-            .any(|replica| self.lag_entries(replica) > LAG_ENTRIES_MAX)
+    /// Says which of a node's voters lacks its data, according to the shards' leaders.
+    fn missing_data(&self, node_id: u64) -> Option<String> {
+        for report in self.answers().flat_map(|answer| &answer.shards) {
+            let shard_id = report.shard_id;
+            if report.role == "leader" && report.lost_voters.contains(&node_id) {
+                return Some(format!("has lost its data of shard {shard_id}"));
+            }
+            if report.voters_awaiting_snapshot.contains(&node_id) {
+                return Some(format!("waits for a snapshot of shard {shard_id}"));
+            }
+        }
+        None
     }
 
-    /// Returns how many more entries the shard's most advanced replica has applied than this one.
-    fn lag_entries(&self, replica: &ShardStatus) -> u64 {
-        let highest_applied_index = self
-            .answers()
-            .filter_map(|answer| answer.shards.get(replica.shard_id as usize))
-            .map(|other| other.applied_index)
-            .max()
-            .unwrap_or(0);
-        highest_applied_index.saturating_sub(replica.applied_index)
+    /// Returns a shard in which the answering node votes, and has not applied what another replica
+    /// had applied when the nodes were first asked.
+    fn lagging_shard(&self, answer: &StatusResponse) -> Option<u32> {
+        for (&shard_id, &wanted_index) in &self.applied_indexes {
+            // A node that has not heard of a split yet does not list the new shard.
+            let replica = answer.shards.get(shard_id as usize);
+            let applied_index = replica.map_or(0, |replica| replica.applied_index);
+            if applied_index < wanted_index && self.votes_in(shard_id, answer.answering_node_id) {
+                return Some(shard_id);
+            }
+        }
+        None
+    }
+
+    /// Whether a node votes in a shard, according to the shard's most advanced replica. One that is
+    /// behind may not know that it votes.
+    fn votes_in(&self, shard_id: u32, node_id: u64) -> bool {
+        let most_advanced = self
+            .reports(shard_id)
+            .max_by_key(|report| report.applied_index);
+        most_advanced.is_some_and(|report| report.voters.contains(&node_id))
     }
 
     /// Says what to do about the next node that keeps the feature level from rising. A node that
@@ -386,9 +462,50 @@ mod tests {
             status: node(1, id),
             answer: Some(answer(id)),
         };
-        let nodes = Nodes {
-            nodes: (1..=3).map(asked).collect(),
-        };
+        let nodes = Nodes::new((1..=3).map(asked).collect());
         assert_eq!(nodes.problems(), ["node 2 does not reach node 3"]);
+    }
+
+    /// Returns a ready node with a replica of one shard, in which nodes 1, 2 and 3 vote.
+    fn node_at(node_id: u64, applied_index: u64) -> Node {
+        let replica = ShardStatus {
+            leader_node_id: 1,
+            voters: vec![1, 2, 3],
+            applied_index,
+            ..Default::default()
+        };
+        Node {
+            status: NodeStatus {
+                node_id,
+                ..Default::default()
+            },
+            answer: Some(StatusResponse {
+                answering_node_id: node_id,
+                feature_level: feature_level::MAX,
+                shards: vec![replica],
+                ..Default::default()
+            }),
+        }
+    }
+
+    #[test]
+    fn a_voter_must_reach_what_the_others_had_at_first_however_few_entries_it_lacks() {
+        let learner = || node_at(4, 0);
+        let mut nodes = Nodes::new(vec![
+            node_at(1, 30),
+            node_at(2, 30),
+            node_at(3, 29),
+            learner(),
+        ]);
+        assert_eq!(nodes.problems(), ["node 3 is still catching up in shard 0"]);
+
+        // Under load, the others have gone on in the meantime.
+        nodes.nodes = vec![
+            node_at(1, 9000),
+            node_at(2, 9000),
+            node_at(3, 30),
+            learner(),
+        ];
+        assert_eq!(nodes.problems(), [""; 0]);
     }
 }

@@ -10,6 +10,7 @@ mod warnings;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use cirrus_platform::cpu_clock;
 use cirrus_proto::internal::v1::StoredLayout;
@@ -46,6 +47,8 @@ pub struct LocalStatus {
     replication: Arc<Replication>,
     trends: Arc<Trends>,
     split_reasons: Arc<SplitReasons>,
+    /// Whether the node was ready when that was last checked.
+    was_ready: AtomicBool,
 }
 
 impl LocalStatus {
@@ -67,6 +70,7 @@ impl LocalStatus {
             replication: replication.clone(),
             trends: trends.clone(),
             split_reasons: split_reasons.clone(),
+            was_ready: AtomicBool::new(false),
         })
     }
 
@@ -268,6 +272,7 @@ impl LocalStatus {
             voters: report.voters.into_iter().collect(),
             learners: report.learners.into_iter().collect(),
             lost_voters: report.lost_voters.into_iter().collect(),
+            voters_awaiting_snapshot: report.voters_awaiting_snapshot.into_iter().collect(),
             last_log_index: report.last_log_index,
             applied_index: report.applied_index,
             role: role.to_owned(),

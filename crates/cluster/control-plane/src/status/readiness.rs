@@ -1,7 +1,13 @@
 //! Reports whether the node is ready to serve, and if not, why.
+//!
+//! Becoming ready takes more than staying ready. An operator stops the next node once this one is
+//! ready, so each of its replicas must then have a leader, and have caught up. After that, the node
+//! serves its clients even during an election, or while a replica lags. Both can hit all nodes at
+//! once, and must not take them out of their load balancer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cirrus_proto::CATALOG_SHARD;
@@ -11,20 +17,41 @@ use cirrus_routing::ClusterInfo;
 
 use super::LocalStatus;
 use crate::planning::{FIRST_DATA_VOTERS_MAX, first_voters_max};
-use crate::wording::{listed, named_nodes};
+use crate::wording::{listed, named_nodes, named_shards};
 
 /// How long a node that has lost its data waits for further replicas after it has rejoined the
 /// cluster.
 const REPLICAS_BEGIN_WITHIN: Duration = Duration::from_secs(15);
 
+const CATALOG_NOT_IN_FORCE: &str = "has not put the catalog into force yet";
+
 /// This node's running replicas, by shard.
 type Replicas = BTreeMap<u32, Arc<Shard>>;
 
+/// Which of the two sets of conditions applies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    BecomingReady,
+    StayingReady,
+}
+
 impl LocalStatus {
-    /// Returns `None` if the node is ready: it belongs to a cluster, none of its replicas is lost
-    /// or without a leader, and it can call the leaders. Otherwise returns the reason as readable
-    /// text.
+    /// Returns `None` if the node is ready: it belongs to a cluster, its replicas have caught up,
+    /// none of them is lost or without a leader, and it can call the leaders. Otherwise returns the
+    /// reason as readable text. The answer is remembered, since the next one depends on it.
     pub fn not_ready(&self) -> Option<String> {
+        let phase = if self.was_ready.load(Ordering::Relaxed) {
+            Phase::StayingReady
+        } else {
+            Phase::BecomingReady
+        };
+        let reason = self.unmet_condition(phase);
+        self.was_ready.store(reason.is_none(), Ordering::Relaxed);
+        reason
+    }
+
+    /// Returns the first reason why the node is not ready.
+    fn unmet_condition(&self, phase: Phase) -> Option<String> {
         if let Some(fault) = self.fault() {
             return Some(fault);
         }
@@ -40,13 +67,37 @@ impl LocalStatus {
 
         let leaderless: Vec<u64> = shards
             .iter()
-            .filter(|(_, shard)| leader_id(shard).is_none())
+            .filter(|(_, shard)| lacks_leader(shard, phase))
             .map(|(shard_id, _)| u64::from(*shard_id))
             .collect();
         if !leaderless.is_empty() {
             return Some(self.explain_missing_leaders(&leaderless, shards.len()));
         }
-        self.not_ready_despite_leaders(&layout, &shards)
+        if let Some(reason) = self.not_ready_despite_leaders(&layout, &shards, phase) {
+            return Some(reason);
+        }
+
+        match phase {
+            Phase::BecomingReady => self.still_catching_up(&shards),
+            Phase::StayingReady => None,
+        }
+    }
+
+    /// Returns what is left to do until all `shards` have caught up with their leaders.
+    fn still_catching_up(&self, shards: &Replicas) -> Option<String> {
+        let behind: Vec<u32> = shards
+            .values()
+            .filter(|shard| shard.caught_up_index().is_none())
+            .map(|shard| shard.id())
+            .collect();
+        if !behind.is_empty() {
+            return Some(format!("still catching up in {}", named_shards(&behind)));
+        }
+
+        // The layout, the rights and the keys may have changed while the node was away.
+        let catalog_index = shards.get(&CATALOG_SHARD)?.caught_up_index();
+        let is_in_force = catalog_index.is_some_and(|index| index <= self.cluster.read_at());
+        (!is_in_force).then(|| CATALOG_NOT_IN_FORCE.to_owned())
     }
 
     /// Returns a fault that keeps the whole node from serving, whatever the state of its shards is:
@@ -86,6 +137,7 @@ impl LocalStatus {
         &self,
         layout: &StoredLayout,
         shards: &Replicas,
+        phase: Phase,
     ) -> Option<String> {
         if !self.cluster.is_registered() {
             return Some("not in the cluster's catalog yet".to_owned());
@@ -106,10 +158,10 @@ impl LocalStatus {
             .cluster
             .info()
             .is_some_and(|cluster| layout.shards.len() > cluster.first_shard_count as usize);
-        let unfilled = if is_laid_out {
-            self.missing_voter(layout, shards)
-        } else {
-            self.still_filling(shards, self.cluster.members().len())
+        let unfilled = match phase {
+            _ if !is_laid_out => self.still_filling(shards, self.cluster.members().len()),
+            Phase::BecomingReady => self.missing_voter(layout, shards),
+            Phase::StayingReady => refilled_replica(shards),
         };
         if unfilled.is_some() {
             return unfilled;
@@ -118,7 +170,7 @@ impl LocalStatus {
         // Without the catalog in force, the node would refuse backups, restores and changes of
         // roles.
         if !self.cluster.has_read_catalog() {
-            return Some("has not put the catalog into force yet".to_owned());
+            return Some(CATALOG_NOT_IN_FORCE.to_owned());
         }
         self.sources.iter().find_map(|source| source.not_ready())
     }
@@ -271,6 +323,24 @@ impl LocalStatus {
             .known_nodes()
             .get(&self.cluster.node_id())
             .is_some_and(|known| !known.replaced.is_empty())
+    }
+}
+
+/// If a replica of a serving node has begun again without its data, returns this as the reason why
+/// the node is not ready. One that only learns late of a move or a split is no such reason.
+fn refilled_replica(shards: &Replicas) -> Option<String> {
+    let is_refilled =
+        |shard: &&Arc<Shard>| shard.caught_up_index().is_none() && !shard.is_established();
+    let shard = shards.values().find(is_refilled)?;
+    Some(format!("shard {} is still being filled", shard.id()))
+}
+
+/// Whether a replica keeps its node from being ready because it knows no leader.
+fn lacks_leader(shard: &Shard, phase: Phase) -> bool {
+    match phase {
+        Phase::BecomingReady => leader_id(shard).is_none(),
+        // Requests wait for the end of an election, such as that of a hand-over.
+        Phase::StayingReady => shard.leader().borrow().is_overdue,
     }
 }
 

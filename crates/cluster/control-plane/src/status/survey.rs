@@ -360,6 +360,7 @@ impl Survey {
             term: report.term,
             lag_entries: report.lag_entries.clone(),
             lost_voters: report.lost_voters.clone(),
+            voters_awaiting_snapshot: report.voters_awaiting_snapshot.clone(),
             split_reason: report.split_reason.clone(),
             locks: report.locks,
             oldest_lock_ms: report.oldest_lock_ms,

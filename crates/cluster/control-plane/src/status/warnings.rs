@@ -246,6 +246,16 @@ fn replica_warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<Strin
         ));
     }
 
+    for node in &status.nodes {
+        let id = node.node_id;
+        let awaits_snapshot = |shard: &ShardStatus| shard.voters_awaiting_snapshot.contains(&id);
+        if let Some(shards) = name_shards_where(status, &awaits_snapshot) {
+            warnings.push(format!(
+                "node {id} waits for a snapshot of {shards}: do not stop another node"
+            ));
+        }
+    }
+
     // A count of 0 means that the shard's voters are not known.
     let wanted = layout.replicas_wanted();
     let is_short = |shard: &ShardStatus| {

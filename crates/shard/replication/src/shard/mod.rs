@@ -6,6 +6,7 @@
 //! ```
 
 pub(crate) mod batcher;
+mod catch_up;
 mod divergence;
 pub(crate) mod evaluation;
 pub(crate) mod evaluator;
@@ -56,6 +57,7 @@ use crate::raft::state_hash::ApplyStops;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{AppendRequest, StoredMembership};
 use crate::shard::batcher::EvaluatorFactory;
+use crate::shard::catch_up::{CatchUp, CaughtUpIndex};
 use crate::shard::divergence::Divergence;
 use crate::shard::evaluation::Evaluation;
 use crate::shard::executor::{Executor, ExecutorMetrics};
@@ -105,6 +107,7 @@ pub struct Shard {
     history: History,
     apply_stops: Arc<ApplyStops>,
     leader: watch::Receiver<LeaderView>,
+    caught_up_index: CaughtUpIndex,
     lifecycle: Lifecycle,
     divergence: Divergence,
     open: OpenIds,
@@ -258,6 +261,13 @@ impl Shard {
         };
 
         let leader = track_leader(context, shard_id, replica_id, &group, &mailbox, &sleep);
+        let catch_up = CatchUp {
+            group: group.clone(),
+            sleep: sleep.clone(),
+            applied: applied.clone(),
+            leader: leader.clone(),
+        };
+        let caught_up_index = catch_up.start();
 
         // An alert on an increase needs the value before the first failure.
         metrics::counter!("cirrus_group_failures_total", "shard" => shard_id.to_string())
@@ -287,6 +297,7 @@ impl Shard {
             head: Default::default(),
             apply_stops,
             leader,
+            caught_up_index,
             lifecycle,
             divergence: Divergence::default(),
             open,

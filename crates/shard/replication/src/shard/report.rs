@@ -28,6 +28,8 @@ pub struct ShardReport {
     /// Nodes with a replica that lost its data but still counts as a voter. While its replacement
     /// catches up, the node is also listed as a learner.
     pub lost_voters: BTreeSet<u64>,
+    /// On the leader: the voters that acknowledge nothing until they have received a snapshot.
+    pub voters_awaiting_snapshot: BTreeSet<u64>,
     /// Whether any learner has lost its data, or is on a node that also has a voter.
     pub has_idle_learners: bool,
     /// Whether a change of voters is running, or was interrupted.
@@ -52,6 +54,8 @@ struct ReplicaStatus<'a> {
     has_lost_data: bool,
     /// On the leader: the index of the last entry that the replica is known to have.
     matched_index: Option<u64>,
+    /// On the leader: whether it is sending the replica a snapshot.
+    awaits_snapshot: bool,
 }
 
 impl ShardReport {
@@ -79,6 +83,9 @@ impl ShardReport {
             self.voters.insert(node_id);
         } else {
             self.learners.insert(node_id);
+        }
+        if replica.votes && replica.awaits_snapshot {
+            self.voters_awaiting_snapshot.insert(node_id);
         }
         self.nodes.insert(node_id, replica.node.clone());
         if let Some(index) = replica.matched_index {
@@ -170,11 +177,16 @@ impl Shard {
                 replica_id,
             };
             let last_matched = matched.get(&replica_id).cloned().flatten();
+            let matched_index = last_matched.map(|log_id| log_id.index);
+            // The record of a transfer outlasts it for a while, and also this node's leadership.
+            let awaits_snapshot = metrics.state == ServerState::Leader
+                && matched_index < self.followers.snapshot_sent_to(replica_id);
             report.add_replica(ReplicaStatus {
                 node,
                 votes: voters.contains(&replica_id),
                 has_lost_data: self.links.is_gone(target, node),
-                matched_index: last_matched.map(|log_id| log_id.index),
+                matched_index,
+                awaits_snapshot,
             });
         }
         report
