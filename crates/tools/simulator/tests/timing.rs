@@ -50,6 +50,16 @@ fn a_node_that_stops_hands_over_first_and_writes_barely_pause() {
 }
 
 #[test]
+fn nothing_planned_aborts_a_short_transaction_or_makes_another_node_unready() {
+    holds("planned-changes");
+}
+
+#[test]
+fn a_node_that_returns_is_only_ready_once_the_next_one_may_stop() {
+    holds("readiness");
+}
+
+#[test]
 fn all_nodes_stop_together_without_delay() {
     holds("stop-all");
 }

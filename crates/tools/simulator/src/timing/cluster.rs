@@ -71,6 +71,10 @@ impl Cluster {
         self.nodes.iter()
     }
 
+    pub(super) fn host(&self, id: usize) -> &NodeHost {
+        &self.nodes[id - 1]
+    }
+
     pub(super) fn network(&self) -> &Network {
         &self.network
     }
@@ -149,6 +153,12 @@ impl Cluster {
     pub(super) fn kill(&mut self, id: usize, loses_power: bool) {
         self.observer.line(&format!("node {id} ends"));
         self.nodes[id - 1].crash(&self.network, loses_power);
+    }
+
+    /// Gives a node that is off an empty disk.
+    pub(super) fn wipe(&mut self, id: usize) {
+        self.observer.line(&format!("node {id} loses its disk"));
+        self.nodes[id - 1].wipe();
     }
 
     /// Halts a node's process for the rest of the run. Its connections stay open.

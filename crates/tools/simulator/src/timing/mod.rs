@@ -9,6 +9,8 @@ mod cluster;
 mod contention;
 pub(crate) mod cost;
 mod networks;
+mod planned_changes;
+mod readiness;
 
 use std::time::Duration;
 
@@ -57,6 +59,10 @@ pub(crate) enum Scenario {
     Partition,
     /// Each node in turn stops, and starts again.
     RollingRestart,
+    /// A leader stops and returns, and its shard is split, while SQL transactions run.
+    PlannedChanges,
+    /// A node returns to idle shards, then needs a snapshot, and then has lost its disk.
+    Readiness,
     /// All nodes stop at the same time.
     StopAll,
     /// Two nodes die, and the third stops while requests wait there.
@@ -103,6 +109,8 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::Pause => fail_over(cluster, SILENT_OUTAGE_MAX, Cluster::pause),
             Scenario::Partition => partition(cluster),
             Scenario::RollingRestart => rolling_restart(cluster),
+            Scenario::PlannedChanges => planned_changes::run(cluster),
+            Scenario::Readiness => readiness::run(cluster),
             Scenario::StopAll => stop_all(cluster),
             Scenario::StopLast => stop_last(cluster),
             Scenario::Minority => minority(cluster),
