@@ -17,8 +17,9 @@ pub struct ClientConfig {
     /// The id of the expected cluster. Nodes of any other cluster refuse every request. `None`: use
     /// the cluster of the first node that answers.
     pub cluster_id: Option<String>,
-    /// Time limit for one attempt, if the request may be sent again: for reads, and for writes with
-    /// a request id.
+    /// After this time without an answer, a request moves to another node, unless its own says that
+    /// it is ready. A slow request on a healthy node has all of `timeout`. This only applies to
+    /// requests that may be sent again: reads, and writes with a request id.
     pub attempt_timeout: Duration,
     /// Maximum time for connecting to a node, including the answer to the first ping.
     pub connect_timeout: Duration,

@@ -30,7 +30,7 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Returns a configuration for tests in which an attempt must time out.
+/// Returns a configuration for tests in which a request must outlast the patience of the client.
 fn impatient(nodes: &[&FakeNode]) -> ClientConfig {
     ClientConfig {
         attempt_timeout: Duration::from_millis(500),
@@ -130,7 +130,7 @@ async fn an_answer_that_was_forwarded_moves_the_next_request_to_the_leader() {
 #[tokio::test]
 async fn a_write_whose_answer_is_lost_is_sent_again_under_the_same_request_id() {
     for step in [
-        Step::Hang,
+        Step::Stall,
         Step::Fail(Failure::new(Reason::OutcomeUnknown, "deposed")),
     ] {
         let (first, second, client) = two_nodes_for(0, impatient).await;
@@ -153,6 +153,35 @@ async fn a_write_whose_answer_is_lost_is_sent_again_under_the_same_request_id() 
         let id = last.request_id.unwrap();
         assert_eq!((id.sequence, id.acknowledged_below), (2, 2));
     }
+}
+
+#[tokio::test]
+async fn slow_requests_on_a_healthy_node_are_sent_once_and_share_their_questions() {
+    const REQUESTS: usize = 100;
+    let (first, second, client) = two_nodes_for(0, impatient).await;
+    for _ in 0..=REQUESTS {
+        first.then(Step::Delay(Duration::from_secs(2)));
+    }
+
+    let puts = futures::future::try_join_all((0..REQUESTS).map(|_| client.put("k", "v")));
+    tokio::try_join!(puts, client.get("k")).unwrap();
+
+    assert_eq!(first.script().puts.len(), REQUESTS);
+    assert_eq!(first.script().gets, 1);
+    assert!(second.script().puts.is_empty());
+    assert!(first.script().statuses < REQUESTS / 2);
+}
+
+#[tokio::test]
+async fn a_slow_request_gets_through_even_if_no_node_is_ready() {
+    let (first, second, client) = two_nodes_for(0, impatient).await;
+    for node in [&first, &second] {
+        node.script().status.not_ready = "another shard has no leader".to_owned();
+        for _ in 0..50 {
+            node.then(Step::Delay(Duration::from_millis(1200)));
+        }
+    }
+    client.put("k", "v").await.unwrap();
 }
 
 #[tokio::test]
@@ -257,7 +286,7 @@ async fn without_request_ids_a_write_that_may_have_happened_is_not_sent_again() 
 #[tokio::test]
 async fn an_unknown_outcome_is_not_forgotten_when_a_later_attempt_fails_plainly() {
     let (first, second, client) = two_nodes_for(0, impatient).await;
-    first.then(Step::Hang);
+    first.then(Step::Stall);
     second.then(Step::Fail(Failure::new(Reason::ConditionFailed, "no")));
     let error = client.put("k", "v").await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::ConditionFailed));
@@ -335,7 +364,7 @@ async fn a_write_whose_time_is_refused_again_is_given_up() {
 #[tokio::test]
 async fn a_write_that_may_have_happened_gets_no_new_id() {
     let (first, second, client) = two_nodes_for(0, impatient).await;
-    first.then(Step::Hang);
+    first.then(Step::Stall);
     second.then(refused_by_clock(DAY_MS));
     let error = client.put("k", "v").await.unwrap_err();
     assert_eq!(
@@ -514,8 +543,8 @@ async fn the_deadline_goes_along_and_a_request_given_up_is_cancelled_on_the_node
     client.put("k", "v").await.unwrap();
     assert_eq!(
         first.script().deadlines,
-        ["450m"],
-        "an attempt of 500 ms, and a little less for the node"
+        ["19950m"],
+        "the whole timeout, and a little less for the node"
     );
     first.then(Step::Hang);
     {

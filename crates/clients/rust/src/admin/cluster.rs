@@ -6,7 +6,7 @@ use cirrus_proto::v1::{
 
 use super::Admin;
 use crate::ClientError;
-use crate::transport::attempt::{attempt, deadline_header};
+use crate::transport::attempt::{AttemptLimits, attempt};
 
 const VERIFY: &str = "/cirrus.v1.Cluster/Verify";
 
@@ -30,7 +30,7 @@ impl Admin<'_> {
         let node = self.raw.router().node(address);
         let request = StatusRequest::from(scope);
         let limit = self.raw.timeout();
-        match attempt(&node, &request, limit, deadline_header(limit)).await {
+        match attempt(&node, &request, AttemptLimits::fixed(limit)).await {
             Ok(answer) => Ok(answer.message),
             Err(cause) => Err(cause.into_error(address, false)),
         }

@@ -20,7 +20,7 @@ use cirrus_proto::{Reason, ShardMap};
 use http::HeaderValue;
 use tokio::time::Instant;
 
-use crate::transport::attempt::{attempt, deadline_header};
+use crate::transport::attempt::{AttemptLimits, DEADLINE_MARGIN_MAX, attempt, deadline_header};
 use crate::transport::node::Node;
 use crate::transport::policy::{AttemptError, Backoff, Decision, decide};
 use crate::transport::request::Route;
@@ -51,9 +51,8 @@ struct Shared {
     config: Arc<ClientConfig>,
     router: Arc<Router>,
     request_ids: Option<RequestIds>,
-    /// The deadline header for an attempt that may use the full attempt timeout, which is the usual
-    /// case.
-    attempt_deadline: HeaderValue,
+    /// The deadline header for a first attempt with the configured timeout, which is the usual case.
+    usual_deadline: HeaderValue,
 }
 
 impl RawClient {
@@ -66,7 +65,7 @@ impl RawClient {
             request_ids: config
                 .request_ids
                 .then(|| RequestIds::new(config.clock.clone())),
-            attempt_deadline: deadline_header(config.attempt_timeout),
+            usual_deadline: deadline_header(timeout),
             router,
             config,
         };
@@ -134,6 +133,7 @@ impl RawClient {
             mutates: !matches!(kind, RequestKind::Read),
             resendable: !matches!(kind, RequestKind::WriteWithoutId),
             deadline: Instant::now() + self.timeout,
+            patience: config.attempt_timeout,
             backoff: Backoff::new(config.backoff_min, config.backoff_max),
             outcome_unknown: false,
             id_renewed: false,
@@ -170,9 +170,10 @@ impl RawClient {
         let router = &self.shared.router;
         let mut retry = self.retry(kind);
         let mut node = router.choose(request.route(), None);
+        let mut time_left = self.timeout;
         loop {
-            let (limit, deadline) = self.attempt_limit(&retry, R::IS_SLOW);
-            match attempt(&node, &request, limit, deadline).await {
+            let limits = self.attempt_limits::<R>(&retry, time_left);
+            let cause = match attempt(&node, &request, limits).await {
                 Ok(answer) => {
                     if let Some(header) = &answer.leader
                         && let Ok(leader) = header.to_str()
@@ -181,19 +182,19 @@ impl RawClient {
                     }
                     return Ok(answer.message);
                 }
-                Err(cause) => {
-                    // If only the time in the id was wrong, the same node gets a new id at once.
-                    if let Some(clock_ms) = self.correct_clock(&cause)
-                        && self.renew_id(&mut retry, &mut request, &mut ticket, clock_ms)
-                    {
-                        continue;
-                    }
-                    // Boxed, since the future of every request would otherwise be as large as this
-                    // one.
-                    node =
-                        Box::pin(self.recover(&mut retry, request.route(), &node, cause)).await?;
-                }
+                Err(cause) => cause,
+            };
+
+            // If only the time in the id was wrong, the same node gets a new id at once.
+            let is_renewed = match self.correct_clock(&cause) {
+                Some(clock_ms) => self.renew_id(&mut retry, &mut request, &mut ticket, clock_ms),
+                None => false,
+            };
+            if !is_renewed {
+                // Boxed, since the future of every request would otherwise be as large as this one.
+                node = Box::pin(self.recover(&mut retry, request.route(), &node, cause)).await?;
             }
+            time_left = retry.time_left();
         }
     }
 
@@ -237,16 +238,19 @@ impl RawClient {
         true
     }
 
-    /// Returns the time limit for an attempt, and its deadline header. If a later attempt is
-    /// possible, the limit leaves time for it, unless the request is slow.
-    fn attempt_limit(&self, retry: &Retry, is_slow: bool) -> (Duration, HeaderValue) {
-        let remaining = retry.deadline.saturating_duration_since(Instant::now());
-        let attempt_timeout = self.shared.config.attempt_timeout;
-        let leaves_time = retry.resendable && !is_slow;
-        if leaves_time && attempt_timeout <= remaining {
-            return (attempt_timeout, self.shared.attempt_deadline.clone());
+    /// Returns the limits for a request's next attempt, which gets all the time that is left.
+    fn attempt_limits<R: UnaryRequest>(&self, retry: &Retry, time_left: Duration) -> AttemptLimits {
+        let header = if time_left == self.shared.config.timeout {
+            self.shared.usual_deadline.clone()
+        } else {
+            deadline_header(time_left)
+        };
+        let may_move = retry.resendable && !R::IS_SLOW;
+        AttemptLimits {
+            total: time_left,
+            patience: if may_move { retry.patience } else { time_left },
+            header,
         }
-        (remaining, deadline_header(remaining))
     }
 
     /// Handles a failed attempt: pauses if necessary and returns the node for the next attempt, or
@@ -270,6 +274,12 @@ impl RawClient {
         let pause = retry.backoff.pause(&cause);
         if decision == Decision::GiveUp || Instant::now() + pause + ATTEMPT_MIN >= retry.deadline {
             return Err(retry.final_error(cause, node));
+        }
+
+        // No node may be ready, for example while another shard has no leader. A slow request must
+        // still get through then.
+        if matches!(cause, AttemptError::TimedOut(_)) {
+            retry.patience = retry.patience.saturating_mul(2);
         }
 
         // If the next attempt gets too little time and runs out of it, `final_error` reports this
@@ -316,6 +326,8 @@ pub(crate) struct Retry {
     /// id.
     resendable: bool,
     pub(crate) deadline: Instant,
+    /// How long the next attempt waits for a node that is not ready.
+    patience: Duration,
     backoff: Backoff,
     /// Whether some attempt may have taken effect. That remains possible even if a later attempt
     /// fails.
@@ -328,6 +340,10 @@ pub(crate) struct Retry {
 }
 
 impl Retry {
+    fn time_left(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+
     /// Decides what follows a failed attempt, with regard to the earlier ones.
     fn decide(&self, cause: &AttemptError) -> Decision {
         // An earlier attempt of a large change may still be running, and be what has used up the
@@ -337,6 +353,12 @@ impl Retry {
             && failure.reason == Reason::ShareExceeded
         {
             return Decision::Again;
+        }
+
+        // A node gives up a moment before its client. Another attempt would only begin the same
+        // work again, and leave its outcome unknown.
+        if cause.is_timeout() && self.time_left() <= 2 * DEADLINE_MARGIN_MAX {
+            return Decision::GiveUp;
         }
         decide(cause, self.resendable)
     }

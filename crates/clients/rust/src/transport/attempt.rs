@@ -1,18 +1,25 @@
 //! Sends a request to one node, once.
+//!
+//! An attempt is given up because its node is silent, never because the request is slow. So it has
+//! all the time that its request has left. The connection's pings notice a node that is frozen or
+//! unreachable. They do not notice one whose disk hangs, or that is cut off from the other nodes.
+//! Therefore an attempt that takes long also asks its node whether it is still ready.
 
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
-use cirrus_proto::LEADER_METADATA;
 use cirrus_proto::codec::framing;
+use cirrus_proto::v1::{StatusRequest, StatusResponse};
+use cirrus_proto::{Failure, LEADER_METADATA};
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::client::Grpc;
 use tonic::{Request, Streaming};
 use tonic_prost::ProstCodec;
 
 use crate::transport::connection::Connection;
-use crate::transport::node::Node;
+use crate::transport::node::{Node, READINESS_INTERVAL};
 use crate::transport::policy::AttemptError;
 use crate::transport::request::UnaryRequest;
 
@@ -21,6 +28,9 @@ const LEADER: HeaderName = HeaderName::from_static(LEADER_METADATA);
 /// Maximum size of an answer. It exceeds tonic's default of 4 MiB, since a call's result alone may
 /// take 4 MiB by default, and more if configured.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// A node's deadline is at most this much earlier than the client's.
+pub(crate) const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(50);
 
 /// Creates tonic's gRPC client for a connection.
 pub(crate) fn grpc(connection: Connection) -> Grpc<Connection> {
@@ -35,30 +45,49 @@ pub(crate) struct Answer<R> {
     pub(crate) leader: Option<HeaderValue>,
 }
 
-/// Sends a request, and waits for its answer for at most `limit`. `deadline` is the
-/// [`deadline_header`] for that limit.
+/// How long an attempt waits for its answer.
+pub(crate) struct AttemptLimits {
+    /// The time after which it ends in any case.
+    pub(crate) total: Duration,
+    /// The time after which it only goes on while its node says that it is ready.
+    pub(crate) patience: Duration,
+    /// The [`deadline_header`] for `total`.
+    pub(crate) header: HeaderValue,
+}
+
+impl AttemptLimits {
+    /// Returns the limits of an attempt that waits for this long, whether its node is ready or not.
+    pub(crate) fn fixed(total: Duration) -> AttemptLimits {
+        AttemptLimits {
+            total,
+            patience: total,
+            header: deadline_header(total),
+        }
+    }
+}
+
+/// Sends a request, and waits for its answer.
 pub(crate) async fn attempt<R: UnaryRequest>(
     node: &Node,
     request: &R,
-    limit: Duration,
-    deadline: HeaderValue,
+    limits: AttemptLimits,
 ) -> Result<Answer<R::Response>, AttemptError> {
     let failed = |status| AttemptError::from_status(&status);
-    let ends_at = Instant::now() + limit;
+    let began = Instant::now();
+    let patience = limits.patience.min(limits.total);
     let connection = node
-        .connection(limit)
+        .connection(patience)
         .await
         .map_err(AttemptError::NotSent)?;
 
-    let exchange = connection.unary(
-        R::PATH,
-        deadline,
-        framing::encode(request).map_err(failed)?,
-        ANSWER_BYTES_MAX,
-    );
-    let outcome = timeout_at(ends_at, exchange)
-        .await
-        .map_err(|_| AttemptError::TimedOut(limit))?;
+    let message = framing::encode(request).map_err(failed)?;
+    let mut exchange = pin!(connection.unary(R::PATH, limits.header, message, ANSWER_BYTES_MAX));
+    let outcome = match timeout_at(began + patience, exchange.as_mut()).await {
+        Ok(outcome) => outcome,
+        Err(_) if patience == limits.total => return Err(AttemptError::TimedOut(limits.total)),
+        // Boxed, since the future of every request would otherwise be as large as this one.
+        Err(_) => Box::pin(wait_while_ready(node, exchange, began, limits.total)).await?,
+    };
 
     let (mut headers, message) = outcome.map_err(failed)?;
     Ok(Answer {
@@ -67,10 +96,52 @@ pub(crate) async fn attempt<R: UnaryRequest>(
     })
 }
 
+/// Keeps waiting for an answer while the node is ready, until `total` has passed since `began`.
+async fn wait_while_ready<F: Future>(
+    node: &Node,
+    exchange: Pin<&mut F>,
+    began: Instant,
+    total: Duration,
+) -> Result<F::Output, AttemptError> {
+    let until_unready = async {
+        while node.is_ready().await {
+            sleep(READINESS_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        outcome = timeout_at(began + total, exchange) => {
+            outcome.map_err(|_| AttemptError::TimedOut(total))
+        }
+        () = until_unready => Err(AttemptError::TimedOut(began.elapsed())),
+    }
+}
+
+/// Asks a node for its status, and returns whether it is ready. A node that is silent for the time
+/// `limit` is not.
+pub(crate) async fn ask_if_ready(node: &Node, limit: Duration) -> bool {
+    let asking = async {
+        let connection = node.connection(limit).await.ok()?;
+        let message = framing::encode(&StatusRequest::default()).ok()?;
+        let header = deadline_header(limit);
+        let exchange = connection.unary(StatusRequest::PATH, header, message, ANSWER_BYTES_MAX);
+        Some(exchange.await)
+    };
+    match timeout(limit, asking).await {
+        Ok(Some(Ok((_headers, message)))) => framing::decode::<StatusResponse>(message)
+            .is_ok_and(|status| status.not_ready.is_empty()),
+        // A node that refuses the question, for example because it is overloaded, still works.
+        Ok(Some(Err(status))) => {
+            Failure::from_status(&status).is_some_and(|failure| !failure.suggests_failover())
+        }
+        Ok(None) | Err(_) => false,
+    }
+}
+
 /// Returns the `grpc-timeout` for an attempt. It is a little shorter than the limit, so that the
 /// node's own error arrives before the client stops waiting.
 pub(crate) fn deadline_header(limit: Duration) -> HeaderValue {
-    let margin = (limit / 10).min(Duration::from_millis(50));
+    let margin = (limit / 10).min(DEADLINE_MARGIN_MAX);
     let limit = limit - margin;
     let (amount, unit) = match limit.as_micros() {
         micros @ 0..100_000 => (micros as u64, 'u'),

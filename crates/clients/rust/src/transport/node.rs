@@ -9,11 +9,15 @@ use parking_lot::RwLock;
 use tokio::time::{Instant, timeout};
 
 use crate::ClientConfig;
+use crate::transport::attempt::ask_if_ready;
 use crate::transport::connection::{ClusterName, Connection};
 
 /// After a failed attempt to connect, requests fail immediately for this long, instead of trying to
 /// connect again.
 pub(crate) const REDIAL_PAUSE: Duration = Duration::from_millis(50);
+
+/// While requests wait for a node, it is asked this often whether it is ready.
+pub(crate) const READINESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A node of the cluster, or an endpoint that the caller named.
 pub(crate) struct Node {
@@ -26,8 +30,16 @@ pub(crate) struct Node {
     suspect: Arc<AtomicBool>,
     /// Whether a connection to it has ever worked.
     was_reached: AtomicBool,
+    /// Locked by the caller that asks whether the node is ready, while others wait for its result.
+    readiness: tokio::sync::Mutex<Option<Readiness>>,
     config: Arc<ClientConfig>,
     cluster: ClusterName,
+}
+
+/// What a node has last said about itself.
+struct Readiness {
+    is_ready: bool,
+    learned_at: Instant,
 }
 
 /// A place for one connection, which is opened when it is first needed.
@@ -66,6 +78,7 @@ impl Node {
             next: AtomicUsize::new(0),
             suspect: Arc::new(AtomicBool::new(false)),
             was_reached: AtomicBool::new(false),
+            readiness: tokio::sync::Mutex::default(),
             config: Arc::clone(config),
             cluster: Arc::clone(cluster),
         }
@@ -87,6 +100,24 @@ impl Node {
     /// Clears `suspect`. Called when the node has answered.
     pub(crate) fn answered(&self) {
         self.suspect.store(false, Ordering::Relaxed);
+    }
+
+    /// Whether the node says that it is ready to serve. Callers share one question, and its answer
+    /// for a while, so that many slow requests add no load.
+    pub(crate) async fn is_ready(&self) -> bool {
+        let mut latest = self.readiness.lock().await;
+        if let Some(readiness) = &*latest
+            && readiness.learned_at.elapsed() < READINESS_INTERVAL
+        {
+            return readiness.is_ready;
+        }
+
+        let is_ready = ask_if_ready(self, self.config.keepalive_timeout).await;
+        *latest = Some(Readiness {
+            is_ready,
+            learned_at: Instant::now(),
+        });
+        is_ready
     }
 
     /// Returns an open connection, after connecting within `limit` if necessary. An error means

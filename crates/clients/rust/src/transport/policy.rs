@@ -6,7 +6,7 @@
 //! | attempt ended with | reads, and writes with a request id | writes without one |
 //! | --- | --- | --- |
 //! | never sent (connect failed, stream refused) | elsewhere | elsewhere |
-//! | sent, but no answer in time, or the connection broke | elsewhere | give up, outcome unknown |
+//! | sent, but the node is silent or not ready, or the connection broke | elsewhere | give up, outcome unknown |
 //! | advice `FixRequest`, `Report` | give up | give up |
 //! | advice `Retry` | again after a pause | again after a pause |
 //! | advice `Retry`, with a pause of more than a second | give up | give up |
@@ -34,7 +34,8 @@ pub(crate) enum AttemptError {
     NotSent(String),
     /// The request was sent, and the connection ended before the answer came.
     Lost(String),
-    /// The request was sent, and its time ran out before the answer came.
+    /// The request was sent, and the client stopped waiting after this time: at the deadline, or
+    /// since the node was not ready.
     TimedOut(Duration),
     /// The cluster answered with a failure.
     Failed(Failure),

@@ -41,7 +41,8 @@ pub trait UnaryRequest: prost::Message + Clone + 'static {
     type Response: prost::Message + Default + 'static;
     /// The path of the gRPC method.
     const PATH: &'static str;
-    /// Whether one attempt may take all of the client's timeout.
+    /// Whether an attempt keeps waiting for a node that is not ready. Otherwise, the request moves
+    /// to another node.
     const IS_SLOW: bool = false;
     /// Returns where the request should go.
     fn route(&self) -> Route<'_>;

@@ -24,7 +24,7 @@ use http::HeaderValue;
 use parking_lot::RwLock;
 use tokio::time::{Instant, timeout};
 
-use crate::transport::attempt::{attempt, deadline_header};
+use crate::transport::attempt::{AttemptLimits, attempt};
 use crate::transport::connection::ClusterName;
 use crate::transport::node::{Node, REDIAL_PAUSE};
 use crate::transport::request::Route;
@@ -317,7 +317,7 @@ impl Router {
             .iter()
             .map(|node| async move {
                 let request = StatusRequest::default();
-                let outcome = attempt(node, &request, limit, deadline_header(limit)).await;
+                let outcome = attempt(node, &request, AttemptLimits::fixed(limit)).await;
                 (node, outcome)
             })
             .collect();

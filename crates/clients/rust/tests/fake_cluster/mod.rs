@@ -26,6 +26,10 @@ pub(crate) enum Step {
     HintLeader(String),
     /// Never answers.
     Hang,
+    /// Never answers, and reports from now on that it is not ready, as if its disk hung.
+    Stall,
+    /// Answers normally, after this time.
+    Delay(Duration),
     /// Freezes the whole node for several seconds, as SIGSTOP would. Its sockets stay open.
     Freeze,
     /// Sends these pages of a scan, and then this status.
@@ -178,6 +182,14 @@ impl Service {
             Some(Step::Hang) => {
                 let _given_up = GivenUp(Arc::clone(&self.script));
                 std::future::pending().await
+            }
+            Some(Step::Stall) => {
+                self.script.lock().status.not_ready = "the disk hangs".to_owned();
+                std::future::pending().await
+            }
+            Some(Step::Delay(delay)) => {
+                tokio::time::sleep(delay).await;
+                Ok(Response::new(answer))
             }
             Some(Step::Freeze) => {
                 std::thread::sleep(Duration::from_secs(15));

@@ -20,8 +20,8 @@ use super::warnings::{has_hung_disk, warnings};
 use crate::catalog_watcher::CatalogWatcher;
 use crate::planning::{Draft, NodeFacts, Observed, ShardFacts, SpreadSchedule};
 
-/// How long to wait for a node. A client's attempt takes up to two seconds, and must have time left
-/// to act on the answers.
+/// How long to wait for a node. A client's deadline may be as short as two seconds, and its request
+/// must have time left to act on the answers.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The nodes' answers.
