@@ -40,6 +40,15 @@ impl Failure {
         )
     }
 
+    /// Whether a node or a shard has more work than it can do, so that each retry makes it worse.
+    /// That includes a request which has waited in a queue until it was too late.
+    pub fn is_overload(&self) -> bool {
+        matches!(
+            self.reason,
+            Reason::MailboxFull | Reason::TooManyRequests | Reason::DeadlineExceeded
+        )
+    }
+
     /// Whether a command has failed because of the node that evaluates it. Such a failure says
     /// nothing about the command, so it must not become its result.
     pub fn is_node_fault(&self) -> bool {

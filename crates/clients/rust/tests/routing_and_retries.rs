@@ -293,6 +293,57 @@ async fn an_unknown_outcome_is_not_forgotten_when_a_later_attempt_fails_plainly(
     assert!(error.outcome_unknown);
 }
 
+/// Makes a node refuse this many requests.
+fn refuse(node: &FakeNode, reason: Reason, count: usize) {
+    for _ in 0..count {
+        node.then(Step::Fail(Failure::new(reason, "refused")));
+    }
+}
+
+#[tokio::test]
+async fn an_overloaded_cluster_gets_few_retries() {
+    const REQUESTS: usize = 300;
+    let (first, _second, client) = two_nodes(0).await;
+    let client = client.with_timeout(Duration::from_secs(4));
+    refuse(&first, Reason::MailboxFull, 100 * REQUESTS);
+
+    let puts = (0..REQUESTS).map(|_| client.put("k", "v"));
+    let answers = futures::future::join_all(puts).await;
+    assert!(answers.iter().all(Result::is_err));
+
+    // The full budget, and ten retries for each second.
+    let attempts = first.script().puts.len();
+    assert!(attempts <= REQUESTS + 100 + 41, "{attempts}");
+}
+
+#[tokio::test]
+async fn a_burst_beyond_the_budget_still_gets_through() {
+    let (first, _second, client) = two_nodes(0).await;
+    let client = client.with_timeout(Duration::from_secs(120));
+    refuse(&first, Reason::TooManyRequests, 300);
+    let puts = (0..300).map(|_| client.put("k", "v"));
+    futures::future::try_join_all(puts).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_failover_and_an_unknown_outcome_need_no_budget() {
+    const REQUESTS: usize = 100;
+    for (first_reason, later_reason) in [
+        (Reason::NoLeader, Reason::NotReady),
+        (Reason::OutcomeUnknown, Reason::MailboxFull),
+    ] {
+        let node = FakeNode::start();
+        form_cluster(&[&node], 0);
+        let client = Client::connect(config(&[&node])).await.unwrap();
+        // With the budget, this many retries would take longer than the timeout.
+        refuse(&node, first_reason, 3 * REQUESTS);
+        refuse(&node, later_reason, 5 * REQUESTS);
+
+        let puts = (0..REQUESTS).map(|_| client.put("k", "v"));
+        futures::future::try_join_all(puts).await.unwrap();
+    }
+}
+
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Returns the failure of a shard that refuses the time in a request's id, since its own clock

@@ -16,7 +16,8 @@
 //! ```
 //!
 //! [`Retries::run`] is this loop as a function. The loop decides which failures are worth a retry,
-//! with predicates such as [`cirrus_proto::Failure::is_permanent`].
+//! with predicates such as [`cirrus_proto::Failure::is_permanent`]. A client's requests also share
+//! a [`RetryBudget`], which limits their retries after overload.
 //!
 //! | the pause after attempt | 1 | 2 | 3 | 4 | 5 |
 //! | --- | --- | --- | --- | --- | --- |
@@ -25,12 +26,14 @@
 //! | exponential, 10 to 100 ms | 10 | 20 | 40 | 80 | 100 |
 //! | the same with jitter | 5 to 10 | 10 to 20 | 20 to 40 | 40 to 80 | 50 to 100 |
 
+mod budget;
 mod cooldown;
 
 use std::time::Duration;
 
 use tokio::time::{Instant, Sleep};
 
+pub use self::budget::RetryBudget;
 pub use self::cooldown::Cooldown;
 
 /// The pauses between attempts, and the limits on them. By default, there is no limit.
@@ -194,6 +197,18 @@ impl Retries {
         }
     }
 
+    /// Like [`Self::next_pause`], but at least as long as the other side has asked for. Jitter
+    /// lengthens that time by up to half, since all whom it has refused got the same.
+    pub fn next_pause_at_least(&mut self, requested: Duration) -> Duration {
+        let pause = self.next_pause();
+        if self.policy.has_jitter && !requested.is_zero() {
+            let jitter = requested.mul_f64(rand::random_range(0.0..=0.5));
+            pause.max(requested.saturating_add(jitter))
+        } else {
+            pause.max(requested)
+        }
+    }
+
     /// Counts the attempts from 1 again, so that the pauses are short again after a success. The
     /// deadline stays.
     pub fn reset(&mut self) {
@@ -268,6 +283,20 @@ mod tests {
         assert_ne!(jittered, full);
         for (jittered, full) in jittered.into_iter().zip(full) {
             assert!((full / 2..=full).contains(&jittered), "{jittered:?}");
+        }
+    }
+
+    #[test]
+    fn jitter_never_shortens_a_requested_pause() {
+        let mut retries = FIXED.with_jitter().start();
+        let pauses: [Duration; 20] =
+            std::array::from_fn(|_| retries.next_pause_at_least(PAUSE_MAX));
+        assert!(pauses.iter().any(|pause| *pause != pauses[0]));
+        for pause in pauses {
+            assert!(
+                (PAUSE_MAX..=PAUSE_MAX * 3 / 2).contains(&pause),
+                "{pause:?}"
+            );
         }
     }
 

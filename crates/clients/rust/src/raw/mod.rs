@@ -15,6 +15,7 @@ pub(crate) mod streams;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_platform::retry::RetryBudget;
 use cirrus_proto::v1::ScanRequest;
 use cirrus_proto::{Reason, ShardMap};
 use http::HeaderValue;
@@ -40,7 +41,7 @@ pub use sql_parts::SqlParts;
 const ATTEMPT_MIN: Duration = Duration::from_millis(10);
 
 /// What [`Client::raw`](crate::Client::raw) returns. Clones are cheap and share connections, the
-/// shard map and the request ids.
+/// shard map, the request ids and the budget for retries.
 #[derive(Clone)]
 pub struct RawClient {
     shared: Arc<Shared>,
@@ -51,7 +52,8 @@ struct Shared {
     config: Arc<ClientConfig>,
     router: Arc<Router>,
     request_ids: Option<RequestIds>,
-    /// The deadline header for a first attempt with the configured timeout, which is the usual case.
+    retry_budget: RetryBudget,
+    /// The deadline header for a first attempt with the configured timeout, the usual case.
     usual_deadline: HeaderValue,
 }
 
@@ -65,6 +67,7 @@ impl RawClient {
             request_ids: config
                 .request_ids
                 .then(|| RequestIds::new(config.clock.clone())),
+            retry_budget: RetryBudget::full(),
             usual_deadline: deadline_header(timeout),
             router,
             config,
@@ -180,6 +183,7 @@ impl RawClient {
                     {
                         router.learn_leader(request.route(), leader);
                     }
+                    self.shared.retry_budget.note_success();
                     return Ok(answer.message);
                 }
                 Err(cause) => cause,
@@ -270,6 +274,10 @@ impl RawClient {
             None => {}
         }
 
+        if cause.is_overload() {
+            self.shared.retry_budget.note_refusal();
+        }
+
         let decision = retry.decide(&cause);
         let pause = retry.backoff.pause(&cause);
         if decision == Decision::GiveUp || Instant::now() + pause + ATTEMPT_MIN >= retry.deadline {
@@ -304,10 +312,25 @@ impl RawClient {
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
         }
+        if !self.wait_for_budget(retry, &cause).await {
+            return Err(retry.final_error(cause, node));
+        }
         Ok(match decision {
             Decision::Elsewhere => router.choose(route, Some(node)),
             Decision::Again | Decision::GiveUp => router.choose(route, None),
         })
+    }
+
+    /// Waits until the budget allows another attempt, and returns whether it does.
+    async fn wait_for_budget(&self, retry: &Retry, cause: &AttemptError) -> bool {
+        // A failover must stay invisible, and a write that may have taken effect must find out.
+        if !cause.is_overload() || retry.outcome_unknown {
+            return true;
+        }
+
+        // An attempt just before the deadline would only add work whose answer comes too late.
+        let until = Instant::now() + retry.time_left() / 2;
+        self.shared.retry_budget.acquire(until).await
     }
 }
 
@@ -346,20 +369,21 @@ impl Retry {
 
     /// Decides what follows a failed attempt, with regard to the earlier ones.
     fn decide(&self, cause: &AttemptError) -> Decision {
-        // An earlier attempt of a large change may still be running, and be what has used up the
-        // share. Giving up would leave its outcome unknown.
-        if self.outcome_unknown
-            && let AttemptError::Failed(failure) = cause
-            && failure.reason == Reason::ShareExceeded
-        {
-            return Decision::Again;
-        }
-
         // A node gives up a moment before its client. Another attempt would only begin the same
         // work again, and leave its outcome unknown.
         if cause.is_timeout() && self.time_left() <= 2 * DEADLINE_MARGIN_MAX {
             return Decision::GiveUp;
         }
+
+        // Giving up would leave the outcome unknown, so even a long pause is worth it. An earlier
+        // attempt of a large change may still be running, and be what has used up the share.
+        if self.outcome_unknown
+            && let AttemptError::Failed(failure) = cause
+            && (failure.reason == Reason::ShareExceeded || failure.is_overload())
+        {
+            return Decision::Again;
+        }
+
         decide(cause, self.resendable)
     }
 

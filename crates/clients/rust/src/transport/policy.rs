@@ -9,6 +9,7 @@
 //! | sent, but the node is silent or not ready, or the connection broke | elsewhere | give up, outcome unknown |
 //! | advice `FixRequest`, `Report` | give up | give up |
 //! | advice `Retry` | again after a pause | again after a pause |
+//! | advice `Retry`, because of overload | the same, if the client's budget allows | the same |
 //! | advice `Retry`, with a pause of more than a second | give up | give up |
 //! | advice `RetryElsewhere` | the leader that the failure names, or elsewhere | the same |
 //! | advice `OutcomeUnknown` | elsewhere | give up, outcome unknown |
@@ -113,6 +114,11 @@ impl AttemptError {
             AttemptError::Failed(failure) => failure.reason == Reason::DeadlineExceeded,
             AttemptError::NotSent(_) | AttemptError::Lost(_) | AttemptError::Foreign(..) => false,
         }
+    }
+
+    /// Whether the attempt was refused because the node or the shard has too much work.
+    pub(crate) fn is_overload(&self) -> bool {
+        matches!(self, AttemptError::Failed(failure) if failure.is_overload())
     }
 
     /// Whether the attempt, if it was a mutating request, may have taken effect.
@@ -232,7 +238,7 @@ impl Backoff {
             self.unpaused_attempts_left -= 1;
             return Duration::ZERO;
         }
-        self.retries.next_pause().max(cause.retry_after())
+        self.retries.next_pause_at_least(cause.retry_after())
     }
 }
 
@@ -352,7 +358,8 @@ mod tests {
         let busy = AttemptError::Failed(
             Failure::new(Reason::MailboxFull, "").retry_after(Duration::from_millis(70)),
         );
-        assert_eq!(backoff.pause(&busy), Duration::from_millis(70));
+        let pause = backoff.pause(&busy);
+        assert!((70..=105).contains(&pause.as_millis()), "{pause:?}");
     }
 
     #[test]
