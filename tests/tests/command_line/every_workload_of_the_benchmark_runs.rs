@@ -86,3 +86,22 @@ async fn and_transfers_are_compared_with_calls_within_one_shard() -> TestResult 
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn and_at_a_fixed_rate_every_arrival_is_accounted_for() -> TestResult {
+    let cluster = TestCluster::with_shape(1, 4).await?.0;
+    for operation in ["put", "call", "transfer"] {
+        let load = ["--rate", "20", "--deadline-ms", "60000"];
+        let brief = ["--seconds", "1", "--warmup-seconds", "0"];
+        let arguments = [&["bench", "kv", "--op", operation][..], &load, &brief].concat();
+        let report = cluster.command_line().json(&arguments).await?;
+        assert!(
+            report["offered_per_second"] == 20.0
+                && report["useful_per_second"] == 20.0
+                && report["has_kept_rate"] == true
+                && report["elections"].is_u64(),
+            "{report}"
+        );
+    }
+    Ok(())
+}

@@ -41,6 +41,16 @@ pub struct KvArgs {
     #[arg(long, default_value_t = 64,
         value_parser = RangedU64ValueParser::<usize>::new().range(1..=100_000))]
     pub clients: usize,
+    /// Instead of clients that wait for their answers, let this many requests arrive each second,
+    /// however the cluster copes (Cirrus only).
+    #[arg(long, value_name = "N",
+        conflicts_with_all = ["clients", "mode", "idle_watchers", "idle_live_queries"],
+        value_parser = RangedU64ValueParser::<u64>::new().range(1..=10_000_000))]
+    pub rate: Option<u64>,
+    /// With --rate: the time after its arrival within which a request's answer is useful.
+    #[arg(long, value_name = "MS", default_value_t = 1000, requires = "rate",
+        value_parser = RangedU64ValueParser::<u64>::new().range(10..=60_000))]
+    pub deadline_ms: u64,
     /// How long to measure, in seconds.
     #[arg(long, default_value_t = 10.0, value_parser = seconds)]
     pub seconds: f64,

@@ -25,6 +25,9 @@
 //!   the warm-up, and shown. The bench itself retries nothing.
 //! - An operation counts if it ended inside the measured window, which starts after the warm-up.
 //!
+//! With `--rate`, requests arrive at a fixed rate instead, to show how Cirrus copes with overload:
+//! see `open_loop.rs`.
+//!
 //! `cirrus bench sql` fills a cluster with databases, and compares them with plain SQLite: see
 //! `sql.rs`.
 //!
@@ -36,6 +39,7 @@ mod comparison;
 mod driver;
 mod format;
 mod load;
+mod open_loop;
 mod recorder;
 mod report;
 mod sql;
@@ -80,6 +84,14 @@ pub async fn run(
                 Some(target) => target.clone(),
                 None => Target::cirrus(&endpoints)?,
             };
+            if let Some(rate) = kv.rate {
+                let threads = kv.threads;
+                let measuring = async move { open_loop::measure(&kv, target, rate).await };
+                let report = on_own_threads(threads, measuring).await?;
+                print_result(&report, json)?;
+                return report.require_success();
+            }
+
             let report = measure(kv, target).await?;
             print_result(&report, json)?;
             report.require_success()

@@ -58,7 +58,7 @@ impl Plan {
         })
     }
 
-    fn source(&self, client: usize) -> RequestSource {
+    pub(crate) fn source(&self, client: usize) -> RequestSource {
         RequestSource::new(
             self.operation,
             self.get_percent,
@@ -138,7 +138,8 @@ pub(crate) async fn run_on_cirrus(
 
 const STORING: &str = "storing the keys that will be read";
 
-async fn prepare<D: Driver>(driver: &D, plan: &Plan) -> anyhow::Result<()> {
+/// Prepares the target for the operation, and stores the keys that it reads.
+pub(crate) async fn prepare<D: Driver>(driver: &D, plan: &Plan) -> anyhow::Result<()> {
     driver
         .prepare(plan.operation)
         .await

@@ -26,6 +26,8 @@ pub(crate) struct OperationError {
     pub(crate) message: String,
     /// The pause that the target asks for.
     pub(crate) retry_after: Option<Duration>,
+    /// Whether Cirrus's client has reported that the operation may have taken effect.
+    pub(crate) outcome_unknown: bool,
 }
 
 impl OperationError {
@@ -34,6 +36,7 @@ impl OperationError {
             kind: kind.into(),
             message: message.to_string(),
             retry_after: None,
+            outcome_unknown: false,
         }
     }
 }
@@ -97,13 +100,16 @@ impl Recorder {
             Ok(()) => {
                 self.succeeded += 1;
                 if window.start <= ended && ended < window.end {
-                    let elapsed_ns =
-                        u64::try_from((ended - began).as_nanos()).unwrap_or(LATENCY_NS_MAX);
-                    self.latencies.saturating_record(elapsed_ns);
+                    self.note_latency(ended - began);
                 }
             }
             Err(error) => self.note_error(error),
         }
+    }
+
+    pub(crate) fn note_latency(&mut self, latency: Duration) {
+        let latency_ns = u64::try_from(latency.as_nanos()).unwrap_or(LATENCY_NS_MAX);
+        self.latencies.saturating_record(latency_ns);
     }
 
     pub(crate) fn note_error(&mut self, error: &OperationError) {

@@ -4,7 +4,8 @@
 //! connections to each node, and all of the bench's clients share them. Request ids are off, since
 //! etcd, Redis and memcached have no equivalent; a write is therefore never repeated once it may
 //! have been proposed. If the client repeats a request before that, for example because the leader
-//! has changed or the shard's mailbox is full, the extra time counts towards the latency.
+//! has changed or the shard's mailbox is full, the extra time counts towards the latency. Only
+//! the open loop, which compares no systems, has request ids.
 
 mod pipeline;
 #[cfg(test)]
@@ -101,7 +102,16 @@ impl CirrusDriver {
         let mut config = ClientConfig::new(endpoints).with_credentials(credentials)?;
         config.request_ids = false;
         config.connections_per_node = connections;
-        let target = format!("cirrus at {}", endpoints.join(","));
+        CirrusDriver::connect_with(config, patience).await
+    }
+
+    /// Like [`Self::connect`], with these settings of the client.
+    pub(crate) async fn connect_with(
+        config: ClientConfig,
+        patience: Duration,
+    ) -> anyhow::Result<Self> {
+        let connections = config.connections_per_node;
+        let target = format!("cirrus at {}", config.endpoints.join(","));
         let client = patiently(patience, &target, || connect_if_ready(&config)).await?;
 
         let authorized = |channel| Connection::new(channel, config.authorization.clone());
@@ -224,6 +234,16 @@ pub(crate) struct CirrusSession {
     script_us: Arc<AtomicU64>,
 }
 
+impl CirrusSession {
+    /// Returns a session on the same connections, whose requests have this timeout.
+    pub(crate) fn with_timeout(&self, timeout: Duration) -> CirrusSession {
+        CirrusSession {
+            client: self.client.with_timeout(timeout),
+            script_us: self.script_us.clone(),
+        }
+    }
+}
+
 // The everyday methods of the client would copy each key and value.
 impl Session for CirrusSession {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OperationError> {
@@ -328,6 +348,7 @@ impl From<ClientError> for OperationError {
             kind: error.reason_name().into(),
             message: error.to_string(),
             retry_after,
+            outcome_unknown: error.outcome_unknown,
         }
     }
 }

@@ -29,9 +29,8 @@ pub(crate) fn connections(
 pub(crate) fn operation_error(status: &Status, failure: Option<Failure>) -> OperationError {
     match failure {
         Some(failure) => OperationError {
-            kind: failure.reason.as_str().into(),
-            message: failure.message,
             retry_after: failure.retry_after,
+            ..OperationError::new(failure.reason.as_str(), failure.message)
         },
         None => OperationError::new(cirrus_proto::code_name(status.code()), status.message()),
     }

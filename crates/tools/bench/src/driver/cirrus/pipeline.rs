@@ -226,9 +226,8 @@ fn outcome(answer: Option<Outcome>) -> Result<Answer, OperationError> {
             let retry_after =
                 (failure.retry_after_ms > 0).then(|| Duration::from_millis(failure.retry_after_ms));
             Err(OperationError {
-                kind: kind.into(),
-                message: failure.message,
                 retry_after,
+                ..OperationError::new(kind, failure.message)
             })
         }
         _ => Err(OperationError::new(

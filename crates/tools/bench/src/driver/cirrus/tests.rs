@@ -605,6 +605,8 @@ async fn measure(world: &World, operation: Operation, mode: Mode) -> Report {
         credentials: Default::default(),
         operation,
         clients: 4,
+        rate: None,
+        deadline_ms: 1000,
         seconds: 0.3,
         warmup_seconds: 0.1,
         value_bytes: 64,

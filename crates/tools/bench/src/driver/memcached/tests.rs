@@ -143,6 +143,8 @@ fn arguments(operation: Operation, address: &str) -> KvArgs {
         credentials: Default::default(),
         operation,
         clients: 4,
+        rate: None,
+        deadline_ms: 1000,
         seconds: 0.3,
         warmup_seconds: 0.1,
         value_bytes: 100,
