@@ -9,7 +9,7 @@ export interface CirrusOptions {
   login?: { account: string; password: string } | undefined;
   /** Limits a request with all its attempts. Default: 10,000. */
   timeoutMs?: number | undefined;
-  /** How long a node may be silent before the client tries another one. It doubles for a request that it has cut off. Default: 2,000. */
+  /** How long a node may be silent before the client tries another one. A slow request on a healthy node is not cut off. Default: 2,000. */
   attemptTimeoutMs?: number | undefined;
   /** Replaces the global `fetch`, for example to trust another certificate authority. */
   fetch?: ((url: string, init: RequestInit) => Promise<Response>) | undefined;

@@ -17,7 +17,7 @@ import { Retry } from "./transport/retry.js";
 
 /** The methods that change nothing. Of the others, those without a request id are safe to repeat, as in the Rust client. */
 const READS = /^(Get|List|Query|Describe|Status|SchemaStatus|Test|Try|Lint|Scan|Watch|Follow|Subscribe|Export|Verify)/;
-/** The methods that may rightly take long, so that one attempt gets all of the time. */
+/** The methods whose attempts keep waiting for a node that is not ready. */
 const SLOW =
   /^cirrus\.v1\.(Access\.|Backups\.|History\.|Security\.|Procedures\.TestLibrary$|Sql\.(Run|TrySchema)$|Cluster\.(InitCluster|Recover)$)/;
 
@@ -57,7 +57,10 @@ export class RawClient {
       for (let encoded = encode(); ; ) {
         const attempt = new Attempt(this.#nodes, method, options.signal);
         try {
-          return await attempt.exchange(encoded, isSlow ? retry.remainingMs : retry.attemptLimitMs).finally(() => attempt.close());
+          const patienceMs = isSlow ? Infinity : retry.patienceMs;
+          const answer = await attempt.exchange(encoded, retry.remainingMs, patienceMs).finally(() => attempt.close());
+          this.#nodes.retryBudget.noteSuccess();
+          return answer;
         } catch (failed) {
           const clockMs = failed instanceof FailedAttempt ? failed.refusedByClockMs : undefined;
           if (clockMs !== undefined && ticket !== undefined) {
@@ -117,7 +120,7 @@ export class RawClient {
       const attempt = new Attempt(this.#nodes, method, options.signal);
       try {
         // A job that is cut off would begin again on the next node.
-        await attempt.open(request, mutates ? retry.remainingMs : retry.attemptLimitMs);
+        await attempt.open(request, retry.remainingMs, mutates ? Infinity : retry.patienceMs);
         return attempt;
       } catch (failed) {
         attempt.close();

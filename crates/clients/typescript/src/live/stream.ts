@@ -104,7 +104,7 @@ export class LiveStream {
         if (!(failed instanceof FailedAttempt)) throw failed;
         patience = failed.isTimeout && !isEstablished ? Math.min(patience * 2, PATIENCE_MAX) : 1;
         this.#fail(isEstablished ? withRenewal(failed) : failed, attempt.endpoint);
-        if (this.#queries.size > 0) await sleep(Math.max(this.#reconnects.pauseMs(), failed.error.retryAfterMs), signal);
+        if (this.#queries.size > 0) await sleep(Math.max(this.#reconnects.pauseMs(), failed.requestedPauseMs()), signal);
       } finally {
         attempt.close();
       }

@@ -11,7 +11,11 @@ const NEVER_SENT = new Set<unknown>(["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "
 
 export type Method<Output extends DescMessage> = Pick<DescMethod, "name" | "parent"> & { output: Output };
 
-/** One request to the current node. Its methods throw a `FailedAttempt`, or the reason of the caller's signal. It must be closed. */
+/**
+ * One request to one node. Its methods throw a `FailedAttempt`, or the reason of the caller's signal. It must be closed.
+ *
+ * Each wait ends after `limitMs`. After `patienceMs`, it only goes on while the node shows that it is healthy.
+ */
 export class Attempt<Output extends DescMessage> {
   readonly endpoint: string;
   readonly #nodes: Nodes;
@@ -22,16 +26,16 @@ export class Attempt<Output extends DescMessage> {
   #isSent = false;
   #isComplete = false;
 
-  constructor(nodes: Nodes, method: Method<Output>, signal: AbortSignal | undefined) {
-    this.endpoint = nodes.current;
+  constructor(nodes: Nodes, method: Method<Output>, signal: AbortSignal | undefined, endpoint = nodes.current) {
+    this.endpoint = endpoint;
     this.#nodes = nodes;
     this.#method = method;
     this.#forgetSignal = onAbort(signal, () => this.#controller.abort(signal?.reason));
   }
 
   /** Sends a request that has one answer. */
-  exchange(request: Uint8Array, limitMs: number): Promise<MessageShape<Output>> {
-    return this.#within(limitMs, async () => {
+  exchange(request: Uint8Array, limitMs: number, patienceMs = limitMs): Promise<MessageShape<Output>> {
+    return this.#within(limitMs, patienceMs, async () => {
       await this.#send(request, performance.now() + limitMs);
       const answer = await this.#receive();
       if (answer === undefined || (await this.#receive()) !== undefined) throw malformedAnswer("does not have exactly one message");
@@ -40,13 +44,13 @@ export class Attempt<Output extends DescMessage> {
   }
 
   /** Opens a stream. The node gets no deadline, since that would end the stream. */
-  open(request: Uint8Array, limitMs: number): Promise<void> {
-    return this.#within(limitMs, () => this.#send(request, undefined));
+  open(request: Uint8Array, limitMs: number, patienceMs = limitMs): Promise<void> {
+    return this.#within(limitMs, patienceMs, () => this.#send(request, undefined));
   }
 
   /** Returns the stream's next message, or nothing if it has ended with OK. */
-  next(limitMs: number): Promise<MessageShape<Output> | undefined> {
-    return this.#within(limitMs, () => this.#receive());
+  next(limitMs: number, patienceMs = limitMs): Promise<MessageShape<Output> | undefined> {
+    return this.#within(limitMs, patienceMs, () => this.#receive());
   }
 
   close(): void {
@@ -54,10 +58,11 @@ export class Attempt<Output extends DescMessage> {
     if (!this.#isComplete) this.#controller.abort();
   }
 
-  async #within<T>(limitMs: number, work: () => Promise<T>): Promise<T> {
+  async #within<T>(limitMs: number, patienceMs: number, work: () => Promise<T>): Promise<T> {
     const { signal } = this.#controller;
     signal.throwIfAborted();
     const timer = startTimer(limitMs, () => this.#controller.abort(this.#timedOut(limitMs)));
+    const watching = patienceMs < limitMs ? this.#watchNode(patienceMs) : undefined;
     try {
       return await untilAborted(work(), signal);
     } catch (error) {
@@ -66,7 +71,23 @@ export class Attempt<Output extends DescMessage> {
       throw error instanceof CirrusError ? new FailedAttempt(error) : this.#broken(error);
     } finally {
       clearTimeout(timer);
+      // Without a reason, each request would pay for the stack trace of a new error.
+      watching?.abort("ended");
     }
+  }
+
+  /** Ends the attempt if its node is lost, until the returned controller is aborted. */
+  #watchNode(patienceMs: number): AbortController {
+    const watching = new AbortController();
+    const beganMs = performance.now();
+    this.#nodes.liveness.untilLost(this.endpoint, patienceMs, watching.signal).then(
+      () => {
+        if (!watching.signal.aborted) this.#controller.abort(this.#timedOut(performance.now() - beganMs));
+      },
+      // The wait has ended first.
+      () => {},
+    );
+    return watching;
   }
 
   async #send(request: Uint8Array, endsAtMs: number | undefined): Promise<void> {

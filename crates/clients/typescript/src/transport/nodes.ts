@@ -1,11 +1,15 @@
 import { base64Encode } from "@bufbuild/protobuf/wire";
 import { toBytes } from "../bytes.js";
 import type { CirrusOptions } from "../options.js";
+import { RetryBudget } from "./budget.js";
+import { Liveness } from "./liveness.js";
 
 /** How a client reaches the cluster, and which node it uses. Any node serves any request, so the client stays with one until it fails. */
 export class Nodes {
   readonly timeoutMs: number;
   readonly attemptTimeoutMs: number;
+  readonly retryBudget = new RetryBudget();
+  readonly liveness: Liveness;
   readonly #options: CirrusOptions;
   readonly #endpoints: string[];
   #index: number;
@@ -16,6 +20,7 @@ export class Nodes {
     this.timeoutMs = options.timeoutMs ?? 10_000;
     this.attemptTimeoutMs = options.attemptTimeoutMs ?? 2000;
     if (!(this.timeoutMs > 0 && this.attemptTimeoutMs > 0)) throw new RangeError("a timeout must be above 0");
+    this.liveness = new Liveness(this);
     this.#options = { ...options };
     this.#endpoints = [...new Set(options.endpoints.map(normalize))];
     // Otherwise all clients with the same list would use its first node.
@@ -24,6 +29,10 @@ export class Nodes {
 
   get current(): string {
     return this.#endpoints[this.#index]!;
+  }
+
+  get hasOneEndpoint(): boolean {
+    return this.#endpoints.length === 1;
   }
 
   /** Moves on to the next node, unless another request that failed there has already done so. */

@@ -30,6 +30,8 @@ const ADVICE = new Map<string | undefined, Advice>([
   ["PROCEDURE_FAILED", "fix the request"],
 ]);
 
+const OVERLOAD = new Set<string | undefined>(["MAILBOX_FULL", "TOO_MANY_REQUESTS", "DEADLINE_EXCEEDED"]);
+
 function adviceFor({ reason, code }: CirrusError): Advice {
   const advice = ADVICE.get(reason);
   if (advice !== undefined) return advice;
@@ -58,6 +60,16 @@ export class FailedAttempt {
 
   get needsAnotherNode(): boolean {
     return this.advice === "retry elsewhere" || this.advice === "outcome unknown";
+  }
+
+  /** Whether a node or a shard has more work than it can do, so that each retry makes it worse. */
+  get isOverload(): boolean {
+    return OVERLOAD.has(this.error.reason);
+  }
+
+  /** The pause that the node asks for. It is randomly lengthened by up to half, since all whom the node has refused got the same. */
+  requestedPauseMs(): number {
+    return this.error.retryAfterMs * (1 + Math.random() / 2);
   }
 
   get isTimeout(): boolean {

@@ -21,15 +21,18 @@ export async function* resume<Input extends DescMessage, Output extends DescMess
   { method, rest, silenceMaxMs }: Resumable<Input, Output>,
   options: RequestOptions,
 ): AsyncGenerator<MessageShape<Output>, void> {
+  // A stream without a promise about its silence may be slow, like any request.
+  const next = (attempt: Attempt<Output>) =>
+    silenceMaxMs === undefined ? attempt.next(options.timeoutMs ?? nodes.timeoutMs, nodes.attemptTimeoutMs) : attempt.next(silenceMaxMs);
   let retry = new Retry(nodes, options, false);
   for (;;) {
     const request = toBinary(method.input, rest());
     const attempt = new Attempt(nodes, method, options.signal);
     let isEstablished = false;
     try {
-      await attempt.open(request, retry.attemptLimitMs);
-      let message = await attempt.next(retry.attemptLimitMs);
-      for (; message !== undefined; message = await attempt.next(silenceMaxMs ?? nodes.attemptTimeoutMs)) {
+      await attempt.open(request, retry.remainingMs, retry.patienceMs);
+      let message = await attempt.next(retry.remainingMs, retry.patienceMs);
+      for (; message !== undefined; message = await next(attempt)) {
         isEstablished = true;
         yield message;
       }

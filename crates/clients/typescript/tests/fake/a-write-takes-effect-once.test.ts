@@ -25,15 +25,13 @@ test("a write whose answer is lost goes to another node with the same id", async
   for (const retry of [second, third, fourth]) assert.deepEqual(retry.message, first.message);
 });
 
-test("a silent node is left, and the next attempt gets more time", async () => {
+test("a silent node is left", async () => {
   const network = new FakeNetwork({ attemptTimeoutMs: 20 });
   const controller = new AbortController();
   const sum = network.db.increment("visits", 1, { signal: controller.signal });
   const [first, second] = [await network.next(increment), await network.next(increment)];
   assert.ok(first.isAborted);
   assert.notEqual(second.host, first.host);
-  let latest = second;
-  while (Number.parseInt(latest.headers.get("grpc-timeout") ?? "") <= 20) latest = await network.next(increment);
   controller.abort(new Error("enough"));
   await assert.rejects(sum, /enough/);
 });

@@ -2,6 +2,7 @@
 import { create, type DescMessage, fromBinary, type MessageInitShape, type MessageShape, toBinary } from "@bufbuild/protobuf";
 import { anyPack } from "@bufbuild/protobuf/wkt";
 import { Cirrus, type CirrusOptions } from "cirrus-db";
+import { Cluster, type StatusResponseSchema } from "cirrus-db/v1/cluster";
 import { ErrorInfoSchema, RetryInfoSchema } from "../../dist/generated/google/rpc/error_details_pb.js";
 import { StatusSchema } from "../../dist/generated/google/rpc/status_pb.js";
 import { eventually, PATIENCE_MS } from "../eventually.js";
@@ -112,6 +113,10 @@ interface Sent {
 export class FakeNetwork {
   readonly sent: Sent[] = [];
   readonly db: Cirrus;
+  /** The client's questions for a node's status. They are not among `sent`. */
+  readonly questions: Sent[] = [];
+  /** What the nodes answer to them. Without it, they are silent. */
+  status: MessageInitShape<typeof StatusResponseSchema> | undefined;
   #taken = 0;
 
   constructor(options: Partial<CirrusOptions> = {}) {
@@ -119,9 +124,15 @@ export class FakeNetwork {
       endpoints: ["http://a", "http://b/", "http://c"],
       timeoutMs: PATIENCE_MS,
       attemptTimeoutMs: PATIENCE_MS,
-      fetch: (url, init) => new Promise((resolve, reject) => this.sent.push({ url, init, resolve, reject })),
+      fetch: (url, init) => new Promise((resolve, reject) => this.#receive({ url, init, resolve, reject })),
       ...options,
     });
+  }
+
+  #receive(sent: Sent): void {
+    const isQuestion = sent.url.endsWith("/Status");
+    (isQuestion ? this.questions : this.sent).push(sent);
+    if (isQuestion && this.status !== undefined) new FakeRequest(Cluster.method.status, sent).answer(this.status);
   }
 
   /** Waits for the next request, which must be one of this method. */
