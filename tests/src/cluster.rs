@@ -291,6 +291,8 @@ impl TestCluster {
             &everyone.join(","),
         ]);
         command
+            // Only a test with a load balancer needs this pause, and sets it in its environment.
+            .env("CIRRUS_STOP_PAUSE_MS", "0")
             .envs(self.options.timeouts.of_nodes()?)
             .envs(self.options.environment.clone());
         command
@@ -501,6 +503,11 @@ impl TestCluster {
         self.wait_gone(node_id).await
     }
 
+    /// Asks a node to stop (SIGTERM), and does not wait for it.
+    pub fn begin_stop(&self, node_id: u64) -> Result<()> {
+        self.signal(node_id, Signal::SIGTERM)
+    }
+
     /// Stops all nodes at the same time (SIGTERM), and returns how long that took. Fails if a node
     /// ends with an error.
     pub async fn stop_all(&mut self) -> Result<Duration> {
@@ -516,7 +523,8 @@ impl TestCluster {
         Ok(told.elapsed())
     }
 
-    async fn wait_gone(&mut self, node_id: u64) -> Result<ExitStatus> {
+    /// Waits until a node has ended, and returns its exit status.
+    pub async fn wait_gone(&mut self, node_id: u64) -> Result<ExitStatus> {
         let node = self
             .nodes
             .get_mut(&node_id)

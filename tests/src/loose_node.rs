@@ -33,6 +33,7 @@ impl LooseNode {
         let file = File::create(&log)?;
         command
             .arg("--exit-with-parent")
+            .env("CIRRUS_STOP_PAUSE_MS", "0")
             .stdin(Stdio::piped())
             .stdout(file.try_clone()?)
             .stderr(file);

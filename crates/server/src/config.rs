@@ -115,6 +115,10 @@ pub struct ServerConfig {
     /// Keeps the way back to the previous version open after an upgrade, until
     /// `cirrus upgrade finalize` is run.
     pub preserve_downgrade: bool,
+    /// How long a stopping node keeps serving after it has begun to report that it is not ready, so
+    /// that load balancers notice, in milliseconds. A second signal ends this pause, and the only
+    /// node of a cluster makes none.
+    pub stop_pause_ms: u64,
     /// The memory that the node may use, in MiB. The defaults of its caches and buffers follow it.
     /// 0: the limit of its container or service, if there is one.
     pub memory_mib: u64,
@@ -175,6 +179,7 @@ impl Default for ServerConfig {
             shards: 8,
             zone: String::new(),
             preserve_downgrade: false,
+            stop_pause_ms: 5000,
             memory_mib: 0,
             worker_threads: 0,
             scheduling: Scheduling::default(),

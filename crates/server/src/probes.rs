@@ -71,6 +71,7 @@ mod tests {
 
     use super::*;
     use cirrus_gateway::Answers;
+    use cirrus_gateway::drain::Drain;
     use cirrus_http::serve;
     use cirrus_listener::{ConnectionTable, Connections, Protocol, Timeouts};
 
@@ -103,8 +104,8 @@ mod tests {
         tokio::spawn(serve(
             Connections::new(listener, table),
             None,
-            address,
             router,
+            Drain::default(),
         ));
         address
     }

@@ -1,11 +1,13 @@
 //! Runs a node from its start until it has stopped.
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use cirrus_gateway::Answers;
+use cirrus_gateway::drain::Drain;
 use cirrus_http::console::{self, Console, ConsoleFiles};
 use cirrus_http::{Ingress, sphivedb};
 use cirrus_limiter::Limiter;
@@ -14,7 +16,7 @@ use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::Machine;
 use cirrus_security_admin::SecurityConfig;
 use cirrus_tls::Tls;
-use futures::FutureExt as _;
+use futures::{FutureExt as _, Stream, StreamExt as _};
 use nix::sys::resource::{Resource, getrlimit, rlim_t, setrlimit};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -41,16 +43,17 @@ const STORAGE_FILES_MIN: usize = 2048;
 /// A limit on open files below this causes a warning.
 const FEW_FILES: rlim_t = 4096;
 
-/// Runs a node until `shutdown` completes. After that, hands over the node's leadership, finishes
-/// its requests, and stops it. If users' code crashes or stalls, the node stops in the same way,
-/// and the whole process then starts again.
+/// Runs a node until the first of the `stop_requests` arrives. After that, pauses for load
+/// balancers, hands over the node's leadership, finishes its requests, and stops it. A second
+/// request, or the end of the requests, skips the pause. If users' code crashes or stalls, the node
+/// stops without a pause, and the whole process then starts again.
 ///
 /// # Errors
 /// Fails if the node cannot start. Only the probes report other problems.
 pub async fn run(
     config: ServerConfig,
     console: ConsoleFiles,
-    shutdown: impl Future<Output = ()>,
+    stop_requests: impl Stream<Item = ()>,
 ) -> Result<(), ServeError> {
     validation::validate(&config)?;
     // A shard would only find out with its first statement that SQLite lacks our patches.
@@ -79,10 +82,10 @@ pub async fn run(
     .collect();
 
     // A node with an invitation may wait for its certificate indefinitely.
-    tokio::pin!(shutdown);
+    let mut stop_requests = pin!(stop_requests.fuse());
     let security = tokio::select! {
         prepared = certificate::prepare(&config, &listening) => prepared?,
-        () = &mut shutdown => return Ok(()),
+        _ = stop_requests.next() => return Ok(()),
     };
     let tls = security.tls.clone();
     let mut machine = Machine::system();
@@ -90,7 +93,8 @@ pub async fn run(
         machine.connector = tls.node_connector(config.insecure);
     }
 
-    let stop = Stop::new();
+    let stop = Stop::new(Duration::from_millis(config.stop_pause_ms));
+    let drain = stop.drain.clone();
     // Dropping this set ends the background tasks, no matter how the function returns.
     let mut background = JoinSet::new();
     background.spawn(reopening);
@@ -130,8 +134,8 @@ pub async fn run(
     background.spawn(cirrus_http::serve(
         http_connections,
         tls.clone(),
-        http_address,
         router,
+        drain.clone(),
     ));
 
     let address = config
@@ -167,7 +171,7 @@ pub async fn run(
         let port_offset = i32::from(redis_address.port()) - i32::from(grpc_address.port());
         let port = redis::port(&running.gateway, &config, port_offset);
         background.spawn(port.clone().forget_erased_users());
-        background.spawn(serve_redis(connections, tls.clone(), port));
+        background.spawn(serve_redis(connections, tls.clone(), drain.clone(), port));
     }
     if let Some(listener) = memcached_listener {
         let connections = Connections::new(
@@ -175,7 +179,12 @@ pub async fn run(
             table("memcached", Protocol::Pooled, connections_max),
         );
         let service = memcached::service(&running.gateway, &config);
-        background.spawn(serve_memcached(connections, tls.clone(), service));
+        background.spawn(serve_memcached(
+            connections,
+            tls.clone(),
+            drain.clone(),
+            service,
+        ));
     }
 
     let (links, accepted_links) = mpsc::channel(1);
@@ -207,7 +216,7 @@ pub async fn run(
     // The node must not be reported as ready before all its ports serve.
     background.spawn(follow_readiness);
 
-    let after = running.serve(accepted, || (), &mut shutdown).await;
+    let after = running.serve(accepted, &mut stop_requests).await;
 
     let prunes = false;
     if let Err(failure) = audit.flush(prunes).await {
@@ -218,7 +227,7 @@ pub async fn run(
     }
 
     // The node may have been asked to stop in the meantime.
-    if after == AfterStop::Restart && shutdown.now_or_never().is_none() {
+    if after == AfterStop::Restart && stop_requests.next().now_or_never().is_none() {
         tracing::info!("restarting");
         restart::restart_process();
     }
@@ -253,9 +262,10 @@ fn cross_origin_router(ingress: &Arc<Ingress>, origins: &[String]) -> Router {
 fn serve_redis(
     connections: Connections,
     tls: Option<Arc<Tls>>,
+    drain: Drain,
     port: cirrus_redis::Port,
 ) -> impl Future<Output = ()> {
-    serve_each(connections, tls, move |stream, state| {
+    serve_each(connections, tls, drain, move |stream, state| {
         let port = port.clone();
         let peer = match state.peer.get() {
             Some(address) => address.to_string(),
@@ -268,9 +278,10 @@ fn serve_redis(
 fn serve_memcached(
     connections: Connections,
     tls: Option<Arc<Tls>>,
+    drain: Drain,
     service: Arc<cirrus_memcached::Service>,
 ) -> impl Future<Output = ()> {
-    serve_each(connections, tls, move |stream, state| {
+    serve_each(connections, tls, drain, move |stream, state| {
         let service = service.clone();
         async move { cirrus_memcached::serve(&service, stream, &*state).await }
     })

@@ -2,13 +2,16 @@
 //! connection to it.
 
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
+use cirrus_gateway::drain::{DrainWatch, Phase};
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::{Machine, Stream};
 use cirrus_proto::LINK_FIRST_BYTE;
+use futures::{StreamExt as _, stream};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -54,7 +57,8 @@ impl SimulatedNode {
         );
         adjust(&mut node_config);
         let node = ClusterNode::start(node_config).await?;
-        let running = Running::new(&node, config, Stop::new(), HealthReporter::new())?;
+        let stop = Stop::new(Duration::from_millis(config.stop_pause_ms));
+        let running = Running::new(&node, config, stop, HealthReporter::new())?;
 
         // A simulated node has one port for all protocols.
         let redis_port_offset = 0;
@@ -74,33 +78,36 @@ impl SimulatedNode {
         shutdown: impl Future<Output = ()>,
     ) -> AfterStop {
         let (clients, connections) = mpsc::unbounded_channel();
-        let accepting = tokio::spawn(accept(
+        tokio::spawn(accept(
             self.node,
             self.memcached,
             self.redis,
             accepted,
             clients,
+            self.running.gateway.drain().watch(),
         ));
+
+        // No second request follows, so the node makes its whole pause.
+        let stop_requests = pin!(stream::once(shutdown).chain(stream::pending()).fuse());
         self.running
-            .serve(
-                UnboundedReceiverStream::new(connections),
-                move || accepting.abort(),
-                shutdown,
-            )
+            .serve(UnboundedReceiverStream::new(connections), stop_requests)
             .await
     }
 }
 
 /// Serves the links of other nodes and the clients of memcached and Redis. Passes all other
-/// connections on to `clients`.
+/// connections on to `clients`. Returns when the node closes its ports.
 async fn accept(
     node: Arc<ClusterNode>,
     memcached: Arc<cirrus_memcached::Service>,
     redis: cirrus_redis::Port,
-    mut accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>,
+    accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>,
     clients: mpsc::UnboundedSender<io::Result<Connection>>,
+    drain: DrainWatch,
 ) {
-    while let Some(mut stream) = accepted.recv().await {
+    let closing = drain.reached(Phase::Closing);
+    let mut accepted = pin!(UnboundedReceiverStream::new(accepted).take_until(closing));
+    while let Some(mut stream) = accepted.next().await {
         let clients = clients.clone();
         let node = Arc::clone(&node);
         let memcached = memcached.clone();

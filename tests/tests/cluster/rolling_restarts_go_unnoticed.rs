@@ -46,7 +46,12 @@ async fn ten_rolling_restarts_behind_haproxy_lose_and_repeat_nothing() -> TestRe
 async fn restart_under_load() -> TestResult {
     node_js::install_modules(Path::new(ORMS)).await?;
     node_js::install_modules(Path::new(JOB_QUEUES)).await?;
-    let mut cluster = TestCluster::start(ClusterOptions::failover(4)).await?;
+    let options = ClusterOptions {
+        // Other tests make no pause for load balancers. This one makes that of production.
+        environment: vec![("CIRRUS_STOP_PAUSE_MS".to_owned(), "5000".to_owned())],
+        ..ClusterOptions::failover(4)
+    };
+    let mut cluster = TestCluster::start(options).await?;
     let balancer = LoadBalancer::start(&cluster).await?;
 
     let mut load = Load::default();

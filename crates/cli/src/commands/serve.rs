@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use cirrus_server::{Flags, ServerConfig};
 use cirrus_tls::Files;
+use futures::{StreamExt as _, stream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
@@ -117,25 +118,24 @@ fn runtime(config: &ServerConfig) -> std::io::Result<Runtime> {
 }
 
 async fn serve(config: ServerConfig, exit_with_parent: bool) -> Outcome {
-    let mut signals = StopSignals::listen()?;
+    let signals = stream::unfold(StopSignals::listen()?, |mut signals| async move {
+        signals.next().await;
+        Some(((), signals))
+    });
     let parent_ended = if exit_with_parent {
         Some(parent_end()?)
     } else {
         None
     };
-    let stop = async move {
-        match parent_ended {
-            None => signals.next().await,
-            Some(parent_ended) => tokio::select! {
-                () = signals.next() => {}
-                _ = parent_ended => {}
-            },
-        }
+    // The end of the requests stops the node without a pause, as a parent's end should.
+    let stop_requests = match parent_ended {
+        None => signals.boxed(),
+        Some(parent_ended) => signals.take_until(parent_ended).boxed(),
     };
 
     // The build script generates the list of the console's files.
     let console: cirrus_server::ConsoleFiles = include!(concat!(env!("OUT_DIR"), "/console.rs"));
-    cirrus_server::run(config, console, stop)
+    cirrus_server::run(config, console, stop_requests)
         .await
         .map_err(|error| CommandError::local(error.to_string()))?;
     Ok(ExitCode::SUCCESS)

@@ -259,6 +259,12 @@ impl Nodes {
         if !answer.not_ready.is_empty() {
             return Some(format!("is not ready: {}", answer.not_ready));
         }
+        // A node that is stopping still serves for some seconds, and only its details tell.
+        if let Some(details) = node.details()
+            && !details.not_ready.is_empty()
+        {
+            return Some(format!("is not ready: {}", details.not_ready));
+        }
         if node.status.disk_low {
             return Some("has a disk that is nearly full".to_owned());
         }
@@ -486,6 +492,19 @@ mod tests {
                 ..Default::default()
             }),
         }
+    }
+
+    #[test]
+    fn no_restart_is_allowed_while_a_node_is_stopping() {
+        let mut stopping = node_at(3, 30);
+        stopping.status.details = Some(NodeDetails {
+            not_ready: "stopping".to_owned(),
+            ..Default::default()
+        });
+        let nodes = Nodes::new(vec![node_at(1, 30), node_at(2, 30), stopping]);
+
+        let obstacles = nodes.problems_of_nodes(Some(1));
+        assert_eq!(obstacles, ["node 3 is not ready: stopping"]);
     }
 
     #[test]

@@ -21,6 +21,7 @@ use crate::authentication::{Authenticated, Authenticator, Credentials, Peer};
 use crate::authorization::{Authorizer, Need};
 use crate::capacity::Capacity;
 use crate::context::{Deadlines, RequestContext, RequestHead};
+use crate::drain::{self, Drain, Phase, SqlTransactions};
 use crate::forwarder::Forwarder;
 use crate::live::LiveQueries;
 use crate::memory::bodies::Bodies;
@@ -57,6 +58,8 @@ pub struct Gateway {
     pub(crate) database_streams: DatabaseStreams,
     pub(crate) recent_metrics: RecentMetrics,
     pub(crate) stopping: Stopping,
+    drain: Drain,
+    sql_transactions: SqlTransactions,
     bodies: Arc<Bodies>,
     parsers: ParserPool,
     deadlines: Deadlines,
@@ -72,6 +75,7 @@ impl Gateway {
         forwarder: Arc<dyn Forwarder>,
         identity_provider: Option<(Provider, String)>,
         stopping: watch::Receiver<bool>,
+        drain: Drain,
     ) -> Gateway {
         // This makes each method appear in the node's metrics before its first request.
         for method in operations::methods() {
@@ -149,6 +153,8 @@ impl Gateway {
             database_streams,
             recent_metrics,
             stopping,
+            drain,
+            sql_transactions: SqlTransactions::default(),
             bodies,
             parsers,
             deadlines,
@@ -281,6 +287,9 @@ impl Gateway {
 
         let outcome = async {
             let _permit = self.capacity.requests.try_acquire(context.tenant)?;
+            if self.drain.has_reached(Phase::Stopped) {
+                return Err(drain::refusal());
+            }
 
             // The rights to data depend on what the request names, so its operation checks them.
             if !matches!(method.need, Need::Data) {
@@ -411,6 +420,17 @@ impl Gateway {
     /// Returns the limits on databases.
     pub fn sql_limits(&self) -> &SqlLimits {
         self.node.cluster().sql_limits()
+    }
+
+    /// Returns what tells a protocol how far the node's stop has come.
+    #[inline]
+    pub fn drain(&self) -> &Drain {
+        &self.drain
+    }
+
+    /// Returns the SQL transactions that use this node.
+    pub fn sql_transactions(&self) -> &SqlTransactions {
+        &self.sql_transactions
     }
 
     /// Returns the number of requests and streams that must end before the node can stop.

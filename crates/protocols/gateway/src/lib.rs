@@ -19,6 +19,7 @@
 //! | `metering` | charges work that no shard does, such as reads of the past |
 //! | `parsing` | parses large requests on other threads, and charges that |
 //! | `session` | logins, request ids and retries for the clients of memcached and Redis |
+//! | [`drain`] | tells all ports when to close their connections, and a stop when they have |
 //! | `live` | queries whose results stay current |
 //! | `pipeline`, `scan`, `streams` | ordered streams of requests, scans over all shards, and the other long requests |
 //!
@@ -41,6 +42,7 @@ mod authentication;
 mod authorization;
 mod capacity;
 mod context;
+pub mod drain;
 mod forwarder;
 mod gateway;
 mod library_tests;
@@ -70,7 +72,7 @@ pub use memory::bodies::{ArrivingBody, Bodies, SMALL_BODY_BYTES};
 pub use observation::{MethodMetrics, Observation};
 pub use operations::Operation;
 pub use operations::key_value::Pipeline;
-pub use operations::sql::{Import, SphivedbCall};
+pub use operations::sql::{Import, LibsqlStatement, SphivedbCall};
 pub use parsing::LARGE_REQUEST_BYTES;
 pub use session::{Session, Sessions, Transport};
 pub use streams::Messages;

@@ -148,7 +148,9 @@ impl Dispatcher {
     fn pass_on(&self, next_node: HeaderValue, request: Request) -> Pending {
         let transit = self.transit.clone();
         let request = request.map(Body::new);
+        let hold = self.gateway.drain().hold();
         Box::pin(async move {
+            let _until_answered = hold;
             let response = transit.pass_on(&next_node, request).await?;
             Ok(response.map(AnswerBody::Stream))
         })

@@ -7,12 +7,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_gateway::drain::{Drain, Phase};
 use cirrus_listener::{CountedBody, RequestInfo};
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::graceful::GracefulShutdown;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::server::Connected;
 
@@ -32,34 +32,27 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(40);
 /// Maximum size of a request's headers, in bytes.
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
-/// Serves connections until `closing` completes. Then tells their clients to send no more requests,
-/// and waits until all have ended.
+/// Accepts connections until the node closes its ports. Each connection goes on until its requests
+/// are answered.
 pub async fn serve<C>(
     dispatcher: Dispatcher,
     streams_per_connection: u32,
     connections: impl Stream<Item = io::Result<C>>,
-    closing: impl Future<Output = ()>,
+    drain: &Drain,
 ) where
     C: AsyncRead + AsyncWrite + Connected<ConnectInfo = RequestInfo> + Unpin + Send + 'static,
 {
     let http = http2_settings(streams_per_connection);
     let dispatcher = Arc::new(dispatcher);
-    let open_connections = GracefulShutdown::new();
 
-    // The listener closes with this block.
-    {
-        let mut connections = pin!(connections.take_until(closing));
-        while let Some(accepted) = connections.next().await {
-            match accepted {
-                Ok(connection) => {
-                    spawn_connection(connection, dispatcher.clone(), &http, &open_connections);
-                }
-                Err(error) => tracing::debug!(%error, "cannot accept a connection"),
-            }
+    let watch = drain.watch();
+    let mut connections = pin!(connections.take_until(watch.reached(Phase::Closing)));
+    while let Some(accepted) = connections.next().await {
+        match accepted {
+            Ok(connection) => spawn_connection(connection, dispatcher.clone(), &http, drain),
+            Err(error) => tracing::debug!(%error, "cannot accept a connection"),
         }
     }
-
-    open_connections.shutdown().await;
 }
 
 fn http2_settings(streams_per_connection: u32) -> Builder<TokioExecutor> {
@@ -83,11 +76,16 @@ fn spawn_connection<C>(
     connection: C,
     dispatcher: Arc<Dispatcher>,
     http: &Builder<TokioExecutor>,
-    open_connections: &GracefulShutdown,
+    drain: &Drain,
 ) where
     C: AsyncRead + AsyncWrite + Connected<ConnectInfo = RequestInfo> + Unpin + Send + 'static,
 {
     let connection_info = connection.connect_info();
+    let connection = drain.track(connection);
+    if connection.is_late() {
+        return;
+    }
+
     let service = service_fn(move |request| {
         let info = connection_info.next();
         let origin = info.origin();
@@ -98,10 +96,27 @@ fn spawn_connection<C>(
     });
 
     let serving = http.serve_connection(TokioIo::new(connection), service);
-    let serving = open_connections.watch(serving);
-    tokio::spawn(serving.map(|outcome| {
+    let watch = drain.watch();
+    // A client that has connected after all were asked to move has nowhere else to go.
+    let goes_away_at = if drain.has_reached(Phase::MovingClients) {
+        Phase::Closing
+    } else {
+        Phase::MovingClients
+    };
+
+    tokio::spawn(async move {
+        let mut serving = pin!(serving);
+        let outcome = tokio::select! {
+            biased;
+            outcome = &mut serving => outcome,
+            () = watch.reached(goes_away_at) => {
+                // GOAWAY tells the client which of its requests will still be answered.
+                serving.as_mut().graceful_shutdown();
+                serving.await
+            }
+        };
         if let Err(error) = outcome {
             tracing::debug!(%error, "a connection broke");
         }
-    }));
+    });
 }

@@ -9,10 +9,11 @@ use axum::http::HeaderName;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use cirrus_proto::Failure;
+use cirrus_gateway::Messages;
 use cirrus_proto::change_json::change_to_json;
 use cirrus_proto::v1::follow_request::Start;
 use cirrus_proto::v1::{Change, FollowRequest, FollowResponse};
+use cirrus_proto::{Failure, Reason};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 
@@ -54,9 +55,22 @@ pub(super) async fn watch(mut request: ApiRequest) -> Result<Response, Problem> 
         batch_size: 1,
         ..FollowRequest::default()
     };
-    let messages = request.serve(operation).await?;
+    let messages = resumable(request.serve(operation).await)?;
     let events = messages.map_ok(|message| Bytes::from(event(message)));
     Ok(event_stream(events))
+}
+
+/// Turns the refusal of a stopping node into a stream that ends with it. `EventSource` connects
+/// again after a stream has ended, but gives up for good after an error status.
+pub(super) fn resumable<M: Send + 'static>(
+    opened: Result<Messages<M>, Failure>,
+) -> Result<Messages<M>, Failure> {
+    match opened {
+        Err(failure) if failure.reason == Reason::ShuttingDown => {
+            Ok(futures::stream::iter([Err(failure)]).boxed())
+        }
+        opened => opened,
+    }
 }
 
 /// Returns an answer with these events. A failure becomes the last one.

@@ -8,13 +8,13 @@ use axum::extract::connect_info::ConnectInfo;
 use axum::http::{HeaderMap, Uri};
 use bytes::Bytes;
 use cirrus_gateway::trace::TraceParent;
-use cirrus_gateway::{Gateway, RequestHead};
+use cirrus_gateway::{Gateway, RequestHead, drain};
 use cirrus_limiter::Limiter;
 use cirrus_listener::HeaderCredentials;
 use cirrus_proto::{Failure, Reason};
 
 use super::hosts::HttpHosts;
-use super::{HttpConnection, whole_bodies};
+use super::{HttpConnection, LateConnection, whole_bodies};
 
 /// What all handlers for clients share. It exists before the node has started.
 pub struct Ingress {
@@ -95,6 +95,13 @@ impl Ingress {
         let body = whole_bodies::read(body, bytes_max(&gateway), gateway.bodies(), client.tenant())
             .await?;
         connection.received_request();
+
+        // This comes after the body was read, since unread input could destroy the refusal. A
+        // stream of events refuses in a way of its own.
+        let is_late = parts.extensions.get::<LateConnection>().is_some();
+        if is_late && !has_events(parts.uri.path()) {
+            return Err(drain::refusal());
+        }
 
         let trace = TraceParent::read(|name| parts.headers.get(name)?.to_str().ok());
         let head = RequestHead {

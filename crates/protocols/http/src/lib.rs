@@ -40,25 +40,28 @@ pub mod sphivedb;
 mod sql;
 mod whole_bodies;
 
-use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::Router;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
-use axum::extract::connect_info::{ConnectInfo, Connected};
-use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderMap, StatusCode, Version};
+use axum::extract::connect_info::ConnectInfo;
+use axum::http::header::{CONNECTION, CONTENT_TYPE};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Version};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
-use axum::serve::IncomingStream;
+use cirrus_gateway::drain::{Drain, Phase};
 use cirrus_tls::Tls;
-use futures::StreamExt as _;
-use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryFutureExt as _};
 use http_body::{Frame, SizeHint};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto::Builder;
 use tonic::Status;
+use tower_service::Service as _;
 
 use cirrus_listener::{ConnectionState, Connections, CountedBody, Opened};
 pub use events::UNBUFFERED;
@@ -67,60 +70,72 @@ pub use ingress::{Ingress, Received};
 pub use parameters::fuzz_address;
 pub use routes::Routes;
 
-/// Serves connections until the node stops.
-pub async fn serve(
-    connections: Connections,
-    tls: Option<Arc<Tls>>,
-    address: SocketAddr,
-    router: Router,
-) {
-    let connections = Accepted {
-        connections: connections.into_stream(None, tls).boxed(),
-        address,
-    };
-    let router = router.layer(middleware::from_fn(track_request));
-    let served = axum::serve(
-        connections,
-        router.into_make_service_with_connect_info::<HttpConnection>(),
-    )
-    .await;
-    if let Err(error) = served {
-        tracing::error!(%error, "the HTTP listener failed");
+/// Serves connections until the future is dropped. The port stays open while the node stops, so
+/// that probes are answered.
+pub async fn serve(connections: Connections, tls: Option<Arc<Tls>>, router: Router, drain: Drain) {
+    // Giving the router its state builds the routes now, instead of once for each request.
+    let router: Router = router
+        .layer(middleware::from_fn(track_request))
+        .with_state(());
+
+    let mut accepted = pin!(connections.into_stream(None, tls));
+    while let Some(Ok(opened)) = accepted.next().await {
+        tokio::spawn(serve_connection(opened, router.clone(), drain.clone()));
     }
 }
 
-/// The connections whose clients have begun to speak, and the listener's address.
-pub(crate) struct Accepted {
-    connections: BoxStream<'static, std::io::Result<Opened>>,
-    address: SocketAddr,
-}
+/// Serves one connection until it ends. Once the node closes its ports, that is after the request
+/// that is running, if there is one.
+async fn serve_connection(opened: Opened, router: Router, drain: Drain) {
+    let state = Arc::clone(&opened.state);
+    let stream = drain.track(opened);
+    let is_late = stream.is_late();
+    let watch = drain.watch();
 
-impl axum::serve::Listener for Accepted {
-    type Io = Opened;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Opened, SocketAddr) {
-        match self.connections.next().await {
-            Some(Ok(opened)) => (opened, self.address),
-            // The stream has no errors, and ends only when the runtime does.
-            _ => std::future::pending().await,
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        let extensions = request.extensions_mut();
+        extensions.insert(ConnectInfo(HttpConnection(Arc::clone(&state))));
+        if is_late {
+            extensions.insert(LateConnection);
         }
-    }
 
-    fn local_addr(&self) -> std::io::Result<SocketAddr> {
-        Ok(self.address)
+        let drain = drain.clone();
+        let response = router.clone().call(request);
+        response.map_ok(move |response| close_if_stopping(response, &drain))
+    });
+
+    let builder = Builder::new(TokioExecutor::new());
+    let mut serving = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    let outcome = tokio::select! {
+        biased;
+        outcome = &mut serving => outcome,
+        // A late connection still gets one answer, since it may be a probe's.
+        () = watch.reached(Phase::Closing), if !is_late => {
+            serving.as_mut().graceful_shutdown();
+            serving.await
+        }
+    };
+    if let Err(error) = outcome {
+        tracing::debug!(%error, "a connection broke");
     }
+}
+
+/// Asks the client of a stopping node to send its next request on a new connection.
+fn close_if_stopping(mut response: Response, drain: &Drain) -> Response {
+    if drain.has_reached(Phase::Unready) {
+        let close = HeaderValue::from_static("close");
+        response.headers_mut().insert(CONNECTION, close);
+    }
+    response
 }
 
 /// The connection on which a request arrived.
 #[derive(Clone)]
 pub(crate) struct HttpConnection(pub(crate) Arc<ConnectionState>);
 
-impl Connected<IncomingStream<'_, Accepted>> for HttpConnection {
-    fn connect_info(stream: IncomingStream<'_, Accepted>) -> HttpConnection {
-        HttpConnection(Arc::clone(&stream.io().state))
-    }
-}
+/// Marks a request whose connection was opened after the node had closed its other ports.
+#[derive(Clone, Copy)]
+pub(crate) struct LateConnection;
 
 /// Records in the connection's state how far a request has come, and counts the bytes of the
 /// answer.

@@ -12,7 +12,7 @@ use futures::StreamExt as _;
 use serde_json::Value;
 
 use super::bodies::{self, Statement};
-use super::events::{SIGN_OF_LIFE, event_stream, failure_event};
+use super::events::{SIGN_OF_LIFE, event_stream, failure_event, resumable};
 use super::problem::Problem;
 use super::request::ApiRequest;
 use super::{calls, sql};
@@ -56,7 +56,7 @@ async fn subscribe(request: ApiRequest, user: Bytes, query: Query) -> Result<Res
         query: Some(query),
         ..LiveQuery::default()
     }];
-    let messages = request.serve(SubscribeRequest { queries }).await?;
+    let messages = resumable(request.serve(SubscribeRequest { queries }).await)?;
 
     let converter = request.converter(&user);
     let events = messages.then(move |message| {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cirrus_gateway::Transport;
+use cirrus_gateway::drain::{Drain, Phase};
 use cirrus_limiter::Tenant;
 use cirrus_platform::Stream;
 use cirrus_tls::{Certificate, Tls};
@@ -11,13 +12,16 @@ use tokio::task::JoinSet;
 
 use super::{ConnectionState, Connections};
 
-/// Serves connections until the future is dropped.
+/// Accepts connections until the node closes its ports, and serves them until they have ended.
 pub async fn serve_each<F: Future<Output = ()> + Send + 'static>(
     connections: Connections,
     tls: Option<Arc<Tls>>,
+    drain: Drain,
     serve: impl Fn(Box<dyn Stream>, Arc<ConnectionState>) -> F,
 ) {
-    let mut accepted = Box::pin(connections.into_stream(None, tls));
+    let watch = drain.watch();
+    let closing = watch.reached(Phase::Closing);
+    let mut accepted = Box::pin(connections.into_stream(None, tls).take_until(closing));
     let mut open = JoinSet::new();
     while let Some(Ok(opened)) = accepted.next().await {
         // The set keeps finished tasks until they are joined.
@@ -25,6 +29,10 @@ pub async fn serve_each<F: Future<Output = ()> + Send + 'static>(
         let state = opened.state.clone();
         open.spawn(serve(Box::new(opened), state));
     }
+
+    // This closes the port.
+    drop(accepted);
+    while open.join_next().await.is_some() {}
 }
 
 impl Transport for ConnectionState {

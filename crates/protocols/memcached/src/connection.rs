@@ -28,6 +28,13 @@ struct Connection<'s> {
 
 /// Serves a connection until it ends.
 pub async fn serve(service: &Service, stream: Box<dyn Stream>, transport: &dyn Transport) {
+    let drain = service.gateway.drain();
+    let stream = drain.track(stream);
+    if stream.is_late() {
+        return;
+    }
+
+    let until_answered = drain.hold();
     service.statistics.opened.fetch_add(1, Relaxed);
     let mut connection = Connection {
         service,
@@ -40,6 +47,9 @@ pub async fn serve(service: &Service, stream: Box<dyn Stream>, transport: &dyn T
     // If this fails, the client has left.
     let _ = connection.socket.flush().await;
     service.statistics.closed.fetch_add(1, Relaxed);
+
+    drop(until_answered);
+    connection.socket.into_stream().close().await;
 }
 
 impl<'s> Connection<'s> {

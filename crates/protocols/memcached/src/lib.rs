@@ -8,6 +8,7 @@
 //! Invariants:
 //! - A connection's commands take effect in their order, and at most once. If an outcome stays
 //!   unknown, the connection is closed.
+//! - A stopping node closes a connection only between two commands, after all replies.
 //! - The bytes of a value are never read as commands: if its length is in doubt, the connection is
 //!   closed.
 //! - Beyond a small buffer, whatever a connection holds while it waits for its client counts

@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_gateway::drain::{DrainWatch, Phase, TrackedStream};
 use cirrus_limiter::{Permit, Tenant};
 use cirrus_platform::Stream;
 use cirrus_proto::{Failure, Reason};
@@ -34,7 +35,8 @@ impl From<Failure> for End {
 
 pub(crate) struct Socket<'s> {
     service: &'s Service,
-    stream: BufReader<Box<dyn Stream>>,
+    stream: BufReader<TrackedStream<Box<dyn Stream>>>,
+    drain_watch: DrainWatch,
     unsent: Vec<u8>,
     /// For the current request.
     permits: Vec<Permit>,
@@ -54,14 +56,19 @@ async fn within<T>(
 }
 
 impl<'s> Socket<'s> {
-    pub(crate) fn new(service: &'s Service, stream: Box<dyn Stream>) -> Self {
+    pub(crate) fn new(service: &'s Service, stream: TrackedStream<Box<dyn Stream>>) -> Self {
         Socket {
             service,
             stream: BufReader::with_capacity(SMALL_BYTES, stream),
+            drain_watch: service.gateway.drain().watch(),
             unsent: Vec::new(),
             permits: Vec::new(),
             tenant: None,
         }
+    }
+
+    pub(crate) fn into_stream(self) -> TrackedStream<Box<dyn Stream>> {
+        self.stream.into_inner()
     }
 
     /// Takes a permit for a buffer, unless it is small. Only authenticated clients get large ones.
@@ -94,12 +101,20 @@ impl<'s> Socket<'s> {
     /// Ends the last request, and returns the next one's line without its end.
     pub(crate) async fn line(&mut self) -> Result<Vec<u8>, End> {
         self.permits.clear();
+        if self.drain_watch.has_reached(Phase::Overdue) {
+            return Err(End::Closed);
+        }
 
         // Replies are collected while further commands are buffered, and sent before any wait.
         if !self.stream.buffer().contains(&b'\n') {
             self.flush().await?;
         }
-        let buffered = self.stream.fill_buf().await.or(Err(End::Closed))?;
+        let buffered = tokio::select! {
+            // A stopping node still serves what has arrived, so that it does not cut a pipeline.
+            biased;
+            buffered = self.stream.fill_buf() => buffered.or(Err(End::Closed))?,
+            () = self.drain_watch.reached(Phase::Closing) => return Err(End::Closed),
+        };
         if buffered.first() == Some(&BINARY_MAGIC) {
             return Err(End::With(
                 "CLIENT_ERROR the binary protocol is not supported".to_owned(),

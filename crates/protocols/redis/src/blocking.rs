@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_gateway::drain::Phase;
 use cirrus_limiter::Reservation;
 use cirrus_proto::Failure;
 use cirrus_proto::routing::{key_of_user, routing_key};
@@ -26,6 +27,9 @@ const COMMAND_FACTOR: usize = 3;
 
 /// Runs a blocking command, such as BLPOP, and repeats it whenever one of its keys changes, until
 /// it has a reply or times out. `feeds` are kept for the connection's next blocking command.
+///
+/// A stopping node closes the connection between two attempts. Clients then connect again and
+/// repeat the command, whereas they would pass an error on to their application.
 pub(crate) async fn run(
     session: &Session,
     socket: &mut Socket,
@@ -43,7 +47,13 @@ pub(crate) async fn run(
     drop(result);
     prepare_for_retries(&mut pending, &mut wait);
 
-    let _reservation = match start_following(tenant, &pending, &wait, feeds).await {
+    let following = tokio::select! {
+        // A stopping node opens no feeds.
+        biased;
+        () = socket.drain_watch.reached(Phase::Closing) => return Err(Closed),
+        following = start_following(tenant, &pending, &wait, feeds) => following,
+    };
+    let _reservation = match following {
         Ok(reservation) => reservation,
         Err(failure) => return Ok(session.encode(Err(failure.into()))),
     };

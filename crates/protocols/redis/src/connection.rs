@@ -25,6 +25,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_gateway::drain::Phase;
 use cirrus_platform::Stream;
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::arguments::{Words, flush_mode, is};
@@ -59,8 +60,18 @@ pub async fn serve(
     address: String,
     login: &dyn Login,
 ) {
+    let stream = service.drain.track(stream);
+    if stream.is_late() {
+        return;
+    }
+
+    let until_answered = service.drain.hold();
     let id = service.connections.fetch_add(1, Relaxed) + 1;
-    let mut socket = Socket::new(stream, service.settings.transfer_timeout);
+    let mut socket = Socket::new(
+        stream,
+        service.drain.watch(),
+        service.settings.transfer_timeout,
+    );
 
     // After RESET, the client logs in again, and keeps only its socket and its id.
     while let Ok(LoggedIn {
@@ -81,6 +92,8 @@ pub async fn serve(
 
     // If this fails, the client has left.
     let _ = socket.flush().await;
+    drop(until_answered);
+    socket.into_stream().close().await;
 }
 
 struct LoggedIn {
@@ -109,7 +122,7 @@ async fn log_in(socket: &mut Socket, login: &dyn Login) -> Result<LoggedIn, Clos
         let request = match socket.next_request() {
             Ok(Some(request)) => request,
             Ok(None) => {
-                socket.read().await?;
+                socket.read(Phase::Closing).await?;
                 continue;
             }
             Err(malformed) => {
@@ -195,6 +208,11 @@ impl<'c> Connection<'c> {
     /// Serves requests, beginning with one that the login has left unanswered. Returns after RESET.
     async fn run(&mut self, mut unanswered: Option<Request>) -> Result<(), Closed> {
         while !self.is_reset {
+            if self.socket.drain_watch.has_reached(Phase::Overdue) {
+                self.run_pipeline().await?;
+                return Err(Closed);
+            }
+
             let next = match unanswered.take() {
                 Some(request) => Ok(Some(request)),
                 None => self.socket.next_request(),
@@ -207,7 +225,7 @@ impl<'c> Connection<'c> {
 
             if self.pipeline.is_full() {
                 self.is_verified = false;
-                self.drain().await?;
+                self.run_pipeline().await?;
             }
 
             // Yield now and then: commands that are answered at once never do, and could starve
@@ -222,7 +240,7 @@ impl<'c> Connection<'c> {
     async fn wait(&mut self) -> Result<(), Closed> {
         self.is_verified = false;
         if !self.pipeline.is_empty() {
-            return self.drain().await;
+            return self.run_pipeline().await;
         }
 
         let client = &self.session.client;
@@ -239,13 +257,18 @@ impl<'c> Connection<'c> {
             };
         }
 
+        let closes_at = if self.transaction.is_in_progress() {
+            Phase::Overdue
+        } else {
+            Phase::Closing
+        };
         let is_subscriber = !self.subscriptions.is_empty();
         let feeds = self.subscriptions.feed.as_mut_slice();
         let has_feed = !feeds.is_empty();
         tokio::select! {
             biased;
             () = client.killed.notified() => Err(Closed),
-            read = self.socket.read() => read,
+            read = self.socket.read(closes_at) => read,
             () = client.has_messages.notified(), if is_subscriber => {
                 client.take_messages(&mut self.socket.output);
                 Ok(())
@@ -255,7 +278,8 @@ impl<'c> Connection<'c> {
         }
     }
 
-    async fn drain(&mut self) -> Result<(), Closed> {
+    /// Runs the commands that have been collected, and adds their replies to the output.
+    async fn run_pipeline(&mut self) -> Result<(), Closed> {
         self.pipeline
             .drain(&self.session.tenant.lanes, self.socket)
             .await
@@ -269,7 +293,7 @@ impl<'c> Connection<'c> {
     /// Answers the earlier commands, and ends the connection with an error.
     async fn close_with(&mut self, error: Error) -> Result<(), Closed> {
         self.reply(Err(error));
-        self.drain().await?;
+        self.run_pipeline().await?;
         Err(Closed)
     }
 
@@ -372,7 +396,7 @@ impl<'c> Connection<'c> {
         let name = command.spec.name;
         // Its words would keep the socket's buffer for as long as the client waits.
         drop(command);
-        self.drain().await?;
+        self.run_pipeline().await?;
 
         let reply =
             blocking::run(&self.session, self.socket, name, pending, &mut self.feeds).await?;
@@ -408,7 +432,7 @@ impl<'c> Connection<'c> {
         // The shard goes first, since an aborted transaction must have no effect on this node
         // either.
         let PreparedUnit { pending, mut shape } = prepared;
-        self.drain().await?;
+        self.run_pipeline().await?;
         let result = self.session.tenant.lanes.run_one(&pending).await?;
         if !result.is_aborted {
             self.answer_local_commands(commands, &mut shape).await;
@@ -445,7 +469,7 @@ impl<'c> Connection<'c> {
 
     /// Runs a command on this node, after all earlier ones.
     async fn run_here(&mut self, command: &Command) -> Result<(), Closed> {
-        self.drain().await?;
+        self.run_pipeline().await?;
 
         // WATCH is counted by the shard that it asks.
         if !command.changes_login() && command.spec.name != "watch" {
@@ -494,8 +518,7 @@ impl<'c> Connection<'c> {
         );
 
         if command.changes_subscriptions() {
-            self.change_subscriptions(command).await;
-            return Ok(());
+            return self.change_subscriptions(command).await;
         }
 
         let reply = self.encoded_answer(command).await;
@@ -508,16 +531,18 @@ impl<'c> Connection<'c> {
 
     /// `SUBSCRIBE`, `UNSUBSCRIBE` and their relatives, which have a confirmation for each name in
     /// place of one reply.
-    async fn change_subscriptions(&mut self, command: &Command) {
-        let confirmations = match self
-            .subscriptions
-            .change(command, &self.session.prefix)
-            .await
-        {
+    async fn change_subscriptions(&mut self, command: &Command) -> Result<(), Closed> {
+        let changed = tokio::select! {
+            biased;
+            changed = self.subscriptions.change(command, &self.session.prefix) => changed,
+            // A stopping node opens no feeds, so the client must subscribe elsewhere.
+            () = self.socket.drain_watch.reached(Phase::Closing) => return Err(Closed),
+        };
+        let confirmations = match changed {
             Ok(confirmations) => confirmations,
             Err(error) => {
                 self.reply(Err(error));
-                return;
+                return Ok(());
             }
         };
 
@@ -528,6 +553,7 @@ impl<'c> Connection<'c> {
         for confirmation in &confirmations {
             confirmation.encode(self.session.resp3, &mut self.socket.output);
         }
+        Ok(())
     }
 
     async fn encoded_answer(&mut self, command: &Command) -> Bytes {

@@ -12,6 +12,8 @@
 //! - A connection's commands take effect in their order, and at most once. If an outcome stays
 //!   unknown, the connection is closed.
 //! - A connection's state is on its own node, so a change of leader only delays it.
+//! - A stopping node closes a connection only between two commands, after all replies. A client
+//!   that is blocked then has popped nothing.
 //! - A subscriber gets every message after its confirmation, or is disconnected.
 //! - Credentials and quotas are checked before this node works for a command, and the work is
 //!   charged to its caller.

@@ -28,7 +28,7 @@ impl Port {
     pub fn new(gateway: &Arc<Gateway>, settings: Settings) -> Port {
         let buffer_bytes = gateway.limits().answer_bytes;
         Port {
-            service: Service::new(settings),
+            service: Service::new(settings, gateway.drain().clone()),
             gateway: gateway.clone(),
             sessions: Sessions::new(gateway.clone(), "Redis"),
             buffers: Limiter::with_metric("KiB of Redis buffers", buffer_bytes >> 10),

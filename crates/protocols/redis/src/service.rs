@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use cirrus_gateway::drain::Drain;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_redis_commands::Cursors;
 use hashbrown::HashMap;
@@ -33,6 +34,7 @@ pub struct Settings {
 /// What all of a node's connections share.
 pub struct Service {
     pub(crate) settings: Settings,
+    pub(crate) drain: Drain,
     pub(crate) started: Instant,
     pub(crate) connections: AtomicU64,
     pub(crate) topology: Topology,
@@ -55,11 +57,12 @@ struct ActiveTenant {
 }
 
 impl Service {
-    /// Creates the service.
-    pub fn new(settings: Settings) -> Arc<Service> {
+    /// Creates the service. `drain` tells its connections when the node stops.
+    pub fn new(settings: Settings, drain: Drain) -> Arc<Service> {
         Arc::new(Service {
             topology: Topology::new(settings.port_offset),
             settings,
+            drain,
             started: Instant::now(),
             connections: AtomicU64::new(0),
             cursors: Mutex::default(),

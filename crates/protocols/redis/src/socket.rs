@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use cirrus_gateway::drain::{DrainWatch, Phase, TrackedStream};
 use cirrus_limiter::Reservation;
 use cirrus_platform::Stream;
 use cirrus_redis_commands::arguments::is;
@@ -33,7 +34,8 @@ const GRACE: Duration = Duration::from_millis(250);
 pub(crate) struct Closed;
 
 pub(crate) struct Socket {
-    stream: Box<dyn Stream>,
+    stream: TrackedStream<Box<dyn Stream>>,
+    pub(crate) drain_watch: DrainWatch,
     timeout: Duration,
     /// The logged-in caller, to whose memory share large buffers count. `None` before the login,
     /// when large input is refused.
@@ -50,9 +52,14 @@ pub(crate) struct Socket {
 }
 
 impl Socket {
-    pub(crate) fn new(stream: Box<dyn Stream>, timeout: Duration) -> Socket {
+    pub(crate) fn new(
+        stream: TrackedStream<Box<dyn Stream>>,
+        drain_watch: DrainWatch,
+        timeout: Duration,
+    ) -> Socket {
         Socket {
             stream,
+            drain_watch,
             timeout,
             payer: None,
             input: BytesMut::new(),
@@ -62,6 +69,10 @@ impl Socket {
             output: Vec::new(),
             muted_replies: 0,
         }
+    }
+
+    pub(crate) fn into_stream(self) -> TrackedStream<Box<dyn Stream>> {
+        self.stream
     }
 
     /// Returns the next request that has arrived completely. Empty ones are skipped.
@@ -90,14 +101,24 @@ impl Socket {
         Ok(None)
     }
 
-    /// Waits for more bytes. It may be cancelled.
-    pub(crate) async fn read(&mut self) -> Result<(), Closed> {
+    /// Waits for more bytes, unless the node's stop has reached `closes_at`, and none have arrived.
+    /// It may be cancelled.
+    pub(crate) async fn read(&mut self, closes_at: Phase) -> Result<(), Closed> {
+        // The rest of a request that has begun to arrive is worth waiting for.
+        let closes_at = if self.input.is_empty() {
+            closes_at
+        } else {
+            Phase::Overdue
+        };
+
         // A client may be silent for any time, unless it holds a large buffer.
         if self.input.len() <= FREE_BYTES {
-            return poll_fn(|context| self.poll_read(context)).await;
+            return poll_fn(|context| self.poll_read_until(context, closes_at)).await;
         }
 
-        let read = tokio::time::timeout(self.timeout, poll_fn(|context| self.poll_read(context)));
+        let timeout = self.timeout;
+        let read = poll_fn(|context| self.poll_read_until(context, closes_at));
+        let read = tokio::time::timeout(timeout, read);
         read.await.unwrap_or(Err(Closed))
     }
 
@@ -106,7 +127,7 @@ impl Socket {
     pub(crate) async fn begins_with_credentials(&mut self) -> Result<bool, Closed> {
         loop {
             match Framer::default().frame(&self.input, FIRST_REQUEST_BYTES_MAX) {
-                Ok(None) => self.read().await?,
+                Ok(None) => self.read(Phase::Closing).await?,
                 Ok(Some(_complete_length)) => break,
                 Err(_too_large_or_malformed) => break,
             }
@@ -123,21 +144,40 @@ impl Socket {
         Ok(is(&words[0], "auth") || is(&words[0], "hello"))
     }
 
-    /// Reads until the client has left.
+    /// Reads until the client has left, or the node closes its ports.
     pub(crate) async fn closed(&mut self) -> Closed {
-        while poll_fn(|context| self.poll_read(context)).await.is_ok() {}
-        Closed
-    }
-
-    /// Like [`Socket::closed`], but stops reading once the free buffer is full, so that a client
-    /// who keeps sending is only slowed down.
-    pub(crate) async fn closed_with_backpressure(&mut self) -> Closed {
-        while self.input.len() <= FREE_BYTES {
-            if let Err(closed) = self.read().await {
+        loop {
+            let read = poll_fn(|context| self.poll_read_until(context, Phase::Closing));
+            if let Err(closed) = read.await {
                 return closed;
             }
         }
-        std::future::pending().await
+    }
+
+    /// Like [`Socket::closed`], but stops reading once the free buffer is full, so that a client
+    /// who keeps sending is only slowed down. A stopping node waits until it is overdue.
+    pub(crate) async fn closed_with_backpressure(&mut self) -> Closed {
+        while self.input.len() <= FREE_BYTES {
+            if let Err(closed) = self.read(Phase::Overdue).await {
+                return closed;
+            }
+        }
+        self.drain_watch.reached(Phase::Overdue).await;
+        Closed
+    }
+
+    /// Input comes before the stop. A client that got only some of a pipeline's replies might send
+    /// the whole pipeline again.
+    fn poll_read_until(
+        &mut self,
+        context: &mut Context<'_>,
+        closes_at: Phase,
+    ) -> Poll<Result<(), Closed>> {
+        let read = self.poll_read(context);
+        if read.is_pending() && self.drain_watch.poll_reached(context, closes_at).is_ready() {
+            return Poll::Ready(Err(Closed));
+        }
+        read
     }
 
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Closed>> {

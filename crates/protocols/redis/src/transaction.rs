@@ -46,6 +46,11 @@ impl Transaction {
         self.queued.is_some()
     }
 
+    /// Whether the client has sent WATCH or MULTI, and is expected to send EXEC.
+    pub(crate) fn is_in_progress(&self) -> bool {
+        self.is_open() || !self.watched.is_empty()
+    }
+
     /// Makes EXEC fail, because a command was refused.
     pub(crate) fn spoil_if_open(&mut self) {
         if self.is_open() {

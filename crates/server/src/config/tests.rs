@@ -147,6 +147,11 @@ fn a_mistake_is_told_with_its_key() {
             &["idle", "normal", "batch"],
         ),
         (
+            "stop_pause_ms = 300001",
+            &[],
+            &["stop_pause_ms", "0 to 300000", "not 300001"],
+        ),
+        (
             "idle_poll_us = 10001",
             &[],
             &["idle_poll_us", "0 to 10000", "not 10001"],

@@ -16,6 +16,8 @@ const WORKER_THREADS_MAX: usize = 1024;
 /// Maximum time for polling, in microseconds. A thread that waits longer for work can afford a
 /// normal wake-up.
 const IDLE_POLL_MAX_US: u64 = 10_000;
+/// Maximum pause of a stopping node, in milliseconds. No load balancer needs longer.
+const STOP_PAUSE_MAX_MS: u64 = 300_000;
 
 /// Maximum number of nodes that create a cluster together. There is a limit because each of them
 /// must reach all others at the same time.
@@ -55,6 +57,12 @@ pub(crate) fn validate(config: &ServerConfig) -> Result<(), ConfigError> {
         config.worker_threads <= WORKER_THREADS_MAX,
         "worker_threads",
         format!("must be 0 to {WORKER_THREADS_MAX}"),
+    )?;
+    let stop_pause_ms = config.stop_pause_ms;
+    require(
+        stop_pause_ms <= STOP_PAUSE_MAX_MS,
+        "stop_pause_ms",
+        format!("must be 0 to {STOP_PAUSE_MAX_MS}, not {stop_pause_ms}"),
     )?;
     let idle_poll_us = config.idle_poll_us;
     require(

@@ -2,6 +2,7 @@
 //! stops.
 
 pub(crate) mod certificate;
+mod delivery;
 pub(crate) mod readiness;
 pub(crate) mod restart;
 pub(crate) mod running;

@@ -10,7 +10,8 @@ use cirrus_grpc::Dispatcher;
 use cirrus_listener::RequestInfo;
 use cirrus_node::ClusterNode;
 use cirrus_security_admin::AuditLog;
-use futures::Stream;
+use futures::stream::FusedStream;
+use futures::{FutureExt as _, Stream, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::server::Connected;
 use tonic_health::server::HealthReporter;
@@ -51,13 +52,14 @@ impl Running {
             node.router(),
             config.sql.exports.saturating_add(config.sql.query_streams),
         );
-        let peer_service = peers::service(node, Deadlines::of(&config.limits));
+        let peer_service = peers::service(node, Deadlines::of(&config.limits), stop.drain.clone());
         let gateway = Arc::new(Gateway::new(
             node,
             audit.clone(),
             Arc::new(forwarder),
             identity_provider(&config.jwt),
             stop.streams.subscribe(),
+            stop.drain.clone(),
         ));
 
         let dispatcher = Dispatcher::new(
@@ -78,40 +80,34 @@ impl Running {
         })
     }
 
-    /// Serves connections until `shutdown` completes or a restart is due, and then stops the node.
-    /// Calls `on_close` when it accepts no more connections.
+    /// Serves connections until the first of the `stop_requests` arrives or a restart is due, and
+    /// then stops the node. A second request, or the end of the requests, skips the pause for load
+    /// balancers.
     pub(crate) async fn serve<C>(
         self,
         connections: impl Stream<Item = io::Result<C>>,
-        on_close: impl FnOnce(),
-        shutdown: impl Future<Output = ()>,
+        mut stop_requests: impl FusedStream<Item = ()> + Unpin,
     ) -> AfterStop
     where
         C: AsyncRead + AsyncWrite + Connected<ConnectInfo = RequestInfo> + Unpin + Send + 'static,
     {
-        let mut closing = self.stop.listeners.subscribe();
-        let closes = async move {
-            // This only fails if the sender was dropped. In that case, the listener closes, too.
-            let _ = closing.wait_for(|closing| *closing).await;
-            on_close();
-        };
-
-        let serving = cirrus_grpc::serve(
+        let accepting = cirrus_grpc::serve(
             self.dispatcher,
             self.streams_per_connection,
             connections,
-            closes,
+            &self.stop.drain,
         );
-        tokio::pin!(serving);
-
-        let after = tokio::select! {
-            () = &mut serving => return AfterStop::Exit,
-            () = shutdown => AfterStop::Exit,
-            () = self.node.backstop().restart_due() => AfterStop::Restart,
+        let stopping = async {
+            let after = tokio::select! {
+                _ = stop_requests.next() => AfterStop::Exit,
+                () = self.node.backstop().restart_due() => AfterStop::Restart,
+            };
+            let hurry = stop_requests.next().map(drop);
+            self.stop.run(after, &self.node, &self.gateway, hurry).await;
+            after
         };
-        self.stop
-            .run(after, &self.node, &self.gateway, serving)
-            .await;
+
+        let ((), after) = tokio::join!(accepting, stopping);
         after
     }
 }

@@ -1,43 +1,44 @@
-//! Stops a node in steps, each with a time limit. Each part of the node keeps working until the
-//! step that stops it:
+//! Stops a node in steps, each with a time limit (docs/decisions/0099). Each part of the node keeps
+//! working until the step that stops it:
 //!
 //! | step | effect for clients |
 //! | --- | --- |
-//! | probes answer 503 | load balancers choose other nodes |
+//! | probes answer 503, and the node pauses | load balancers choose other nodes, and clients are asked to move |
 //! | leadership is handed over | requests are answered here or forwarded to the new leaders |
-//! | GOAWAY on every connection; the port closes | new requests go to other nodes, running ones are answered |
+//! | open SQL transactions finish | no new one begins here |
+//! | the ports close, and streams end | new requests go to other nodes, and all others are answered |
 //! | requests that still wait for a leader are refused | `SHUTTING_DOWN`, which guarantees that the request had no effect |
 //! | the Raft groups stop, the state is flushed | none, since nobody is connected any more |
 
-use std::pin::Pin;
+use std::pin::pin;
 use std::time::Duration;
 
 use cirrus_gateway::Gateway;
+use cirrus_gateway::drain::{Drain, Phase};
 use cirrus_node::ClusterNode;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::delivery::{Delivery, Verdict};
 use super::readiness::{self, State};
 
 /// Time limit for handing over leadership. If the other voters are healthy, this takes a few
 /// milliseconds.
 const HAND_OVER_BOUND: Duration = Duration::from_secs(1);
-/// How long requests may still wait for a leader after this node has handed over its leadership.
+/// How long a client may take to finish a transaction or a pipeline that it has begun.
+const FINISH_BOUND: Duration = Duration::from_secs(2);
+/// How long requests may still wait for a leader after the ports have closed.
 const LEADERLESS_BOUND: Duration = Duration::from_millis(300);
-/// How long requests that are still running after [`LEADERLESS_BOUND`], such as long queries or
-/// exports, may take.
-const DRAIN_BOUND: Duration = Duration::from_secs(10);
-/// How often to check whether all requests are done.
-const DRAIN_LOOK_INTERVAL: Duration = Duration::from_millis(10);
-/// How long connections may take to close after the last request. Without this limit, an endless
-/// stream, such as a watch on the health service, would keep the node from stopping.
-const CLOSE_BOUND: Duration = Duration::from_millis(250);
+/// How often to check whether a step is done.
+const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 /// Time limit for handing over leadership a second time, in case another stopping node has made
 /// this node the leader of a shard in the meantime.
 const LAST_HAND_OVER_BOUND: Duration = Duration::from_millis(300);
 /// Time limit for stopping the Raft groups and flushing their state. Nothing is lost if it is
 /// exceeded, since the log still contains all effects.
 const FLUSH_BOUND: Duration = Duration::from_secs(10);
+/// How long requests that have outlasted the Raft groups get to report their failure.
+const LAST_REQUESTS_BOUND: Duration = Duration::from_millis(250);
 
 /// What follows a node's stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,47 +49,57 @@ pub enum AfterStop {
     Restart,
 }
 
-/// Signals that the node is stopping. All listeners and streams watch these signals.
+/// Signals that the node is stopping. All probes, streams and ports watch these signals.
 pub(crate) struct Stop {
     pub(crate) state: watch::Sender<State>,
     pub(crate) streams: watch::Sender<bool>,
-    pub(crate) listeners: watch::Sender<bool>,
+    pub(crate) drain: Drain,
+    /// How long load balancers get to notice that the node is not ready.
+    pause: Duration,
 }
 
 impl Stop {
-    pub(crate) fn new() -> Stop {
+    pub(crate) fn new(pause: Duration) -> Stop {
         Stop {
             state: watch::Sender::new(State::Starting),
             streams: watch::Sender::new(false),
-            listeners: watch::Sender::new(false),
+            drain: Drain::default(),
+            pause,
         }
     }
 
-    /// Stops the node. `serving` is the gRPC server, which ends with its last connection.
+    /// Stops the node. `hurry` ends the pause for load balancers.
     pub(crate) async fn run(
         &self,
         after: AfterStop,
         node: &ClusterNode,
         gateway: &Gateway,
-        mut serving: Pin<&mut impl Future<Output = ()>>,
+        hurry: impl Future<Output = ()>,
     ) {
-        tracing::info!("stopping: handing leadership over");
-        let began = Instant::now();
         let state = match after {
             AfterStop::Exit => State::Stopping,
             AfterStop::Restart => State::Restarting,
         };
         readiness::advance(&self.state, state);
-        tokio::select! {
-            () = node.hand_over(HAND_OVER_BOUND) => {}
-            // The server has not been asked to stop yet, so it only ends if its listener has.
-            () = &mut serving => return,
+        node.status().note_stopping();
+
+        // The clients of a lone node have nowhere to go, and a node in which code was aborted
+        // cannot be trusted for long.
+        let has_peers = node.cluster().members().len() > 1;
+        if after == AfterStop::Exit && has_peers && !self.pause.is_zero() {
+            tokio::select! {
+                () = self.pause_for_load_balancers() => {}
+                () = hurry => {}
+            }
         }
 
+        tracing::info!("stopping: handing leadership over");
+        let began = Instant::now();
+        node.hand_over(HAND_OVER_BOUND).await;
+
         let handed_over = Instant::now();
-        self.streams.send_replace(true);
-        self.listeners.send_replace(true);
-        drain(node, gateway, serving).await;
+        finish_sql_transactions(gateway).await;
+        self.close_connections(node, gateway).await;
 
         // Another stopping node may have made this one a leader in the meantime.
         let drained = Instant::now();
@@ -100,8 +111,7 @@ impl Stop {
             );
         }
 
-        // Wait for requests over HTTP, whose listener stays open for probes.
-        if timeout(CLOSE_BOUND, none_under_way(gateway)).await.is_err() {
+        if !wait_until(LAST_REQUESTS_BOUND, || gateway.under_way() == 0).await {
             tracing::warn!("late requests were cut off");
         }
         tracing::info!(
@@ -111,37 +121,77 @@ impl Stop {
             "the groups have stopped"
         );
     }
+
+    async fn pause_for_load_balancers(&self) {
+        tracing::info!(
+            pause_ms = self.pause.as_millis(),
+            "stopping: waiting for load balancers; another signal skips this"
+        );
+        self.drain.advance(Phase::Unready);
+        sleep(self.pause / 2).await;
+
+        // An HTTP/2 client connects again at once, and then stays. If it were asked earlier, its
+        // load balancer might send it back here.
+        self.drain.advance(Phase::MovingClients);
+        sleep(self.pause / 2).await;
+    }
+
+    /// Closes the ports, ends the streams, and waits until the clients have their answers.
+    async fn close_connections(&self, node: &ClusterNode, gateway: &Gateway) {
+        self.drain.advance(Phase::Closing);
+        self.streams.send_replace(true);
+
+        let mut delivered = pin!(self.deliver_answers(gateway));
+        if timeout(LEADERLESS_BOUND, &mut delivered).await.is_err() {
+            node.turn_away_leaderless().await;
+            let rest = FINISH_BOUND - LEADERLESS_BOUND;
+            if timeout(rest, &mut delivered).await.is_err() {
+                self.drain.advance(Phase::Overdue);
+                delivered.await;
+            }
+        }
+        self.drain.advance(Phase::Stopped);
+    }
+
+    async fn deliver_answers(&self, gateway: &Gateway) {
+        let mut delivery = Delivery::new(Instant::now());
+        loop {
+            let activity = self.drain.activity();
+            let requests = gateway.under_way();
+            match delivery.observe(requests, activity, Instant::now()) {
+                Verdict::Wait => sleep(LOOK_INTERVAL).await,
+                Verdict::Done => return,
+                Verdict::GiveUp => {
+                    tracing::warn!(
+                        requests,
+                        connections = activity.connections,
+                        "requests or their answers were cut off"
+                    );
+                    return;
+                }
+            }
+        }
+    }
 }
 
-/// Lets the running requests finish. Those that still wait for a leader after a short time are
-/// refused, and the others get longer.
-async fn drain(node: &ClusterNode, gateway: &Gateway, serving: Pin<&mut impl Future<Output = ()>>) {
-    let answered = answer_all(gateway, serving);
-    tokio::pin!(answered);
-    if timeout(LEADERLESS_BOUND, &mut answered).await.is_ok() {
-        return;
-    }
-
-    node.turn_away_leaderless().await;
-    if timeout(DRAIN_BOUND, answered).await.is_err() {
-        tracing::warn!(left = gateway.under_way(), "requests were cut off");
+/// Lets the SQL transactions that use this node send their remaining statements. The ports are
+/// still open, since each statement may come on a new connection.
+async fn finish_sql_transactions(gateway: &Gateway) {
+    let transactions = gateway.sql_transactions();
+    transactions.refuse_new();
+    if !wait_until(FINISH_BOUND, || !transactions.is_any_open(Instant::now())).await {
+        tracing::info!("open SQL transactions must go on through other nodes");
     }
 }
 
-/// Waits until every request is answered. After that, the connections have [`CLOSE_BOUND`] to
-/// close.
-async fn answer_all(gateway: &Gateway, mut serving: Pin<&mut impl Future<Output = ()>>) {
-    let answered = none_under_way(gateway);
-    tokio::pin!(answered);
-    tokio::select! {
-        () = &mut serving => answered.await,
-        // Connections that are still open then end with the process.
-        () = &mut answered => timeout(CLOSE_BOUND, serving).await.unwrap_or(()),
+/// Waits until a condition holds, and returns whether it did within `bound`.
+async fn wait_until(bound: Duration, holds: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + bound;
+    while !holds() {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        sleep(LOOK_INTERVAL).await;
     }
-}
-
-async fn none_under_way(gateway: &Gateway) {
-    while gateway.under_way() > 0 {
-        tokio::time::sleep(DRAIN_LOOK_INTERVAL).await;
-    }
+    true
 }

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use cirrus_gateway::drain::Drain;
 use cirrus_gateway::trace::{self, TraceParent};
 use cirrus_gateway::{Deadlines, MethodMetrics};
 use cirrus_grpc::timeout;
@@ -32,10 +33,11 @@ static HASH_REPLICA: MethodMetrics = MethodMetrics::new("Node/HashReplica");
 const MAY_FORWARD: bool = false;
 
 /// Returns the service for other nodes.
-pub(crate) fn service(node: &Arc<ClusterNode>, deadlines: Deadlines) -> Routes {
+pub(crate) fn service(node: &Arc<ClusterNode>, deadlines: Deadlines, drain: Drain) -> Routes {
     let service = NodeServer::new(NodeService {
         node: node.clone(),
         deadlines,
+        drain,
     });
     Routes::new(service.max_decoding_message_size(cirrus_replication::MESSAGE_BYTES_MAX))
 }
@@ -43,6 +45,7 @@ pub(crate) fn service(node: &Arc<ClusterNode>, deadlines: Deadlines) -> Routes {
 struct NodeService {
     node: Arc<ClusterNode>,
     deadlines: Deadlines,
+    drain: Drain,
 }
 
 impl NodeService {
@@ -60,6 +63,9 @@ impl NodeService {
         let node = &self.node;
         let kind = match kind {
             Some(execute_request::Kind::Command(command)) => {
+                // The gateway does not count this request, but a client waits for its answer.
+                let _until_answered = self.drain.hold();
+
                 // The sender has validated the command with its own limits, but this node's limits
                 // may be different.
                 cirrus_kv::validate(&command, &self.node.cluster().limits())?;
@@ -77,6 +83,7 @@ impl NodeService {
                 });
             }
             Some(execute_request::Kind::Query(query)) => {
+                let _until_answered = self.drain.hold();
                 let mut routed = node
                     .router()
                     .query_inline(shard_id, &query, deadline, MAY_FORWARD)

@@ -269,6 +269,8 @@ pub(crate) struct NodeHost {
     pub(crate) process: Option<Process>,
     /// How far the machine's clock is ahead, in milliseconds.
     pub(crate) clock_ahead_ms: Arc<AtomicI64>,
+    /// The setting of this name, from the node's next start on.
+    pub(crate) stop_pause_ms: u64,
     started: Arc<Mutex<Started>>,
     /// Stands for SIGTERM.
     shutdown: Arc<Notify>,
@@ -288,6 +290,7 @@ impl NodeHost {
             disk: SimulatedDisk::new(Dice::new(seed, &format!("disk {id}"))),
             process: None,
             clock_ahead_ms: Arc::default(),
+            stop_pause_ms: 0,
             started: Arc::default(),
             shutdown: Arc::default(),
             durable_terms: BTreeMap::new(),
@@ -471,6 +474,7 @@ impl NodeHost {
                 self.settings.nodes as u32
             },
             shards: self.settings.shards,
+            stop_pause_ms: self.stop_pause_ms,
             ..ServerConfig::default()
         };
         if self.settings.resizes {

@@ -83,6 +83,10 @@ fn set_environment(command: &mut Command, plan: &NodePlan) {
     if std::env::var_os("CIRRUS_MEMCACHED_ALLOW_FLUSH").is_none() {
         command.env("CIRRUS_MEMCACHED_ALLOW_FLUSH", "true");
     }
+    // These nodes rarely have a load balancer to wait for.
+    if std::env::var_os("CIRRUS_STOP_PAUSE_MS").is_none() {
+        command.env("CIRRUS_STOP_PAUSE_MS", "0");
+    }
 }
 
 /// How a node's process ended.

@@ -36,7 +36,7 @@ export class TestCluster {
     const addresses = offsets.map((offset) => `127.0.0.1:${basePort + offset}`);
     const [grpc, http] = [addresses.slice(0, size), addresses.slice(size)];
     const inherited = Object.entries(process.env).filter(([name]) => !name.startsWith("CIRRUS_"));
-    const env = { ...Object.fromEntries(inherited), CIRRUS_SHARDS: "1", ...settings };
+    const env = { ...Object.fromEntries(inherited), CIRRUS_SHARDS: "1", CIRRUS_STOP_PAUSE_MS: "0", ...settings };
     for (let index = 0; index < size; index++) {
       const directory = join(cluster.#directory, `node-${index + 1}`);
       const flags = ["serve", `--data-dir=${directory}`, `--listen=${grpc[index]}`, `--http-listen=${http[index]}`];

@@ -10,7 +10,7 @@ mod warnings;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use cirrus_platform::cpu_clock;
 use cirrus_proto::internal::v1::StoredLayout;
@@ -49,6 +49,7 @@ pub struct LocalStatus {
     split_reasons: Arc<SplitReasons>,
     /// Whether the node was ready when that was last checked.
     was_ready: AtomicBool,
+    is_stopping: AtomicBool,
 }
 
 impl LocalStatus {
@@ -71,7 +72,15 @@ impl LocalStatus {
             trends: trends.clone(),
             split_reasons: split_reasons.clone(),
             was_ready: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
         })
+    }
+
+    /// Records that the node has begun to stop, so that nobody is told that another one may stop.
+    /// Only the node's details say so: clients give up their requests at a node whose status calls
+    /// it not ready, and this one still answers them.
+    pub fn note_stopping(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
     }
 
     /// Returns the cluster's nodes and shards. Both lists are empty until the node belongs to a
@@ -205,6 +214,9 @@ impl LocalStatus {
             foreign_node: self.replication.foreigner().unwrap_or_default(),
             ..NodeDetails::default()
         };
+        if self.is_stopping.load(Ordering::Relaxed) {
+            "stopping".clone_into(&mut details.not_ready);
+        }
 
         // A value that is set for the cluster overrides the node's configuration.
         let layout = self.cluster.layout();

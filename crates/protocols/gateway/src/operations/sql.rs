@@ -9,6 +9,7 @@ use cirrus_proto::internal::v1::{SqlExecute, command, query, query_result, reply
 use cirrus_proto::{Failure, Principal, Reason, feature_level, v1};
 use cirrus_routing::Routed;
 use cirrus_sql::json_rpc::{Answer, Call, check_offered};
+use tokio::time::Instant;
 
 use super::{Method, Operation};
 use crate::authorization::Need;
@@ -47,7 +48,10 @@ operations! {
             gateway.database_streams.start(context, permit, request).await
         };
     "Sql/Run": v1::SqlRunRequest => routed v1::SqlRunResponse, Need::Data,
-        |gateway, context, request| run_on_connection(gateway, context, request).await;
+        |gateway, context, request| {
+            let _admission = gateway.sql_transactions().admit(request.connection.as_ref())?;
+            run_on_connection(gateway, context, request).await
+        };
     "Sql/QueryAll": v1::SqlQueryAllRequest => stream v1::SqlQueryAllResponse, Need::Data,
         |gateway, context, request| {
             let permit = gateway.capacity.fleet_queries.try_acquire(context.tenant)?;
@@ -205,7 +209,13 @@ async fn run_on_connection(
             .await
         {
             Ok(routed) => {
-                return Ok(answer_of!(reply::Kind::SqlRun, routed)?.map(|response| *response));
+                let routed = answer_of!(reply::Kind::SqlRun, routed)?.map(|response| *response);
+                gateway.sql_transactions().record(
+                    request.connection.as_ref(),
+                    routed.value.connection.as_ref(),
+                    Instant::now(),
+                );
+                return Ok(routed);
             }
             Err(failure) if failure.reason == Reason::OutcomeUnknown && retries.can_retry() => {
                 unknown_outcome = Some(failure)
@@ -242,6 +252,32 @@ async fn remove(
         )
         .await?;
     Ok(removed.map(|()| v1::SqlRemoveResponse {}))
+}
+
+/// A `Sql.Run` that is one of several in a request of libSQL. A stopping node admits or refuses
+/// that request as a whole, so it does not refuse this part.
+pub struct LibsqlStatement(pub v1::SqlRunRequest);
+
+impl Operation for LibsqlStatement {
+    type Response = v1::SqlRunResponse;
+    const NAME: &'static str = <v1::SqlRunRequest as Operation>::NAME;
+
+    fn method() -> &'static Method {
+        <v1::SqlRunRequest as Operation>::method()
+    }
+
+    fn answer_bytes(response: &v1::SqlRunResponse) -> usize {
+        <v1::SqlRunRequest as Operation>::answer_bytes(response)
+    }
+
+    async fn run(
+        self,
+        gateway: &Gateway,
+        context: &RequestContext,
+    ) -> Result<Routed<v1::SqlRunResponse>, Failure> {
+        let LibsqlStatement(request) = self;
+        run_on_connection(gateway, context, request).await
+    }
 }
 
 /// A call as SPHiveDB understands it: only offered dbfiles and dbnames count, dbnames ignore case,

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub use self::login::Transport;
+use crate::drain::{Drain, Phase};
 use crate::{Authenticated, Gateway, Operation, RequestHead};
 
 const RETRIES_TIMEOUT: Duration = Duration::from_secs(30);
@@ -66,8 +67,8 @@ impl Sessions {
         transport: &dyn Transport,
         secret: Option<[&[u8]; 2]>,
     ) -> Result<Session, Failure> {
-        let client =
-            retrying(|_| login::log_in(&self.gateway, transport, self.protocol, secret)).await?;
+        let attempt = |_| login::log_in(&self.gateway, transport, self.protocol, secret);
+        let client = retrying(self.gateway.drain(), attempt).await?;
         Ok(Session {
             shared: self.clone(),
             head: RequestHead {
@@ -111,7 +112,7 @@ impl Session {
     /// Like [`Session::read`].
     pub async fn admit(&self) -> Result<(), Failure> {
         let deadline = Instant::now() + RETRIES_TIMEOUT;
-        retrying(|_| async {
+        retrying(self.drain(), |_| async {
             self.check_caller()?;
             // It needs no shard, so it does not queue behind requests that wait for one.
             self.shares().await_credit(self.claim(), deadline).await?;
@@ -141,6 +142,10 @@ impl Session {
         )
     }
 
+    fn drain(&self) -> &Drain {
+        self.shared.gateway.drain()
+    }
+
     fn shares(&self) -> &Arc<Shares> {
         self.shared.gateway.node.evaluators().shares()
     }
@@ -157,7 +162,7 @@ impl Session {
         &self,
         operation: O,
     ) -> Result<O::Response, Failure> {
-        retrying(|_| self.serve(operation.clone())).await
+        retrying(self.drain(), |_| self.serve(operation.clone())).await
     }
 
     /// Returns all pairs of a scan, which should have a limit.
@@ -165,7 +170,7 @@ impl Session {
     /// # Errors
     /// Like [`Session::read`].
     pub async fn scan(&self, request: ScanRequest) -> Result<Vec<KeyValuePair>, Failure> {
-        retrying(|_| async {
+        retrying(self.drain(), |_| async {
             self.serve(request.clone())
                 .await?
                 .map_ok(|page| page.pairs)
@@ -184,7 +189,10 @@ impl Session {
         make: impl Fn(RequestId, bool) -> O + Sync,
     ) -> Result<O::Response, Failure> {
         let id = self.take_request_id();
-        let outcome = retrying(|is_first| self.serve(make(id.clone(), is_first))).await;
+        let outcome = retrying(self.drain(), |is_first| {
+            self.serve(make(id.clone(), is_first))
+        })
+        .await;
         self.shared.idle_ids.lock().push(id);
         outcome
     }
@@ -215,8 +223,10 @@ impl Session {
 }
 
 /// Repeats `attempt`, which is told whether it is the first, until it succeeds, fails for good, or
-/// runs out of time. Once an attempt has had an unknown outcome, so has the whole.
+/// runs out of time, as it does when the node stops. Once an attempt has had an unknown outcome, so
+/// has the whole.
 async fn retrying<T, F: Future<Output = Result<T, Failure>>>(
+    drain: &Drain,
     attempt: impl Fn(bool) -> F,
 ) -> Result<T, Failure> {
     let mut retries = RETRY.start_until(Instant::now() + RETRIES_TIMEOUT);
@@ -235,7 +245,8 @@ async fn retrying<T, F: Future<Output = Result<T, Failure>>>(
         let usual_pause = retries.next_pause();
         let pause = failure.retry_after.unwrap_or(usual_pause);
         let is_final = failure.is_permanent() || failure.reason == Reason::DiskFull;
-        if is_final || !retries.has_time_for(pause) {
+        let has_time = retries.has_time_for(pause) && !drain.has_reached(Phase::Overdue);
+        if is_final || !has_time {
             return Err(unknown_outcome.unwrap_or(failure));
         }
         tokio::time::sleep(pause).await;

@@ -9,7 +9,7 @@ pub(crate) mod logs;
 pub(crate) mod migration;
 pub(crate) mod verification;
 
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::Failure;
 use futures::stream::BoxStream;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -36,7 +36,7 @@ impl Stopping {
     pub(crate) async fn wait(&mut self) -> Failure {
         // This only fails if the sender was dropped, which also means that the node is stopping.
         let _ = self.0.wait_for(|stopping| *stopping).await;
-        Failure::new(Reason::ShuttingDown, "the node is stopping")
+        crate::drain::refusal()
     }
 
     /// Runs work until it ends, or the node stops.

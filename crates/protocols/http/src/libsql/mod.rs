@@ -10,6 +10,7 @@ use axum::Router;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderValue, Method};
 use axum::response::{IntoResponse as _, Response};
+use cirrus_gateway::LibsqlStatement;
 use cirrus_proto::json::count_values;
 use cirrus_proto::v1::{SqlDatabase, SqlRunRequest};
 use cirrus_proto::{Failure, Reason};
@@ -104,7 +105,7 @@ async fn check_version(request: &ApiRequest, database: SqlDatabase) -> Result<Re
         database: Some(database),
         ..Default::default()
     };
-    request.serve(without_action).await?;
+    request.serve(LibsqlStatement(without_action)).await?;
     Ok("Hrana over HTTP, in JSON\n".into_response())
 }
 

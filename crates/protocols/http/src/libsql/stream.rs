@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use cirrus_gateway::{BatonKeys, LARGE_REQUEST_BYTES};
+use cirrus_gateway::drain::SqlAdmission;
+use cirrus_gateway::{BatonKeys, LARGE_REQUEST_BYTES, LibsqlStatement};
 use cirrus_proto::v1::sql_run_request::Action;
 use cirrus_proto::v1::{SqlConnection, SqlDatabase, SqlRunRequest, SqlRunResponse, SqlStatement};
 use cirrus_proto::{Failure, Reason};
@@ -85,6 +86,7 @@ pub(super) struct Stream<'r> {
     /// The size of the stored texts that have been used so far, counted for each use.
     used_text_bytes: usize,
     answer_bytes: usize,
+    _admission: SqlAdmission<'r>,
 }
 
 impl<'r> Stream<'r> {
@@ -103,6 +105,8 @@ impl<'r> Stream<'r> {
             Some(baton) => State::from_baton(&baton, &keys)?,
             None => State::of_new_stream(),
         };
+        let transactions = http.gateway.sql_transactions();
+        let admission = transactions.admit(Some(&state.connection))?;
 
         Ok(Stream {
             http,
@@ -113,6 +117,7 @@ impl<'r> Stream<'r> {
             is_closed: false,
             used_text_bytes: 0,
             answer_bytes: 0,
+            _admission: admission,
         })
     }
 
@@ -340,7 +345,7 @@ impl<'r> Stream<'r> {
             action: Some(action),
             ..Default::default()
         };
-        let outcome = match self.http.serve(request).await {
+        let outcome = match self.http.serve(LibsqlStatement(request)).await {
             Ok(mut response) => {
                 // The state counts even if the statement has failed.
                 self.state.connection = response.connection.take().unwrap_or_default();

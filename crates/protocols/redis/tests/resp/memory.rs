@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
+use cirrus_gateway::drain::Drain;
 use cirrus_kv::{AnyKey, MemoryShard, ShardHead, Transaction, Value};
 use cirrus_limiter::{Limiter, Tenant};
 use cirrus_proto::internal::v1::{Caller, RedisExecute};
@@ -28,6 +29,7 @@ struct Shard {
 #[derive(Clone)]
 pub(crate) struct Node {
     service: Arc<Service>,
+    pub(crate) drain: Drain,
     shard: Arc<Mutex<Shard>>,
     caller: Caller,
     pub(crate) requests: Arc<AtomicUsize>,
@@ -45,13 +47,15 @@ pub(crate) struct Standing {
 
 impl Node {
     pub(crate) fn new() -> Node {
-        let service = Service::new(Settings {
+        let settings = Settings {
             is_cluster: false,
             port_offset: 0,
             transfer_timeout: Duration::from_secs(600),
-        });
+        };
+        let drain = Drain::default();
         Node {
-            service,
+            service: Service::new(settings, drain.clone()),
+            drain,
             shard: Default::default(),
             caller: Default::default(),
             requests: Default::default(),
