@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::raft::election_pace::ElectionPace;
+
 /// How long a leader may be silent before it counts as gone, as a multiple of the maximum election
 /// timeout. A new leader is elected within two of these timeouts, or within four if the votes were
 /// split twice.
@@ -12,7 +14,7 @@ const SILENT_ELECTIONS: u64 = 5;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Interval between a leader's heartbeats, in milliseconds. This is also the time limit for one
-    /// RPC.
+    /// heartbeat, apart from round trips.
     pub heartbeat_ms: u64,
     /// Minimum of the random time that a follower waits before it starts an election, in
     /// milliseconds. A follower that no longer hears from its leader first waits until the leader's
@@ -72,10 +74,17 @@ impl Default for Timing {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SilenceLimits {
     /// How long a leader may be silent before it counts as gone. This is longer than an election
-    /// takes.
+    /// takes on healthy machines.
     pub(crate) silence_max: Duration,
     /// How often to check whether a silent leader has been heard from again.
     pub(crate) listen_interval: Duration,
+}
+
+impl SilenceLimits {
+    /// Returns how long a shard may have no leader before it is pointless to wait for one.
+    pub(crate) fn leaderless_max(&self, pace: ElectionPace) -> Duration {
+        self.silence_max.max(pace.election())
+    }
 }
 
 impl Timing {

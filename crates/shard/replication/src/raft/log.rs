@@ -20,6 +20,7 @@ use crate::raft::completions::Completions;
 use crate::raft::convert::{
     entry_from_bytes, entry_to_pb, log_id_from_pb, log_id_to_pb, vote_from_pb, vote_to_pb,
 };
+use crate::raft::elections::Elections;
 use crate::raft::types::{Entry, LogId, Payload, ProposalBytes, TypeConfig, Vote};
 
 /// Maximum total size, in bytes, of the entries that are read in one step, to be sent to a follower
@@ -44,6 +45,10 @@ pub(crate) struct LogStore {
     state: Arc<ShardState>,
     applied: Arc<AppliedIndex>,
     completions: Completions,
+    /// Hears of each vote that is saved. `None` in tests that have no group.
+    elections: Option<Arc<Elections>>,
+    /// The last vote whose fsync this store has waited for.
+    durable_vote: Option<Vote>,
 }
 
 impl LogStore {
@@ -58,7 +63,33 @@ impl LogStore {
             state,
             applied,
             completions,
+            elections: None,
+            durable_vote: None,
         }
+    }
+
+    pub(crate) fn reporting_votes_to(self, elections: Arc<Elections>) -> Self {
+        LogStore {
+            elections: Some(elections),
+            ..self
+        }
+    }
+
+    /// Saves a vote, and waits until what it promises is durable.
+    async fn store_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+        // openraft saves a vote once more when its candidate has won, and stands still meanwhile.
+        // That promises nothing new, so it need not cost another fsync. After a crash, the replica
+        // has the same vote, and only knows no leader. Later entries follow it in the log.
+        let only_marks_winner = self
+            .durable_vote
+            .is_some_and(|durable| durable.leader_id() == vote.leader_id());
+        if only_marks_winner {
+            return self.log.save_vote(vote_to_pb(vote), Box::new(drop));
+        }
+
+        until_durable(|done| self.log.save_vote(vote_to_pb(vote), done)).await?;
+        self.durable_vote = Some(*vote);
+        Ok(())
     }
 
     /// Reads entries from `start` up to, but not including, `end`.
@@ -241,9 +272,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        until_durable(|done| self.log.save_vote(vote_to_pb(vote), done))
-            .await
-            .map_err(into_io)
+        let Some(elections) = self.elections.clone() else {
+            return self.store_vote(vote).await.map_err(into_io);
+        };
+        if vote.is_committed() {
+            elections.note_leader();
+            return self.store_vote(vote).await.map_err(into_io);
+        }
+
+        elections.note_saving_vote();
+        self.store_vote(vote).await.map_err(into_io)?;
+        elections.note_vote_saved();
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {

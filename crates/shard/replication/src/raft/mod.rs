@@ -8,6 +8,8 @@ pub(crate) mod append_window;
 pub(crate) mod applied_index;
 pub(crate) mod completions;
 pub(crate) mod convert;
+pub(crate) mod election_pace;
+pub(crate) mod elections;
 pub(crate) mod group;
 pub(crate) mod lease;
 pub(crate) mod log;

@@ -27,6 +27,7 @@ use crate::raft::append_window::{AppendWindow, entry_bytes};
 use crate::raft::convert::{
     append_result_from_pb, append_to_pb, log_id_from_pb, log_id_to_pb, required_vote, vote_to_pb,
 };
+use crate::raft::elections::Elections;
 use crate::raft::lease::Lease;
 use crate::raft::replica_ids::added_at;
 use crate::raft::types::{AppendRequest, AppendResult, TypeConfig, Vote};
@@ -42,6 +43,14 @@ const LINK_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How often it checks the link in this time.
 const LINK_WAIT_PAUSE: Duration = Duration::from_millis(20);
 
+/// Time limit for the answer to a vote, a pre-vote or a transfer of leadership. It may have to wait
+/// for a slow disk, and counts as long as its election lasts. openraft ignores it afterwards, and a
+/// peer that is gone breaks the link much sooner.
+const ELECTION_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The most that a slow link adds to the time limit of a heartbeat.
+const HEARTBEAT_DELAY_MAX: Duration = Duration::from_millis(500);
+
 /// A stream is busy if its entries are less than this far apart. When they stop, the follower
 /// learns of the last commit this much later.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
@@ -54,6 +63,7 @@ pub(crate) struct NetworkFactory {
     pub(crate) links: Arc<Links>,
     pub(crate) followers: Arc<Followers>,
     pub(crate) lease: Arc<Lease>,
+    pub(crate) elections: Arc<Elections>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
@@ -84,6 +94,7 @@ impl NetworkFactory {
             term: followers.term(),
             followers,
             lease: self.lease.clone(),
+            elections: self.elections.clone(),
             kind,
         }
     }
@@ -97,6 +108,7 @@ pub(crate) struct Network {
     links: Arc<Links>,
     followers: Arc<Followers>,
     lease: Arc<Lease>,
+    elections: Arc<Elections>,
     /// The replica's term when this client was created.
     term: u64,
     kind: ClientKind,
@@ -126,6 +138,10 @@ fn unexpected(request: &str) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::from_string(format!(
         "unexpected answer to {request}"
     )))
+}
+
+fn election_under_way() -> RPCError<TypeConfig> {
+    RPCError::Network(NetworkError::from_string("another election is under way"))
 }
 
 /// Notes that a replica has lost its data, and returns the error for openraft.
@@ -168,8 +184,15 @@ impl Network {
     async fn append_once(
         &self,
         request: AppendRequest,
-        bound: Duration,
+        interval: Duration,
     ) -> Result<AppendResult, RPCError<TypeConfig>> {
+        // A leader whose heartbeats get no answers accepts no writes, so a slow link gets more
+        // time. The next heartbeat waits meanwhile, and must still arrive before the follower times
+        // out.
+        let round_trip = self.links.peers().round_trip(self.node.node_id);
+        let link_delay = 2 * round_trip.unwrap_or_default();
+        let bound = interval + link_delay.min(HEARTBEAT_DELAY_MAX);
+
         let body = Body::Heartbeat(append_to_pb(request));
         let sent = Instant::now();
         let answer = self
@@ -189,7 +212,6 @@ impl Network {
         &self,
         request: VoteRequest<TypeConfig>,
         kind: VoteKind,
-        option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let pre_vote = kind == VoteKind::PreVote;
         let is_transfer = request.leadership_transfer_from.is_some();
@@ -209,7 +231,7 @@ impl Network {
         });
         let answer = self
             .link
-            .ask(self.target, body, option.hard_ttl())
+            .ask(self.target, body, ELECTION_ANSWER_TIMEOUT)
             .await
             .map_err(unreachable)?;
 
@@ -439,17 +461,25 @@ impl NetVote<TypeConfig> for Network {
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_vote(request, VoteKind::Binding, option).await
+        self.ask_vote(request, VoteKind::Binding).await
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_vote(request, VoteKind::PreVote, option).await
+        if !self.elections.may_ask_for_pre_votes() {
+            return Err(election_under_way());
+        }
+
+        let response = self.ask_vote(request, VoteKind::PreVote).await?;
+        if response.vote_granted && self.elections.yields_to_rival() {
+            return Err(election_under_way());
+        }
+        Ok(response)
     }
 }
 
@@ -477,7 +507,7 @@ impl NetTransferLeader<TypeConfig> for Network {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let body = Body::TransferLeader(pb::TransferLeaderRequest {
             from_leader: Some(vote_to_pb(request.from_leader())),
@@ -486,7 +516,7 @@ impl NetTransferLeader<TypeConfig> for Network {
         });
         let answer = self
             .link
-            .ask(self.target, body, option.hard_ttl())
+            .ask(self.target, body, ELECTION_ANSWER_TIMEOUT)
             .await
             .map_err(unreachable)?;
 

@@ -23,7 +23,8 @@ use crate::shard::Shard;
 use crate::transport::peers::Peers;
 
 /// The time that a follower gets to win its election, apart from round trips. It covers the fsyncs
-/// of the votes.
+/// of the votes on healthy disks. On slow ones, `raft/elections.rs` makes the next follower miss
+/// its turns while the election lasts.
 const ELECTION_INTERVAL: Duration = Duration::from_millis(50);
 /// How many turns each follower gets. After that, openraft's timeouts take over.
 const ROUNDS: u32 = 4;

@@ -20,6 +20,9 @@ use crate::transport::links::Links;
 
 /// Time limit for a voter to become leader. A healthy voter needs only a few milliseconds.
 const TRANSFER_BOUND: Duration = Duration::from_millis(500);
+/// The longest time for which slow disks or links may delay a stop. The others finish the election
+/// without this node.
+const SLOW_HAND_OVER_MAX: Duration = Duration::from_secs(5);
 /// The pause after each attempt. An attempt can end at once: if no voter has caught up, or if only
 /// the pings name the next leader so far.
 const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(20));
@@ -36,7 +39,7 @@ impl<'a> HandOver<'a> {
     }
 
     /// Returns once other nodes lead these shards. Each shard gets `bound` for that, after the wait
-    /// for its open transactions.
+    /// for its open transactions, or more if its elections take longer.
     pub(super) async fn run(
         &self,
         shards: &BTreeMap<u32, Arc<Shard>>,
@@ -45,6 +48,8 @@ impl<'a> HandOver<'a> {
     ) {
         let handed_over = shards.values().map(|shard| {
             shard.resign();
+            let election_time = shard.elections().pace().election();
+            let bound = bound.max(election_time.min(SLOW_HAND_OVER_MAX));
             let preferred = preferred(shard.id(), &shard.report().voters);
             async move {
                 let _quiesced = self.quiesce(shard).await;

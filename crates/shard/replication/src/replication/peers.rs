@@ -12,6 +12,7 @@ use super::Replication;
 use crate::health::connectivity::Connectivity;
 use crate::health::contacts::Reachability;
 use crate::node::{Incarnation, Node};
+use crate::raft::election_pace::ElectionPace;
 use crate::transport::channel::Windows;
 use crate::transport::node_channels::NodeChannels;
 
@@ -96,8 +97,9 @@ impl Replication {
         let leaders = self.context.links.peers().leaders();
         // Without any claim, count from the start of this node.
         let unclaimed_since = leaders.last_claimed(shard_id).unwrap_or(self.opened);
-        let silence_max = self.config.timing.silence_limits().silence_max;
-        self.feature_level() >= feature_level::LAYOUT && unclaimed_since.elapsed() > silence_max
+        let pace = ElectionPace::of_cluster(&self.context.log, self.context.links.peers());
+        let unclaimed_max = self.config.timing.silence_limits().leaderless_max(pace);
+        self.feature_level() >= feature_level::LAYOUT && unclaimed_since.elapsed() > unclaimed_max
     }
 
     /// Returns how long the last ping to a running node took.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::link_frame::Body;
 use futures::StreamExt as _;
-use openraft::raft::{TransferLeaderRequest, VoteRequest};
+use openraft::raft::{TransferLeaderError, TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
@@ -508,7 +508,7 @@ async fn ask_group(shard: &Shard, body: Body) -> Result<Body, String> {
             Ok(Body::HeartbeatResponse(append_result_to_pb(response)))
         }
         Body::Vote(request) => ask_for_vote(shard, request).await,
-        Body::TransferLeader(request) => transfer_leader(group, request).await,
+        Body::TransferLeader(request) => transfer_leader(shard, request).await,
         _ => Err(Malformed::new("LinkFrame", "not a request").to_string()),
     }
 }
@@ -533,6 +533,7 @@ async fn ask_for_vote(shard: &Shard, request: pb::VoteRequest) -> Result<Body, S
         last_log_id,
         leadership_transfer_from,
     };
+    let arrived_during_election = !shard.elections().may_grant_pre_votes();
     let response = if is_pre_vote {
         group.pre_vote(raft_request).await.map_err(text)?
     } else {
@@ -550,6 +551,15 @@ async fn ask_for_vote(shard: &Shard, request: pb::VoteRequest) -> Result<Body, S
         }
     }
 
+    if granted && is_pre_vote {
+        let elections = shard.elections();
+        if arrived_during_election || !elections.may_grant_pre_votes() {
+            granted = false;
+        } else {
+            elections.note_pre_vote_granted(vote.leader_id().voted_for);
+        }
+    }
+
     Ok(Body::VoteResponse(pb::VoteResponse {
         vote: Some(vote_to_pb(&response.vote)),
         last_log_id: response.last_log_id.as_ref().map(log_id_to_pb),
@@ -559,7 +569,7 @@ async fn ask_for_vote(shard: &Shard, request: pb::VoteRequest) -> Result<Body, S
 
 /// Tells the group that its leader hands over its leadership.
 async fn transfer_leader(
-    group: &Group,
+    shard: &Shard,
     request: pb::TransferLeaderRequest,
 ) -> Result<Body, String> {
     let message_name = "TransferLeaderRequest";
@@ -567,11 +577,22 @@ async fn transfer_leader(
     let term = from.leader_id().term;
     let last_log_id = checked_log_id(&request.last_log_id, term, message_name).map_err(text)?;
 
-    let transfer = TransferLeaderRequest::new(from, request.to_replica_id, last_log_id);
-    // An empty reason means that the transfer is accepted.
-    let refused = match group.handle_transfer_leader(transfer).await.map_err(text)? {
-        Ok(()) => String::new(),
-        Err(error) => error.to_string(),
+    if shard.holds_to(from.leader_id().voted_for, term) {
+        shard.elections().note_transfer(request.to_replica_id);
+    }
+
+    // The target must have the leader's last entries on its disk. Each attempt waits one election
+    // timeout for that, which is too short for a slow disk.
+    let gives_up_at = Instant::now() + shard.elections().pace().step();
+    let refused = loop {
+        let transfer = TransferLeaderRequest::new(from, request.to_replica_id, last_log_id);
+        let outcome = shard.group().handle_transfer_leader(transfer).await;
+        match outcome.map_err(text)? {
+            // An empty reason means that the transfer is accepted.
+            Ok(()) => break String::new(),
+            Err(TransferLeaderError::LogNotFlushed { .. }) if Instant::now() < gives_up_at => {}
+            Err(error) => break error.to_string(),
+        }
     };
     Ok(Body::TransferLeaderResponse(pb::TransferLeaderResponse {
         refused,

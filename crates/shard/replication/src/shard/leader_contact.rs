@@ -15,6 +15,7 @@ use openraft::errors::Fatal;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::raft::elections::Elections;
 use crate::raft::group::Group;
 use crate::raft::types::TypeConfig;
 use crate::shard::LeaderView;
@@ -26,6 +27,7 @@ pub(crate) async fn announce(
     replica_id: u64,
     group: Group,
     sleep: Arc<Sleep>,
+    elections: Arc<Elections>,
     limits: SilenceLimits,
     mut known: watch::Receiver<LeaderView>,
     announced: watch::Sender<LeaderView>,
@@ -50,7 +52,7 @@ pub(crate) async fn announce(
                 let leaderless = LeaderView {
                     leader: None,
                     is_here: false,
-                    is_overdue: since.elapsed() >= limits.silence_max,
+                    is_overdue: since.elapsed() >= limits.leaderless_max(elections.pace()),
                     ..view
                 };
                 (leaderless, limits.listen_interval)

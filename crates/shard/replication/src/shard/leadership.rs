@@ -1,5 +1,6 @@
 //! Follows openraft's reports about who leads a shard.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use openraft::ServerState;
@@ -8,6 +9,7 @@ use openraft::metrics::RaftServerMetrics;
 use tokio::sync::watch;
 
 use super::LeaderView;
+use crate::raft::elections::Elections;
 use crate::raft::group::Group;
 use crate::raft::types::TypeConfig;
 use crate::shard::mailbox::{Mailbox, Message};
@@ -20,6 +22,7 @@ pub(super) async fn follow_leadership(
     group: Group,
     mailbox: Mailbox,
     links: Arc<Links>,
+    elections: Arc<Elections>,
     leader: watch::Sender<LeaderView>,
 ) {
     let mut server = group.server_metrics();
@@ -32,6 +35,7 @@ pub(super) async fn follow_leadership(
         let mut view = {
             let metrics = server.borrow_watched();
             open_links(&metrics, &links);
+            elections.set_voters(voter_nodes(&metrics));
             view_of(&metrics, replica_id, links.peers().own().node_id)
         };
 
@@ -86,6 +90,16 @@ fn open_links(metrics: &RaftServerMetrics<TypeConfig>, links: &Links) {
             links.to(node);
         }
     }
+}
+
+/// Returns the ids of the nodes that have a voter.
+fn voter_nodes(metrics: &RaftServerMetrics<TypeConfig>) -> BTreeSet<u64> {
+    let membership = metrics.membership_config.membership();
+    membership
+        .voter_ids()
+        .filter_map(|replica_id| membership.get_node(&replica_id))
+        .map(|node| node.node_id)
+        .collect()
 }
 
 /// Returns who leads according to openraft, as seen by the replica `replica_id` on this node.

@@ -329,7 +329,8 @@ impl Shard {
     }
 
     /// Transfers leadership to another voter, which must have caught up, and waits until it leads.
-    /// Only the leader can do this.
+    /// The wait lasts for `bound`, or as long as an election takes if the disks or the links of a
+    /// majority are slower than that. Only the leader can do this.
     ///
     /// # Errors
     /// INVALID_FIELD if the target is not another voter; NO_LEADER if it lags too far behind, or
@@ -341,6 +342,8 @@ impl Shard {
             return Err(self.elsewhere());
         };
 
+        let bound = bound.max(self.elections().pace().election());
+        self.elections().note_transfer(replica_id);
         self.sleep().hand_over(report.term);
         self.group()
             .trigger()

@@ -48,6 +48,7 @@ use tokio::time::Instant;
 use crate::health::clock::ShardClock;
 use crate::raft::applied_index::AppliedIndex;
 use crate::raft::completions::Completions;
+use crate::raft::elections::Elections;
 use crate::raft::group::Group;
 use crate::raft::lease::Lease;
 use crate::raft::log::LogStore;
@@ -98,6 +99,7 @@ pub struct Shard {
     log_bytes: metrics::Gauge,
     followers: Arc<Followers>,
     lease: Arc<Lease>,
+    elections: Arc<Elections>,
     sleep: Arc<Sleep>,
     splits: Arc<Splits>,
     load: Arc<Load>,
@@ -139,6 +141,7 @@ fn track_leader(
     group: &Group,
     mailbox: &Mailbox,
     sleep: &Arc<Sleep>,
+    elections: &Arc<Elections>,
 ) -> watch::Receiver<LeaderView> {
     // The leader according to openraft.
     let (elected_sender, elected) = watch::channel(LeaderView::default());
@@ -147,6 +150,7 @@ fn track_leader(
         group.clone(),
         mailbox.clone(),
         context.links.clone(),
+        elections.clone(),
         elected_sender,
     ));
 
@@ -156,6 +160,7 @@ fn track_leader(
         replica_id,
         group.clone(),
         sleep.clone(),
+        elections.clone(),
         context.timing.silence_limits(),
         elected,
         announced_sender,
@@ -186,12 +191,20 @@ impl Shard {
         let applied = Arc::new(AppliedIndex::default());
         let apply_stops = Arc::new(ApplyStops::default());
         let log = context.log.shard(shard_id);
+        let replica_id = log.replica_id();
+        let elections = Elections::new(
+            replica_id,
+            &context.timing,
+            context.log.clone(),
+            context.links.peers().clone(),
+        );
         let log_store = LogStore::new(
             log.clone(),
             state.clone(),
             applied.clone(),
             context.completions.clone(),
-        );
+        )
+        .reporting_votes_to(elections.clone());
         let state_machine = StateMachine::open(
             shard_id,
             state.clone(),
@@ -205,7 +218,6 @@ impl Shard {
         let positions = state_machine.positions();
 
         // The Raft group.
-        let replica_id = log.replica_id();
         let config = context
             .timing
             .raft_config(shard_id)
@@ -214,6 +226,7 @@ impl Shard {
         let network = NetworkFactory {
             shard_id,
             lease: lease.clone(),
+            elections: elections.clone(),
             links: context.links.clone(),
             followers: followers.clone(),
         };
@@ -260,7 +273,9 @@ impl Shard {
             metrics: ExecutorMetrics::new(shard_id),
         };
 
-        let leader = track_leader(context, shard_id, replica_id, &group, &mailbox, &sleep);
+        let leader = track_leader(
+            context, shard_id, replica_id, &group, &mailbox, &sleep, &elections,
+        );
         let catch_up = CatchUp {
             group: group.clone(),
             sleep: sleep.clone(),
@@ -289,6 +304,7 @@ impl Shard {
             log_bytes: metrics::gauge!("cirrus_shard_log_bytes", "shard" => shard_id.to_string()),
             followers,
             lease,
+            elections,
             sleep,
             splits,
             load,
@@ -339,6 +355,10 @@ impl Shard {
 
     pub(crate) fn lease(&self) -> &Arc<Lease> {
         &self.lease
+    }
+
+    pub(crate) fn elections(&self) -> &Arc<Elections> {
+        &self.elections
     }
 
     pub(crate) fn sleep(&self) -> &Sleep {

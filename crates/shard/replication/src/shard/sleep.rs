@@ -13,7 +13,8 @@
 //! since openraft only accepts writes from a leader that has recently heard from a quorum.
 //!
 //! This file owns openraft's switches for heartbeats and elections. So it also knows whether the
-//! replica has resigned, which keeps its elections off when it wakes.
+//! replica has resigned, which keeps its elections off when it wakes. Waiting for an election that
+//! is under way needs no switch: see `raft/elections.rs`.
 //!
 //! Sleep only decides when elections begin. Neither commits nor reads rely on a shared heartbeat.
 

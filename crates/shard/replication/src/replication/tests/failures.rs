@@ -478,6 +478,7 @@ async fn a_leader_does_not_read_its_log_for_a_follower_that_is_down() {
     );
     let mut network = NetworkFactory {
         lease: node.shard().lease().clone(),
+        elections: node.shard().elections().clone(),
         shard_id: 32,
         links,
         followers,
