@@ -344,7 +344,7 @@ impl Survey {
     /// Completes this node's status of a shard with what only the shard's leader knows.
     fn merged_shard(&self, local: &ShardStatus) -> ShardStatus {
         let Some(report) = self.leader_report(local.shard_id) else {
-            return local.clone();
+            return self.leaderless_shard(local);
         };
         let has_local_replica = local.role != "none";
         if !has_local_replica {
@@ -367,6 +367,23 @@ impl Survey {
             hot_users: report.hot_users.clone(),
             ..local.clone()
         }
+    }
+
+    /// Completes this node's status of a shard without a leader: voters that report the loss of
+    /// their data cannot help to elect one.
+    fn leaderless_shard(&self, local: &ShardStatus) -> ShardStatus {
+        let mut shard = local.clone();
+        for &node_id in &local.voters {
+            let answer = self.answer_of(node_id);
+            let replica = answer.and_then(|answer| answer.shards.get(local.shard_id as usize));
+            if replica.is_some_and(|replica| replica.role == "lost") {
+                shard.voters.retain(|id| *id != node_id);
+                shard.lost_voters.push(node_id);
+            }
+        }
+        shard.lost_voters.sort_unstable();
+        shard.lost_voters.dedup();
+        shard
     }
 
     /// Completes a node's status with its details, and with totals over the merged `shards`.

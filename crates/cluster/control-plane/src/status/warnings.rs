@@ -211,7 +211,17 @@ fn leader_warnings(status: &StatusResponse) -> Vec<String> {
         ));
     }
 
-    let needs_nodes = |shard: &ShardStatus| !has_leader(shard) && !is_partitioned(shard, status);
+    // Nor is it a remedy for a majority that only needs time.
+    let is_leaderless = |shard: &ShardStatus| !has_leader(shard) && !needs_links(shard);
+    let is_electing = |shard: &ShardStatus| is_leaderless(shard) && has_majority(shard, status);
+    if let Some(shards) = name_shards_where(status, &is_electing) {
+        warnings.push(format!(
+            "there is no leader for {shards} yet, but a majority runs, and is electing one. If \
+             this lasts, look for slow disks and links, and do not stop a node"
+        ));
+    }
+
+    let needs_nodes = |shard: &ShardStatus| is_leaderless(shard) && !has_majority(shard, status);
     if let Some(shards) = name_shards_where(status, &needs_nodes) {
         warnings.push(format!(
             "there is no leader for {shards}, so requests fail: if nodes are down, start them. If \
@@ -285,11 +295,25 @@ fn replica_warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<Strin
 
 /// Whether one of a shard's voters has lost its data, is down, or cannot write.
 fn misses_voter(shard: &ShardStatus, status: &StatusResponse) -> bool {
-    let is_up = |node_id: &u64| match status.node(*node_id) {
-        Some(node) => is_heard(node) && !node.disk_failed,
-        None => false,
-    };
-    !shard.lost_voters.is_empty() || !shard.voters.iter().all(is_up)
+    let all_are_up = shard.voters.iter().all(|id| is_up(*id, status));
+    !shard.lost_voters.is_empty() || !all_are_up
+}
+
+/// Whether a majority of a shard's voters has its data, runs, and can write.
+fn has_majority(shard: &ShardStatus, status: &StatusResponse) -> bool {
+    // Without a replica, the answering node lists the layout's voters, which may include itself.
+    let has_no_replica = matches!(shard.role.as_str(), "lost" | "none");
+    let lacks_data = |id: u64| has_no_replica && id == status.answering_node_id;
+
+    let can_vote = |id: &&u64| is_up(**id, status) && !lacks_data(**id);
+    shard.voters.iter().filter(can_vote).count() * 2 > voter_count(shard)
+}
+
+/// Whether a node runs, and can write.
+fn is_up(node_id: u64, status: &StatusResponse) -> bool {
+    status
+        .node(node_id)
+        .is_some_and(|node| is_heard(node) && !node.disk_failed)
 }
 
 /// Warns of the answering node's unusable replicas, unless the layout has moved them elsewhere.
@@ -665,6 +689,34 @@ mod tests {
             !found.contains("cirrus recover") && !found.contains("start it"),
             "{found}"
         );
+    }
+
+    #[test]
+    fn a_recovery_is_advised_only_if_no_majority_runs() {
+        let warnings_with = |running: u64, role: &str| {
+            let nodes = (1..=3).map(|node_id| NodeStatus {
+                node_id,
+                reachable: node_id <= running,
+                ..Default::default()
+            });
+            let shard = ShardStatus {
+                voters: vec![1, 2, 3],
+                role: role.to_owned(),
+                ..Default::default()
+            };
+            let status = StatusResponse {
+                answering_node_id: 1,
+                nodes: nodes.collect(),
+                shards: vec![shard],
+                ..Default::default()
+            };
+            leader_warnings(&status).join("\n")
+        };
+
+        assert!(warnings_with(1, "follower").contains("cirrus recover"));
+        assert!(!warnings_with(2, "follower").contains("cirrus recover"));
+        assert!(warnings_with(2, "follower").contains("is electing"));
+        assert!(warnings_with(2, "lost").contains("cirrus recover"));
     }
 
     #[test]
