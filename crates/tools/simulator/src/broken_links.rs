@@ -14,7 +14,7 @@ use cirrus_proto::v1::{PipelineRequest, PutRequest, StatusRequest};
 use cirrus_server::ServerConfig;
 use cirrus_tests::shards::keys_of_shard;
 use futures::future::try_join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -26,6 +26,8 @@ use crate::randomness::Dice;
 
 /// How much later than its deadline an answer may reach the client.
 const ANSWER_DELAY_MAX: Duration = Duration::from_millis(500);
+/// The deadline of each write in [`check_any_serves`]. It is long enough for the slowest disks.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Which connections between nodes fail. Clients reach all nodes.
@@ -85,13 +87,8 @@ pub(crate) async fn check_all_serve(
     let ends = Instant::now() + bound;
     let first = *ids.first().context("no node should serve")?;
     let has_accounts = token.is_some();
-    let token = match token {
-        Some(token) => Token(Some(format!("Bearer {token}").parse()?)),
-        None => Token(None),
-    };
-    let channel = |id| {
-        anyhow::Ok(connector.channel(&Endpoint::from_shared(format!("http://{}", address(id)))?))
-    };
+    let token = Token::new(token)?;
+    let channel = |id| channel_to(&connector, id);
     let mut cluster = ClusterClient::with_interceptor(channel(first)?, token.clone());
     let status = timeout(PATIENCE, cluster.status(StatusRequest::default()))
         .await??
@@ -127,9 +124,89 @@ pub(crate) async fn check_all_serve(
     try_join_all(writes).await.map(drop)
 }
 
+/// Writes to every shard through any of these nodes, until each has taken a write. Fails if that
+/// takes longer than `bound`.
+pub(crate) async fn check_any_serves(
+    connector: Connector,
+    token: Option<String>,
+    ids: Vec<usize>,
+    bound: Duration,
+) -> Result<()> {
+    let ends = Instant::now() + bound;
+    let token = Token::new(token)?;
+    let mut channels = Vec::new();
+    for id in ids {
+        channels.push(channel_to(&connector, id)?);
+    }
+
+    let ask_status = async |channel: Channel| {
+        let mut client = ClusterClient::with_interceptor(channel, token.clone());
+        client.status(StatusRequest::default()).await
+    };
+    let status = try_in_turn(&channels, ends, ask_status)
+        .await
+        .with_context(|| format!("no node told its status in {bound:?}"))?;
+
+    let write_to = async |shard_id: u32| {
+        let key = keys_of_shard(&status, shard_id, "served", 1).concat();
+        let put = async |channel: Channel| {
+            let mut request = tonic::Request::new(PutRequest {
+                key: key.clone().into(),
+                value: "value".into(),
+                ..Default::default()
+            });
+            request.set_timeout(ATTEMPT_TIMEOUT);
+            let mut client = KeyValueClient::with_interceptor(channel, token.clone());
+            client.put(request).await
+        };
+        try_in_turn(&channels, ends, put)
+            .await
+            .with_context(|| format!("shard {shard_id} took no write in {bound:?}"))
+    };
+    let data_shards = status.shards.iter().filter(|shard| !shard.slots.is_empty());
+    try_join_all(data_shards.map(|shard| write_to(shard.shard_id))).await?;
+    Ok(())
+}
+
+/// Sends a request to one node after the other, until it succeeds. Fails after `ends`.
+async fn try_in_turn<T>(
+    channels: &[Channel],
+    ends: Instant,
+    send: impl AsyncFn(Channel) -> Result<tonic::Response<T>, tonic::Status>,
+) -> Result<T> {
+    let mut last_error = None;
+    for channel in channels.iter().cycle() {
+        let attempt_ends = ends.min(Instant::now() + ATTEMPT_TIMEOUT + ANSWER_DELAY_MAX);
+        match timeout_at(attempt_ends, send(channel.clone())).await {
+            Ok(Ok(response)) => return Ok(response.into_inner()),
+            Ok(Err(error)) => last_error = Some(error),
+            Err(_) => {}
+        }
+        if Instant::now() >= ends {
+            break;
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+    bail!("the last error was {last_error:?}")
+}
+
+fn channel_to(connector: &Connector, id: usize) -> Result<Channel> {
+    let endpoint = Endpoint::from_shared(format!("http://{}", address(id)))?;
+    Ok(connector.channel(&endpoint))
+}
+
 /// Adds credentials to each request, if the cluster checks rights.
 #[derive(Clone)]
 struct Token(Option<AsciiMetadataValue>);
+
+impl Token {
+    fn new(token: Option<String>) -> Result<Token> {
+        match token {
+            Some(token) => Ok(Token(Some(format!("Bearer {token}").parse()?))),
+            None => Ok(Token(None)),
+        }
+    }
+}
 
 impl Interceptor for Token {
     fn call(

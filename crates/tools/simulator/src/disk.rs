@@ -46,6 +46,8 @@ struct State {
     operations_left: Option<u64>,
     sync_fails: bool,
     hangs_until: Duration,
+    /// How much longer than usual each fsync of the log takes.
+    sync_delay: Duration,
     /// Space that something else uses.
     ballast_bytes: u64,
     sync_us_max: u64,
@@ -163,6 +165,7 @@ impl SimulatedDisk {
             operations_left: None,
             sync_fails: false,
             hangs_until: Duration::ZERO,
+            sync_delay: Duration::ZERO,
             ballast_bytes: 0,
             sync_us_max,
             has_spikes: true,
@@ -259,6 +262,21 @@ impl SimulatedDisk {
 
     pub(crate) fn hangs_until(&self) -> Duration {
         self.0.lock().hangs_until
+    }
+
+    /// Makes each fsync of the log take this much longer than usual.
+    pub(crate) fn delay_syncs(&self, delay: Duration) {
+        self.0.lock().sync_delay = delay;
+    }
+
+    pub(crate) fn sync_delay(&self) -> Duration {
+        self.0.lock().sync_delay
+    }
+
+    /// Whether the disk neither hangs nor is nearly full.
+    pub(crate) fn takes_writes(&self) -> bool {
+        let state = self.0.lock();
+        state.hangs_until <= time::now() && state.ballast_bytes == 0
     }
 
     /// Leaves only this much free space. `None`: the disk is nearly empty.
@@ -495,7 +513,7 @@ impl Disk for Mounted {
         let sync_us = state.dice.within(200..=sync_us_max);
 
         let hangs_for = state.hangs_until.saturating_sub(time::now());
-        hangs_for + Duration::from_micros(sync_us)
+        hangs_for + state.sync_delay + Duration::from_micros(sync_us)
     }
 }
 

@@ -80,6 +80,11 @@ pub(crate) enum FaultKind {
     FailedSync { node: usize },
     /// Fsyncs and most other work on the disk do not end for a while.
     HungDisk { node: usize },
+    /// Each fsync of these nodes' logs takes this much longer.
+    SlowDisks {
+        nodes: BTreeSet<usize>,
+        delay_ms: u64,
+    },
     /// Something else fills a node's disk.
     FullDisk { node: usize, free_mib: u64 },
     /// A bit on a node's disk flips while the node is off.
@@ -139,6 +144,7 @@ impl FaultKind {
             FaultKind::WrongClock { .. } => "wrong clock",
             FaultKind::FailedSync { .. } => "failed fsync",
             FaultKind::HungDisk { .. } => "hung disk",
+            FaultKind::SlowDisks { .. } => "slow disks",
             FaultKind::FullDisk { .. } => "full disk",
             FaultKind::FlippedBit { .. } => "flipped bit",
             FaultKind::LostDisk { .. } => "lost disk",
@@ -148,7 +154,7 @@ impl FaultKind {
     }
 
     /// All names of faults, except for those of the services.
-    pub(crate) const NAMES: [&str; 20] = [
+    pub(crate) const NAMES: [&str; 21] = [
         INTERRUPTED_DISK,
         "killed process",
         "power cut",
@@ -164,6 +170,7 @@ impl FaultKind {
         "wrong clock",
         "failed fsync",
         "hung disk",
+        "slow disks",
         "full disk",
         "flipped bit",
         "lost disk",
@@ -199,6 +206,45 @@ pub(crate) fn plan(dice: &mut Dice, nodes: usize, from: Duration, to: Duration) 
             kind,
             lasts: Duration::from_millis(lasts_ms),
         });
+    }
+}
+
+/// Plans the times in which disks are slow. In most of them, a node is killed, so that the others
+/// must elect leaders.
+pub(crate) fn plan_slow_disks(seed: u64, nodes: usize, from: Duration, to: Duration) -> Vec<Fault> {
+    let mut dice = Dice::new(seed, "slow disks");
+    let mut faults = Vec::new();
+    let mut at = from;
+    loop {
+        at += Duration::from_millis(dice.within(1_000..=120_000));
+        if at >= to {
+            return faults;
+        }
+
+        let slow_nodes = if nodes == 1 || dice.once_in(2) {
+            (1..=nodes).collect()
+        } else {
+            draw_some_hosts(&mut dice, 1, nodes)
+        };
+        let lasts_ms = dice.within(2_000..=12_000);
+        faults.push(Fault {
+            at,
+            kind: FaultKind::SlowDisks {
+                nodes: slow_nodes,
+                delay_ms: dice.within(200..=1_500),
+            },
+            lasts: Duration::from_millis(lasts_ms),
+        });
+
+        if !dice.once_in(4) {
+            let node = dice.within(1..=nodes as u64) as usize;
+            faults.push(Fault {
+                at: at + Duration::from_millis(dice.within(0..=lasts_ms - 1)),
+                kind: FaultKind::Kill { node },
+                lasts: Duration::from_millis(dice.within(100..=10_000)),
+            });
+        }
+        at += Duration::from_millis(lasts_ms);
     }
 }
 

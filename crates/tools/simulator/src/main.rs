@@ -7,6 +7,7 @@
 //! | file | holds |
 //! | --- | --- |
 //! | `world`, `world/injection` | the loop that lets hosts run; how faults begin and end |
+//! | `world/majority` | whether a majority that can work serves while faults last |
 //! | `host`, `network`, `disk`, `time` | the simulated machines |
 //! | `services` | the object store and the key service |
 //! | `randomness` | where all random numbers come from |

@@ -291,6 +291,17 @@ impl Network {
         self.0.lock().slow_max_us = delay_max.map(|delay_max| delay_max.as_micros() as u64);
     }
 
+    pub(crate) fn is_slow(&self) -> bool {
+        self.0.lock().slow_max_us.is_some()
+    }
+
+    /// Whether each of two hosts can connect to the other.
+    pub(crate) fn connects(&self, one: usize, other: usize) -> bool {
+        let state = self.0.lock();
+        let is_broken = |pair| state.cuts.contains(&pair) || state.blocked.contains(&pair);
+        !state.misdirects && !is_broken((one, other)) && !is_broken((other, one))
+    }
+
     /// Breaks the connections between two hosts. What was on its way is lost.
     pub(crate) fn reset(&self, one: usize, other: usize) {
         self.break_connections(|pipe| [(one, other), (other, one)].contains(&(pipe.from, pipe.to)));

@@ -4,6 +4,7 @@
 mod backstop;
 mod injection;
 mod lasting_breakage;
+mod majority;
 mod service;
 mod transactions;
 
@@ -231,18 +232,28 @@ impl World {
         let ends_at_latest = begins + plan.lasts * LONGEST;
         let faults = self.plan_faults(plan.seed, begins, ends_at_latest);
 
+        // The plan stands still while the faults are held.
+        let mut held_for = Duration::ZERO;
         for (number, fault) in faults.into_iter().enumerate() {
             self.run_until("the next fault", PATIENCE, |world| {
-                time::now() >= fault.at || world.did_enough(ends)
+                time::now() >= fault.at + held_for || world.did_enough(ends + held_for)
             })?;
-            if self.did_enough(ends) {
+            if self.did_enough(ends + held_for) {
                 break;
             }
 
             self.outcome.planned = number + 1;
             let is_wanted = plan.only.as_ref().is_none_or(|only| only.contains(&number));
-            if is_wanted {
-                self.happen(number, fault);
+            if !is_wanted {
+                continue;
+            }
+
+            let is_held = self.holds_faults_after(plan.seed, number, &fault.kind);
+            self.happen(number, fault);
+            if is_held {
+                let held_from = time::now();
+                self.check_majority_serves()?;
+                held_for += time::now() - held_from;
             }
         }
         Ok(())
@@ -257,6 +268,7 @@ impl World {
         if !is_bank_only {
             let mut dice = Dice::new(seed, "faults");
             planned.extend(faults::plan(&mut dice, nodes, from, to));
+            planned.extend(faults::plan_slow_disks(seed, nodes, from, to));
         }
         planned.extend(faults::plan_for_bank(seed, nodes, is_bank_only, from, to));
         planned.extend(services::plan(seed, &self.settings, from, to));

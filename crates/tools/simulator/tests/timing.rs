@@ -110,6 +110,41 @@ fn between_distant_nodes_a_put_takes_one_round_trip_however_many_there_are() {
 }
 
 #[test]
+fn a_killed_leader_is_replaced_on_slow_disks() {
+    holds("slow-disks-kill");
+}
+
+#[test]
+fn a_silent_leader_is_replaced_on_slow_disks() {
+    holds("slow-disks-power-cut");
+}
+
+#[test]
+fn a_leader_that_stops_is_replaced_on_slow_disks() {
+    holds("slow-disks-stop");
+}
+
+#[test]
+fn sleeping_shards_elect_on_slow_disks_that_nobody_has_measured() {
+    holds("slow-disks-asleep");
+}
+
+#[test]
+fn a_whole_cluster_starts_on_slow_disks() {
+    holds("slow-disks-cold-start");
+}
+
+#[test]
+fn a_silent_leader_is_replaced_over_slow_links() {
+    holds("slow-links");
+}
+
+#[test]
+fn a_hand_over_does_not_wait_for_the_old_leaders_slow_disk() {
+    holds("slow-leader-stops");
+}
+
+#[test]
 fn no_waiter_is_overtaken_without_bound_or_holds_up_another_user() {
     holds("contention");
 }

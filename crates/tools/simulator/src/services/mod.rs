@@ -70,6 +70,11 @@ impl Services {
         true
     }
 
+    /// Whether the key service answers. A node that has just started may need it to serve.
+    pub(crate) fn has_keys(&self) -> bool {
+        self.keys.health.outage().is_none()
+    }
+
     pub(crate) fn heal(&self) {
         self.bucket.health.set(None);
         self.keys.health.set(None);

@@ -39,22 +39,22 @@ pub(super) struct Cluster {
     paused: BTreeSet<usize>,
     restart: Option<Restart>,
     clients: Process,
+    shard_count: u32,
 }
 
 impl Cluster {
     /// Starts the nodes, and waits until they have settled.
-    pub(super) fn start(seed: u64, node_count: usize, observer: &Observer) -> Result<Cluster> {
-        let mut settings = Settings::defaults();
-        settings.nodes = node_count;
+    pub(super) fn start(seed: u64, settings: Settings, observer: &Observer) -> Result<Cluster> {
         let mut cluster = Cluster {
             network: Network::steady(Dice::new(seed, "network")),
             observer: observer.clone(),
-            nodes: (1..=node_count)
+            nodes: (1..=settings.nodes)
                 .map(|id| NodeHost::new(id, seed, settings.clone()))
                 .collect(),
             paused: BTreeSet::new(),
             restart: None,
             clients: Process::start()?,
+            shard_count: settings.shards,
         };
         for host in &cluster.nodes {
             host.disk.make_steady();
@@ -63,7 +63,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn ids(&self) -> std::ops::RangeInclusive<usize> {
+    pub(super) fn ids(&self) -> std::ops::RangeInclusive<usize> {
         1..=self.nodes.len()
     }
 
@@ -87,15 +87,15 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts nodes that are off. Waits until all nodes are ready, and each data shard is led by
-    /// another one.
+    /// Starts nodes that are off. Waits until all nodes are ready, and three of them lead data
+    /// shards.
     pub(super) fn start_again(&mut self, ids: &[usize]) -> Result<()> {
         self.switch_on(ids)?;
         let has_settled = |cluster: &Cluster| {
-            let leaders: BTreeSet<usize> = (1..=3)
+            let leaders: BTreeSet<usize> = (1..=cluster.shard_count)
                 .filter_map(|shard_id| cluster.leader_of(shard_id).ok())
                 .collect();
-            leaders.len() == 3 && cluster.ids().all(|id| cluster.not_ready(id).is_none())
+            leaders.len() >= 3 && cluster.ids().all(|id| cluster.not_ready(id).is_none())
         };
         self.within(
             PATIENCE,

@@ -6,8 +6,9 @@ use cirrus_proto::v1::SqlExecuteRequest;
 use cirrus_tests::node_client::NodeClient;
 use cirrus_tests::sql::{database, statement};
 
-use super::cluster::{Cluster, NODES};
+use super::cluster::Cluster;
 use super::{SHARD, keys};
+use crate::host::Settings;
 use crate::observer::Observer;
 use crate::progress::PATIENCE;
 use crate::world::Outcome;
@@ -27,7 +28,7 @@ pub(crate) enum Request {
 }
 
 pub(crate) fn run(request: Request, seed: u64, observer: &Observer) -> Outcome {
-    let ended = Cluster::start(seed, NODES.len(), observer).and_then(|cluster| {
+    let ended = Cluster::start(seed, Settings::defaults(), observer).and_then(|cluster| {
         // The process ends after this run, so the nodes need not be dropped.
         let cluster = Box::leak(Box::new(cluster));
         let keys = keys(cluster, "key", CLIENTS)?;

@@ -11,6 +11,7 @@ pub(crate) mod cost;
 mod networks;
 mod planned_changes;
 mod readiness;
+mod slow_elections;
 
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::workload::{Access, Mix, Running, Workload};
 
 use self::cluster::{Cluster, NODES};
+use crate::host::Settings;
 use crate::observer::Observer;
 use crate::progress::PATIENCE;
 use crate::time;
@@ -83,20 +85,51 @@ pub(crate) enum Scenario {
     BrokenLinks,
     /// The nodes are far apart, and many clients write to one shard.
     Distance,
+    /// All fsyncs take a second, and a leader's process ends.
+    SlowDisksKill,
+    /// All fsyncs take a second, and a leader's machine loses power.
+    SlowDisksPowerCut,
+    /// All fsyncs take a second, and a leader stops.
+    SlowDisksStop,
+    /// The disks of five nodes become slow while all shards sleep, and a leader loses power.
+    SlowDisksAsleep,
+    /// All nodes lose power, and start on disks whose fsyncs take a second.
+    SlowDisksColdStart,
+    /// A round trip takes a quarter of a second, and a leader's machine loses power.
+    SlowLinks,
+    /// A leader stops whose fsyncs take a second, while those of the others are quick.
+    SlowLeaderStops,
     /// SQL transactions, calls, timers, messages and schedules compete for the same databases.
     Contention,
     /// Users' code crashes in a call, a query, a script, a timer and a schedule.
     Backstop,
 }
 
+impl Scenario {
+    /// Returns the settings of the scenario's cluster.
+    fn settings(self) -> Settings {
+        let mut settings = Settings::defaults();
+        if matches!(self, Scenario::BrokenLinks | Scenario::SlowDisksAsleep) {
+            settings.nodes = 5;
+        }
+        if matches!(
+            self,
+            Scenario::SlowDisksKill
+                | Scenario::SlowDisksPowerCut
+                | Scenario::SlowDisksStop
+                | Scenario::SlowDisksAsleep
+                | Scenario::SlowDisksColdStart
+                | Scenario::SlowLinks
+        ) {
+            settings.shards = slow_elections::SHARDS;
+        }
+        settings
+    }
+}
+
 /// Runs a scenario to its end.
 pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome {
-    let node_count = if matches!(scenario, Scenario::BrokenLinks) {
-        5
-    } else {
-        NODES.len()
-    };
-    let ended = Cluster::start(seed, node_count, observer).and_then(|cluster| {
+    let ended = Cluster::start(seed, scenario.settings(), observer).and_then(|cluster| {
         // The process ends after this run, so the nodes need not be dropped.
         let cluster = Box::leak(Box::new(cluster));
         match scenario {
@@ -121,6 +154,13 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::BrokenLink => networks::broken_link(cluster),
             Scenario::BrokenLinks => networks::broken_links(cluster),
             Scenario::Distance => networks::distance(cluster),
+            Scenario::SlowDisksKill => slow_elections::kill(cluster),
+            Scenario::SlowDisksPowerCut => slow_elections::power_cut(cluster),
+            Scenario::SlowDisksStop => slow_elections::stop(cluster),
+            Scenario::SlowDisksAsleep => slow_elections::asleep(cluster),
+            Scenario::SlowDisksColdStart => slow_elections::cold_start(cluster),
+            Scenario::SlowLinks => slow_elections::slow_links(cluster),
+            Scenario::SlowLeaderStops => slow_elections::slow_leader_stops(cluster),
             Scenario::Contention => contention::run(cluster),
             Scenario::Backstop => backstop::run(cluster),
         }

@@ -20,7 +20,7 @@ const SERVES_WITHIN: Duration = Duration::from_secs(7);
 /// For how long the leaders must stay where they are. This covers the pauses after a first failure.
 const STEADY_FOR: Duration = Duration::from_secs(12);
 
-fn check_serve(cluster: &mut Cluster, ids: &[usize], bound: Duration) -> Result<()> {
+pub(super) fn check_serve(cluster: &mut Cluster, ids: &[usize], bound: Duration) -> Result<()> {
     let checking = check_all_serve(
         cluster.network().connector(CLIENTS),
         None,
@@ -30,7 +30,7 @@ fn check_serve(cluster: &mut Cluster, ids: &[usize], bound: Duration) -> Result<
     cluster.block_on(checking)?
 }
 
-fn status_at(cluster: &mut Cluster, id: usize) -> Result<StatusResponse> {
+pub(super) fn status_at(cluster: &mut Cluster, id: usize) -> Result<StatusResponse> {
     let mut client = cluster.client(id, PATIENCE)?.cluster;
     let request: StatusRequest = StatusScope::Cluster.into();
     Ok(cluster

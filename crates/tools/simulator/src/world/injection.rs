@@ -29,6 +29,7 @@ pub(super) enum Condition {
     Firewall,
     StaleNames,
     SlowNetwork,
+    SlowDisk(usize),
     WrongClock(usize),
     FullDisk(usize),
 }
@@ -65,6 +66,7 @@ impl World {
                     Condition::Firewall => self.network.block(BTreeSet::new(), false),
                     Condition::StaleNames => self.network.misdirect(false),
                     Condition::SlowNetwork => self.network.slow_down(None),
+                    Condition::SlowDisk(id) => self.nodes[id - 1].disk.delay_syncs(Duration::ZERO),
                     Condition::WrongClock(id) => self.nodes[id - 1]
                         .clock_ahead_ms
                         .store(0, Ordering::Relaxed),
@@ -237,6 +239,14 @@ impl World {
             FaultKind::HungDisk { node } => {
                 self.nodes[node - 1].disk.hang_until(time::now() + lasts);
                 self.nodes[node - 1].process.is_some()
+            }
+            FaultKind::SlowDisks { nodes, delay_ms } => {
+                for node in nodes {
+                    let delay = Duration::from_millis(delay_ms);
+                    self.nodes[node - 1].disk.delay_syncs(delay);
+                    self.do_later(lasts, Later::End(Condition::SlowDisk(node)));
+                }
+                true
             }
             FaultKind::FullDisk { node, free_mib } => {
                 self.nodes[node - 1].disk.leave_free(Some(free_mib << 20));
