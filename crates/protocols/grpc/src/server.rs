@@ -29,6 +29,13 @@ const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(40);
 
+/// A connection is closed if more than this many times its maximum of open requests, or
+/// [`CANCELLED_UNSEEN_MIN`], are cancelled before the node has looked at them. A client may cancel
+/// all its requests several times while the node pauses. But a cancelled request does not count as
+/// open, so without a limit, a flood of them ("rapid reset") would fill the node's memory.
+const CANCELLED_UNSEEN_FACTOR: usize = 4;
+const CANCELLED_UNSEEN_MIN: usize = 1024;
+
 /// Maximum size of a request's headers, in bytes.
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
@@ -56,11 +63,15 @@ pub async fn serve<C>(
 }
 
 fn http2_settings(streams_per_connection: u32) -> Builder<TokioExecutor> {
+    let cancelled_unseen_max =
+        (CANCELLED_UNSEEN_FACTOR * streams_per_connection as usize).max(CANCELLED_UNSEEN_MIN);
+
     let mut http = Builder::new(TokioExecutor::new());
     http.timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .max_concurrent_streams(streams_per_connection)
+        .max_pending_accept_reset_streams(cancelled_unseen_max)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_header_list_size(HEADER_BYTES_MAX)

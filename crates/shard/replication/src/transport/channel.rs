@@ -63,6 +63,11 @@ pub(crate) fn channel_with(
         .http2_keep_alive_interval(Duration::from_secs(2))
         .keep_alive_timeout(Duration::from_secs(2))
         .keep_alive_while_idle(true)
+        // Late answers to cancelled calls must not close the connection. h2 counts them over the
+        // connection's whole life: as errors if it has forgotten the call, and otherwise as small
+        // frames that nobody has read. Only the first of these limits can be lifted here.
+        .http2_max_concurrent_reset_streams(0)
+        .http2_max_local_error_reset_streams(None)
         .initial_stream_window_size(windows.stream_bytes)
         .initial_connection_window_size(windows.connection_bytes);
     Ok(with_shared_timeout(connector.clone()).channel(&endpoint))

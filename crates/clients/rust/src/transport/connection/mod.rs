@@ -94,6 +94,10 @@ impl Connection {
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .initial_max_send_streams(INITIAL_STREAMS)
+            // Late answers to cancelled calls count towards these two limits over the connection's
+            // whole life, and would close it. The windows still limit what a node can send.
+            .max_local_error_reset_streams(None)
+            .data_frame_budget(usize::MAX)
             .handshake::<_, Bytes>(Socket {
                 stream: socket,
                 arrivals: Arc::clone(&arrivals),
