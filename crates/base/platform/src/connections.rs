@@ -70,7 +70,7 @@ impl Connector {
             Some(dial) => Ok(Socket::Other(dial(address.to_owned(), self.node_id).await?)),
             None => {
                 let stream = TcpStream::connect(address).await?;
-                stream.set_nodelay(true)?;
+                crate::tcp::configure(&stream)?;
                 Ok(Socket::Tcp(stream))
             }
         }

@@ -14,6 +14,7 @@ mod resource_limits;
 pub mod retry;
 mod system_disk;
 pub mod tasks;
+pub mod tcp;
 pub mod threads;
 
 use std::sync::Arc;

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use cirrus_platform::retry::RetryPolicy;
+use cirrus_platform::tcp;
 use cirrus_proto::LINK_FIRST_BYTE;
 use cirrus_tls::{Listener, Tls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -52,7 +53,7 @@ impl Connections {
     /// Accepts connections from a listener. The number of slots limits how many are open at the
     /// same time.
     pub fn new(listener: TcpListener, table: ConnectionTable) -> Connections {
-        let mut checks = tokio::time::interval(table.check_interval());
+        let mut checks = tokio::time::interval(table.timeouts.check_interval);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Connections {
             listener,
@@ -86,7 +87,7 @@ impl Connections {
                 }
             };
 
-            if let Err(error) = stream.set_nodelay(true) {
+            if let Err(error) = self.configure(&stream) {
                 tracing::debug!(%error, %address, "the connection closed before it was served");
                 continue;
             }
@@ -105,6 +106,16 @@ impl Connections {
             };
             return (connection, address);
         }
+    }
+
+    /// Makes sure that a connection ends if its client's machine vanishes.
+    fn configure(&self, stream: &TcpStream) -> io::Result<()> {
+        tcp::configure(stream)?;
+        // The kernel must not close a connection whose client may still leave its answers unread.
+        if self.table.timeouts.idle <= tcp::SILENCE_MAX {
+            tcp::limit_retransmission(stream)?;
+        }
+        Ok(())
     }
 
     /// Returns client connections as a stream. Dropping the stream closes the listener. Links, the
@@ -317,6 +328,21 @@ mod tests {
             .expect("it stays open")
             .unwrap_or(0)
             == 0
+    }
+
+    #[tokio::test]
+    async fn the_kernel_watches_every_connection_for_a_vanished_machine() {
+        let timeouts = Timeouts::new(tcp::SILENCE_MAX);
+        for protocol in [Protocol::Http1, Protocol::Http2, Protocol::Pooled] {
+            let (mut connections, address) = connections(protocol, 1, timeouts).await;
+            let _client = TcpStream::connect(address).await.unwrap();
+            let (connection, _) = connections.next().await;
+
+            let socket = socket2::SockRef::from(&connection.stream);
+            assert!(socket.keepalive().unwrap());
+            assert!(socket.tcp_keepalive_time().unwrap() < tcp::SILENCE_MAX);
+            assert_eq!(socket.tcp_user_timeout().unwrap(), Some(tcp::SILENCE_MAX));
+        }
     }
 
     #[tokio::test]

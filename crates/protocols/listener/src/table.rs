@@ -142,7 +142,7 @@ pub struct ConnectionTable {
     /// Number of bytes that a client must send before it may be silent. HTTP/1 has no such number:
     /// the client must send a complete request.
     opening_bytes: u64,
-    timeouts: Timeouts,
+    pub(crate) timeouts: Timeouts,
     answers: Arc<Answers>,
     /// The open connections, the oldest first.
     open: Mutex<BTreeMap<u64, Open>>,
@@ -211,10 +211,6 @@ impl ConnectionTable {
             subscriptions: Some(subscriptions),
             ..self
         }
-    }
-
-    pub(crate) fn check_interval(&self) -> Duration {
-        self.timeouts.check_interval
     }
 
     fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Open>> {
