@@ -40,3 +40,4 @@ pub use config::{ConfigError, Flags, Scheduling, ServerConfig};
 pub use error::ServeError;
 pub use serve::{http_routes, run};
 pub use simulated::{AfterStop, SimulatedNode};
+pub use telemetry::logging::LogGuard;

@@ -60,8 +60,9 @@ pub async fn run(
     cirrus_sql::initialize()?;
     cirrus_guarded_stack::start_watchdog().map_err(ServeError::Watchdog)?;
     let traces = Traces::start(&config)?;
-    let reopening = logging::initialise(&config.log, traces.as_ref())?;
+    // The log has a metric, so the recorder comes first.
     let recorder = metrics::recorder().map_err(ServeError::Metrics)?;
+    let reopening = logging::initialise(&config.log, traces.as_ref())?;
 
     let files = raise_open_files_limit();
     let connections_max = connections_per_port(&config, files);

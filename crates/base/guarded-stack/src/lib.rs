@@ -17,6 +17,7 @@ mod worker;
 
 pub use allocator::SafepointAllocator;
 pub use large_stack::{STACK_BYTES, run, used_bytes};
+pub use signals::before_crash;
 pub use supervision::{expect_brief_run, on_abort, safepoint, start_time_limit, supervise};
 pub use watchdog::start_watchdog;
 pub use worker::Cause;

@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 
 use nix::libc::siginfo_t;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, raise, sigaction};
+use nix::unistd::alarm;
 
 use crate::supervision::{abort_if_supervised, safepoint};
 use crate::worker::{Cause, STALL_SIGNAL};
@@ -22,6 +23,26 @@ const FAULTS: [Signal; 6] = [
 
 /// Rust's own handler, which says so if a thread's stack has overflowed.
 static PREVIOUS_SEGV_HANDLER: OnceLock<SigHandler> = OnceLock::new();
+
+/// A process that has crashed is ended after this time, even if it waits for standard error.
+const CRASH_SECONDS_MAX: u32 = 10;
+
+static BEFORE_CRASH: OnceLock<fn()> = OnceLock::new();
+
+/// Sets the function that runs before a fault or an abort ends the process. It runs in a signal
+/// handler, so it must take no lock, and allocate nothing. Further calls do nothing.
+pub fn before_crash(hook: fn()) {
+    BEFORE_CRASH.get_or_init(|| hook);
+}
+
+/// Makes sure that the process ends soon, and runs the hook of [`before_crash`].
+pub(crate) fn begin_crash() {
+    // SIGALRM has no handler, so it ends the process.
+    alarm::set(CRASH_SECONDS_MAX);
+    if let Some(hook) = BEFORE_CRASH.get() {
+        hook();
+    }
+}
 
 /// Installs the handlers for faults, and for the signal that interrupts stalled work.
 pub(crate) fn install() -> nix::Result<()> {
@@ -56,7 +77,10 @@ extern "C" fn on_fault(number: c_int, info: *mut siginfo_t, context: *mut c_void
         signal: signal.as_str(),
     });
 
-    // The fault was outside of supervised work. Let Rust report a stack overflow first.
+    // The fault was outside of supervised work.
+    begin_crash();
+
+    // Let Rust report a stack overflow first.
     if signal == Signal::SIGSEGV
         && let Some(SigHandler::SigAction(previous)) = PREVIOUS_SEGV_HANDLER.get()
     {

@@ -180,6 +180,7 @@ impl Worker {
 
 /// Writes a message to standard error, and ends the process without running any more of its code.
 fn exit_at_once(message: &[u8]) -> ! {
+    crate::signals::begin_crash();
     // SAFETY: the pointer and the length belong to a slice. A signal handler may make both calls.
     unsafe {
         libc::write(libc::STDERR_FILENO, message.as_ptr().cast(), message.len());

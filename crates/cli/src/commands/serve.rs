@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use cirrus_server::{Flags, ServerConfig};
+use cirrus_server::{Flags, LogGuard, ServerConfig};
 use cirrus_tls::Files;
 use futures::{StreamExt as _, stream};
 use tokio::runtime::{Builder, Runtime};
@@ -13,10 +13,13 @@ use tokio::sync::oneshot;
 
 use super::signals::StopSignals;
 use crate::arguments::ServeArgs;
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, EXIT_ERROR, Outcome};
 use crate::first_certificates::{self, ADMIN_DIRECTORY, UNATTENDED_LIFETIME_MS};
 use crate::scheduling::{processors, set_policy, worker_threads};
 use crate::{idle_polling, output};
+
+/// How long a node that has failed waits for standard error to take the reason.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn run(arguments: &ServeArgs) -> Outcome {
     let config = config(arguments)?;
@@ -25,7 +28,22 @@ pub(crate) fn run(arguments: &ServeArgs) -> Outcome {
     }
     // Set the policy before any other thread is started, since threads inherit it.
     set_policy(config.scheduling)?;
-    runtime(&config)?.block_on(serve(config, arguments.exit_with_parent))
+
+    let _log = LogGuard::install();
+    let outcome = runtime(&config)?.block_on(serve(config, arguments.exit_with_parent));
+    if outcome.is_err() {
+        exit_after(REPORT_TIMEOUT);
+    }
+    outcome
+}
+
+/// Ends the process with an error after a time, unless it has ended by then.
+fn exit_after(timeout: Duration) {
+    // Without this thread, the process only ends later.
+    let _ = std::thread::Builder::new().spawn(move || {
+        std::thread::sleep(timeout);
+        std::process::exit(EXIT_ERROR.into())
+    });
 }
 
 /// Returns the node's configuration, from the configuration file, the environment variables and the

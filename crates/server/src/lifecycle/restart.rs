@@ -13,6 +13,7 @@ use cirrus_quarantine::Quarantine;
 use tokio::sync::watch;
 
 use super::readiness::State;
+use crate::telemetry::logging;
 
 /// A node that has not stopped this long after an incident probably waits for a lock that the
 /// aborted code holds.
@@ -26,12 +27,13 @@ pub(crate) fn force_after_timeout(quarantine: &Quarantine, state: watch::Receive
         let forced = threads::spawn("restart", move || {
             threads::sleep(STOP_TIMEOUT);
             if *state.borrow() == State::Stopping {
+                logging::flush();
                 std::process::exit(1);
             }
             restart_process()
         });
         if let Err(error) = forced {
-            eprintln!("cirrus: no thread can force the node's restart: {error}");
+            tracing::error!(%error, "no thread can force the node's restart");
         }
     });
 }
@@ -47,8 +49,10 @@ pub(crate) fn restart_process() -> ! {
     if let Some(name) = arguments.next() {
         command.arg0(name);
     }
+    logging::flush();
     let error = command.args(arguments).exec();
 
-    eprintln!("cirrus: the node cannot start itself again: {error}");
+    tracing::error!(%error, "the node cannot start itself again");
+    logging::flush();
     std::process::exit(1)
 }

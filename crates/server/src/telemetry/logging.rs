@@ -1,14 +1,23 @@
 //! Writes `tracing` events to standard error or a file, with a filter, as text or JSON.
+//!
+//! Threads only format their events, and put them into a [`LogQueue`]. A thread of its own writes
+//! them, so that a pipe that nobody reads, or a disk that hangs, costs nothing but lines.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fs::{File, OpenOptions};
 use std::io::{self, IsTerminal as _, Write};
-use std::sync::Arc;
+use std::panic::PanicHookInfo;
+use std::sync::OnceLock;
 
-use parking_lot::Mutex;
+use cirrus_platform::threads;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tracing::Level;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
 use tracing_subscriber::prelude::*;
 
+use super::log_queue::LogQueue;
 use super::traces::Traces;
 use crate::config::{LogFormat, LogSection};
 use crate::error::ServeError;
@@ -17,10 +26,82 @@ use crate::error::ServeError;
 /// a node stops. If a group has failed, its supervisor logs the reason.
 const MUTED: &str = "openraft::raft::raft_inner=off,openraft::raft::stream_append=off";
 
-/// Where the log goes: to the open file, or else to standard error.
-struct Destination {
-    file: Mutex<Option<File>>,
+/// Maximum size of the lines that wait to be written.
+const QUEUE_BYTES_MAX: usize = 4 << 20;
+
+static LOG: OnceLock<Log> = OnceLock::new();
+
+/// The process's log.
+struct Log {
+    queue: LogQueue,
+    format: LogFormat,
     has_colours: bool,
+}
+
+/// Makes sure that the log tells how a process ends. Panics go to the log, and the waiting lines
+/// are written before a crash, and when this is dropped. Keep it for longer than the runtime.
+#[must_use]
+pub struct LogGuard(());
+
+impl LogGuard {
+    /// Installs the process's hooks for panics and crashes.
+    pub fn install() -> LogGuard {
+        // The default hook writes to standard error, and may block. A node survives most panics.
+        let default_hook = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| match LOG.get() {
+            Some(log) => log.queue.push(log.own_line(Level::ERROR, &describe(panic))),
+            None => default_hook(panic),
+        }));
+        cirrus_guarded_stack::before_crash(flush);
+        LogGuard(())
+    }
+}
+
+impl Drop for LogGuard {
+    fn drop(&mut self) {
+        flush();
+    }
+}
+
+/// Waits for a short time until all lines are written. Call it before the process ends. A signal
+/// handler may call it.
+pub(crate) fn flush() {
+    if let Some(log) = LOG.get() {
+        log.queue.flush();
+    }
+}
+
+fn describe(panic: &PanicHookInfo<'_>) -> String {
+    let thread = std::thread::current();
+    let description = format!("thread '{}' {panic}", thread.name().unwrap_or_default());
+
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        return format!("{description}\n{backtrace}");
+    }
+    description
+}
+
+impl Log {
+    /// Formats a line that no filter may hide, in the form that `tracing` gives the others.
+    fn own_line(&self, level: Level, message: &str) -> Vec<u8> {
+        let mut time = String::new();
+        // Writing to a string cannot fail.
+        let _ = SystemTime.format_time(&mut Writer::new(&mut time));
+
+        let target = module_path!();
+        let event = match self.format {
+            LogFormat::Text => format!("{time} {level:>5} {target}: {message}"),
+            LogFormat::Json => serde_json::json!({
+                "timestamp": time,
+                "level": level.as_str(),
+                "fields": { "message": message },
+                "target": target,
+            })
+            .to_string(),
+        };
+        on_one_line(event.as_bytes(), self.has_colours)
+    }
 }
 
 /// Escapes the control characters in one event, so that a caller's text cannot forge a line or
@@ -53,22 +134,73 @@ fn begins_with_colour(text: &str) -> bool {
         .starts_with('m')
 }
 
-impl Write for &Destination {
+impl Write for &Log {
     /// `tracing` passes each event in one call.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        let bytes = &on_one_line(event, self.has_colours);
-        match &mut *self.file.lock() {
-            // If the file's disk is full, the line should at least appear somewhere.
-            Some(file) => file
-                .write_all(bytes)
-                .or_else(|_| io::stderr().write_all(bytes))?,
-            None => io::stderr().write_all(bytes)?,
-        }
+        self.queue.push(on_one_line(event, self.has_colours));
         Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// Where the log goes: to the open file, or else to standard error.
+struct Destination {
+    path: String,
+    file: Option<File>,
+}
+
+impl Destination {
+    /// Writes the queued lines, for as long as the process runs.
+    fn write_queued(mut self, log: &Log) {
+        let mut unreported_drops = 0;
+        loop {
+            let batch = log.queue.take();
+            if batch.is_reopening_due {
+                self.reopen();
+            }
+
+            unreported_drops += batch.dropped_lines;
+            if unreported_drops > 0 {
+                let message = format!(
+                    "lines were dropped here, since the log did not take them in time: \
+                     {unreported_drops}"
+                );
+                if self.write(&log.own_line(Level::WARN, &message)).is_ok() {
+                    unreported_drops = 0;
+                }
+            }
+
+            // A pipe keeps single lines in one piece, even if other processes write to it, too.
+            for line in batch.lines {
+                if self.write(&line).is_err() {
+                    log.queue.count_dropped_line();
+                    unreported_drops += 1;
+                }
+            }
+        }
+    }
+
+    fn write(&mut self, line: &[u8]) -> io::Result<()> {
+        match &mut self.file {
+            // If the file's disk is full, the line should at least appear somewhere.
+            Some(file) => file
+                .write_all(line)
+                .or_else(|_| io::stderr().write_all(line)),
+            None => io::stderr().write_all(line),
+        }
+    }
+
+    fn reopen(&mut self) {
+        match open(&self.path) {
+            Ok(file) => {
+                self.file = file;
+                tracing::info!("reopened the log after SIGHUP");
+            }
+            Err(error) => tracing::error!(%error, "the log continues in its old file"),
+        }
     }
 }
 
@@ -85,25 +217,37 @@ fn open(path: &str) -> Result<Option<File>, ServeError> {
     }
 }
 
+/// Returns the process's log. The first call creates it, and starts the thread that writes it.
+fn start(section: &LogSection) -> Result<&'static Log, ServeError> {
+    let destination = Destination {
+        path: section.file.clone(),
+        file: open(&section.file)?,
+    };
+    let log = Log {
+        queue: LogQueue::new(QUEUE_BYTES_MAX),
+        format: section.format,
+        has_colours: section.file.is_empty() && io::stderr().is_terminal(),
+    };
+
+    if LOG.set(log).is_ok() {
+        threads::spawn("logging", move || destination.write_queued(LOG.wait()))
+            .map_err(|error| ServeError::Log(format!("no thread can write it: {error}")))?;
+    }
+    Ok(LOG.wait())
+}
+
 /// Sets up the process's log, unless it already has one, as in a test with several nodes. From now
 /// on, SIGHUP no longer ends the process. Returns the task that reopens the file on this signal.
 pub(crate) fn initialise(
     section: &LogSection,
     traces: Option<&Traces>,
 ) -> Result<impl Future<Output = ()> + use<>, ServeError> {
-    let path = section.file.clone();
-    let has_colours = path.is_empty() && io::stderr().is_terminal();
-    let destination = Arc::new(Destination {
-        file: Mutex::new(open(&path)?),
-        has_colours,
-    });
-
+    let log = start(section)?;
     let lines = tracing_subscriber::fmt::layer()
-        .with_writer(Arc::clone(&destination))
-        // Otherwise a failed write is reported with `eprintln!`, which panics once the terminal has
-        // been closed.
+        .with_writer(move || log)
+        // Otherwise errors are reported with `eprintln!`, which may block or panic.
         .log_internal_errors(false)
-        .with_ansi(has_colours);
+        .with_ansi(log.has_colours);
     let lines = match section.format {
         LogFormat::Text => lines.boxed(),
         LogFormat::Json => lines.json().boxed(),
@@ -121,18 +265,12 @@ pub(crate) fn initialise(
 
     let hangups = signal(SignalKind::hangup())
         .map_err(|error| ServeError::Log(format!("SIGHUP: {error}")))?;
-    Ok(reopen_on_hangup(hangups, path, destination))
+    Ok(reopen_on_hangup(hangups, log))
 }
 
-async fn reopen_on_hangup(mut hangups: Signal, path: String, destination: Arc<Destination>) {
+async fn reopen_on_hangup(mut hangups: Signal, log: &'static Log) {
     while hangups.recv().await.is_some() {
-        match open(&path) {
-            Ok(file) => {
-                *destination.file.lock() = file;
-                tracing::info!("reopened the log after SIGHUP");
-            }
-            Err(error) => tracing::error!(%error, "the log continues in its old file"),
-        }
+        log.queue.request_reopening();
     }
 }
 

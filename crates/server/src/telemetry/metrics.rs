@@ -74,6 +74,10 @@ fn install() -> Result<PrometheusHandle, BuildError> {
         "cirrus_answers_waiting_bytes",
         "Answers of 4 KiB and more that clients have not taken"
     );
+    metrics::describe_counter!(
+        "cirrus_logging_dropped_lines_total",
+        "Lines that standard error or the log's file did not take in time"
+    );
     Ok(handle)
 }
 
