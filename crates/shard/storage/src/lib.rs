@@ -32,6 +32,7 @@ mod durable_files;
 mod error;
 mod inspection;
 mod log;
+mod open_files;
 mod resources;
 mod sealed;
 mod state;
@@ -40,6 +41,7 @@ pub use durable_files::{create_directory, remove_directory, replace_file};
 pub use error::StorageError;
 pub use inspection::{InspectedLog, InspectedState, LoggedReplica};
 pub use log::{Done, EncodedEntry, LogConfig, LogState, NodeLog, ShardLog, fuzz_record};
+pub use open_files::STATE_FILES_MIN;
 pub use resources::{SharedResources, StorageConfig};
 pub use sealed::{seal, unseal};
 pub use state::{

@@ -11,6 +11,7 @@ use rocksdb::{
 
 use crate::StorageError;
 use crate::log::LogConfig;
+use crate::open_files::StateFiles;
 
 /// The sizes of a node's caches and buffers. Unless stated otherwise, these are totals for all
 /// shards.
@@ -35,6 +36,9 @@ pub struct StorageConfig {
     pub background_threads: u16,
     /// Maximum number of table files that one shard's state keeps open.
     pub state_open_files_max: u16,
+    /// Number of file descriptors that the states share. Each state needs a few even if they are
+    /// used up (see [`SharedResources::reserved_files`]).
+    pub open_files: usize,
     /// Whether files that consist largely of deletions are compacted at once. This frees the
     /// leftovers of a split without new writes.
     pub compacts_deletions: bool,
@@ -55,6 +59,7 @@ impl Default for StorageConfig {
             background_bytes_per_second: 256 << 20,
             background_threads: 2,
             state_open_files_max: 128,
+            open_files: usize::MAX,
             compacts_deletions: true,
             disk_reserve_bytes: 512 << 20,
             log: LogConfig::default(),
@@ -77,6 +82,7 @@ pub struct SharedResources {
 #[derive(Clone)]
 pub(crate) struct RocksDbResources {
     block_cache: Cache,
+    pub(crate) files: StateFiles,
     // Clones of these options share the rate limiter, the write-buffer manager, the environment and
     // the logger.
     options: Options,
@@ -127,6 +133,13 @@ impl SharedResources {
         self.rocksdb
             .as_ref()
             .map_or(0, |rocksdb| rocksdb.block_cache.get_usage())
+    }
+
+    /// Returns how many file descriptors the open states may use.
+    pub fn reserved_files(&self) -> usize {
+        self.rocksdb
+            .as_ref()
+            .map_or(0, |rocksdb| rocksdb.files.reserved())
     }
 
     pub(crate) fn disk(&self) -> &Arc<dyn Disk> {
@@ -195,6 +208,7 @@ impl RocksDbResources {
 
         Ok(Self {
             block_cache: Cache::new_lru_cache(config.block_cache_bytes),
+            files: StateFiles::new(config.open_files, config.state_open_files_max),
             options,
         })
     }

@@ -11,11 +11,13 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
-use cirrus_platform::{Disk, DiskFile, Kind, threads};
+use cirrus_platform::{Disk, DiskFile, Kind, OpenMode, threads};
 
-use super::segment::{SEGMENT, SPARE, create, list, open, path_of, remove, rename};
+use super::segment::{
+    SEGMENT, SPARE, fill_and_name, list, path_of, remove, rename, temporary_path,
+};
 use crate::StorageError;
-use crate::durable_files::sync_directory;
+use crate::open_files::wait_for_descriptor;
 
 /// Maximum number of freed segments that are kept for reuse under a new number.
 pub(super) const SPARES_MAX: usize = 2;
@@ -218,12 +220,29 @@ impl SpareFiles {
         }
 
         let Some(spare) = self.spares.pop_front() else {
-            return create(&*self.disk, &self.directory, number, self.segment_bytes);
+            return self.create(number);
         };
         let path = path_of(&self.directory, number, SEGMENT);
         rename(&*self.disk, &path_of(&self.directory, spare, SPARE), &path)?;
-        sync_directory(&*self.disk, &self.directory)?;
-        open(&*self.disk, &path)
+        self.sync_directory()?;
+        self.open(&path, OpenMode::Existing)
+    }
+
+    fn create(&self, number: u64) -> Prepared {
+        let directory = &self.directory;
+        let file = self.open(&temporary_path(directory), OpenMode::Empty)?;
+        fill_and_name(&*self.disk, directory, &*file, number, self.segment_bytes)?;
+        self.sync_directory()?;
+        Ok(file)
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> Prepared {
+        wait_for_descriptor(|| self.disk.open(path, mode)).map_err(StorageError::file("open", path))
+    }
+
+    fn sync_directory(&self) -> Result<(), StorageError> {
+        wait_for_descriptor(|| self.disk.sync_directory(&self.directory))
+            .map_err(StorageError::file("fsync directory", &self.directory))
     }
 
     /// Recycles or removes the oldest freed segment. Returns `Break` if there is none, or after a
@@ -255,7 +274,7 @@ impl SpareFiles {
         } else {
             remove(&*self.disk, &path)?;
         }
-        sync_directory(&*self.disk, &self.directory)
+        self.sync_directory()
     }
 }
 
@@ -288,7 +307,7 @@ mod tests {
     use cirrus_platform::SystemDisk;
 
     use super::*;
-    use crate::log::segment::temporary_path;
+    use crate::log::segment::create;
 
     const BYTES: u64 = 4096;
 

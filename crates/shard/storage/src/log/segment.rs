@@ -102,12 +102,24 @@ pub(super) fn create(
     let file = disk
         .open(&temporary, OpenMode::Empty)
         .map_err(StorageError::file("create", &temporary))?;
-    fill_with_zeros(&*file, 0, bytes).map_err(StorageError::file("fill", &temporary))?;
-    file.sync_all()
-        .map_err(StorageError::file("fsync", &temporary))?;
-    rename(disk, &temporary, &path_of(directory, number, SEGMENT))?;
+    fill_and_name(disk, directory, &*file, number, bytes)?;
     sync_directory(disk, directory)?;
     Ok(file)
+}
+
+/// Turns the empty file at [`temporary_path`] into a segment. Its name is not durable yet.
+pub(super) fn fill_and_name(
+    disk: &dyn Disk,
+    directory: &Path,
+    file: &dyn DiskFile,
+    number: u64,
+    bytes: u64,
+) -> Result<(), StorageError> {
+    let temporary = temporary_path(directory);
+    fill_with_zeros(file, 0, bytes).map_err(StorageError::file("fill", &temporary))?;
+    file.sync_all()
+        .map_err(StorageError::file("fsync", &temporary))?;
+    rename(disk, &temporary, &path_of(directory, number, SEGMENT))
 }
 
 pub(super) fn temporary_path(directory: &Path) -> PathBuf {

@@ -21,6 +21,7 @@ use super::tables::{
 };
 use super::{Applied, StateStatistics, Visit};
 use crate::durable_files::{create_directory, sync_directory, sync_parent};
+use crate::open_files::{Allowance, ROCKSDB_LIMIT_MIN};
 use crate::resources::RocksDbResources;
 use crate::{StorageConfig, StorageError};
 use cirrus_platform::SystemDisk;
@@ -33,6 +34,7 @@ const TOMBSTONES_STEP: usize = 16;
 
 pub(super) struct RocksDbStore {
     db: DB,
+    _files: Allowance,
 }
 
 struct Snapshot<'store> {
@@ -46,12 +48,15 @@ impl RocksDbStore {
         config: &StorageConfig,
         resources: &RocksDbResources,
     ) -> Result<Self, StorageError> {
-        let options = options(config, resources);
+        let files = resources.files.reserve();
+        let mut options = options(config, resources);
+        options.set_max_open_files(i32::from(files.limit));
+
         let families = column_families(config, resources);
         let db = DB::open_cf_descriptors(&options, directory, families).map_err(
             StorageError::rocksdb(format_args!("open the state in {}", directory.display())),
         )?;
-        Ok(RocksDbStore { db })
+        Ok(RocksDbStore { db, _files: files })
     }
 
     /// Opens all files of a checkpoint, which checks them, and returns the checkpoint's position in
@@ -101,8 +106,7 @@ impl RocksDbStore {
         let mut options = options(config, resources);
         options.create_if_missing(false);
         options.create_missing_column_families(false);
-        // Without a limit, RocksDB opens all table files at once, and thereby checks them.
-        options.set_max_open_files(-1);
+        options.set_max_open_files(i32::from(ROCKSDB_LIMIT_MIN));
 
         // A checkpoint from an older version does not have the newer tables. They are created
         // when the state is opened.
@@ -114,8 +118,10 @@ impl RocksDbStore {
             is_present || !NEWER.contains(&family.name())
         });
 
-        DB::open_cf_descriptors_read_only(&options, directory, families, false)
-            .map_err(StorageError::rocksdb("open it"))
+        let db = DB::open_cf_descriptors_read_only(&options, directory, families, false)
+            .map_err(StorageError::rocksdb("open it"))?;
+        open_each_file(&db)?;
+        Ok(db)
     }
 }
 
@@ -286,6 +292,29 @@ impl Snapshot<'_> {
     }
 }
 
+/// Makes RocksDB open, and thereby check, one table file after the other. A large state has more of
+/// them than the process may have open at once.
+fn open_each_file(db: &DB) -> Result<(), StorageError> {
+    let files = db
+        .live_files()
+        .map_err(StorageError::rocksdb("list its files"))?;
+    for file in files {
+        let first_key = file.start_key.unwrap_or_default();
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        options.set_iterate_upper_bound(successor(&first_key));
+
+        // Unlike a lookup, a seek does not stop at a newer file that also has the key.
+        let table = column_family(db, &file.column_family_name)?;
+        let mut iterator = db.raw_iterator_cf_opt(table, options);
+        iterator.seek(&first_key);
+        iterator
+            .status()
+            .map_err(StorageError::rocksdb("open it"))?;
+    }
+    Ok(())
+}
+
 fn get(
     db: &DB,
     table: &str,
@@ -362,7 +391,6 @@ fn options(config: &StorageConfig, resources: &RocksDbResources) -> Options {
     // Without this, a crash between the flushes of two tables would leave the tables with the
     // effects of different entries.
     options.set_atomic_flush(true);
-    options.set_max_open_files(i32::from(config.state_open_files_max));
     options.set_write_buffer_size(config.state_memtable_bytes);
     options.set_max_write_buffer_number(3);
 

@@ -7,9 +7,11 @@ use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
+use std::sync::mpsc::RecvTimeoutError;
+use std::time::Duration;
 
 use cirrus_storage::{NodeLog, StorageError};
-use nix::sys::resource::{Resource, setrlimit};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigSet, Signal};
 
 use crate::fixture::*;
@@ -194,4 +196,33 @@ fn after_an_io_error_every_call_fails_and_what_was_acknowledged_is_kept() {
             .map(|entry| entry.index),
         Some(0)
     );
+}
+
+#[test]
+#[ignore = "run as a child of the test below"]
+fn child_that_runs_out_of_descriptors() {
+    let Some(directory) = directory() else { return };
+    let node = Arc::new(NodeLog::open(&directory, log_config()).unwrap());
+    let log = node.shard(1);
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, 0, hard).unwrap();
+
+    // The first entry fills its segment, so the second one needs a new file.
+    let value = vec![1; log_config().segment_bytes];
+    wait(|done| log.append(entries(1, 0..=0, &value), done)).unwrap();
+    let (callback, outcome) = done();
+    log.append(entries(1, 1..=1, &value), callback).unwrap();
+    let early = outcome.recv_timeout(Duration::from_millis(200));
+    assert_eq!(early, Err(RecvTimeoutError::Timeout));
+
+    setrlimit(Resource::RLIMIT_NOFILE, soft, hard).unwrap();
+    assert_eq!(outcome.recv_timeout(PATIENCE), Ok(Ok(())));
+    assert_eq!(node.failure(), None);
+}
+
+#[test]
+fn a_log_without_descriptors_waits_for_them() {
+    let directory = scratch();
+    let child = "log_process::child_that_runs_out_of_descriptors";
+    assert!(spawn(child, directory.path()).wait().unwrap().success());
 }
