@@ -19,6 +19,17 @@ pub enum ServeError {
     /// The recorder for metrics cannot be installed.
     #[error("metrics: {0}")]
     Metrics(String),
+    /// The process may open too few files.
+    #[error(
+        "the limit on open files is {files}, and a node needs at least {files_min}; raise it \
+         (ulimit -n)"
+    )]
+    FewFiles {
+        /// The limit.
+        files: usize,
+        /// The lowest limit with which a node starts.
+        files_min: usize,
+    },
     /// The node cannot listen on an address.
     #[error("cannot listen on {address}: {source}")]
     Listen {

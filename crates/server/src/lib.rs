@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | [`serve`], `lifecycle`, `simulated` | start and stop a node |
 //! | [`config`] | its settings |
+//! | `descriptors` | divides its open files among storage, other nodes and clients |
 //! | `telemetry`, `probes` | its log, metrics and traces; `/livez`, `/readyz` and `/metrics` |
 //! | `redis`, `memcached` | turn the settings into those of a protocol |
 //! | `peers` | the requests between nodes |
@@ -22,6 +23,7 @@
 #![recursion_limit = "256"]
 
 pub mod config;
+mod descriptors;
 mod error;
 mod lifecycle;
 mod memcached;

@@ -6,24 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use cirrus_gateway::Answers;
 use cirrus_gateway::drain::Drain;
 use cirrus_http::console::{self, Console, ConsoleFiles};
 use cirrus_http::{Ingress, sphivedb};
-use cirrus_limiter::Limiter;
-use cirrus_listener::{ConnectionTable, Connections, Protocol, Timeouts, serve_each};
+use cirrus_listener::{Connections, Protocol, serve_each};
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::Machine;
 use cirrus_security_admin::SecurityConfig;
 use cirrus_tls::Tls;
 use futures::{FutureExt as _, Stream, StreamExt as _};
-use nix::sys::resource::{Resource, getrlimit, rlim_t, setrlimit};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tonic_health::server::HealthReporter;
 
 use crate::config::{ServerConfig, validation};
+use crate::descriptors::Descriptors;
 use crate::error::ServeError;
 use crate::lifecycle::running::Running;
 use crate::lifecycle::stop::{AfterStop, Stop};
@@ -32,16 +30,6 @@ use crate::telemetry::traces::Traces;
 use crate::telemetry::{logging, metrics};
 use crate::{memcached, peers, probes, redis};
 
-/// Maximum number of connections from probes, metrics scrapers and clients without gRPC, besides
-/// those of subscriptions.
-const HTTP_CONNECTIONS_MAX: usize = 1024;
-/// Maximum number of concurrent HTTP requests from clients. The remaining connections are reserved
-/// for probes and scrapers.
-const HTTP_REQUESTS_MAX: usize = HTTP_CONNECTIONS_MAX - 64;
-/// Subscriptions leave this many open files to storage, even while all ports are full.
-const STORAGE_FILES_MIN: usize = 2048;
-/// A limit on open files below this causes a warning.
-const FEW_FILES: rlim_t = 4096;
 
 /// Runs a node until the first of the `stop_requests` arrives. After that, pauses for load
 /// balancers, hands over the node's leadership, finishes its requests, and stops it. A second
@@ -64,8 +52,7 @@ pub async fn run(
     let recorder = metrics::recorder().map_err(ServeError::Metrics)?;
     let reopening = logging::initialise(&config.log, traces.as_ref())?;
 
-    let files = raise_open_files_limit();
-    let connections_max = connections_per_port(&config, files);
+    let mut descriptors = Descriptors::new(&config)?;
 
     let (grpc_listener, grpc_address) = listen(&config.listen).await?;
     let (http_listener, http_address) = listen(&config.http_listen).await?;
@@ -96,31 +83,20 @@ pub async fn run(
 
     let stop = Stop::new(Duration::from_millis(config.stop_pause_ms));
     let drain = stop.drain.clone();
+    drain.track_answers(descriptors.answers.clone());
+
     // Dropping this set ends the background tasks, no matter how the function returns.
     let mut background = JoinSet::new();
     background.spawn(reopening);
     background.spawn(metrics::drain_samples(recorder.clone()));
     background.spawn(supervisor::follow(stop.state.subscribe()));
 
-    let limits = &config.limits;
-    let answers = Answers::new(limits.answer_bytes_per_connection, limits.answer_bytes);
-    let timeouts = Timeouts::new(Duration::from_millis(limits.answer_idle_ms));
-    let table = |name, protocol, slots| {
-        ConnectionTable::new(name, protocol, slots, timeouts, Arc::clone(&answers))
-    };
-
     // Start the HTTP listener first, so that it answers probes while storage is being opened.
-    let subscriptions = Limiter::with_metric(
-        "subscriptions over HTTP",
-        limits.connections.min(subscriptions_by_files(files)),
-    );
-    let http_table =
-        table("http", Protocol::Http1, HTTP_CONNECTIONS_MAX).with_slots_for(subscriptions.clone());
-    let http_connections = Connections::new(http_listener, http_table);
+    let http_connections = Connections::new(http_listener, descriptors.http.clone());
     let ingress = Arc::new(Ingress::new(
         config.accepted_hosts(),
-        HTTP_REQUESTS_MAX,
-        subscriptions,
+        descriptors.http_requests.clone(),
+        descriptors.subscriptions.clone(),
     ));
     let router = probes::router(stop.state.subscribe(), recorder.clone())
         .merge(cross_origin_router(&ingress, &config.http_origins))
@@ -144,21 +120,22 @@ pub async fn run(
         .clone()
         .unwrap_or_else(|| grpc_address.to_string());
     let advertised_http_address = advertised_http(&config, &address, http_address);
-    let node = ClusterNode::start(node_config(
+    let mut node_config = node_config(
         &config,
         machine,
         security,
         address.clone(),
         advertised_http_address,
-    ))
-    .await?;
+    );
+    descriptors.limit_storage(&mut node_config);
+    let node = ClusterNode::start(node_config).await?;
     restart::force_after_timeout(node.evaluators().quarantine(), stop.state.subscribe());
     let follow_readiness =
         readiness::follow(Arc::clone(&node), stop.state.clone(), stop.streams.clone());
     let health = HealthReporter::new();
     background.spawn(readiness::report(stop.state.subscribe(), health.clone()));
 
-    cirrus_proto::expect_operations(limits.operations);
+    cirrus_proto::expect_operations(config.limits.operations);
     let running = Running::new(&node, &config, stop, health)?;
     let audit = running.audit.clone();
     background.spawn(audit.clone().run());
@@ -168,7 +145,7 @@ pub async fn run(
 
     if let Some((listener, redis_address)) = redis_listener.zip(redis_address) {
         let connections =
-            Connections::new(listener, table("redis", Protocol::Pooled, connections_max));
+            Connections::new(listener, descriptors.add_port("redis", Protocol::Pooled));
         let port_offset = i32::from(redis_address.port()) - i32::from(grpc_address.port());
         let port = redis::port(&running.gateway, &config, port_offset);
         background.spawn(port.clone().forget_erased_users());
@@ -177,7 +154,7 @@ pub async fn run(
     if let Some(listener) = memcached_listener {
         let connections = Connections::new(
             listener,
-            table("memcached", Protocol::Pooled, connections_max),
+            descriptors.add_port("memcached", Protocol::Pooled),
         );
         let service = memcached::service(&running.gateway, &config);
         background.spawn(serve_memcached(
@@ -196,8 +173,9 @@ pub async fn run(
     ));
     let connections = Connections::new(
         grpc_listener,
-        table("grpc", Protocol::Http2, connections_max),
+        descriptors.add_port("grpc", Protocol::Http2),
     );
+    background.spawn(descriptors.follow(node.replication().clone()));
     let accepted = connections.into_stream(Some(links), tls.clone());
 
     tracing::info!(
@@ -234,19 +212,6 @@ pub async fn run(
     }
     tracing::info!("stopped");
     Ok(())
-}
-
-/// Returns the maximum number of connections for each of the gRPC, Redis and memcached ports.
-/// `files` is the limit on open files, half of which is divided among the enabled ports.
-fn connections_per_port(config: &ServerConfig, files: usize) -> usize {
-    let addresses = [
-        &config.listen,
-        &config.redis.listen,
-        &config.memcached.listen,
-    ];
-    let ports = addresses.iter().filter(|address| !address.is_empty());
-    // The other half of the files is for storage and HTTP.
-    config.limits.connections.min(files / 2 / ports.count())
 }
 
 /// Returns a router for the protocols that web pages of the listed `origins` may use, too.
@@ -356,38 +321,6 @@ pub(crate) fn node_config(
         procedures: config.procedures,
         security,
     }
-}
-
-/// Returns the maximum number of subscriptions over HTTP that the limit on open files allows.
-fn subscriptions_by_files(files: usize) -> usize {
-    // Half of the files is for the other ports. Subscriptions get what ordinary HTTP connections
-    // and storage leave of the second half, but at least an eighth of all files, so that even a low
-    // limit allows some.
-    let left = (files / 2).saturating_sub(HTTP_CONNECTIONS_MAX + STORAGE_FILES_MIN);
-    left.max(files / 8)
-}
-
-/// Raises the limit on open files as far as the system allows, and returns it. Returns `usize::MAX`
-/// if the limit is unknown.
-fn raise_open_files_limit() -> usize {
-    let (soft, hard) = match getrlimit(Resource::RLIMIT_NOFILE) {
-        Ok(limits) => limits,
-        Err(error) => {
-            tracing::warn!(%error, "the limit on open files is unknown");
-            return usize::MAX;
-        }
-    };
-    let files = match setrlimit(Resource::RLIMIT_NOFILE, hard, hard) {
-        Ok(()) => hard,
-        Err(_) => soft,
-    };
-    if files < FEW_FILES {
-        tracing::warn!(
-            files,
-            "the limit on open files is low; raise it (ulimit -n)"
-        );
-    }
-    usize::try_from(files).unwrap_or(usize::MAX)
 }
 
 /// Listens on an optional port. An empty address means that the port is disabled, and gives `None`.

@@ -25,7 +25,7 @@ pub struct Limiter {
 struct Shared {
     /// Names the limited things in errors, in the plural.
     things: &'static str,
-    capacity: usize,
+    capacity: AtomicUsize,
     /// Outside the lock, which [`Tenant::NONE`] then never takes.
     in_use: AtomicUsize,
     holdings: Mutex<Holdings>,
@@ -69,7 +69,7 @@ impl Limiter {
     fn with_gauge(things: &'static str, capacity: usize, gauge: Gauge) -> Limiter {
         let shared = Shared {
             things,
-            capacity,
+            capacity: AtomicUsize::new(capacity),
             in_use: AtomicUsize::new(0),
             holdings: Mutex::default(),
             gauge,
@@ -126,6 +126,16 @@ impl Limiter {
         }
     }
 
+    /// Returns the weight that all permits may have together.
+    pub fn capacity(&self) -> usize {
+        self.shared.capacity()
+    }
+
+    /// Changes the capacity. Permits beyond it stay valid.
+    pub fn set_capacity(&self, capacity: usize) {
+        self.shared.capacity.store(capacity, Ordering::Relaxed);
+    }
+
     /// Returns the weight of all permits.
     pub fn in_use(&self) -> usize {
         self.shared.in_use.load(Ordering::Relaxed)
@@ -151,12 +161,12 @@ impl Permit {
         let growth = weight - self.weight;
         let mut holdings = shared.holdings.lock();
         let in_use_after = shared.in_use.load(Ordering::Relaxed) + growth;
-        let Some(free_after) = shared.capacity.checked_sub(in_use_after) else {
+        let Some(free_after) = shared.capacity().checked_sub(in_use_after) else {
             return Err(shared.full(in_use_after));
         };
 
         let other_permits = holdings.of(self.tenant).without(self.weight);
-        if let Err(exceeded) = shares::check(other_permits, free_after, shared.capacity) {
+        if let Err(exceeded) = shares::check(other_permits, free_after, shared.capacity()) {
             return Err(shared.share_exceeded(&exceeded, weight));
         }
 
@@ -214,6 +224,11 @@ impl Reservation {
 }
 
 impl Shared {
+    #[inline]
+    fn capacity(&self) -> usize {
+        self.capacity.load(Ordering::Relaxed)
+    }
+
     /// Counts a weight for a tenant, if the capacity and the tenant's share allow a weight of 1.
     #[inline]
     fn take(&self, tenant: Tenant, weight: usize) -> Result<(), Failure> {
@@ -225,10 +240,10 @@ impl Shared {
         // moment.
         let mut holdings = self.holdings.lock();
         let in_use = self.in_use.load(Ordering::Relaxed);
-        let Some(free_after_one) = self.capacity.checked_sub(in_use + 1) else {
+        let Some(free_after_one) = self.capacity().checked_sub(in_use + 1) else {
             return Err(self.full(in_use + weight));
         };
-        if let Err(exceeded) = shares::check(holdings.of(tenant), free_after_one, self.capacity) {
+        if let Err(exceeded) = shares::check(holdings.of(tenant), free_after_one, self.capacity()) {
             return Err(self.share_exceeded(&exceeded, weight));
         }
 
@@ -242,7 +257,7 @@ impl Shared {
     fn take_capacity(&self, weight: usize) -> Result<(), Failure> {
         // There is no lock, so add first, and take it back if there was no room.
         let before = self.in_use.fetch_add(weight, Ordering::Relaxed);
-        if before >= self.capacity {
+        if before >= self.capacity() {
             self.in_use.fetch_sub(weight, Ordering::Relaxed);
             return Err(self.full(before + weight));
         }
@@ -263,11 +278,12 @@ impl Shared {
     fn full(&self, actual: usize) -> Failure {
         let message = format!(
             "the node has {} {} under way, its limit",
-            self.capacity, self.things
+            self.capacity(),
+            self.things
         );
         let failure = Failure::new(Reason::TooManyRequests, message);
         failure
-            .with("limit", self.capacity)
+            .with("limit", self.capacity())
             .with("actual", actual)
             .retry_after(RETRY_DELAY)
     }

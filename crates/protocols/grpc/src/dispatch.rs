@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cirrus_gateway::trace::TraceParent;
-use cirrus_gateway::{Authenticated, Gateway, Peer, RequestHead};
+use cirrus_gateway::{Authenticated, Credentials as _, Gateway, Peer, RequestHead};
 use cirrus_http::HttpHosts;
 use cirrus_limiter::{Limiter, Permit, Tenant};
 use cirrus_listener::{HeaderCredentials, RequestInfo};
@@ -193,7 +193,7 @@ impl Dispatcher {
                 let Some(client) = self.gateway.try_authenticate(credentials, path)? else {
                     return Ok(Sender::Unverified);
                 };
-                claim_connection(credentials, &client);
+                claim_connection(credentials, &client)?;
                 Ok(Sender::Client(client))
             }
         }
@@ -208,6 +208,7 @@ impl Dispatcher {
     ) -> Result<(), Failure> {
         self.gateway.authenticate_peer(credentials, peer, path)?;
         if let Some(connection) = credentials.connection {
+            connection.admit_peer();
             connection.belongs_to(Tenant::NONE);
         }
         Ok(())
@@ -227,7 +228,7 @@ impl Dispatcher {
                 .gateway
                 .authenticate(&credentials, head.uri.path())
                 .await?;
-            claim_connection(&credentials, &client);
+            claim_connection(&credentials, &client)?;
 
             let request = Request::from_parts(head, body);
             dispatcher.dispatch(Some(client), info, request)?.await
@@ -350,10 +351,13 @@ pub(super) fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
 }
 
 /// Counts the connection for its client. Another node's connection carries many clients' requests,
-/// and belongs to none of them.
-fn claim_connection(credentials: &HeaderCredentials<'_>, client: &Authenticated) {
+/// and belongs to none of them. Fails if the node has no room for another client.
+fn claim_connection(
+    credentials: &HeaderCredentials<'_>,
+    client: &Authenticated,
+) -> Result<(), Failure> {
     let Some(connection) = credentials.connection else {
-        return;
+        return Ok(());
     };
 
     let is_from_node = client.is_node()
@@ -365,7 +369,18 @@ fn claim_connection(credentials: &HeaderCredentials<'_>, client: &Authenticated)
     } else {
         client.tenant()
     };
+
+    if !connection.is_admitted() {
+        // A node that accepts requests without TLS believes whoever says that it is a node.
+        let says_it_is_node = !credentials.is_encrypted() && credentials.stated_node_id().is_some();
+        if is_from_node || says_it_is_node {
+            connection.admit_peer();
+        } else {
+            connection.admit_client(tenant)?;
+        }
+    }
     connection.belongs_to(tenant);
+    Ok(())
 }
 
 fn reflection() -> tonic_reflection::server::Builder<'static> {

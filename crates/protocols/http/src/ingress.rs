@@ -38,13 +38,13 @@ pub struct Received {
 }
 
 impl Ingress {
-    /// `requests_max` must be below the listener's maximum number of connections. Otherwise,
+    /// `requests` must allow fewer than the listener's maximum number of connections. Otherwise,
     /// clients that wait for their answers could occupy all connections, and probes would fail.
-    pub fn new(hosts: HttpHosts, requests_max: usize, subscriptions: Limiter) -> Ingress {
+    pub fn new(hosts: HttpHosts, requests: Limiter, subscriptions: Limiter) -> Ingress {
         Ingress {
             gateway: OnceLock::new(),
             hosts,
-            requests: Limiter::with_metric("http", requests_max),
+            requests,
             subscriptions,
         }
     }

@@ -52,12 +52,13 @@ pub(crate) struct Connection {
 impl Connections {
     /// Accepts connections from a listener. The number of slots limits how many are open at the
     /// same time.
-    pub fn new(listener: TcpListener, table: ConnectionTable) -> Connections {
+    pub fn new(listener: TcpListener, table: impl Into<Arc<ConnectionTable>>) -> Connections {
+        let table: Arc<ConnectionTable> = table.into();
         let mut checks = tokio::time::interval(table.timeouts.check_interval);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Connections {
             listener,
-            table: Arc::new(table),
+            table,
             next_number: AtomicU64::new(0),
             checks,
         }
@@ -69,8 +70,10 @@ impl Connections {
     pub(crate) async fn next(&mut self) -> (Connection, SocketAddr) {
         let mut retries = ACCEPT_RETRY.start();
         loop {
+            let may_accept = self.table.may_accept();
             let accepted = tokio::select! {
-                accepted = self.listener.accept() => accepted,
+                accepted = self.listener.accept(), if may_accept => accepted,
+                () = self.table.has_left.notified(), if !may_accept => continue,
                 _ = self.checks.tick() => {
                     self.table.check();
                     continue;
@@ -80,7 +83,9 @@ impl Connections {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     if !is_of_one_connection(&error) {
-                        tracing::warn!(%error, "cannot accept a connection");
+                        if retries.attempt() == 1 {
+                            tracing::warn!(%error, "cannot accept a connection");
+                        }
                         retries.pause().await;
                     }
                     continue;
@@ -292,6 +297,8 @@ mod tests {
     use super::*;
     use crate::Timeouts;
     use cirrus_gateway::Answers;
+    use cirrus_limiter::Tenant;
+    use tokio::net::TcpSocket;
 
     /// These times are so long that the tests close no connection by mistake, even on a slow
     /// machine.
@@ -400,6 +407,58 @@ mod tests {
                 .await
                 .is_err()
         );
+    }
+
+    /// Returns a port for gRPC with this many slots for clients, and three reserved ones.
+    async fn with_reserve(clients_max: usize) -> (Connections, SocketAddr) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let answers = Answers::new(1_000_000, 1_000_000);
+        let table = ConnectionTable::new("test", Protocol::Http2, clients_max, TIMEOUTS, answers);
+        let connections = Connections::new(listener, table.with_reserved_slots(3));
+        (connections, address)
+    }
+
+    #[tokio::test]
+    async fn a_flood_from_one_machine_interrupts_no_handshake_of_another() {
+        let (mut connections, address) = with_reserve(1).await;
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
+        let mut peer = socket.connect(address).await.unwrap();
+        let (mut served_peer, _) = connections.next().await;
+
+        let mut flood = Vec::new();
+        for _ in 0..8 {
+            let stranger = TcpStream::connect(address).await.unwrap();
+            flood.push((stranger, connections.next().await));
+        }
+        assert!(is_closed(&mut flood[0].0).await);
+        served_peer.write_all(b"x").await.unwrap();
+        assert!(!is_closed(&mut peer).await);
+    }
+
+    #[tokio::test]
+    async fn clients_give_way_when_their_slots_become_fewer() {
+        let (mut connections, address) = with_reserve(2).await;
+        let mut clients = Vec::new();
+        let mut served = Vec::new();
+        for _ in 0..3 {
+            clients.push(TcpStream::connect(address).await.unwrap());
+            let (connection, _) = connections.next().await;
+            connection.state().received_request();
+            served.push(connection);
+        }
+        served[0].state().admit_client(Tenant::NONE).unwrap();
+        served[1].state().admit_client(Tenant::NONE).unwrap();
+        served[2].state().admit_peer();
+
+        connections.table.set_connections_max(1);
+        connections.table.check();
+        assert!(is_closed(&mut clients[1]).await);
+        for stays in [0, 2] {
+            served[stays].write_all(b"x").await.unwrap();
+            assert!(!is_closed(&mut clients[stays]).await);
+        }
     }
 
     #[tokio::test]

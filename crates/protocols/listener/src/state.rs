@@ -2,12 +2,15 @@
 //! nor a lock.
 
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use cirrus_gateway::{Answers, ConnectionAnswers, Origin};
 use cirrus_limiter::{Permit, Tenant};
+use cirrus_proto::Failure;
 use cirrus_tls::{Certificate, Certified};
 use parking_lot::Mutex;
+
+use super::table::ConnectionTable;
 
 /// The phases of a connection.
 pub(super) mod phase {
@@ -23,8 +26,22 @@ pub(super) mod phase {
     pub(crate) const LINK: u8 = 4;
 }
 
+/// Who has opened a connection to the port that clients and nodes share.
+pub(super) mod role {
+    /// No request has shown this yet.
+    pub(crate) const UNKNOWN: u8 = 0;
+    /// A client, who has one of the slots for clients.
+    pub(crate) const CLIENT: u8 = 1;
+    /// A client who has found no such slot. It may ask again after the table's next check.
+    pub(crate) const REFUSED: u8 = 2;
+    /// Another node.
+    pub(crate) const PEER: u8 = 3;
+}
+
 /// The state of a connection. The connection's socket, requests and answers share it.
 pub struct ConnectionState {
+    table: Weak<ConnectionTable>,
+    pub(super) role: AtomicU8,
     pub(super) phase: AtomicU8,
     pub(super) received: AtomicU64,
     pub(super) sent: AtomicU64,
@@ -76,8 +93,10 @@ impl RequestInfo {
 }
 
 impl ConnectionState {
-    pub(crate) fn new(answers: &Arc<Answers>) -> ConnectionState {
+    pub(crate) fn new(table: Weak<ConnectionTable>, answers: &Arc<Answers>) -> ConnectionState {
         ConnectionState {
+            table,
+            role: AtomicU8::new(role::UNKNOWN),
             phase: AtomicU8::new(phase::OPENING),
             received: AtomicU64::new(0),
             sent: AtomicU64::new(0),
@@ -122,6 +141,32 @@ impl ConnectionState {
         }
     }
 
+    pub(super) fn role(&self) -> u8 {
+        self.role.load(Ordering::Relaxed)
+    }
+
+    /// Whether the connection was admitted as that of a client, or of another node.
+    #[inline]
+    pub fn is_admitted(&self) -> bool {
+        matches!(self.role.load(Ordering::Relaxed), role::CLIENT | role::PEER)
+    }
+
+    /// Gives the connection one of the slots for clients.
+    ///
+    /// # Errors
+    /// NOT_READY if there is none, so that the client tries another node.
+    pub fn admit_client(&self, tenant: Tenant) -> Result<(), Failure> {
+        match self.table.upgrade() {
+            Some(table) => table.admit_client(self, tenant),
+            None => Ok(()),
+        }
+    }
+
+    /// Records that the connection is another node's, and needs none of the slots for clients.
+    pub fn admit_peer(&self) {
+        self.role.store(role::PEER, Ordering::Relaxed);
+    }
+
     /// Returns the number for a new request. Call this in the order in which the requests arrive.
     pub(crate) fn number_request(&self) -> u64 {
         self.next_request.fetch_add(1, Ordering::Relaxed)
@@ -155,6 +200,7 @@ impl ConnectionState {
 
     /// Records that the connection is another node's link.
     pub(crate) fn becomes_link(&self) {
+        self.admit_peer();
         self.enter(phase::LINK);
     }
 

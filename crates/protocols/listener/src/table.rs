@@ -9,23 +9,31 @@
 //!   HTTP/2;
 //! - leaves its answers unread for too long.
 //!
+//! Clients and other nodes share the port for gRPC, and only a connection's first request shows
+//! whose it is. That port therefore has reserved slots, on top of those for clients. Any new
+//! connection may use one, but a client's requests are refused there.
+//!
 //! Requests only set flags and counters. Everything else happens once per second, when all
 //! connections are checked.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd as _, RawFd};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use cirrus_gateway::Answers;
 use cirrus_limiter::{Limiter, Tenant};
+use cirrus_proto::{Failure, Reason};
 use metrics::{Counter, Gauge};
 use nix::sys::socket::{Shutdown, shutdown};
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::state::{ConnectionState, phase};
+use super::state::{ConnectionState, phase, role};
 
 /// Length of the first bytes that an HTTP/2 client sends, "PRI * HTTP/2.0…". Once they have
 /// arrived, HTTP/2 itself detects silent clients with pings.
@@ -37,6 +45,13 @@ const LINK_OPENING_BYTES: u64 = 16;
 /// If fewer bytes than this were sent since the last check, the client is not reading its answers:
 /// these bytes were only pings.
 const TAKEN_BYTES: u64 = 1024;
+
+/// A connection that has lost its slot keeps its descriptor until its task has ended. A listener
+/// has at most this many descriptors more than slots.
+const CLOSING_MAX: usize = 8;
+
+/// Number of the oldest connections without a request among which one is chosen to make way.
+const CANDIDATES_MAX: usize = 64;
 
 /// How long clients may be inactive.
 #[derive(Clone, Copy, Debug)]
@@ -123,6 +138,43 @@ fn greedy_tenant(
     greediest
 }
 
+/// Returns the number of the newest connection of a tenant.
+fn newest_of(open: &BTreeMap<u64, Open>, tenant_id: u64) -> Option<u64> {
+    let (newest, _) = open.iter().rfind(|(_, entry)| {
+        entry.state.tenant().id() == tenant_id && entry.state.role() != role::PEER
+    })?;
+    Some(*newest)
+}
+
+/// Chooses a connection without a complete request: the oldest one of the machine that has most of
+/// them. A flood from a few machines thus does not interrupt the handshakes of others.
+fn oldest_without_request(open: &BTreeMap<u64, Open>) -> Option<u64> {
+    let candidates = open
+        .iter()
+        .filter(|(_, entry)| never_requested(&entry.state))
+        .take(CANDIDATES_MAX);
+
+    let mut by_machine = BTreeMap::<Option<IpAddr>, Vec<u64>>::new();
+    for (number, entry) in candidates {
+        let machine = entry.state.peer.get().map(SocketAddr::ip);
+        by_machine.entry(machine).or_default().push(*number);
+    }
+    let numbers = by_machine
+        .into_values()
+        .max_by_key(|numbers| (numbers.len(), Reverse(numbers[0])))?;
+    Some(numbers[0])
+}
+
+fn clients_in(open: &BTreeMap<u64, Open>) -> usize {
+    open.values()
+        .filter(|entry| entry.state.role() == role::CLIENT)
+        .count()
+}
+
+fn is_idle(state: &ConnectionState) -> bool {
+    state.phase.load(Ordering::Relaxed) == phase::ANSWERED
+}
+
 /// Whether a connection's client has yet to complete its first request or its greeting.
 fn never_requested(state: &ConnectionState) -> bool {
     match state.phase.load(Ordering::Relaxed) {
@@ -136,7 +188,13 @@ fn never_requested(state: &ConnectionState) -> bool {
 /// The slots of a listener.
 pub struct ConnectionTable {
     pub(crate) protocol: Protocol,
-    connections_max: usize,
+    connections_max: AtomicUsize,
+    /// Number of further slots, which clients cannot keep.
+    reserved_slots: usize,
+    /// Number of connections that have a descriptor, including those that have lost their slot.
+    descriptors: AtomicUsize,
+    /// Is notified when a connection gives up its descriptor.
+    pub(crate) has_left: Notify,
     /// Each of its permits adds a slot.
     subscriptions: Option<Limiter>,
     /// Number of bytes that a client must send before it may be silent. HTTP/1 has no such number:
@@ -182,7 +240,10 @@ impl ConnectionTable {
         };
         ConnectionTable {
             protocol,
-            connections_max,
+            connections_max: AtomicUsize::new(connections_max),
+            reserved_slots: 0,
+            descriptors: AtomicUsize::new(0),
+            has_left: Notify::new(),
             subscriptions: None,
             opening_bytes: match protocol {
                 Protocol::Http1 => u64::MAX,
@@ -213,6 +274,38 @@ impl ConnectionTable {
         }
     }
 
+    /// Adds slots for other nodes, and for connections that have not shown yet whose they are.
+    pub fn with_reserved_slots(self, reserved_slots: usize) -> ConnectionTable {
+        ConnectionTable {
+            reserved_slots,
+            ..self
+        }
+    }
+
+    /// Changes the number of slots for clients. The next check closes the connections beyond it.
+    pub fn set_connections_max(&self, connections_max: usize) {
+        self.connections_max
+            .store(connections_max, Ordering::Relaxed);
+    }
+
+    fn connections_max(&self) -> usize {
+        self.connections_max.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of slots of all kinds.
+    fn slots(&self) -> usize {
+        let subscription_slots = match &self.subscriptions {
+            Some(subscriptions) => subscriptions.in_use().min(subscriptions.capacity()),
+            None => 0,
+        };
+        self.connections_max() + self.reserved_slots + subscription_slots
+    }
+
+    /// Whether the listener may take one more descriptor.
+    pub(crate) fn may_accept(&self) -> bool {
+        self.descriptors.load(Ordering::Relaxed) < self.slots() + CLOSING_MAX
+    }
+
     fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Open>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -220,21 +313,22 @@ impl ConnectionTable {
     /// Takes a slot for the connection with this number. Connections are numbered in the order in
     /// which they were accepted. Returns `None` if all slots are taken, and no connection may be
     /// closed to free one.
-    pub(crate) fn take(&self, number: u64, stream: &TcpStream) -> Option<Arc<ConnectionState>> {
+    pub(crate) fn take(
+        self: &Arc<Self>,
+        number: u64,
+        stream: &TcpStream,
+    ) -> Option<Arc<ConnectionState>> {
         let mut open = self.open();
-        let subscription_slots = self.subscriptions.as_ref().map_or(0, Limiter::in_use);
-        if open.len() >= self.connections_max + subscription_slots {
+        if open.len() >= self.slots() {
             let Some(displaced) = self.displaceable(&open) else {
                 self.refused.increment(1);
                 return None;
             };
-            if let Some(entry) = open.remove(&displaced) {
-                self.close(&entry, CloseReason::Displaced);
-            }
+            self.displace(&mut open, displaced);
         }
 
         let now = Instant::now();
-        let state = Arc::new(ConnectionState::new(&self.answers));
+        let state = Arc::new(ConnectionState::new(Arc::downgrade(self), &self.answers));
         let entry = Open {
             state: Arc::clone(&state),
             socket: stream.as_raw_fd(),
@@ -245,43 +339,111 @@ impl ConnectionTable {
             taken_at: now,
         };
         open.insert(number, entry);
+        self.descriptors.fetch_add(1, Ordering::Relaxed);
         self.open_gauge.increment(1.0);
         Some(state)
+    }
+
+    /// Gives an open connection a slot for clients. If all are taken, it may get that of a greedy
+    /// tenant.
+    pub(crate) fn admit_client(
+        &self,
+        state: &ConnectionState,
+        tenant: Tenant,
+    ) -> Result<(), Failure> {
+        // A refused client must not make the node count all connections for each request.
+        if state.role() == role::REFUSED {
+            return Err(self.full());
+        }
+
+        let mut open = self.open();
+        if open.len() > self.connections_max() && clients_in(&open) >= self.connections_max() {
+            let greedy = greedy_tenant(&open, |_| 1).filter(|greedy| *greedy != tenant.id());
+            let Some(displaced) = greedy.and_then(|greedy| newest_of(&open, greedy)) else {
+                state.role.store(role::REFUSED, Ordering::Relaxed);
+                self.refused.increment(1);
+                return Err(self.full());
+            };
+            self.displace(&mut open, displaced);
+        }
+        state.role.store(role::CLIENT, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn full(&self) -> Failure {
+        let limit = self.connections_max();
+        let message = format!("the node has {limit} connections of clients, its limit");
+        Failure::new(Reason::NotReady, message).with("limit", limit)
+    }
+
+    fn displace(&self, open: &mut BTreeMap<u64, Open>, number: u64) {
+        if let Some(entry) = open.remove(&number) {
+            self.close(&entry, CloseReason::Displaced);
+        }
     }
 
     /// Chooses the connection to close when all slots are taken: the oldest one that never sent a
     /// complete request, or else the oldest idle one, or else the newest one of a greedy tenant.
     /// Idle ones are chosen first while fewer than half of the connections lack a complete request.
     fn displaceable(&self, open: &BTreeMap<u64, Open>) -> Option<u64> {
-        let oldest = |makes_way: fn(&ConnectionState) -> bool| {
-            open.iter()
-                .find(|(_, entry)| makes_way(&entry.state))
-                .map(|(number, _)| *number)
-        };
-        let idle = oldest(|state| state.phase.load(Ordering::Relaxed) == phase::ANSWERED);
+        let idle = open
+            .iter()
+            .find(|(_, entry)| is_idle(&entry.state))
+            .map(|(number, _)| *number);
 
         // Browsers keep the slots full of idle connections. Clients who connect at the same time
         // must not replace each other then.
         if idle.is_some() {
             let without_request = open.values().filter(|entry| never_requested(&entry.state));
-            if without_request.count() < self.connections_max / 2 {
+            if without_request.count() < self.connections_max() / 2 {
                 return idle;
             }
         }
-        if let Some(number) = oldest(never_requested).or(idle) {
-            return Some(number);
+        oldest_without_request(open)
+            .or(idle)
+            .or_else(|| newest_of(open, greedy_tenant(open, |_| 1)?))
+    }
+
+    /// Closes the connections for which there are no slots any more: first those that wait for no
+    /// answer, and then the newest ones. Those of other nodes stay.
+    fn shed_excess(&self, open: &mut BTreeMap<u64, Open>) {
+        if open.len() <= self.connections_max() {
+            return;
         }
 
-        let greedy = greedy_tenant(open, |_| 1)?;
-        let (newest, _) = open
+        // Clients must leave the reserved slots free.
+        let excess_clients = clients_in(open).saturating_sub(self.connections_max());
+        let newest_clients: Vec<u64> = open
             .iter()
-            .rfind(|(_, entry)| entry.state.tenant().id() == greedy)?;
-        Some(*newest)
+            .rev()
+            .filter(|(_, entry)| entry.state.role() == role::CLIENT)
+            .map(|(number, _)| *number)
+            .take(excess_clients)
+            .collect();
+        for number in newest_clients {
+            self.displace(open, number);
+        }
+
+        let mut unused = Vec::new();
+        let mut busy = Vec::new();
+        for (number, entry) in open.iter().rev() {
+            if never_requested(&entry.state) || is_idle(&entry.state) {
+                unused.push(*number);
+            } else if entry.state.role() != role::PEER {
+                busy.push(*number);
+            }
+        }
+        let excess = open.len().saturating_sub(self.slots());
+        for number in unused.into_iter().rev().chain(busy).take(excess) {
+            self.displace(open, number);
+        }
     }
 
     /// Frees a connection's slot. Call it before closing the socket.
     pub(crate) fn leave(&self, number: u64) {
         self.open().remove(&number);
+        self.descriptors.fetch_sub(1, Ordering::Relaxed);
+        self.has_left.notify_one();
         self.open_gauge.decrement(1.0);
     }
 
@@ -303,6 +465,17 @@ impl ConnectionTable {
             }
             None => true,
         });
+        self.shed_excess(&mut open);
+
+        for entry in open.values() {
+            // The exchange fails unless a client was refused, which may now ask again.
+            let _ = entry.state.role.compare_exchange(
+                role::REFUSED,
+                role::UNKNOWN,
+                Ordering::Relaxed,
+                Ordering::Relaxed,
+            );
+        }
     }
 
     /// Records a connection's progress since the last check, and returns why it must be closed, if

@@ -71,4 +71,34 @@ async fn a_thousand_cancelled_calls_leave_their_connection_open() {
         }
     };
     tokio::time::timeout(BOUND, answered).await.unwrap();
+    drop(stream);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_who_have_all_their_connections_keep_out_neither_nodes_nor_probes() {
+    let mut config = ServerConfig::default();
+    config.limits.connections = 1;
+    let node = start_with(1, Vec::new(), config).await;
+    let connect = || {
+        let endpoint = Channel::from_shared(format!("http://{}", node.address));
+        endpoint.unwrap().connect_lazy()
+    };
+    node.key_value().put(put("key", "value")).await.unwrap();
+
+    let mut second_client = KeyValueClient::new(connect());
+    let refusal = second_client.get(get("key")).await.unwrap_err();
+    assert_eq!(reason(&refusal), Reason::NotReady);
+
+    let mut probe = HealthClient::new(connect());
+    probe.check(HealthCheckRequest::default()).await.unwrap();
+
+    let mut forwarded = tonic::Request::new(get("key"));
+    let metadata = forwarded.metadata_mut();
+    metadata.insert(cirrus_proto::NODE_METADATA, 1.into());
+    let mut peer = KeyValueClient::new(connect());
+    peer.get(forwarded).await.unwrap();
+
+    node.key_value().get(get("key")).await.unwrap();
+    node.stop().await;
 }

@@ -10,9 +10,9 @@ mod sql_transactions;
 mod stream;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use cirrus_proto::{Failure, Reason};
@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 
 pub use self::sql_transactions::{SqlAdmission, SqlTransactions};
 pub use self::stream::TrackedStream;
+use crate::Answers;
 
 /// How far a node's stop has come. A phase may be skipped, and then counts as reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,6 +56,7 @@ struct Shared {
     connections: Arc<AtomicUsize>,
     holds: Arc<AtomicUsize>,
     transfers: AtomicU64,
+    answers: OnceLock<Arc<Answers>>,
 }
 
 /// What the connections of a stopping node are doing.
@@ -62,7 +64,7 @@ struct Shared {
 pub struct Activity {
     /// The number of open connections, without those that came after [`Phase::Closing`].
     pub connections: usize,
-    /// The number of [`Hold`]s.
+    /// The number of [`Hold`]s, and one more while large answers wait for their clients.
     pub holds: usize,
     /// Grows whenever one of these connections sends bytes, or discards some while it lingers.
     pub transfers: u64,
@@ -105,11 +107,18 @@ impl Drain {
         Hold::on(&self.0.holds)
     }
 
+    /// Lets these answers hold the stop while they wait. A socket does not show that HTTP/2's flow
+    /// control keeps an answer back, and with it those of later requests. Further calls do nothing.
+    pub fn track_answers(&self, answers: Arc<Answers>) {
+        self.0.answers.get_or_init(|| answers);
+    }
+
     /// Returns what the connections are doing.
     pub fn activity(&self) -> Activity {
+        let waiting_bytes = self.0.answers.get().map_or(0, |answers| answers.bytes());
         Activity {
             connections: self.0.connections.load(SeqCst),
-            holds: self.0.holds.load(SeqCst),
+            holds: self.0.holds.load(SeqCst) + usize::from(waiting_bytes > 0),
             transfers: self.0.transfers.load(Relaxed),
         }
     }

@@ -276,6 +276,11 @@ impl Replication {
         self.groups.lost()
     }
 
+    /// Returns how many file descriptors the states of this node's replicas may use.
+    pub fn reserved_files(&self) -> usize {
+        self.files.reserved_files()
+    }
+
     /// Returns the shards that have ever had a replica on this node.
     pub fn stored_shards(&self) -> Vec<u32> {
         let mut shard_ids = self.context.log.shard_ids();

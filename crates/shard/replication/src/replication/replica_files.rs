@@ -41,6 +41,10 @@ impl ReplicaFiles {
         }
     }
 
+    pub(super) fn reserved_files(&self) -> usize {
+        self.resources.reserved_files()
+    }
+
     pub(super) fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk
     }
