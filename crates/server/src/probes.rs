@@ -16,11 +16,13 @@ use cirrus_http::Routes;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::watch;
 
+use crate::lifecycle::liveness::Stuck;
 use crate::lifecycle::readiness::State;
 
 #[derive(Clone)]
 pub(crate) struct Pages {
     state: watch::Receiver<State>,
+    stuck: watch::Receiver<Stuck>,
     recorder: PrometheusHandle,
 }
 
@@ -31,8 +33,17 @@ pub(crate) fn routes() -> Routes<Pages> {
         .get("/readyz", ready)
 }
 
-pub(crate) fn router(state: watch::Receiver<State>, recorder: PrometheusHandle) -> Router {
-    routes().into_router().with_state(Pages { state, recorder })
+pub(crate) fn router(
+    state: watch::Receiver<State>,
+    stuck: watch::Receiver<Stuck>,
+    recorder: PrometheusHandle,
+) -> Router {
+    let pages = Pages {
+        state,
+        stuck,
+        recorder,
+    };
+    routes().into_router().with_state(pages)
 }
 
 async fn metrics(Shared(pages): Shared<Pages>) -> impl IntoResponse {
@@ -43,6 +54,12 @@ async fn metrics(Shared(pages): Shared<Pages>) -> impl IntoResponse {
 }
 
 async fn live(Shared(pages): Shared<Pages>) -> (StatusCode, String) {
+    if let Some(reason) = &*pages.stuck.borrow() {
+        return (
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("stuck: {reason}\n"),
+        );
+    }
     match pages.state.borrow().fault() {
         None => (StatusCode::OK, "ok\n".to_owned()),
         Some(fault) => (
@@ -113,8 +130,10 @@ mod tests {
     #[tokio::test]
     async fn probes_follow_the_nodes_state_and_metrics_are_prometheus_text() {
         let (state, seen) = watch::channel(State::Starting);
+        let stuck = watch::Sender::new(None);
         let address = start(router(
             seen,
+            stuck.subscribe(),
             crate::telemetry::metrics::recorder().unwrap().clone(),
         ))
         .await;
@@ -145,6 +164,10 @@ mod tests {
                 "{next:?}: {answer}"
             );
         }
+        stuck.send_replace(Some("the log".to_owned()));
+        let answer = fetch(address, "/livez").await;
+        assert!(answer.contains("503") && answer.contains("stuck: the log"));
+
         let metrics = fetch(address, "/metrics").await;
         assert!(metrics.contains("text/plain; version=0.0.4"), "{metrics}");
         assert!(

@@ -16,7 +16,7 @@ use cirrus_security_admin::SecurityConfig;
 use cirrus_tls::Tls;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tonic_health::server::HealthReporter;
 
@@ -25,11 +25,10 @@ use crate::descriptors::Descriptors;
 use crate::error::ServeError;
 use crate::lifecycle::running::Running;
 use crate::lifecycle::stop::{AfterStop, Stop};
-use crate::lifecycle::{certificate, readiness, restart, supervisor};
+use crate::lifecycle::{certificate, liveness, readiness, restart, supervisor};
 use crate::telemetry::traces::Traces;
 use crate::telemetry::{logging, metrics};
 use crate::{memcached, peers, probes, redis};
-
 
 /// Runs a node until the first of the `stop_requests` arrives. After that, pauses for load
 /// balancers, hands over the node's leadership, finishes its requests, and stops it. A second
@@ -90,6 +89,8 @@ pub async fn run(
     background.spawn(reopening);
     background.spawn(metrics::drain_samples(recorder.clone()));
     background.spawn(supervisor::follow(stop.state.subscribe()));
+    let stuck = watch::Sender::new(None);
+    background.spawn(supervisor::feed_watchdog(stuck.subscribe()));
 
     // Start the HTTP listener first, so that it answers probes while storage is being opened.
     let http_connections = Connections::new(http_listener, descriptors.http.clone());
@@ -98,7 +99,7 @@ pub async fn run(
         descriptors.http_requests.clone(),
         descriptors.subscriptions.clone(),
     ));
-    let router = probes::router(stop.state.subscribe(), recorder.clone())
+    let router = probes::router(stop.state.subscribe(), stuck.subscribe(), recorder.clone())
         .merge(cross_origin_router(&ingress, &config.http_origins))
         .merge(console::router(Console {
             files: console,
@@ -132,6 +133,7 @@ pub async fn run(
     restart::force_after_timeout(node.evaluators().quarantine(), stop.state.subscribe());
     let follow_readiness =
         readiness::follow(Arc::clone(&node), stop.state.clone(), stop.streams.clone());
+    background.spawn(liveness::follow(node.replication().clone(), stuck));
     let health = HealthReporter::new();
     background.spawn(readiness::report(stop.state.subscribe(), health.clone()));
 
@@ -171,10 +173,8 @@ pub async fn run(
         running.gateway.clone(),
         accepted_links,
     ));
-    let connections = Connections::new(
-        grpc_listener,
-        descriptors.add_port("grpc", Protocol::Http2),
-    );
+    let connections =
+        Connections::new(grpc_listener, descriptors.add_port("grpc", Protocol::Http2));
     background.spawn(descriptors.follow(node.replication().clone()));
     let accepted = connections.into_stream(Some(links), tls.clone());
 

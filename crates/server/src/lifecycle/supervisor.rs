@@ -5,7 +5,10 @@
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 
+use super::liveness::Stuck;
 use super::readiness::State;
+
+const WATCHDOG_MESSAGES_PER_TIMEOUT: u32 = 10;
 
 /// Reports that the node has started: its storage is open, and it listens. This report must not
 /// wait until the node is ready to serve requests. That may depend on other nodes, and systemd
@@ -27,6 +30,20 @@ pub(crate) async fn follow(mut state: watch::Receiver<State>) {
         if state.changed().await.is_err() {
             return;
         }
+    }
+}
+
+/// Tells the process manager regularly that the node is not stuck, if it has asked for that
+/// (`WatchdogSec=`).
+pub(crate) async fn feed_watchdog(stuck: watch::Receiver<Stuck>) {
+    let Some(timeout) = sd_notify::watchdog_enabled() else {
+        return;
+    };
+    loop {
+        if stuck.borrow().is_none() {
+            notify(&[NotifyState::Watchdog]);
+        }
+        tokio::time::sleep(timeout / WATCHDOG_MESSAGES_PER_TIMEOUT).await;
     }
 }
 

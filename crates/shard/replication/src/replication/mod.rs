@@ -304,6 +304,13 @@ impl Replication {
         &self.context.timer_notice
     }
 
+    /// Returns the number of the log's last record, if changes wait to be written after it.
+    pub fn busy_log_position(&self) -> Option<u64> {
+        let log = &self.context.log;
+        let is_busy = log.waits_for() > Duration::ZERO;
+        is_busy.then(|| log.last_record())
+    }
+
     /// Returns the reason why the node cannot continue, if it failed.
     pub fn failed(&self) -> Option<String> {
         if let Some(failure) = self.restarts.failure() {

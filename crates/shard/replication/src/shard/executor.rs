@@ -45,6 +45,7 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use cirrus_kv::{Overlay, ShardHead, revisions};
@@ -93,6 +94,8 @@ pub(crate) struct Executor {
     pub(crate) wakes_at: Option<Instant>,
     pub(crate) timer_notice: Arc<tokio::sync::Notify>,
     pub(crate) metrics: ExecutorMetrics,
+    /// Counts the executor's rounds and batches, which shows that it is not stuck.
+    pub(crate) steps: Arc<AtomicU64>,
 }
 
 /// The metrics of an executor.
@@ -131,6 +134,7 @@ impl Executor {
             // Yield once, so that other ready tasks run and sockets are polled: this way, commands
             // that arrive together are also evaluated together.
             tokio::task::yield_now().await;
+            self.steps.fetch_add(1, Ordering::Relaxed);
             let flow = self.handle_messages(message, &mut leadership, &mut scheduler);
             if flow.is_break() {
                 return;
@@ -343,6 +347,7 @@ impl Executor {
             let (input, batch) = self.evaluation.next_batch(input).await?;
             leading = input.leading;
             scheduler = input.scheduler;
+            self.steps.fetch_add(1, Ordering::Relaxed);
 
             // There is nothing to propose if each command was deferred, or has its answer already.
             let Some(first_command) = &batch.first_command else {

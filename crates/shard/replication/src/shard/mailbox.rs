@@ -251,6 +251,11 @@ impl Mailbox {
         let _ = self.sender.send(message);
     }
 
+    /// Whether the executor is gone.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+
     /// Waits until the executor is gone.
     pub(crate) async fn closed(&self) {
         self.sender.closed().await;

@@ -34,6 +34,7 @@ mod writes;
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{Leadership, OwnSlots};
@@ -66,7 +67,7 @@ use crate::shard::history::History;
 use crate::shard::leader_contact::announce;
 use crate::shard::lifecycle::Lifecycle;
 use crate::shard::load::Load;
-use crate::shard::mailbox::Mailbox;
+use crate::shard::mailbox::{Mailbox, Message};
 use crate::shard::read_index::{LedShard, ReadIndex};
 use crate::shard::scheduler::Scheduler;
 use crate::shard::sleep::Sleep;
@@ -111,6 +112,7 @@ pub struct Shard {
     leader: watch::Receiver<LeaderView>,
     caught_up_index: CaughtUpIndex,
     lifecycle: Lifecycle,
+    executor_steps: Arc<AtomicU64>,
     divergence: Divergence,
     open: OpenIds,
     quiescence: Quiescence,
@@ -271,7 +273,9 @@ impl Shard {
             wakes_at: None,
             timer_notice: context.timer_notice.clone(),
             metrics: ExecutorMetrics::new(shard_id),
+            steps: Arc::default(),
         };
+        let executor_steps = executor.steps.clone();
 
         let leader = track_leader(
             context, shard_id, replica_id, &group, &mailbox, &sleep, &elections,
@@ -315,6 +319,7 @@ impl Shard {
             leader,
             caught_up_index,
             lifecycle,
+            executor_steps,
             divergence: Divergence::default(),
             open,
             quiescence: Quiescence::default(),
@@ -325,6 +330,17 @@ impl Shard {
     /// Returns the shard's id.
     pub fn id(&self) -> u32 {
         self.id
+    }
+
+    /// Returns how many steps the executor has taken, and makes it take another one. The number
+    /// thus grows from call to call, unless the executor is stuck. `None` if it has ended.
+    pub fn probe_executor(&self) -> Option<u64> {
+        if self.mailbox.is_closed() {
+            return None;
+        }
+        let steps = self.executor_steps.load(Ordering::Relaxed);
+        self.mailbox.tell(Message::Due);
+        Some(steps)
     }
 
     /// Returns the replica's id within its group, which is never reused.
