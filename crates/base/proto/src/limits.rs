@@ -58,9 +58,9 @@ pub struct Limits {
     /// Whether a caller or a user that keeps others waiting with slow or many requests must wait
     /// for them in turn.
     pub fair_shares: bool,
-    /// Maximum number of open gRPC connections. Above it, a new connection replaces one that has
-    /// not sent a complete request. If there is no such connection, the new one is closed
-    /// immediately. The HTTP port holds as many live queries and watches.
+    /// Maximum number of clients' connections on each port for gRPC, Redis and memcached. Above it,
+    /// a new connection replaces one that has not sent a complete request. If there is no such
+    /// connection, the new one is refused. The HTTP port holds as many live queries and watches.
     pub connections: usize,
     /// Maximum number of open requests on one connection (HTTP/2 streams).
     pub streams_per_connection: u32,
