@@ -44,6 +44,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Users of shard {{ $labels.shard }} wait for a transaction whose first shard does not answer. See `cirrus status`."
+      - alert: CirrusOverloaded
+        expr: sum by (job, instance) (rate(cirrus_requests_shed_total[1m])) + sum by (job, instance) (rate(cirrus_requests_too_late_total[1m])) > 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} refuses requests that it could not answer in time. Send less, split the busy shard, or use `cirrus cluster add`."
       - alert: CirrusDiskFilling
         expr: cirrus_disk_free_bytes / cirrus_disk_size_bytes < 0.2
         for: 5m

@@ -20,15 +20,23 @@
 //! What nobody gives back, such as a cursor, cannot have a permit. A [`FairCache`] keeps it, and
 //! evicts from the tenant who has most. Work that should wait instead of being refused takes its
 //! permit from a [`FairSemaphore`].
+//!
+//! Time is bounded, too. A [`Backlog`] refuses the requests that would wait beyond their deadlines,
+//! and a [`ServiceTime`] those that have waited too long to end before them.
 
+mod backlog;
 mod cache;
 mod holdings;
 mod limiter;
+mod recent_median;
 mod semaphore;
+mod service_time;
 mod shares;
 mod tenant;
 
+pub use backlog::{Admitted, Backlog, Departure, Overload};
 pub use cache::FairCache;
 pub use limiter::{Limiter, Permit, Reservation, SteppedAside};
 pub use semaphore::{FairPermit, FairSemaphore};
+pub use service_time::ServiceTime;
 pub use tenant::Tenant;

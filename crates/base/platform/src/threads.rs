@@ -15,6 +15,8 @@ use crate::cpu_clock;
 thread_local! {
     /// In a simulation, returns how long the next blocking work takes.
     static DELAY: Cell<Option<fn() -> Duration>> = const { Cell::new(None) };
+    /// In a simulation of overload, how long a shard takes to evaluate a command.
+    static COMMAND_TIME: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
 /// Makes everything that this thread starts run on this thread. `delay` returns how long the next
@@ -34,6 +36,18 @@ pub async fn simulated_delay() {
     if let Some(delay) = DELAY.get() {
         tokio::time::sleep(delay()).await;
     }
+}
+
+/// Gives all simulated shards a capacity, by letting each command take this long. With `None`,
+/// commands take no time again. Only the simulator calls this.
+pub fn simulate_command_time(time: Option<Duration>) {
+    COMMAND_TIME.set(time);
+}
+
+/// Returns how long a shard must pretend to evaluate each command; `None` in a real process.
+#[inline]
+pub fn simulated_command_time() -> Option<Duration> {
+    COMMAND_TIME.get()
 }
 
 /// Runs `work` on a thread for blocking work. It runs to its end, even if the result is dropped.

@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 use crate::attempt::{Attempt, Ending};
 use crate::completion::{Completion, Unfinished};
-use crate::home_queue::HomeQueue;
+use crate::concurrency::ConcurrencyLimit;
+use crate::home_queue::{HomeQueue, Ticket};
 use crate::progress::{Progress, RestartCause, describe_metrics};
 
 /// How long a transaction pauses after a shard has failed to answer.
@@ -33,6 +34,7 @@ pub struct Coordinator {
     replication: Arc<Replication>,
     completion: Completion,
     queue: HomeQueue,
+    concurrency: ConcurrencyLimit,
 }
 
 impl Coordinator {
@@ -52,6 +54,7 @@ impl Coordinator {
             replication: replication.clone(),
             completion: Completion::new(router),
             queue: HomeQueue::default(),
+            concurrency: ConcurrencyLimit::new(),
         });
         if let Some(handovers) = replication.take_handovers() {
             tasks.spawn("coordinating transactions", coordinator.serve(handovers));
@@ -94,8 +97,9 @@ impl Coordinator {
         join_all(completions).await;
     }
 
-    /// Waits for the turn of the command's user, if it has one, and then runs the transaction.
-    /// Returns the client's answer. Leaves the attempts that may still hold locks in `unfinished`.
+    /// Waits for the turn of the command's user and for a place among the running transactions, and
+    /// then runs the transaction. Returns the client's answer. Leaves the attempts that may still
+    /// hold locks in `unfinished`.
     async fn decide(
         &self,
         home: &Shard,
@@ -103,11 +107,29 @@ impl Coordinator {
         progress: &mut Progress,
         unfinished: &mut Vec<Unfinished>,
     ) -> CommandResult {
+        let ticket = self.wait_for_user(home, handover, progress).await?;
+        let place = self.concurrency.acquire(handover).await?;
+
+        // Boxed, since each future that wraps this large one would hold another copy of it.
+        let attempts = Box::pin(self.try_until_deadline(home, handover, progress, unfinished));
+        let attempts = place.hold_during(attempts);
+        match ticket {
+            Some(ticket) => ticket.hold_during(attempts).await,
+            None => attempts.await,
+        }
+    }
+
+    /// Waits until the earlier transactions of the command's user have had their turns. Returns
+    /// `None` if the command has no user.
+    async fn wait_for_user(
+        &self,
+        home: &Shard,
+        handover: &Handover,
+        progress: &mut Progress,
+    ) -> Result<Option<Ticket<'_>>, Failure> {
         let user = describe(handover.command()).scope().user();
         if user.is_empty() {
-            return self
-                .try_until_deadline(home, handover, progress, unfinished)
-                .await;
+            return Ok(None);
         }
 
         let mut ticket = self.queue.join(user);
@@ -123,9 +145,7 @@ impl Coordinator {
                 "for earlier transactions of the same user".to_owned()
             });
         }
-
-        let attempts = self.try_until_deadline(home, handover, progress, unfinished);
-        ticket.hold_during(attempts).await
+        Ok(Some(ticket))
     }
 
     /// Makes attempts until one has an answer, or the deadline passes. Leaves those that may still

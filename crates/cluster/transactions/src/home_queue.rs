@@ -8,6 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
+use crate::concurrency::hold_at_most;
+
 /// A transaction that takes longer probably waits for a shard without a leader, which the user's
 /// next ones may not need.
 const TURN_MAX: Duration = Duration::from_millis(250);
@@ -57,13 +59,7 @@ impl Ticket<'_> {
     /// Does a transaction's work, and keeps the turn meanwhile. After [`TURN_MAX`], gives up the
     /// turn and finishes the work without it.
     pub(crate) async fn hold_during<T>(self, work: impl Future<Output = T>) -> T {
-        let mut work = std::pin::pin!(work);
-        if let Ok(outcome) = tokio::time::timeout(TURN_MAX, &mut work).await {
-            return outcome;
-        }
-
-        drop(self);
-        work.await
+        hold_at_most(self, TURN_MAX, work).await
     }
 }
 

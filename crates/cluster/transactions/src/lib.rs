@@ -2,9 +2,9 @@
 //! ([decision 73](../../../../docs/decisions/0073-transactions-across-shards.md)).
 //!
 //! ```text
-//! a shard's executor ── Handover ─► coordinator ─► home_queue ─► attempt: Lock, run, Lock, run, … ─► the client's answer
-//!                                                                   │
-//! stored locks and commit records ─► resolver ───────────────► completion: Resolve, Release, ForgetCommit
+//! a shard's executor ── Handover ─► coordinator ─► home_queue ─► concurrency ─► attempt: Lock, run, Lock, run, … ─► the client's answer
+//!                                                                                  │
+//! stored locks and commit records ─► resolver ──────────────────────────────► completion: Resolve, Release, ForgetCommit
 //! ```
 //!
 //! `cirrus-kv` owns what the shards store, and `cirrus-replication` decides who waits for a lock.
@@ -20,6 +20,7 @@
 
 mod attempt;
 mod completion;
+mod concurrency;
 mod coordinator;
 mod home_queue;
 mod progress;

@@ -54,6 +54,17 @@ fn install() -> Result<PrometheusHandle, BuildError> {
         "cirrus_share_refusals_total",
         "Requests whose turn did not come in time"
     );
+    metrics::describe_counter!(
+        "cirrus_requests_shed_total",
+        "Requests that were refused on arrival, since their shard is overloaded"
+    );
+    metrics::describe_counter!(
+        "cirrus_requests_too_late_total",
+        "Requests that were not begun, since they would have ended after their deadlines"
+    );
+    // An alert on their rates needs the values before the first refusal.
+    metrics::counter!("cirrus_requests_shed_total", "kind" => "command").increment(0);
+    metrics::counter!("cirrus_requests_too_late_total", "queue" => "shard").increment(0);
     metrics::describe_gauge!(
         "cirrus_certificate_expiry_timestamp_seconds",
         "When the node's certificate expires, in Unix seconds"

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | this one | runs commands and queries, here or by forwarding them |
 //! | `leaders` | finds a shard's leader, and waits for one during an election |
+//! | `load_shedding` | refuses the requests that would not be answered in time |
 //! | `shard_map`, `command_shard` | find the shard of a key or a command, and follow splits |
 //! | `catalog` | asks and changes the catalog, and makes all shards require a change |
 //!
@@ -14,6 +15,7 @@
 mod catalog;
 pub(crate) mod command_shard;
 mod leaders;
+mod load_shedding;
 mod shard_map;
 
 use std::sync::atomic::AtomicBool;
@@ -38,6 +40,7 @@ use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 
 use self::leaders::LeaderHints;
+use self::load_shedding::{LoadShedder, Refusal, UnderWay};
 use crate::peers::PeerClient;
 use crate::view::ClusterView;
 
@@ -116,6 +119,7 @@ pub struct Router {
     /// Made when it is first needed after the node has joined a cluster.
     map: OnceLock<RwLock<Arc<ShardMap>>>,
     hints: LeaderHints,
+    shedder: LoadShedder,
     /// Whether to refuse requests to shards without a leader.
     is_stopping: AtomicBool,
 }
@@ -135,6 +139,7 @@ impl Router {
             peers: peers.clone(),
             map: OnceLock::new(),
             hints: LeaderHints::default(),
+            shedder: LoadShedder::default(),
             is_stopping: AtomicBool::new(false),
         })
     }
@@ -210,6 +215,8 @@ impl Router {
         deadline: Instant,
         may_forward: bool,
     ) -> Result<Routed<Executed>, Failure> {
+        let mut under_way = self.admit_unless_overloaded(shard_id, &command, deadline)?;
+
         let command = Arc::new(command);
         loop {
             let route = self
@@ -225,6 +232,9 @@ impl Router {
                         .await
                 }
             };
+            if let Some(under_way) = &mut under_way {
+                under_way.note_outcome(&attempt);
+            }
 
             // `follow_split` and `pause_before_retry` fail if a retry is unsafe or pointless.
             match attempt {
@@ -241,6 +251,26 @@ impl Router {
                 }
             }
         }
+    }
+
+    /// Refuses a client's command if the shard would not answer it in time.
+    fn admit_unless_overloaded(
+        &self,
+        shard_id: u32,
+        command: &Command,
+        deadline: Instant,
+    ) -> Result<Option<UnderWay<'_>>, Failure> {
+        let refusal = match self.shedder.admit_command(shard_id, command, deadline) {
+            Ok(under_way) => return Ok(under_way),
+            Err(refusal) => refusal,
+        };
+
+        // A repeated request has taken effect, and only needs its stored reply.
+        let replica = self.replication.shard(shard_id);
+        if replica.is_some_and(|shard| shard.has_reply_in_memory(command)) {
+            return Ok(None);
+        }
+        Err(refusal.into_failure())
     }
 
     /// On the leader: checks that the command may run, waits for its caller's share, and passes it
@@ -370,6 +400,10 @@ impl Router {
         may_forward: bool,
     ) -> Result<Routed<QueryResult>, Failure> {
         self.cluster.check_not_restoring(None)?;
+        let mut under_way = self
+            .shedder
+            .admit_query(shard_id, query, deadline)
+            .map_err(Refusal::into_failure)?;
 
         let consistency = query.consistency();
         let is_here = |shard: &Shard| may_read(shard, consistency);
@@ -385,6 +419,9 @@ impl Router {
                     self.forward_query(leader, shard_id, query, deadline).await
                 }
             };
+            if let Some(under_way) = &mut under_way {
+                under_way.note_outcome(&attempt);
+            }
 
             // `follow_split` and `pause_before_retry` fail if a retry is pointless.
             match attempt {
@@ -403,8 +440,13 @@ impl Router {
         }
 
         // The replica has deferred the query, since it cannot answer it alone.
-        self.read_in_transaction(shard_id, query, deadline, may_forward)
-            .await
+        let outcome = self
+            .read_in_transaction(shard_id, query, deadline, may_forward)
+            .await;
+        if let Some(under_way) = &mut under_way {
+            under_way.note_outcome(&outcome);
+        }
+        outcome
     }
 
     /// Runs a read-only call as a transaction on the leader of its home shard. That is necessary if

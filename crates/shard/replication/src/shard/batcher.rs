@@ -52,7 +52,7 @@ const BATCH_COMMANDS_MAX: usize = 512;
 /// A batch takes no further command once its effects have reached this size, in bytes.
 const BATCH_BYTES_TARGET: usize = 1024 * 1024;
 /// A batch on a runtime thread takes no further command once its evaluation has taken this long.
-const SHARED_TIME_TARGET: Duration = Duration::from_millis(2);
+pub(crate) const SHARED_TIME_TARGET: Duration = Duration::from_millis(2);
 /// A batch on the shard's own thread takes no further command once its evaluation has taken this
 /// long.
 pub(crate) const OWN_TIME_TARGET: Duration = Duration::from_millis(10);
@@ -237,6 +237,7 @@ impl Batcher {
         let started = Instant::now();
         let ends_at = started + time_target(thread);
 
+        let simulated_time = threads::simulated_command_time();
         let mut now = started;
         let mut batch = Batch::default();
         while batch.has_room() && now <= ends_at {
@@ -252,7 +253,10 @@ impl Batcher {
             });
 
             let command_started = now;
-            now = Instant::now();
+            now = match simulated_time {
+                Some(took) => now + took,
+                None => Instant::now(),
+            };
             scheduler.charge(&envelope, time_taken(now - command_started, thread));
 
             let flow = match outcome {

@@ -174,7 +174,10 @@ impl Evaluation {
         if thread == ThreadKind::Shared || threads::are_simulated() {
             let batch = batcher.fill_batch(&mut input, thread);
             // Another leader may take over while commands are evaluated.
-            threads::simulated_delay().await;
+            match threads::simulated_command_time() {
+                Some(_) => tokio::time::sleep(batch.evaluated_in).await,
+                None => threads::simulated_delay().await,
+            }
             self.batcher = Some(batcher);
             return Ok((input, batch));
         }

@@ -63,7 +63,7 @@ use crate::raft::group::Group;
 use crate::raft::splits::Splits;
 use crate::raft::state_machine::{last_sequence_in_term, read_fence};
 use crate::raft::types::{ApplyOutcome, Completion, ProposalBytes, WriteResult};
-use crate::shard::batcher::{Batch, BatchInput, PendingReply};
+use crate::shard::batcher::{Batch, BatchInput, PendingReply, SHARED_TIME_TARGET};
 use crate::shard::evaluation::{Evaluation, EvaluationError};
 use crate::shard::load::Load;
 use crate::shard::mailbox::{Executed, Inbox, Mailbox, Message, Settlement};
@@ -185,7 +185,11 @@ impl Executor {
                     term,
                     sequence,
                     outcome,
-                } => self.settle(leadership, term, sequence, outcome),
+                    took,
+                } => {
+                    scheduler.note_commit(took);
+                    self.settle(leadership, term, sequence, outcome);
+                }
                 Message::Event(event) => scheduler.handle(*event),
                 // This only wakes the executor.
                 Message::Due => {}
@@ -351,8 +355,15 @@ impl Executor {
 
             // There is nothing to propose if each command was deferred, or has its answer already.
             let Some(first_command) = &batch.first_command else {
-                continue;
+                if batch.evaluated_in < SHARED_TIME_TARGET {
+                    continue;
+                }
+                // The window does not limit such batches. A long queue of them must not keep the
+                // runtime's other tasks waiting, nor the steps of transactions in the mailbox.
+                self.mailbox.tell(Message::Due);
+                break;
             };
+            scheduler.note_evaluation(batch.evaluated_in);
             self.metrics.record_batch(&batch);
             self.load.record(first_command, batch.evaluated_in);
 
@@ -457,6 +468,7 @@ impl Executor {
                 term,
                 sequence,
                 outcome: end.outcome,
+                took: proposed_at.elapsed(),
             });
         })
     }

@@ -53,6 +53,7 @@ impl PipelineId {
 pub(crate) struct Envelope {
     /// The command. It is shared with the caller, who may have to send it to another node.
     pub(crate) command: Arc<Command>,
+    pub(crate) queued_at: Instant,
     pub(crate) deadline: Instant,
     pub(crate) reply_to: oneshot::Sender<CommandResult>,
     pub(crate) span: tracing::Span,
@@ -89,6 +90,7 @@ impl Envelope {
 
         let envelope = Box::new(Envelope {
             command,
+            queued_at: Instant::now(),
             deadline,
             reply_to,
             span: tracing::Span::current(),
@@ -129,6 +131,18 @@ impl Envelope {
         matches!(self.command.kind, Some(Kind::SqlCommit(_))) && self.acquires.is_none()
     }
 
+    /// Whether this is a later step of a transaction of either kind. Others may be waiting for the
+    /// transaction's locks, so the step is not refused, and goes before new commands.
+    #[inline]
+    pub(crate) fn continues_transaction(&self) -> bool {
+        match self.command.kind {
+            Some(Kind::Lock(_) | Kind::Release(_) | Kind::ForgetCommit(_) | Kind::Resolve(_)) => {
+                true
+            }
+            _ => self.run.is_some() || self.continues_sql_transaction(),
+        }
+    }
+
     /// Answers the client without evaluating the command. A client that has given up ignores this.
     pub(crate) fn answer(self, result: CommandResult) {
         let _ = self.reply_to.send(result);
@@ -152,6 +166,8 @@ pub(crate) enum Message {
         term: u64,
         sequence: u64,
         outcome: Settlement,
+        /// The time since it was proposed.
+        took: Duration,
     },
     Event(Box<Event>),
     /// The window lets the next proposal leave, or the scheduler has something to do.

@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_kv::sessions::{self, Admission};
-use cirrus_kv::{ShardHead, Space, Transaction, describe};
+use cirrus_kv::{ShardHead, Space, Transaction, View, describe};
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::{Failure, Reason};
+use cirrus_proto::v1::Cause;
+use cirrus_proto::{Failure, Principal, Reason};
 use tokio::time::Instant;
 
 use super::mailbox::{CommandResult, Envelope, Executed, PipelineId};
 use super::scheduler::LocalLock;
 use super::{Shard, Submitted};
+use crate::state_view::MemoryView;
 
 /// How long clients should wait before they retry. This is long, since somebody has to free some
 /// disk space first.
@@ -138,7 +140,7 @@ impl Shard {
             _ => {}
         }
 
-        let queued = if continues_transaction(&envelope) {
+        let queued = if envelope.continues_transaction() || is_maintenance(&envelope.command) {
             self.mailbox.submit_beyond_bound(envelope)
         } else {
             self.mailbox.submit(envelope)
@@ -168,7 +170,7 @@ impl Shard {
         }
 
         let lacks_space = space.is_low() || peers.is_majority_short_of_space(&self.report().voters);
-        if !lacks_space || self.has_reply(command) {
+        if !lacks_space || self.has_reply(&self.view(), command) {
             return Ok(());
         }
 
@@ -180,26 +182,31 @@ impl Shard {
         Err(Failure::new(Reason::DiskFull, text).retry_after(RETRY_DELAY))
     }
 
+    /// Whether this replica has stored a reply to the command's request id, as far as it can tell
+    /// without reading the disk.
+    pub fn has_reply_in_memory(&self, command: &Command) -> bool {
+        sessions::request_id(command).is_some()
+            && self.has_reply(&MemoryView::new(&self.state), command)
+    }
+
     /// Whether the shard has already stored a reply to this request. If so, the client must get
     /// that reply again.
-    fn has_reply(&self, command: &Command) -> bool {
-        let view = self.view();
-        let Ok(head) = ShardHead::load(&view) else {
+    fn has_reply(&self, view: &dyn View, command: &Command) -> bool {
+        let Ok(head) = ShardHead::load(view) else {
             return false;
         };
 
         let limits = self.limits.get();
-        let mut transaction = Transaction::new(&view, head, &limits);
+        let mut transaction = Transaction::new(view, head, &limits);
         let admission = sessions::admit(&mut transaction, command);
         matches!(admission, Ok(Admission::Repeat(_)))
     }
 }
 
-/// Whether a command is a later step of a transaction, which a full mailbox must not refuse.
+/// Whether a command keeps the cluster itself working, like a split. Clients that fill the mailbox
+/// must not keep it out.
 #[inline]
-fn continues_transaction(envelope: &Envelope) -> bool {
-    match envelope.command.kind {
-        Some(Kind::Release(_) | Kind::ForgetCommit(_) | Kind::Resolve(_)) => true,
-        _ => envelope.continues_sql_transaction(),
-    }
+fn is_maintenance(command: &Command) -> bool {
+    matches!(command.principal(), Principal::Cluster)
+        && describe(command).properties().cause == Cause::Maintenance
 }

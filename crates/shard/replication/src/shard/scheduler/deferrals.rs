@@ -68,6 +68,7 @@ impl Scheduler {
     /// Returns a command to where it was just taken from.
     fn put_back(&mut self, envelope: Box<Envelope>) {
         match envelope.place {
+            None if envelope.continues_transaction() => self.continuations.push_front(envelope),
             None => self.arrivals.push_front(Arrival::Command(envelope)),
             Some(place) => {
                 self.waiters.get_mut(place).envelope = Some(envelope);

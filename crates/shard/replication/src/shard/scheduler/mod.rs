@@ -15,6 +15,8 @@
 //! Invariants:
 //! - Waiters that may run are evaluated before new arrivals, the oldest first, for one time slice
 //!   at a time.
+//! - The later steps of transactions go before new arrivals, too, but cannot starve them.
+//! - A client's command does not begin if it has waited too long to be committed in time.
 //! - A waiter reserves each lock that it has met, and no younger command takes a reserved lock. See
 //!   `locking`.
 //! - The commands of a pipeline are done in the order of their arrival.
@@ -35,7 +37,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_limiter::{Limiter, Tenant};
+use cirrus_limiter::{Limiter, ServiceTime, Tenant};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Reply, reply};
 use cirrus_proto::v1::CallStep;
@@ -55,6 +57,10 @@ use crate::errors::not_leader;
 use crate::shard::mailbox::{Envelope, Mailbox, Message, mailbox_full};
 use crate::shard::transactions::{ContentionMeter, Handover};
 
+/// A new command gets its turn after this many steps of transactions. That is several times as
+/// many as a transaction has, so transactions end faster than they begin.
+const CONTINUATIONS_IN_A_ROW_MAX: usize = 16;
+
 /// An entry of the first-in, first-out queue.
 enum Arrival {
     Command(Box<Envelope>),
@@ -70,9 +76,15 @@ enum Arrival {
 /// would stop the shard for their sum.
 #[derive(PartialEq, Eq)]
 enum WaitersSlice {
-    Running { used: Duration },
+    Running {
+        used: Duration,
+    },
     Exhausted,
-    Queued,
+    /// The next slice begins behind the arrivals, or once these have had a slice themselves. So a
+    /// queue of arrivals that never ends leaves the waiters half of the time.
+    Queued {
+        arrivals_used: Duration,
+    },
 }
 
 impl WaitersSlice {
@@ -89,6 +101,9 @@ impl WaitersSlice {
 pub(crate) struct Scheduler {
     shard_id: u32,
     arrivals: VecDeque<Arrival>,
+    /// The later steps of transactions, in the order of their arrival.
+    continuations: VecDeque<Box<Envelope>>,
+    continuations_in_a_row: usize,
     waiters: Waiters,
     /// Bounds the waiters that have left the mailbox.
     blocked: Limiter,
@@ -106,6 +121,9 @@ pub(crate) struct Scheduler {
     mailbox: Mailbox,
     handovers: mpsc::UnboundedSender<Handover>,
     contention: Arc<ContentionMeter>,
+    /// How long it takes to evaluate and commit a batch.
+    service_time: ServiceTime,
+    last_evaluation: Duration,
 }
 
 impl Scheduler {
@@ -119,6 +137,8 @@ impl Scheduler {
         Box::new(Scheduler {
             shard_id,
             arrivals: VecDeque::new(),
+            continuations: VecDeque::new(),
+            continuations_in_a_row: 0,
             waiters: Waiters::default(),
             blocked: Limiter::new(
                 "commands that wait for locks or other shards",
@@ -134,11 +154,27 @@ impl Scheduler {
             mailbox: mailbox.clone(),
             handovers,
             contention,
+            service_time: ServiceTime::default(),
+            last_evaluation: Duration::ZERO,
         })
     }
 
     pub(crate) fn push(&mut self, envelope: Box<Envelope>) {
-        self.arrivals.push_back(Arrival::Command(envelope));
+        if envelope.continues_transaction() {
+            self.continuations.push_back(envelope);
+        } else {
+            self.arrivals.push_back(Arrival::Command(envelope));
+        }
+    }
+
+    /// Notes how long a batch took to evaluate.
+    pub(crate) fn note_evaluation(&mut self, took: Duration) {
+        self.last_evaluation = took;
+    }
+
+    /// Notes how long a batch took to commit.
+    pub(crate) fn note_commit(&mut self, took: Duration) {
+        self.service_time.record(self.last_evaluation + took);
     }
 
     pub(crate) fn handle(&mut self, event: Event) {
@@ -163,7 +199,9 @@ impl Scheduler {
             self.arrivals.push_back(Arrival::NextSlice(user));
         }
         if self.waiters_slice == WaitersSlice::Exhausted {
-            self.waiters_slice = WaitersSlice::Queued;
+            self.waiters_slice = WaitersSlice::Queued {
+                arrivals_used: Duration::ZERO,
+            };
             self.arrivals.push_back(Arrival::WaitersNextSlice);
         }
     }
@@ -189,7 +227,7 @@ impl Scheduler {
         } else {
             0
         };
-        woken + self.arrivals.len()
+        woken + self.continuations.len() + self.arrivals.len()
     }
 
     /// Returns the commands that are likely to be next.
@@ -200,6 +238,7 @@ impl Scheduler {
         });
         self.waiters
             .woken()
+            .chain(self.continuations.iter().map(|envelope| &**envelope))
             .chain(arrived)
             .map(|envelope| &*envelope.command)
     }
@@ -212,6 +251,11 @@ impl Scheduler {
             if envelope.reply_to.is_closed() || envelope.deadline <= now {
                 let text = "the deadline passed while the request waited for the shard";
                 self.fail(envelope, Failure::new(Reason::DeadlineExceeded, text));
+                continue;
+            }
+            if self.is_too_late(&envelope, now) {
+                let failure = self.service_time.refuse("shard");
+                self.fail(envelope, failure);
                 continue;
             }
             let Some(envelope) = self.check_order(envelope) else {
@@ -233,6 +277,31 @@ impl Scheduler {
         }
     }
 
+    /// Whether a client's command should not begin, since its answer would come after its deadline.
+    /// One for which much work has been done already gets its chance.
+    #[inline]
+    fn is_too_late(&self, envelope: &Envelope, now: Instant) -> bool {
+        self.service_time
+            .is_too_late(envelope.queued_at, envelope.deadline, now)
+            && matches!(envelope.command.principal(), Principal::Client(_))
+            && !envelope.continues_transaction()
+            && envelope.preparation.is_none()
+    }
+
+    /// Takes the next step of a transaction, or else the next arrival.
+    #[inline]
+    fn next_arrival(&mut self) -> Option<Arrival> {
+        let may_overtake =
+            self.continuations_in_a_row < CONTINUATIONS_IN_A_ROW_MAX || self.arrivals.is_empty();
+        if may_overtake && let Some(envelope) = self.continuations.pop_front() {
+            self.continuations_in_a_row += 1;
+            return Some(Arrival::Command(envelope));
+        }
+
+        self.continuations_in_a_row = 0;
+        self.arrivals.pop_front()
+    }
+
     /// Takes the oldest waiter that may run, or else the next command among the arrivals. Handles
     /// the other arrivals that are queued before it.
     fn next_candidate(&mut self) -> Option<Box<Envelope>> {
@@ -243,7 +312,7 @@ impl Scheduler {
                 return Some(envelope);
             }
 
-            match self.arrivals.pop_front()? {
+            match self.next_arrival()? {
                 Arrival::Command(envelope) => {
                     let has_lost_place = envelope
                         .place
@@ -383,6 +452,12 @@ impl Scheduler {
                 self.waiters_slice = WaitersSlice::Exhausted;
             }
         }
+        if let WaitersSlice::Queued { arrivals_used } = &mut self.waiters_slice {
+            *arrivals_used += took;
+            if *arrivals_used >= TIME_SLICE {
+                self.waiters_slice = WaitersSlice::FRESH;
+            }
+        }
 
         if self.slices.is_exhausted(user) || self.waiters_slice == WaitersSlice::Exhausted {
             // The next slice is queued once the executor has read its mailbox.
@@ -472,6 +547,9 @@ impl Scheduler {
     /// Fails all commands. Local locks stay with their holders.
     pub(crate) fn reject_all(&mut self, failure: &Failure) {
         for envelope in self.waiters.take_all() {
+            envelope.answer(Err(failure.clone()));
+        }
+        for envelope in self.continuations.drain(..) {
             envelope.answer(Err(failure.clone()));
         }
         for arrival in self.arrivals.drain(..) {

@@ -399,6 +399,41 @@ async fn arrivals_pass_many_woken_waiters_but_do_not_take_their_locks() {
     assert_eq!(shard.run(), ["bystander", "second", "later"]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn steps_of_transactions_pass_new_commands_but_do_not_starve_them() {
+    let mut shard = Harness::new();
+    shard.write("new", "");
+    for transaction_id in 0..100 {
+        shard.submit(Kind::Lock(lock_on_ada(transaction_id)), |_| {});
+    }
+
+    let done = shard.run();
+    assert_eq!(done[CONTINUATIONS_IN_A_ROW_MAX], "new");
+    assert_eq!(done.len(), 101);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_clients_command_that_cannot_be_committed_in_time_is_not_begun() {
+    let mut shard = Harness::new();
+    for _ in 0..5 {
+        shard.scheduler.note_commit(Duration::from_millis(100));
+    }
+
+    let deadline = Instant::now() + Duration::from_secs(1);
+    shard.submit(put("own", ""), |envelope| envelope.deadline = deadline);
+    shard.submit(put("client's", ""), |envelope| {
+        let command = Command::of(&Default::default(), put("client's", ""));
+        envelope.command = Arc::new(command);
+        envelope.deadline = deadline;
+    });
+    tokio::time::advance(Duration::from_millis(950)).await;
+
+    assert_eq!(shard.run(), ["own"]);
+    let failure = shard.clients.pop().unwrap().outcome().await.unwrap_err();
+    assert_eq!(failure.reason, Reason::DeadlineExceeded);
+    assert!(failure.retry_after.is_some());
+}
+
 /// Two clients that run transactions on one lock, back to back.
 struct BusyLock {
     key: String,

@@ -32,6 +32,11 @@ impl Handover {
         &self.envelope.command
     }
 
+    /// Returns when the command reached its shard.
+    pub fn queued_at(&self) -> Instant {
+        self.envelope.queued_at
+    }
+
     /// Returns the client's deadline.
     pub fn deadline(&self) -> Instant {
         self.envelope.deadline

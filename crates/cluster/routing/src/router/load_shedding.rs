@@ -1,0 +1,214 @@
+//! Refuses clients' requests that would not be answered in time, before they cost much
+//! ([decision 98](../../../../../docs/decisions/0098-overload-is-shed-by-the-expected-wait.md)).
+//!
+//! A request counts from here until its answer, so it does not matter where its queue stands: in
+//! the runtime, on the way to the leader, in the shard's mailbox, or before a pool of threads. A
+//! node that forwards requests sees the same delay as the leader, and so refuses them by itself.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cirrus_kv::{describe, describe_query};
+use cirrus_limiter::{Admitted, Backlog, Departure, Overload, Tenant};
+use cirrus_proto::internal::v1::{Command, Query, command, query};
+use cirrus_proto::{Failure, Principal, Reason};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// A refused client should wait until half of the queue is served, but within these bounds.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// The kinds of request that wait for each other in a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Work {
+    Command,
+    Get,
+    ReadOnlyCall,
+    SqlQuery,
+}
+
+impl Work {
+    /// Returns `None` for a command that is never refused here: the cluster's own, an operator's, a
+    /// later step of work that has begun, and one of Redis or memcached, whose connections wait.
+    #[inline]
+    fn of_command(command: &Command) -> Option<Work> {
+        use command::Kind::{Batch, Call, Delete, Increment, Put, SqlExecute, Transact};
+
+        let is_from_client = matches!(command.principal(), Principal::Client(_));
+        let is_new_work = matches!(
+            command.kind,
+            Some(
+                Put(_)
+                    | Delete(_)
+                    | Increment(_)
+                    | Batch(_)
+                    | Transact(_)
+                    | Call(_)
+                    | SqlExecute(_)
+            )
+        );
+        (is_from_client && is_new_work).then_some(Work::Command)
+    }
+
+    /// The same for a query. The pages of a scan are steps of work that has begun.
+    #[inline]
+    fn of_query(query: &Query) -> Option<Work> {
+        if matches!(query.principal(), Principal::Cluster) {
+            return None;
+        }
+        match query.kind {
+            Some(query::Kind::Get(_)) => Some(Work::Get),
+            Some(query::Kind::Call(_)) => Some(Work::ReadOnlyCall),
+            Some(query::Kind::SqlQuery(_)) => Some(Work::SqlQuery),
+            _ => None,
+        }
+    }
+
+    fn label(self) -> &'static str {
+        match self {
+            Work::Command => "command",
+            Work::Get => "get",
+            Work::ReadOnlyCall => "read_only_call",
+            Work::SqlQuery => "sql_query",
+        }
+    }
+}
+
+/// Names a backlog.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Queue {
+    shard_id: u32,
+    work: Work,
+}
+
+/// The requests that this node has under way to each shard, wherever its leader is.
+#[derive(Default)]
+pub(super) struct LoadShedder {
+    backlogs: Mutex<BTreeMap<Queue, Backlog>>,
+}
+
+/// A request that counts in its backlog until this is dropped.
+pub(super) struct UnderWay<'s> {
+    shedder: &'s LoadShedder,
+    queue: Queue,
+    admitted: Admitted,
+    departure: Departure,
+}
+
+/// A request that should be refused.
+pub(super) struct Refusal {
+    queue: Queue,
+    overload: Overload,
+}
+
+impl LoadShedder {
+    /// Admits a command or refuses it. Returns `None` for one that is exempt.
+    pub(super) fn admit_command(
+        &self,
+        shard_id: u32,
+        command: &Command,
+        deadline: Instant,
+    ) -> Result<Option<UnderWay<'_>>, Refusal> {
+        let Some(work) = Work::of_command(command) else {
+            return Ok(None);
+        };
+        let tenant = || {
+            let user = describe(command).scope().user();
+            Tenant::of_principal_for_user(command.principal(), user)
+        };
+        self.admit(Queue { shard_id, work }, tenant, deadline)
+            .map(Some)
+    }
+
+    /// The same for a query.
+    pub(super) fn admit_query(
+        &self,
+        shard_id: u32,
+        query: &Query,
+        deadline: Instant,
+    ) -> Result<Option<UnderWay<'_>>, Refusal> {
+        let Some(work) = Work::of_query(query) else {
+            return Ok(None);
+        };
+        let tenant = || {
+            let user = describe_query(query).scope.user();
+            Tenant::of_principal_for_user(query.principal(), user)
+        };
+        self.admit(Queue { shard_id, work }, tenant, deadline)
+            .map(Some)
+    }
+
+    #[inline]
+    fn admit(
+        &self,
+        queue: Queue,
+        tenant: impl FnOnce() -> Tenant,
+        deadline: Instant,
+    ) -> Result<UnderWay<'_>, Refusal> {
+        let now = Instant::now();
+        let mut backlogs = self.backlogs.lock();
+        let backlog = match backlogs.get_mut(&queue) {
+            Some(backlog) => backlog,
+            None => {
+                // This bounds the map, whichever shards requests name.
+                backlogs.retain(|_, backlog| !backlog.is_idle(now));
+                backlogs.entry(queue).or_default()
+            }
+        };
+
+        match backlog.admit(tenant, deadline, now) {
+            Ok(admitted) => Ok(UnderWay {
+                shedder: self,
+                queue,
+                admitted,
+                departure: Departure::Unserved,
+            }),
+            Err(overload) => Err(Refusal { queue, overload }),
+        }
+    }
+}
+
+impl UnderWay<'_> {
+    /// Notes how an attempt has ended. A failure that the request itself has caused, such as a
+    /// procedure's error, is an answer like any other.
+    #[inline]
+    pub(super) fn note_outcome<T>(&mut self, outcome: &Result<T, Failure>) {
+        let is_served = match outcome {
+            Ok(_) => true,
+            Err(failure) => failure.is_permanent(),
+        };
+        if is_served {
+            self.departure = Departure::Served;
+        }
+    }
+}
+
+impl Drop for UnderWay<'_> {
+    fn drop(&mut self) {
+        let now = Instant::now();
+        let mut backlogs = self.shedder.backlogs.lock();
+        let backlog = backlogs
+            .get_mut(&self.queue)
+            .expect("a backlog is kept while it has requests");
+        backlog.leave(self.admitted, self.departure, now);
+    }
+}
+
+impl Refusal {
+    /// Counts the refusal, and returns the error for the client.
+    #[cold]
+    pub(super) fn into_failure(self) -> Failure {
+        let Queue { shard_id, work } = self.queue;
+        metrics::counter!("cirrus_requests_shed_total", "kind" => work.label()).increment(1);
+
+        let expected = self.overload.expected;
+        let text = format!(
+            "shard {shard_id} is overloaded: the request would take about {} ms, which is too \
+             close to its deadline",
+            expected.as_millis()
+        );
+        let retry_delay = (expected / 2).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        Failure::new(Reason::MailboxFull, text).retry_after(retry_delay)
+    }
+}
