@@ -34,12 +34,13 @@ const REPEAT_EVERY: u64 = 100;
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total`
 /// is not among them: openraft already refuses the proposals of a deposed leader, so that its fence
 /// is only a second barrier.
-const RARE_PATHS: [(&str, &str); 38] = [
+const RARE_PATHS: [(&str, &str); 39] = [
     ("serving_majorities", "majorities that served during faults"),
     ("bank_transfers", "transfers in the bank"),
     ("bank_totals", "readings of the bank's total"),
     ("ambushes", "nodes that failed during a transaction"),
     ("late_copies", "late copies of Lock and Release"),
+    ("cirrus_requests_shed_total", "requests shed in overload"),
     ("sql_commits", "transactions that span requests"),
     ("sql_aborts", "such transactions that were aborted"),
     (

@@ -95,6 +95,8 @@ pub(crate) enum FaultKind {
     Ambush(Ambush),
     /// Some Lock and Release commands arrive once more, up to two seconds later.
     LateCopies,
+    /// Commands take long, and clients send more of them than the shards can serve.
+    Overload,
 }
 
 /// Waits for the next message of a kind, and then strikes the node that has sent it, or the one
@@ -150,11 +152,12 @@ impl FaultKind {
             FaultKind::LostDisk { .. } => "lost disk",
             FaultKind::Ambush(_) => "ambush of a transaction",
             FaultKind::LateCopies => "late copies of messages",
+            FaultKind::Overload => "overload",
         }
     }
 
     /// All names of faults, except for those of the services.
-    pub(crate) const NAMES: [&str; 21] = [
+    pub(crate) const NAMES: [&str; 22] = [
         INTERRUPTED_DISK,
         "killed process",
         "power cut",
@@ -176,6 +179,7 @@ impl FaultKind {
         "lost disk",
         "ambush of a transaction",
         "late copies of messages",
+        "overload",
     ];
 }
 
@@ -245,6 +249,24 @@ pub(crate) fn plan_slow_disks(seed: u64, nodes: usize, from: Duration, to: Durat
             });
         }
         at += Duration::from_millis(lasts_ms);
+    }
+}
+
+/// Plans the times of overload. They are rare and short, since each has many requests.
+pub(crate) fn plan_overload(seed: u64, from: Duration, to: Duration) -> Vec<Fault> {
+    let mut dice = Dice::new(seed, "overload");
+    let mut faults = Vec::new();
+    let mut at = from;
+    loop {
+        at += Duration::from_millis(dice.within(5_000..=120_000));
+        if at >= to {
+            return faults;
+        }
+        faults.push(Fault {
+            at,
+            kind: FaultKind::Overload,
+            lasts: Duration::from_millis(dice.within(1_500..=4_000)),
+        });
     }
 }
 

@@ -30,6 +30,7 @@ mod host;
 mod interference;
 mod network;
 mod observer;
+mod open_loop;
 mod operator;
 mod output;
 mod progress;

@@ -34,6 +34,8 @@ pub(crate) struct Progress {
     pub(crate) is_poison_forbidden: AtomicBool,
     /// Whether a client waits for the answer to poison.
     pub(crate) is_poison_under_way: AtomicBool,
+    /// How long the clients should flood the cluster. The world sets this, and they take it.
+    pub(crate) wanted_flood: Mutex<Option<Duration>>,
     /// `None` if the operator is done.
     pub(crate) operator_waits_for: Mutex<Option<String>>,
 }

@@ -269,6 +269,7 @@ impl World {
             let mut dice = Dice::new(seed, "faults");
             planned.extend(faults::plan(&mut dice, nodes, from, to));
             planned.extend(faults::plan_slow_disks(seed, nodes, from, to));
+            planned.extend(faults::plan_overload(seed, from, to));
         }
         planned.extend(faults::plan_for_bank(seed, nodes, is_bank_only, from, to));
         planned.extend(services::plan(seed, &self.settings, from, to));

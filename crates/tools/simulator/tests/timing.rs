@@ -150,6 +150,26 @@ fn no_waiter_is_overtaken_without_bound_or_holds_up_another_user() {
 }
 
 #[test]
+fn puts_keep_their_rate_of_useful_answers_under_overload() {
+    holds("overload-of-puts");
+}
+
+#[test]
+fn calls_keep_their_rate_of_useful_answers_under_overload() {
+    holds("overload-of-calls");
+}
+
+#[test]
+fn transfers_keep_their_rate_of_useful_answers_under_overload() {
+    holds("overload-of-transfers");
+}
+
+#[test]
+fn one_users_flood_gets_no_other_user_refused() {
+    holds("flood");
+}
+
+#[test]
 fn code_that_crashes_costs_one_restart_and_stays_quarantined_until_it_is_lifted() {
     holds("backstop");
 }

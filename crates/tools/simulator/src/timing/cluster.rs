@@ -228,6 +228,11 @@ impl Cluster {
         self.check(what, time::now() - began, bound)
     }
 
+    /// Writes a line to the trace.
+    pub(super) fn note(&self, text: &str) {
+        self.observer.line(text);
+    }
+
     /// Writes to the trace how long something took. Fails if that is longer than `bound`.
     pub(super) fn check(&self, what: &str, took: Duration, bound: Duration) -> Result<()> {
         self.observer

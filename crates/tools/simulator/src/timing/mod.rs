@@ -9,6 +9,7 @@ mod cluster;
 mod contention;
 pub(crate) mod cost;
 mod networks;
+mod overload;
 mod planned_changes;
 mod readiness;
 mod slow_elections;
@@ -103,6 +104,14 @@ pub(crate) enum Scenario {
     Contention,
     /// Users' code crashes in a call, a query, a script, a timer and a schedule.
     Backstop,
+    /// Puts arrive at 2, 5 and 10 times the rate that their shard can serve.
+    OverloadOfPuts,
+    /// The same with calls.
+    OverloadOfCalls,
+    /// The same with transactions across shards.
+    OverloadOfTransfers,
+    /// One user floods a shard, which others use, too.
+    Flood,
 }
 
 impl Scenario {
@@ -163,6 +172,10 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::SlowLeaderStops => slow_elections::slow_leader_stops(cluster),
             Scenario::Contention => contention::run(cluster),
             Scenario::Backstop => backstop::run(cluster),
+            Scenario::OverloadOfPuts => overload::run(cluster, overload::Request::Put),
+            Scenario::OverloadOfCalls => overload::run(cluster, overload::Request::Call),
+            Scenario::OverloadOfTransfers => overload::run(cluster, overload::Request::Transfer),
+            Scenario::Flood => overload::flood(cluster),
         }
     });
     Outcome {

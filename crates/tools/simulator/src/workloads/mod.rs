@@ -14,6 +14,7 @@
 //! | `redis` | appends to lists in MULTI, and blocks a worker | that the history is strictly serializable, and the worker is woken |
 //! | `post` | sets timers and sends messages | that each takes effect once and in order, also in restores |
 //! | `contention` | lets writers compete for busy databases | that each takes effect once, and gets its turn when all is calm |
+//! | `overload` | sends more increments than the shards can serve | that the refused ones have had no effect |
 //! | `poison` | sends code that crashes its node | that it fails, while all other checks span the restart |
 //! | `disaster` | destroys a majority, and recovers | that the survivors serve, and have the data |
 
@@ -27,6 +28,7 @@ mod key_ring;
 mod ledger;
 mod live;
 mod memcached;
+mod overload;
 pub(crate) mod poison;
 mod post;
 mod redis;
@@ -123,6 +125,11 @@ impl Workloads {
                 site.clone(),
             )));
             others.push(post::start(client, site).await?);
+            others.push(spawn_local(overload::run(
+                client.clone(),
+                config.connector.clone(),
+                site.clone(),
+            )));
         }
         let mut contenders = None;
         if site.settings.has_contention {

@@ -144,6 +144,10 @@ impl World {
                 self.interference.lay(ambush, lasts);
                 true
             }
+            FaultKind::Overload => {
+                *self.progress.wanted_flood.lock() = Some(lasts);
+                true
+            }
             FaultKind::LateCopies => {
                 self.interference.copy_until(time::now() + lasts);
                 true
