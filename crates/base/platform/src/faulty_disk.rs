@@ -15,6 +15,7 @@ type BeforeSync = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
 #[derive(Clone)]
 pub struct FaultyDisk {
     before_sync: BeforeSync,
+    before_directory_sync: BeforeSync,
 }
 
 impl FaultyDisk {
@@ -23,6 +24,17 @@ impl FaultyDisk {
     pub fn new(before_sync: impl Fn() -> io::Result<()> + Send + Sync + 'static) -> Self {
         FaultyDisk {
             before_sync: Arc::new(before_sync),
+            before_directory_sync: Arc::new(|| Ok(())),
+        }
+    }
+
+    /// Like [`Self::new`], but for the fsyncs of directories instead of those of files.
+    pub fn for_directories(
+        before_sync: impl Fn() -> io::Result<()> + Send + Sync + 'static,
+    ) -> Self {
+        FaultyDisk {
+            before_sync: Arc::new(|| Ok(())),
+            before_directory_sync: Arc::new(before_sync),
         }
     }
 }
@@ -81,6 +93,7 @@ impl Disk for FaultyDisk {
         SystemDisk.remove_directory(path)
     }
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        (self.before_directory_sync)()?;
         SystemDisk.sync_directory(path)
     }
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Any + Send + Sync>> {

@@ -66,6 +66,7 @@ impl Preparer {
             segment_bytes,
             spares,
             retired: VecDeque::new(),
+            needs_sync: false,
         };
         if threads::are_simulated() {
             return Ok(Self {
@@ -168,6 +169,8 @@ struct SpareFiles {
     spares: VecDeque<u64>,
     /// Freed segments that still have to be recycled or removed, oldest first.
     retired: VecDeque<(u64, Arc<dyn DiskFile>)>,
+    /// Whether the last freed segment has lost its name, but that is not durable yet.
+    needs_sync: bool,
 }
 
 impl SpareFiles {
@@ -248,6 +251,9 @@ impl SpareFiles {
     /// Recycles or removes the oldest freed segment. Returns `Break` if there is none, or after a
     /// failure. A failure only wastes disk space, so the thread tries again after the next request.
     fn put_away_oldest(&mut self) -> ControlFlow<()> {
+        // If a later segment were gone after a power cut, but not this one, the log had a gap.
+        self.sync_if_needed()?;
+
         let Some((number, file)) = self.retired.pop_front() else {
             return ControlFlow::Break(());
         };
@@ -256,6 +262,23 @@ impl SpareFiles {
             self.retired.push_front((number, file));
             return ControlFlow::Break(());
         }
+
+        // The file no longer has its name, so only the fsync can be repeated after a failure.
+        self.needs_sync = true;
+        self.sync_if_needed()
+    }
+
+    /// Makes the removal of the last freed segment durable. Returns `Break` after a failure.
+    fn sync_if_needed(&mut self) -> ControlFlow<()> {
+        if !self.needs_sync {
+            return ControlFlow::Continue(());
+        }
+        if let Err(error) = self.sync_directory() {
+            tracing::warn!(%error, "the removal of a segment of the log is not durable yet");
+            return ControlFlow::Break(());
+        }
+
+        self.needs_sync = false;
         ControlFlow::Continue(())
     }
 
@@ -274,7 +297,7 @@ impl SpareFiles {
         } else {
             remove(&*self.disk, &path)?;
         }
-        self.sync_directory()
+        Ok(())
     }
 }
 
@@ -304,7 +327,9 @@ pub(super) fn keep_spares(
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use cirrus_platform::SystemDisk;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use cirrus_platform::{FaultyDisk, SystemDisk};
 
     use super::*;
     use crate::log::segment::create;
@@ -361,6 +386,7 @@ mod tests {
             segment_bytes: BYTES,
             spares: VecDeque::new(),
             retired: VecDeque::new(),
+            needs_sync: false,
         };
         files.serve_all(&received, deliver);
     }
@@ -402,10 +428,43 @@ mod tests {
             segment_bytes: BYTES,
             spares: VecDeque::new(),
             retired: VecDeque::from([(1, held.clone()), (2, unused)]),
+            needs_sync: false,
         };
 
         files.prepare(3).unwrap();
         assert_eq!(list(&SystemDisk, directory.path(), SEGMENT).unwrap(), [3]);
+    }
+
+    #[test]
+    fn freed_files_are_put_away_again_after_a_failed_sync_of_the_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let syncs_fail = Arc::new(AtomicBool::new(true));
+        let fails = syncs_fail.clone();
+        let disk = FaultyDisk::for_directories(move || {
+            if fails.load(Ordering::Relaxed) {
+                return Err(std::io::Error::other("the disk is busy"));
+            }
+            Ok(())
+        });
+        let mut files = SpareFiles {
+            disk: Arc::new(disk),
+            directory: directory.path().to_owned(),
+            segment_bytes: BYTES,
+            spares: VecDeque::new(),
+            retired: (1..=4)
+                .map(|number| (number, segment(directory.path(), number)))
+                .collect(),
+            needs_sync: false,
+        };
+        let segments = || list(&SystemDisk, directory.path(), SEGMENT).unwrap();
+
+        assert!(files.put_away_oldest().is_break());
+        assert!(files.put_away_oldest().is_break());
+        assert_eq!(segments(), [2, 3, 4], "each step waits for the one before");
+
+        syncs_fail.store(false, Ordering::Relaxed);
+        while files.put_away_oldest().is_continue() {}
+        assert!(segments().is_empty());
     }
 
     #[test]
