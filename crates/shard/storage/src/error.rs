@@ -3,6 +3,16 @@
 use std::fmt::Display;
 use std::path::Path;
 
+/// How the text of [`StorageError::Damaged`] begins.
+const DAMAGED: &str = "stored data is damaged";
+
+/// Causes that say nothing about the data, although RocksDB may report them as corruption.
+const SHORTAGES: [&str; 3] = [
+    "Too many open files",
+    "No space left on device",
+    "Cannot allocate memory",
+];
+
 /// The reason why a storage call failed. Programs check the variant; the text is for people.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
@@ -12,7 +22,7 @@ pub enum StorageError {
     Failed(String),
     /// The data on disk differs from the data that was written. Do not use it; rebuild the replica
     /// from the other replicas.
-    #[error("stored data is damaged: {0}")]
+    #[error("{DAMAGED}: {0}")]
     Damaged(String),
     /// The request itself is wrong, for example because of a gap in the log or a broken checkpoint.
     /// Nothing was changed.
@@ -24,11 +34,33 @@ pub enum StorageError {
 }
 
 impl StorageError {
+    /// Whether a message reports [`StorageError::Damaged`]. Errors lose their type on their way
+    /// through SQLite, Lua, Raft or the network, but they keep their text.
+    pub fn is_damage_in(message: &str) -> bool {
+        message.contains(DAMAGED)
+    }
+
     /// Converts errors from RocksDB, for use with `map_err`. `action` names the failed operation.
     pub(crate) fn rocksdb(action: impl Display) -> impl FnOnce(rocksdb::Error) -> StorageError {
-        move |error| match error.kind() {
-            rocksdb::ErrorKind::Corruption => StorageError::Damaged(format!("{action}: {error}")),
-            _ => StorageError::Failed(format!("{action}: {error}")),
+        move |error| {
+            let text = format!("{action}: {error}");
+            let is_shortage = SHORTAGES.iter().any(|cause| text.contains(cause));
+            if error.kind() == rocksdb::ErrorKind::Corruption && !is_shortage {
+                StorageError::Damaged(text)
+            } else {
+                StorageError::Failed(text)
+            }
+        }
+    }
+
+    /// Like [`Self::rocksdb`], for a state that is open. There, a sector that the disk cannot read
+    /// is damage, too.
+    pub(crate) fn blocks(action: impl Display) -> impl FnOnce(rocksdb::Error) -> StorageError {
+        move |error| match Self::rocksdb(action)(error) {
+            StorageError::Failed(text) if is_unreadable_sector(&text) => {
+                StorageError::Damaged(text)
+            }
+            error => error,
         }
     }
 
@@ -36,4 +68,9 @@ impl StorageError {
     pub(crate) fn file(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> StorageError {
         move |error| StorageError::Failed(format!("{action} {}: {error}", path.display()))
     }
+}
+
+/// Whether RocksDB's message says that a read of a table file has failed with EIO.
+fn is_unreadable_sector(message: &str) -> bool {
+    message.contains("While pread") && message.contains("Input/output error")
 }

@@ -42,9 +42,9 @@ pub use error::StorageError;
 pub use inspection::{InspectedLog, InspectedState, LoggedReplica};
 pub use log::{Done, EncodedEntry, LogConfig, LogState, NodeLog, ShardLog, fuzz_record};
 pub use open_files::STATE_FILES_MIN;
-pub use resources::{SharedResources, StorageConfig};
+pub use resources::{ScrubConfig, SharedResources, StorageConfig};
 pub use sealed::{seal, unseal};
 pub use state::{
-    Applied, ApplyBatch, Checkpoint, CheckpointFile, InMemory, PinnedState, ShardState, StateHash,
-    StateSnapshot, StateStatistics, Visit,
+    Applied, ApplyBatch, Checkpoint, CheckpointFile, InMemory, PinnedState, Scrub, ShardState,
+    SimulatedDamage, StateHash, StateSnapshot, StateStatistics, Visit,
 };

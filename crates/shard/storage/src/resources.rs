@@ -1,6 +1,7 @@
 //! Resources and settings that all RocksDB instances of a node share.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use cirrus_platform::{Disk, SystemDisk};
 use cirrus_proto::cipher::Cipher;
@@ -47,6 +48,17 @@ pub struct StorageConfig {
     pub disk_reserve_bytes: u64,
     /// The settings of the node's log.
     pub log: LogConfig,
+    /// The settings of the scrub.
+    pub scrub: ScrubConfig,
+}
+
+/// How fast and how often a node reads its states in search of damaged blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScrubConfig {
+    /// Maximum size of the keys and values that are read in a second. 0 switches the scrub off.
+    pub bytes_per_second: u64,
+    /// Minimum time between two passes over the same state.
+    pub interval: Duration,
 }
 
 impl Default for StorageConfig {
@@ -63,6 +75,10 @@ impl Default for StorageConfig {
             compacts_deletions: true,
             disk_reserve_bytes: 512 << 20,
             log: LogConfig::default(),
+            scrub: ScrubConfig {
+                bytes_per_second: 4 << 20,
+                interval: Duration::from_secs(60 * 60),
+            },
         }
     }
 }

@@ -35,6 +35,8 @@ pub(super) struct Shard {
     pub(super) tail: Mutex<Tail>,
     /// The part of the log that is on disk.
     pub(super) on_disk: Mutex<OnDisk>,
+    /// The highest index of an entry that a reader has found damaged.
+    damaged_index: Mutex<Option<u64>>,
 }
 
 impl Shard {
@@ -51,6 +53,7 @@ impl Shard {
         Self {
             tail: Mutex::new(tail),
             on_disk: Mutex::new(on_disk),
+            damaged_index: Mutex::default(),
         }
     }
 }
@@ -90,6 +93,7 @@ impl ShardLog {
                 )));
             }
             tail.begin_replica(replica_id);
+            *self.shard.damaged_index.lock() = None;
             Ok(Some(Change::Replica { replica_id, done }))
         })
     }
@@ -253,6 +257,9 @@ impl ShardLog {
             if self.shard.tail.lock().removals() != plan.removals {
                 continue;
             }
+            if let Err(StorageError::Damaged(_)) = &outcome {
+                self.locate_damage(plan.disk.clone());
+            }
             let mut entries = outcome?;
             // Add the cached entries only if the read from disk was complete. Otherwise there would
             // be a gap.
@@ -268,6 +275,39 @@ impl ShardLog {
             }
             return Ok(entries);
         }
+    }
+
+    /// Returns the index of an entry that a reader has found damaged, until it is purged.
+    pub fn damaged_index(&self) -> Option<u64> {
+        let index = (*self.shard.damaged_index.lock())?;
+        let last_purged = self.state().last_purged;
+        let is_purged = last_purged.is_some_and(|purged| purged.index >= index);
+        (!is_purged).then_some(index)
+    }
+
+    /// Finds and records the first damaged entry of a range whose read has failed.
+    fn locate_damage(&self, mut range: Range<u64>) {
+        if self
+            .damaged_index()
+            .is_some_and(|known| range.contains(&known))
+        {
+            return;
+        }
+        let is_damaged = |index: &u64| {
+            let read = self.read_disk(*index..index + 1, 0);
+            matches!(read, Err(StorageError::Damaged(_)))
+        };
+        let Some(index) = range.find(is_damaged) else {
+            return;
+        };
+
+        tracing::error!(
+            shard = self.shard_id,
+            index,
+            "an entry of the log is damaged"
+        );
+        let mut highest = self.shard.damaged_index.lock();
+        *highest = (*highest).max(Some(index));
     }
 
     /// Like [`Self::read`], but returns `None` if the disk must be read.

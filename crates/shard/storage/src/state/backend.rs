@@ -5,16 +5,29 @@ use std::path::Path;
 use super::Applied;
 use super::memory_store::MemoryStore;
 use super::rocksdb_store::RocksDbStore;
-use super::store::Store;
+use super::store::{Compactions, Store};
 use crate::{SharedResources, StorageError};
 
 /// Opens or creates the store in a directory.
 pub(super) fn open(
     directory: &Path,
     resources: &SharedResources,
+    compactions: Compactions,
+) -> Result<Box<dyn Store>, StorageError> {
+    let config = resources.config();
+    Ok(match resources.rocksdb() {
+        Some(rocksdb) => Box::new(RocksDbStore::open(directory, config, rocksdb, compactions)?),
+        None => Box::new(MemoryStore::open(resources.disk().clone(), directory)?),
+    })
+}
+
+/// Opens a copy of a store only for reading, so that each block comes from the disk.
+pub(super) fn open_uncached(
+    directory: &Path,
+    resources: &SharedResources,
 ) -> Result<Box<dyn Store>, StorageError> {
     Ok(match resources.rocksdb() {
-        Some(rocksdb) => Box::new(RocksDbStore::open(directory, resources.config(), rocksdb)?),
+        Some(rocksdb) => Box::new(RocksDbStore::open_uncached(directory, rocksdb)?),
         None => Box::new(MemoryStore::open(resources.disk().clone(), directory)?),
     })
 }

@@ -32,19 +32,27 @@ impl Checkpoint {
     /// Checks a checkpoint, which may have come from another node, and reads its position in the
     /// log. Every table file that the checkpoint's manifest lists must exist, with the right size
     /// and a readable index, and the checkpoint must contain an applied id. The contents of blocks
-    /// are only checked when they are read, so a transfer needs separate checksums.
+    /// are only checked when they are read, as [`Self::verify`] does.
     ///
     /// # Errors
     /// `Refused`, with a description of the problem.
     pub fn open(directory: &Path, resources: &SharedResources) -> Result<Self, StorageError> {
-        let refused = |problem: String| {
-            StorageError::Refused(format!("checkpoint {}: {problem}", directory.display()))
-        };
-        let files = list(&**resources.disk(), directory).map_err(&refused)?;
-        let applied = backend::applied_of_checkpoint(directory, resources)
-            .map_err(|error| refused(error.to_string()))?;
+        Self::read(directory, resources).map_err(|error| match error {
+            StorageError::Refused(_) => error,
+            _ => refused(directory, &error.to_string()),
+        })
+    }
+
+    /// Like [`Self::open`], but passes on the errors of the store as they are.
+    pub(super) fn read(
+        directory: &Path,
+        resources: &SharedResources,
+    ) -> Result<Self, StorageError> {
+        let files =
+            list(&**resources.disk(), directory).map_err(|problem| refused(directory, &problem))?;
+        let applied = backend::applied_of_checkpoint(directory, resources)?;
         if applied.log_id.is_none() {
-            return Err(refused("it has no applied id".to_owned()));
+            return Err(refused(directory, "it has no applied id"));
         }
         Ok(Self {
             directory: directory.to_owned(),
@@ -57,6 +65,10 @@ impl Checkpoint {
     pub fn total_bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
     }
+}
+
+fn refused(directory: &Path, problem: &str) -> StorageError {
+    StorageError::Refused(format!("checkpoint {}: {problem}", directory.display()))
 }
 
 /// Returns a checkpoint's files, or the reason why the directory cannot be a checkpoint.

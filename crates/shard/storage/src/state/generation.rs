@@ -25,6 +25,7 @@ const PREFIX: &str = "state-";
 /// The number of a new state's generation.
 const FIRST: u64 = 1;
 
+#[derive(Clone)]
 pub(super) struct Generations {
     disk: Arc<dyn Disk>,
     root: PathBuf,
@@ -144,6 +145,10 @@ impl Directory {
             path,
             remove_on_close: AtomicBool::new(false),
         }
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
     }
 
     pub(super) fn remove_on_close(&self) {

@@ -1,9 +1,13 @@
 //! A state's tables in memory, for simulations. A flush writes all of them to one file, which
 //! replaces the previous one.
+//!
+//! A damaged block is a few adjacent keys whose reads fail. The file lists these keys, so that the
+//! damage outlasts a restart and is part of every copy, as it is with RocksDB's files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use cirrus_platform::Disk;
@@ -15,7 +19,7 @@ use super::empty_ranges::bounds;
 use super::recent::Buffer;
 use super::store::{InMemory, Store, StoreScan, StoreSnapshot, applied};
 use super::tables::{APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, TABLES, table_name};
-use super::{Applied, StateStatistics, Visit};
+use super::{Applied, SimulatedDamage, StateStatistics, Visit};
 use crate::StorageError;
 use crate::durable_files::{create_directory, replace_file};
 
@@ -23,14 +27,26 @@ const FILE_NAME: &str = "TABLES";
 /// The file begins with a checksum of the rest.
 const CHECKSUM_BYTES: usize = 4;
 
+/// The number of keys in a damaged block, unless its table ends before.
+const BLOCK_KEYS: usize = 4;
+
+#[derive(Clone, Default)]
+struct Table {
+    values: BTreeMap<Bytes, Bytes>,
+    /// The keys in damaged blocks.
+    unreadable: BTreeSet<Bytes>,
+}
+
 /// The tables, in the order of [`NAMES`].
-type Tables = [BTreeMap<Bytes, Bytes>; NAMES.len()];
+type Tables = [Table; NAMES.len()];
 
 pub(super) struct MemoryStore {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
     newest: RwLock<Arc<Tables>>,
     flushed: RwLock<Arc<Tables>>,
+    /// Whether writes fail, as they do in RocksDB after a compaction has met a damaged block.
+    refuses_writes: AtomicBool,
 }
 
 struct Snapshot(Arc<Tables>);
@@ -51,7 +67,15 @@ impl MemoryStore {
             directory: directory.to_owned(),
             newest,
             flushed,
+            refuses_writes: AtomicBool::new(false),
         })
+    }
+
+    fn check_writable(&self) -> Result<(), StorageError> {
+        if self.refuses_writes.load(Ordering::Relaxed) {
+            return Err(damaged_block());
+        }
+        Ok(())
     }
 
     pub(super) fn applied_of_checkpoint(
@@ -82,10 +106,11 @@ impl Store for MemoryStore {
     }
 
     fn write(&self, buffer: &Buffer) -> Result<u64, StorageError> {
+        self.check_writable()?;
         let mut newest = self.newest.write();
         let tables = Arc::make_mut(&mut newest);
         for table in TABLES {
-            let contents = &mut tables[position_of(table_name(table)?)?];
+            let contents = &mut tables[position_of(table_name(table)?)?].values;
             for (key, value) in buffer.sorted(table) {
                 match value {
                     Some(value) => {
@@ -96,7 +121,7 @@ impl Store for MemoryStore {
             }
         }
 
-        let applied = &mut tables[position_of(APPLIED)?];
+        let applied = &mut tables[position_of(APPLIED)?].values;
         if let Some(log_id) = &buffer.applied {
             applied.insert(
                 Bytes::from_static(APPLIED_LOG_ID),
@@ -113,6 +138,7 @@ impl Store for MemoryStore {
     }
 
     fn flush(&self) -> Result<(), StorageError> {
+        self.check_writable()?;
         let tables = self.newest.read().clone();
         write(&*self.disk, &self.directory, &tables)?;
         *self.flushed.write() = tables;
@@ -130,25 +156,50 @@ impl Store for MemoryStore {
 
     fn checkpoint(&self, directory: &Path) -> Result<(), StorageError> {
         self.flush()?;
+        self.copy_flushed(directory)
+    }
+
+    fn copy_flushed(&self, directory: &Path) -> Result<(), StorageError> {
         create_directory(&*self.disk, directory)?;
         write(&*self.disk, directory, &self.flushed.read())
+    }
+
+    fn resume_compactions(&self) -> Result<(), StorageError> {
+        Ok(())
     }
 
     fn statistics(&self) -> StateStatistics {
         let tables = self.newest.read();
         let bytes = tables
             .iter()
-            .flatten()
+            .flat_map(|table| &table.values)
             .map(|(key, value)| key.len() + value.len())
             .sum::<usize>() as u64;
-        let data_table = &tables[0];
-        let entries_estimate = tables.iter().map(BTreeMap::len).sum::<usize>() as u64;
+        let data_table = &tables[0].values;
+        let entries_estimate = key_count(&tables) as u64;
         StateStatistics {
             disk_bytes: bytes,
             memory_bytes: bytes,
             keys_estimate: data_table.len() as u64,
             entries_estimate,
         }
+    }
+
+    fn simulate_damage(&self, damage: SimulatedDamage) -> Option<String> {
+        let description = {
+            let mut newest = self.newest.write();
+            damage_block(Arc::make_mut(&mut newest), damage.choice)?
+        };
+        // If the disk fails now, the damage only lasts until the node restarts.
+        let _ = self.flush();
+        self.refuses_writes
+            .store(damage.stops_writes, Ordering::Relaxed);
+        Some(description)
+    }
+
+    fn has_simulated_damage(&self) -> bool {
+        let tables = self.newest.read();
+        tables.iter().any(|table| !table.unreadable.is_empty())
     }
 }
 
@@ -160,13 +211,48 @@ impl StoreSnapshot for Snapshot {
     fn scan(&self, scan: &StoreScan<'_>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
         let Snapshot(tables) = self;
         let table = &tables[position_of(scan.table)?];
-        for (key, value) in table.range::<[u8], _>(bounds(scan.start, scan.end)) {
-            if visit(key, value).is_break() {
+        let range = bounds(scan.start, scan.end);
+        let first_unreadable = table.unreadable.range::<[u8], _>(range).next();
+
+        for (key, value) in table.values.range::<[u8], _>(range) {
+            if first_unreadable.is_some_and(|unreadable| key >= unreadable) {
                 break;
             }
+            if visit(key, value).is_break() {
+                return Ok(());
+            }
         }
-        Ok(())
+        match first_unreadable {
+            Some(_) => Err(damaged_block()),
+            None => Ok(()),
+        }
     }
+}
+
+fn key_count(tables: &Tables) -> usize {
+    tables.iter().map(|table| table.values.len()).sum()
+}
+
+/// Makes a block unreadable, and says which. `choice` picks its first key among those of all
+/// tables. Returns `None` if there are no keys.
+fn damage_block(tables: &mut Tables, choice: u64) -> Option<String> {
+    let mut skipped = choice.checked_rem(key_count(tables) as u64)? as usize;
+    for (table, name) in tables.iter_mut().zip(NAMES) {
+        if skipped >= table.values.len() {
+            skipped -= table.values.len();
+            continue;
+        }
+        let keys = table.values.keys().skip(skipped).take(BLOCK_KEYS);
+        let block: Vec<Bytes> = keys.cloned().collect();
+        let description = format!("the keys {block:?} of the table {name}");
+        table.unreadable.extend(block);
+        return Some(description);
+    }
+    None
+}
+
+fn damaged_block() -> StorageError {
+    StorageError::Damaged("a block does not match its checksum".to_owned())
 }
 
 fn position_of(table: &str) -> Result<usize, StorageError> {
@@ -175,21 +261,33 @@ fn position_of(table: &str) -> Result<usize, StorageError> {
 }
 
 fn get(tables: &Tables, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-    Ok(tables[position_of(table)?].get(key).cloned())
+    let table = &tables[position_of(table)?];
+    if table.unreadable.contains(key) {
+        return Err(damaged_block());
+    }
+    Ok(table.values.get(key).cloned())
 }
 
-/// Writes the tables as a list of effects. Each names its table by its position in [`NAMES`].
+/// Writes the tables as a list of effects. Each names its table by its position in [`NAMES`]. A
+/// deletion stands for an unreadable key.
 fn write(disk: &dyn Disk, directory: &Path, tables: &Tables) -> Result<(), StorageError> {
-    let effects = tables.iter().zip(0..).flat_map(|(contents, table)| {
-        contents.iter().map(move |(key, value)| Effect {
+    let mut effects = Vec::new();
+    for (contents, table) in tables.iter().zip(0..) {
+        let effect_on = |key: &Bytes, change| Effect {
             table,
             key: key.clone(),
-            change: Some(effect::Change::Put(value.clone())),
-        })
-    });
+            change: Some(change),
+        };
+        for (key, value) in &contents.values {
+            effects.push(effect_on(key, effect::Change::Put(value.clone())));
+        }
+        for key in &contents.unreadable {
+            effects.push(effect_on(key, effect::Change::Delete(true)));
+        }
+    }
 
     let list = Proposal {
-        effects: effects.collect(),
+        effects,
         ..Proposal::default()
     };
     let bytes = list.encode_to_vec();
@@ -216,7 +314,9 @@ fn read(disk: &dyn Disk, directory: &Path) -> Result<Tables, StorageError> {
     for effect in list.effects {
         let contents = tables.get_mut(effect.table as usize).ok_or_else(damaged)?;
         if let Some(effect::Change::Put(value)) = effect.change {
-            contents.insert(effect.key, value);
+            contents.values.insert(effect.key, value);
+        } else {
+            contents.unreadable.insert(effect.key);
         }
     }
     Ok(tables)

@@ -9,6 +9,16 @@ pub(crate) fn describe_metrics() {
         "cirrus_state_checkpoint_seconds",
         "Time for creating a snapshot for a follower"
     );
+    metrics::describe_counter!(
+        "cirrus_state_damages_total",
+        "States in which a damaged block was found"
+    );
+    // An alert on an increase needs the value before the first damage.
+    metrics::counter!("cirrus_state_damages_total").increment(0);
+    metrics::describe_counter!(
+        "cirrus_scrub_passes_total",
+        "States that the scrub has read completely"
+    );
     metrics::describe_histogram!(
         "cirrus_state_flush_seconds",
         "Time for flushing a state to disk"

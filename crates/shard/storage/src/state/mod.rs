@@ -22,12 +22,15 @@
 //! | `garbage` | frees the space of large deleted values |
 //! | `scan` | merges the buffer with a table, and jumps over the `empty_ranges` that deletions have left |
 //! | `hash` | a hash of the whole state, for comparing replicas |
+//! | `damage` | remembers a damaged block, and replaces a state that has one |
+//! | `scrub` | reads all blocks, to find damage before a reader does |
 //! | `checkpoint` | making, checking, listing and deleting checkpoints |
 //! | `replica` | to which replica the state belongs |
 //! | `generation` | which directory is the live one, and how it is replaced |
 
 mod backend;
 mod checkpoint;
+mod damage;
 mod empty_ranges;
 mod garbage;
 mod generation;
@@ -39,26 +42,30 @@ mod recent;
 mod replica;
 mod rocksdb_store;
 mod scan;
+mod scrub;
 mod store;
 mod tables;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use cirrus_platform::Disk;
-use cirrus_proto::internal::v1::{Effect, LogId, StoredMembership, Table, effect};
+use cirrus_proto::internal::v1::{Effect, LogId, ScrubProgress, StoredMembership, Table, effect};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
 pub use checkpoint::{Checkpoint, CheckpointFile};
+pub use damage::SimulatedDamage;
 pub use hash::StateHash;
 pub use read::{PinnedState, StateSnapshot, Visit};
+pub use scrub::Scrub;
 pub use store::InMemory;
 
 use crate::durable_files::{sync_files_in, sync_parent};
 use crate::{SharedResources, StorageError};
-use generation::{Directory, Generations};
+use damage::Damage;
+use generation::{Directory, Generations, NextGeneration};
 use recent::Recent;
 use store::Store;
 use tables::{APPLIED_LOG_ID, table_name};
@@ -106,6 +113,9 @@ pub struct ShardState {
     /// an instance that has been replaced.
     writes: Mutex<()>,
     applied_bytes: metrics::Counter,
+    /// The state that has replaced this one. It stays open as long as this one does, so whoever
+    /// waits for its last reader also waits for the readers of this one.
+    successor: OnceLock<Arc<ShardState>>,
 }
 
 /// The store that currently serves reads and writes.
@@ -120,6 +130,8 @@ struct Live {
     /// Number of deletions since the last [`ShardState::flush`].
     deletions: AtomicU64,
     garbage: garbage::Garbage,
+    damage: Damage,
+    scrub_progress: Mutex<ScrubProgress>,
     /// This must be declared after `store`, so that the directory of a replaced state is only
     /// removed after RocksDB has closed it.
     directory: Directory,
@@ -127,7 +139,9 @@ struct Live {
 
 impl Live {
     fn open(directory: PathBuf, resources: &SharedResources) -> Result<Self, StorageError> {
-        let store = backend::open(&directory, resources)?;
+        let damage = Damage::load(resources.disk().clone(), &directory);
+        let scrub_progress = scrub::load_progress(&**resources.disk(), &directory);
+        let store = backend::open(&directory, resources, damage.compactions())?;
         let applied = store::applied(|table, key| store.get(table, key))?;
         Ok(Self {
             store,
@@ -137,8 +151,16 @@ impl Live {
             flushed_bytes: AtomicU64::new(0),
             deletions: AtomicU64::new(0),
             garbage: Default::default(),
+            damage,
+            scrub_progress: Mutex::new(scrub_progress),
             directory: Directory::new(resources.disk().clone(), directory),
         })
+    }
+
+    /// Passes on a result of the store, and marks the state if it reveals damage.
+    #[inline]
+    fn watch<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
+        result.inspect_err(|error| self.damage.note(error))
     }
 
     /// Moves the buffered effects to the store.
@@ -148,8 +170,9 @@ impl Live {
             // The estimate only decides when to compact, so its failure must not stop the write.
             if let Err(error) = self.garbage.estimate(buffer, &*self.store) {
                 tracing::warn!(%error, "the size of deleted values is unknown");
+                self.damage.note(&error);
             }
-            let bytes = self.store.write(buffer)?;
+            let bytes = self.watch(self.store.write(buffer))?;
             metrics::histogram!("cirrus_state_write_back_seconds").record(started.elapsed());
             metrics::counter!("cirrus_state_write_back_bytes_total").increment(bytes);
             Ok(())
@@ -175,14 +198,19 @@ impl ShardState {
     /// `Damaged`, `Failed`.
     pub fn open(directory: &Path, resources: &SharedResources) -> Result<Self, StorageError> {
         let (generations, live_directory) = Generations::open(resources.disk().clone(), directory)?;
-        let live = Arc::new(Live::open(live_directory, resources)?);
-        Ok(Self {
-            resources: resources.clone(),
+        let live = Live::open(live_directory, resources)?;
+        Ok(Self::with(resources.clone(), generations, live))
+    }
+
+    fn with(resources: SharedResources, generations: Generations, live: Live) -> Self {
+        Self {
+            resources,
             generations,
-            live: RwLock::new(live),
+            live: RwLock::new(Arc::new(live)),
             writes: Mutex::default(),
             applied_bytes: metrics::counter!("cirrus_state_apply_bytes_total"),
-        })
+            successor: OnceLock::new(),
+        }
     }
 
     /// Returns the disk with the state.
@@ -307,7 +335,9 @@ impl ShardState {
     /// # Errors
     /// `Failed`, `Damaged`.
     pub fn flushed(&self) -> Result<Option<LogId>, StorageError> {
-        store::decoded(APPLIED_LOG_ID, self.live().store.flushed(APPLIED_LOG_ID)?)
+        let live = self.live();
+        let stored = live.watch(live.store.flushed(APPLIED_LOG_ID))?;
+        store::decoded(APPLIED_LOG_ID, stored)
     }
 
     /// Returns the number of bytes applied since the last [`Self::flush`] or checkpoint.
@@ -331,8 +361,12 @@ impl ShardState {
     /// `Failed`.
     pub fn reclaim_space(&self) -> Result<bool, StorageError> {
         let live = self.live();
+        if live.damage.is_found() {
+            // A compaction that meets the damage would make the store refuse all writes.
+            return Ok(false);
+        }
         live.write_back()?;
-        live.garbage.collect(&*live.store)
+        live.watch(live.garbage.collect(&*live.store))
     }
 
     /// Creates a checkpoint in `directory`, which must not exist yet. It contains at least
@@ -341,7 +375,7 @@ impl ShardState {
     /// system.
     ///
     /// # Errors
-    /// `Refused` if `directory` exists; `Failed`.
+    /// `Refused` if `directory` exists; `Damaged`, `Failed`.
     pub fn checkpoint(&self, directory: &Path) -> Result<Checkpoint, StorageError> {
         let started = Instant::now();
         let live = self.live();
@@ -355,11 +389,11 @@ impl ShardState {
         }
 
         live.write_back()?;
-        live.store.checkpoint(directory)?;
+        live.watch(live.store.checkpoint(directory))?;
         live.flushed_bytes
             .fetch_max(applied_bytes, Ordering::Relaxed);
 
-        let checkpoint = Checkpoint::open(directory, &self.resources)?;
+        let checkpoint = live.watch(Checkpoint::read(directory, &self.resources))?;
         metrics::histogram!("cirrus_state_checkpoint_seconds").record(started.elapsed());
         Ok(checkpoint)
     }
@@ -385,15 +419,7 @@ impl ShardState {
         observe("verified");
 
         let _ordered = self.writes.lock();
-        let generation = self.generations.next()?;
-        self.disk()
-            .rename(checkpoint_directory, generation.path())
-            .map_err(StorageError::file(
-                "move into the state",
-                checkpoint_directory,
-            ))?;
-        sync_parent(&**self.disk(), generation.path())?;
-        sync_parent(&**self.disk(), checkpoint_directory)?;
+        let generation = self.move_into_next_generation(checkpoint_directory)?;
         observe("moved");
 
         let installed = match Live::open(generation.path().to_owned(), &self.resources) {
@@ -416,6 +442,17 @@ impl ShardState {
         Ok(())
     }
 
+    /// Makes a directory the next generation, which is not the live one yet.
+    fn move_into_next_generation(&self, directory: &Path) -> Result<NextGeneration, StorageError> {
+        let generation = self.generations.next()?;
+        self.disk()
+            .rename(directory, generation.path())
+            .map_err(StorageError::file("move into the state", directory))?;
+        sync_parent(&**self.disk(), generation.path())?;
+        sync_parent(&**self.disk(), directory)?;
+        Ok(generation)
+    }
+
     /// Returns the sizes of the state.
     pub fn statistics(&self) -> StateStatistics {
         let live = self.live();
@@ -436,7 +473,7 @@ fn flush(live: &Live) -> Result<(), StorageError> {
     live.deletions.store(0, Ordering::Relaxed);
 
     live.write_back()?;
-    live.store.flush()?;
+    live.watch(live.store.flush())?;
     live.flushed_bytes
         .fetch_max(applied_bytes, Ordering::Relaxed);
     metrics::histogram!("cirrus_state_flush_seconds").record(started.elapsed());

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use cirrus_proto::cipher::Cipher;
 use cirrus_proto::internal::v1::Table;
 
-use super::recent::{BufferedApplied, BufferedTable, Recent};
+use super::recent::{BufferedApplied, BufferedTable};
 use super::scan::TableScan;
 use super::store::{self, InMemory, StoreSnapshot};
 use super::tables::{TABLES, table_name};
@@ -37,7 +37,7 @@ impl ShardState {
             .get(table, key, |value| value.map(Bytes::copy_from_slice));
         match buffered {
             Some(value) => Ok(value),
-            None => live.store.get(name, key),
+            None => live.watch(live.store.get(name, key)),
         }
     }
 
@@ -54,7 +54,7 @@ impl ShardState {
             .get(table, key, |value| value.map(Bytes::copy_from_slice));
         match buffered {
             Some(value) => Ok(InMemory::Found(value)),
-            None => live.store.get_in_memory(name, key),
+            None => live.watch(live.store.get_in_memory(name, key)),
         }
     }
 
@@ -82,7 +82,7 @@ impl ShardState {
             recent: &live.recent,
             fills_cache: true,
         };
-        scan.run(start, end, visit)
+        live.watch(scan.run(start, end, visit))
     }
 
     /// Keeps the current state open, so that consistent snapshots of it can be taken with
@@ -108,7 +108,7 @@ impl PinnedState {
             buffered: TABLES.map(|table| buffers.table(table)),
             buffered_applied: buffers.applied(),
             stored: store.snapshot(),
-            recent,
+            live: &self.live,
         })
     }
 }
@@ -119,7 +119,7 @@ pub struct StateSnapshot<'pin> {
     buffered: [BufferedTable; TABLES.len()],
     buffered_applied: BufferedApplied,
     stored: Box<dyn StoreSnapshot + 'pin>,
-    recent: &'pin Recent,
+    live: &'pin Live,
 }
 
 impl StateSnapshot<'_> {
@@ -135,7 +135,7 @@ impl StateSnapshot<'_> {
             table,
             buffered,
             stored: &*self.stored,
-            recent: self.recent,
+            recent: &self.live.recent,
             fills_cache: true,
         })
     }
@@ -147,7 +147,7 @@ impl StateSnapshot<'_> {
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         match self.table(table)?.buffered.get(key) {
             Some(value) => Ok(value.map(Bytes::copy_from_slice)),
-            None => self.stored.get(table_name(table)?, key),
+            None => self.live.watch(self.stored.get(table_name(table)?, key)),
         }
     }
 
@@ -162,7 +162,7 @@ impl StateSnapshot<'_> {
         end: Option<&[u8]>,
         visit: &mut Visit<'_>,
     ) -> Result<(), StorageError> {
-        self.table(table)?.run(start, end, visit)
+        self.live.watch(self.table(table)?.run(start, end, visit))
     }
 
     /// Visits a table's pairs from `start` on, without filling the cache. This suits a reader of
@@ -180,7 +180,7 @@ impl StateSnapshot<'_> {
             fills_cache: false,
             ..self.table(table)?
         };
-        scan.run(start, None, visit)
+        self.live.watch(scan.run(start, None, visit))
     }
 
     /// Returns the applied id and the membership of this snapshot.
@@ -188,7 +188,7 @@ impl StateSnapshot<'_> {
     /// # Errors
     /// `Damaged`, `Failed`.
     pub fn applied(&self) -> Result<Applied, StorageError> {
-        let stored = store::applied(|table, key| self.stored.get(table, key))?;
+        let stored = store::applied(|table, key| self.live.watch(self.stored.get(table, key)))?;
         let BufferedApplied { log_id, membership } = &self.buffered_applied;
         let membership = membership.as_deref().cloned().unwrap_or(stored.membership);
         Ok(Applied {

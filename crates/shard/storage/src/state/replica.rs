@@ -88,7 +88,9 @@ impl ShardState {
         let (_, generation) = Generations::open(self.disk().clone(), directory)?;
         let live = self.live();
         live.write_back()?;
-        live.store.checkpoint(&generation)?;
+        live.watch(live.store.checkpoint(&generation))?;
+        // With the files, the new state shares their damage.
+        live.damage.mark(&generation)?;
 
         let forked = Self::open(directory, &self.resources)?;
         forked.apply(batch)?;

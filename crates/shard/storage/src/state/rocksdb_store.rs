@@ -9,13 +9,13 @@ use std::path::Path;
 use bytes::Bytes;
 use prost::Message as _;
 use rocksdb::{
-    ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator, ErrorKind,
-    FlushOptions, Options, ReadOptions, ReadTier, WriteBatch, WriteOptions,
+    BlockBasedOptions, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator,
+    ErrorKind, FlushOptions, Options, ReadOptions, ReadTier, WriteBatch, WriteOptions,
 };
 
 use super::empty_ranges::{TOMBSTONES_MAX, set_to_successor, successor};
 use super::recent::Buffer;
-use super::store::{InMemory, Store, StoreScan, StoreSnapshot, applied};
+use super::store::{Compactions, InMemory, Store, StoreScan, StoreSnapshot, applied};
 use super::tables::{
     APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, NEWER, TABLES, table_name,
 };
@@ -32,9 +32,14 @@ pub(super) const LOG: &str = "log";
 /// After giving up among tombstones, a scan steps over this many times as many.
 const TOMBSTONES_STEP: usize = 16;
 
+/// RocksDB flushes before a checkpoint if its write-ahead log has at least this many bytes.
+const FLUSH_ALWAYS: u64 = 0;
+const FLUSH_NEVER: u64 = u64::MAX;
+
 pub(super) struct RocksDbStore {
     db: DB,
-    _files: Allowance,
+    /// `None` for a copy, which is only open for a short time.
+    _files: Option<Allowance>,
 }
 
 struct Snapshot<'store> {
@@ -47,16 +52,63 @@ impl RocksDbStore {
         directory: &Path,
         config: &StorageConfig,
         resources: &RocksDbResources,
+        compactions: Compactions,
     ) -> Result<Self, StorageError> {
         let files = resources.files.reserve();
         let mut options = options(config, resources);
         options.set_max_open_files(i32::from(files.limit));
 
-        let families = column_families(config, resources);
+        let families = column_families(config, resources, compactions);
         let db = DB::open_cf_descriptors(&options, directory, families).map_err(
             StorageError::rocksdb(format_args!("open the state in {}", directory.display())),
         )?;
-        Ok(RocksDbStore { db, _files: files })
+        Ok(RocksDbStore {
+            db,
+            _files: Some(files),
+        })
+    }
+
+    /// Opens a copy of a state only for reading, without a block cache. Where the file system
+    /// allows it, reads also go past the kernel's cache.
+    pub(super) fn open_uncached(
+        directory: &Path,
+        resources: &RocksDbResources,
+    ) -> Result<Self, StorageError> {
+        let mut table = BlockBasedOptions::default();
+        table.disable_cache();
+        let mut options = resources.options();
+        options.set_block_based_table_factory(&table);
+        options.create_if_missing(false);
+        options.create_missing_column_families(false);
+        options.set_max_open_files(i32::from(ROCKSDB_LIMIT_MIN));
+        // A scan would otherwise jump over blocks that only have old versions of a key.
+        options.set_max_sequential_skip_in_iterations(u64::MAX);
+
+        let mut direct_options = options.clone();
+        direct_options.set_use_direct_reads(true);
+
+        let open = |options: &Options| {
+            let families =
+                family_names().map(|name| ColumnFamilyDescriptor::new(name, options.clone()));
+            DB::open_cf_descriptors_read_only(options, directory, families, false)
+        };
+        let db = open(&direct_options)
+            .or_else(|_| open(&options))
+            .map_err(StorageError::blocks("open a copy of the state"))?;
+        Ok(RocksDbStore { db, _files: None })
+    }
+
+    /// Links or copies the state's files. `flush_at_bytes` says whether to flush first.
+    fn link_files(&self, directory: &Path, flush_at_bytes: u64) -> Result<(), StorageError> {
+        if let Some(parent) = directory.parent() {
+            create_directory(&SystemDisk, parent)?;
+        }
+        rocksdb::checkpoint::Checkpoint::new(&self.db)
+            .and_then(|files| files.create_checkpoint_with_log_size(directory, flush_at_bytes))
+            .map_err(StorageError::blocks("make a checkpoint"))?;
+        remove_empty_log(directory)?;
+        sync_directory(&SystemDisk, directory)?;
+        sync_parent(&SystemDisk, directory)
     }
 
     /// Opens all files of a checkpoint, which checks them, and returns the checkpoint's position in
@@ -112,7 +164,7 @@ impl RocksDbStore {
         // when the state is opened.
         let present =
             DB::list_cf(&options, directory).map_err(StorageError::rocksdb("list its tables"))?;
-        let mut families = column_families(config, resources);
+        let mut families = column_families(config, resources, Compactions::Off);
         families.retain(|family| {
             let is_present = present.iter().any(|name| name == family.name());
             is_present || !NEWER.contains(&family.name())
@@ -140,7 +192,7 @@ impl Store for RocksDbStore {
                 value.map(|value| Bytes::copy_from_slice(&value)),
             )),
             Err(error) if error.kind() == ErrorKind::Incomplete => Ok(InMemory::Unknown),
-            Err(error) => Err(StorageError::rocksdb("read the state")(error)),
+            Err(error) => Err(StorageError::blocks("read the state")(error)),
         }
     }
 
@@ -159,7 +211,7 @@ impl Store for RocksDbStore {
         options.disable_wal(true);
         self.db
             .write_opt(writes, &options)
-            .map_err(StorageError::rocksdb("write the state back"))?;
+            .map_err(StorageError::blocks("write the state back"))?;
         Ok(bytes)
     }
 
@@ -171,7 +223,7 @@ impl Store for RocksDbStore {
         let references: Vec<_> = column_families.iter().collect();
         self.db
             .flush_cfs_opt(&references, &FlushOptions::default())
-            .map_err(StorageError::rocksdb("flush the state"))
+            .map_err(StorageError::blocks("flush the state"))
     }
 
     fn compact(&self, table: &str, start: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
@@ -206,15 +258,21 @@ impl Store for RocksDbStore {
     /// Flushes the state, and then links or copies its files. The flush is necessary, since the
     /// state has no write-ahead log.
     fn checkpoint(&self, directory: &Path) -> Result<(), StorageError> {
-        if let Some(parent) = directory.parent() {
-            create_directory(&SystemDisk, parent)?;
+        self.link_files(directory, FLUSH_ALWAYS)
+    }
+
+    fn copy_flushed(&self, directory: &Path) -> Result<(), StorageError> {
+        self.link_files(directory, FLUSH_NEVER)
+    }
+
+    fn resume_compactions(&self) -> Result<(), StorageError> {
+        for name in NAMES {
+            let family = column_family(&self.db, name)?;
+            self.db
+                .set_options_cf(family, &[("disable_auto_compactions", "false")])
+                .map_err(StorageError::rocksdb("resume compactions"))?;
         }
-        rocksdb::checkpoint::Checkpoint::new(&self.db)
-            .and_then(|checkpoint| checkpoint.create_checkpoint(directory))
-            .map_err(StorageError::rocksdb("make a checkpoint"))?;
-        remove_empty_log(directory)?;
-        sync_directory(&SystemDisk, directory)?;
-        sync_parent(&SystemDisk, directory)
+        Ok(())
     }
 
     fn statistics(&self) -> StateStatistics {
@@ -278,7 +336,7 @@ impl StoreSnapshot for Snapshot<'_> {
             match scanned {
                 Ok(()) => return Ok(()),
                 Err(error) if error.kind() == ErrorKind::Incomplete => tombstones_min = skipped_max,
-                Err(error) => return Err(StorageError::rocksdb("scan the state")(error)),
+                Err(error) => return Err(StorageError::blocks("scan the state")(error)),
             }
         }
     }
@@ -324,7 +382,7 @@ fn get(
     // Use a pinned value, so that it is copied only once, from the block or memtable to the result.
     let value = db
         .get_pinned_cf_opt(column_family(db, table)?, key, options)
-        .map_err(StorageError::rocksdb("read the state"))?;
+        .map_err(StorageError::blocks("read the state"))?;
     Ok(value.map(|value| Bytes::copy_from_slice(&value)))
 }
 
@@ -405,16 +463,25 @@ fn options(config: &StorageConfig, resources: &RocksDbResources) -> Options {
     options
 }
 
+/// Returns the names of all column families. The default one stays empty. Without options of ours,
+/// it would get a block cache of its own.
+fn family_names() -> impl Iterator<Item = &'static str> {
+    NAMES
+        .into_iter()
+        .chain([rocksdb::DEFAULT_COLUMN_FAMILY_NAME])
+}
+
 fn column_families(
     config: &StorageConfig,
     resources: &RocksDbResources,
+    compactions: Compactions,
 ) -> Vec<ColumnFamilyDescriptor> {
-    // The default table stays empty. Without these options, it would get a block cache of its own.
-    NAMES
-        .iter()
-        .chain(&[rocksdb::DEFAULT_COLUMN_FAMILY_NAME])
-        .map(|name| ColumnFamilyDescriptor::new(*name, table_options(name, config, resources)))
-        .collect()
+    let describe = |name: &str| {
+        let mut options = table_options(name, config, resources);
+        options.set_disable_auto_compactions(compactions == Compactions::Off);
+        ColumnFamilyDescriptor::new(name, options)
+    };
+    family_names().map(describe).collect()
 }
 
 fn table_options(name: &str, config: &StorageConfig, resources: &RocksDbResources) -> Options {

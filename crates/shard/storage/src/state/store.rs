@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::recent::Buffer;
 use super::tables::{APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP};
-use super::{Applied, StateStatistics, Visit};
+use super::{Applied, SimulatedDamage, StateStatistics, Visit};
 use crate::StorageError;
 
 /// The tables of one state. Each table is identified by its name, and its keys are in byte order.
@@ -41,8 +41,32 @@ pub(super) trait Store: Send + Sync {
     /// Flushes all tables, and creates a copy of them in `directory`, which must not exist yet.
     fn checkpoint(&self, directory: &Path) -> Result<(), StorageError>;
 
+    /// Like [`Self::checkpoint`], but without the flush: the copy has what would survive a crash.
+    /// This also works if the store refuses writes.
+    fn copy_flushed(&self, directory: &Path) -> Result<(), StorageError>;
+
+    /// Switches compactions on, in a store that was opened with [`Compactions::Off`].
+    fn resume_compactions(&self) -> Result<(), StorageError>;
+
     /// Returns the sizes of the tables, without the state's own buffer.
     fn statistics(&self) -> StateStatistics;
+
+    /// Makes some keys unreadable if the store is simulated, and says which.
+    fn simulate_damage(&self, _: SimulatedDamage) -> Option<String> {
+        None
+    }
+
+    /// Whether [`Self::simulate_damage`] has hit this store, or one of which it is a copy.
+    fn has_simulated_damage(&self) -> bool {
+        false
+    }
+}
+
+/// Whether a store compacts its files by itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Compactions {
+    On,
+    Off,
 }
 
 /// The result of a read that does not access the disk.

@@ -1,0 +1,187 @@
+//! Remembers that a state has a damaged block, and replaces such a state.
+//!
+//! Whoever meets the block marks the state, which goes on serving what is readable. The mark is the
+//! file DAMAGED among the state's files, so it outlasts a restart, and goes when they are replaced.
+//!
+//! A replacement is a new [`ShardState`] in the next generation. It may be older than the damaged
+//! one, so its replica must first apply the log again. Until then, readers keep the damaged state,
+//! and none of them sees its data go back.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use cirrus_platform::{Disk, OpenMode};
+use parking_lot::Mutex;
+
+use super::generation::NextGeneration;
+use super::store::Compactions;
+use super::{Checkpoint, Live, ShardState};
+use crate::StorageError;
+use crate::durable_files::sync_files_in;
+
+const FILE_NAME: &str = "DAMAGED";
+
+/// The damage that was found in one generation of a state.
+pub(super) struct Damage {
+    disk: Arc<dyn Disk>,
+    directory: PathBuf,
+    /// The first error that has revealed it.
+    problem: Mutex<Option<String>>,
+}
+
+impl Damage {
+    /// Reads the mark of the generation in `directory`.
+    pub(super) fn load(disk: Arc<dyn Disk>, directory: &Path) -> Self {
+        let mark = disk.read(&directory.join(FILE_NAME)).ok();
+        let problem = mark.map(|text| String::from_utf8_lossy(&text).into_owned());
+        Damage {
+            disk,
+            directory: directory.to_owned(),
+            problem: Mutex::new(problem),
+        }
+    }
+
+    pub(super) fn is_found(&self) -> bool {
+        self.problem.lock().is_some()
+    }
+
+    /// Says how to open the store. After a compaction has met a damaged block, RocksDB refuses all
+    /// writes, so a damaged state has none.
+    pub(super) fn compactions(&self) -> Compactions {
+        if self.is_found() {
+            Compactions::Off
+        } else {
+            Compactions::On
+        }
+    }
+
+    /// Marks the state if this error of its store means damage.
+    #[cold]
+    pub(super) fn note(&self, error: &StorageError) {
+        let StorageError::Damaged(problem) = error else {
+            return;
+        };
+        {
+            let mut first_problem = self.problem.lock();
+            if first_problem.is_some() {
+                return;
+            }
+            *first_problem = Some(problem.clone());
+        }
+
+        let directory = self.directory.display();
+        tracing::error!(%directory, problem, "a replica has a damaged block");
+        metrics::counter!("cirrus_state_damages_total").increment(1);
+        if let Err(error) = self.mark(&self.directory) {
+            tracing::warn!(%error, "after a restart, the damage must be found again");
+        }
+    }
+
+    /// Writes the mark into a directory with the same files, if damage was found. There is no
+    /// fsync, since any reader may get here, and a mark that is lost is soon made again.
+    pub(super) fn mark(&self, directory: &Path) -> Result<(), StorageError> {
+        let Some(problem) = self.problem.lock().clone() else {
+            return Ok(());
+        };
+        let path = directory.join(FILE_NAME);
+        self.disk
+            .open(&path, OpenMode::Empty)
+            .and_then(|file| file.write_all_at(problem.as_bytes(), 0))
+            .map_err(StorageError::file("write", &path))
+    }
+
+    /// Removes the mark, since all blocks have turned out to be readable.
+    pub(super) fn clear(&self) -> Result<(), StorageError> {
+        let path = self.directory.join(FILE_NAME);
+        if let Err(error) = self.disk.remove_file(&path)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(StorageError::file("remove", &path)(error));
+        }
+        *self.problem.lock() = None;
+        Ok(())
+    }
+}
+
+/// A damaged block in a simulation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SimulatedDamage {
+    /// Chooses the block among all that the state has.
+    pub choice: u64,
+    /// Whether a compaction meets the block, so that all writes fail until the state is reopened.
+    pub stops_writes: bool,
+}
+
+impl ShardState {
+    /// Whether a damaged block was found in the state.
+    pub fn is_damaged(&self) -> bool {
+        self.live.read().damage.is_found()
+    }
+
+    /// Returns the state that has replaced this one, or this one if there is none.
+    pub fn newest(self: &Arc<Self>) -> Arc<Self> {
+        match self.successor.get() {
+            Some(successor) => successor.newest(),
+            None => self.clone(),
+        }
+    }
+
+    /// Replaces the state with an intact checkpoint, whose directory is moved. Afterwards, this
+    /// state can only be read, and [`Self::newest`] returns the new one. Nothing may be applied in
+    /// the meantime, and the log must have all entries after the checkpoint.
+    ///
+    /// # Errors
+    /// `Refused` if the checkpoint is incomplete; `Failed`.
+    pub fn rebuild(&self, checkpoint_directory: &Path) -> Result<(), StorageError> {
+        Checkpoint::open(checkpoint_directory, &self.resources)?;
+        sync_files_in(&**self.disk(), checkpoint_directory)?;
+
+        let _ordered = self.writes.lock();
+        let generation = self.move_into_next_generation(checkpoint_directory)?;
+        self.continue_in(&generation)
+    }
+
+    /// Like [`Self::rebuild`], but with the files that this state has flushed. That keeps the
+    /// damage, but makes the state accept writes again after a compaction has met it.
+    ///
+    /// # Errors
+    /// `Damaged` if the files can no longer be opened; `Failed`.
+    pub fn reopen(&self) -> Result<(), StorageError> {
+        let _ordered = self.writes.lock();
+        let live = self.live();
+        let generation = self.generations.next()?;
+        live.store.copy_flushed(generation.path())?;
+        live.damage.mark(generation.path())?;
+        self.continue_in(&generation)
+    }
+
+    /// Opens a complete generation as this state's successor, and makes it the live one.
+    fn continue_in(&self, generation: &NextGeneration) -> Result<(), StorageError> {
+        debug_assert!(
+            self.successor.get().is_none(),
+            "only the newest state is replaced"
+        );
+        let opened = Live::open(generation.path().to_owned(), &self.resources)
+            .inspect_err(|_| self.generations.discard(generation))?;
+        self.generations.publish(generation)?;
+        self.live().directory.remove_on_close();
+
+        let successor = Self::with(self.resources.clone(), self.generations.clone(), opened);
+        self.successor.get_or_init(|| Arc::new(successor));
+        Ok(())
+    }
+
+    /// Flushes the state, and makes a few of its keys unreadable, also in all later copies of its
+    /// files. Returns a description of them, or `None` if nothing has changed. Only the simulator
+    /// calls this. On a real disk, it only flushes.
+    pub fn simulate_damage(&self, damage: SimulatedDamage) -> Option<String> {
+        self.flush().ok()?;
+        self.live().store.simulate_damage(damage)
+    }
+
+    /// Whether the state has keys that [`Self::simulate_damage`] has made unreadable.
+    pub fn has_simulated_damage(&self) -> bool {
+        self.live().store.has_simulated_damage()
+    }
+}
