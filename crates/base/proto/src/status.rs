@@ -154,6 +154,7 @@ fn details_to_json(details: &NodeDetails) -> Value {
         "disk_full_in_seconds": disk_full_in_seconds,
         "shared_settings": details.shared_settings,
         "not_ready": details.not_ready,
+        "damaged_shards": details.damaged_shards,
         "foreign_node": details.foreign_node,
         "new_replica_problem": details.new_replica_problem,
     })

@@ -1,10 +1,12 @@
-//! `[storage]`: memory for the shards' states, and the disk space that is kept free.
+//! `[storage]`: memory for the shards' states, the disk space that is kept free, and the scrub.
 
-use cirrus_storage::{LogConfig, StorageConfig};
+use std::time::Duration;
+
+use cirrus_storage::{LogConfig, ScrubConfig, StorageConfig};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// `[storage]`: memory for the shards' states, and the disk space that is kept free.
+/// `[storage]`: memory for the shards' states, the disk space that is kept free, and the scrub.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct StorageSection {
@@ -19,6 +21,11 @@ pub struct StorageSection {
     /// Free disk space below which the node stores no new data, in MiB. At most an eighth of the
     /// disk is reserved.
     pub disk_reserve_mib: usize,
+    /// How fast the node reads its replicas in search of damaged blocks, in KiB a second. 0
+    /// switches this scrub off.
+    pub scrub_kib_per_second: u32,
+    /// Minimum time between two scrubs of the same replica, in seconds.
+    pub scrub_interval_seconds: u64,
 }
 
 impl StorageSection {
@@ -41,6 +48,10 @@ impl StorageSection {
                 queue_bytes_max: defaults.log.queue_bytes_max.min(log_cache_bytes),
                 ..defaults.log
             },
+            scrub: ScrubConfig {
+                bytes_per_second: u64::from(self.scrub_kib_per_second) << 10,
+                interval: Duration::from_secs(self.scrub_interval_seconds),
+            },
             ..defaults
         }
     }
@@ -55,6 +66,8 @@ impl Default for StorageSection {
             state_buffer_mib: storage.state_buffer_bytes >> 20,
             log_cache_mib: storage.log.cache_bytes >> 20,
             disk_reserve_mib: (storage.disk_reserve_bytes >> 20) as usize,
+            scrub_kib_per_second: (storage.scrub.bytes_per_second >> 10) as u32,
+            scrub_interval_seconds: storage.scrub.interval.as_secs(),
         }
     }
 }

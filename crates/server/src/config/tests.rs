@@ -284,6 +284,11 @@ fn a_mistake_is_told_with_its_key() {
             &["storage.block_cache_mib"],
         ),
         (
+            "[storage]\nscrub_interval_seconds = 0",
+            &[],
+            &["storage.scrub_interval_seconds"],
+        ),
+        (
             "[storage]\nstate_buffer_mib = 0",
             &[],
             &["storage.state_buffer_mib"],

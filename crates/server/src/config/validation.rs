@@ -110,7 +110,11 @@ fn storage(config: &ServerConfig) -> Result<(), ConfigError> {
             format!("must be 1 to {MIB_MAX}"),
         )?;
     }
-    Ok(())
+    require(
+        config.storage.scrub_interval_seconds > 0,
+        "storage.scrub_interval_seconds",
+        "must be at least 1, but is 0",
+    )
 }
 
 fn addresses(config: &ServerConfig) -> Result<(), ConfigError> {

@@ -131,7 +131,9 @@ pub(crate) fn next_step(
         return hand_over;
     }
 
-    if let Some(step) = change_of_voters(report, goal, observations) {
+    if let Some(step) = change_of_voters(report, goal, observations)
+        && !gives_up_intact_copy(step, report, observations)
+    {
         return Some(step);
     }
     if report.has_idle_learners {
@@ -144,6 +146,16 @@ pub(crate) fn next_step(
         return Some(Step::UpdateNode(node_id));
     }
     hand_over
+}
+
+/// Whether a damaged leader would give up a voter that may have the only intact copy. That voter
+/// may be down, and must be able to take over when it returns.
+fn gives_up_intact_copy(step: Step, report: &ShardReport, observations: &NodeObservations) -> bool {
+    let Step::Demote { voter, .. } = step else {
+        return false;
+    };
+    let may_be_intact = report.voters.contains(&voter) && !report.damaged.contains(&voter);
+    may_be_intact && report.damaged.contains(&observations.own_id)
 }
 
 /// Returns a node whose learner the shard no longer needs.
@@ -273,7 +285,8 @@ impl Handicap {
     }
 }
 
-/// Returns the other voters that stay, and have caught up.
+/// Returns the other voters that stay, and have caught up. An intact leader never hands over to a
+/// damaged voter.
 fn possible_leaders(
     report: &ShardReport,
     goal: &Goal,
@@ -286,6 +299,7 @@ fn possible_leaders(
         .intersection(&goal.voters)
         .copied()
         .filter(|id| *id != observations.own_id && has_caught_up(id))
+        .filter(|id| !report.damaged.contains(id) || report.damaged.contains(&observations.own_id))
         .collect()
 }
 
@@ -469,6 +483,21 @@ mod tests {
         assert_eq!(step(&[1, 2], &[2]), None);
         assert_eq!(step(&[2, 3], &[]), Some(Step::HandOver(2)));
         assert_eq!(step(&[2, 1, 3], &[2]), None, "the preferred leader is down");
+    }
+
+    #[test]
+    fn no_step_favours_a_damaged_replica_over_an_intact_one() {
+        let step = |damaged: &[u64], voters: &[u64]| {
+            let report = ShardReport {
+                damaged: damaged.iter().copied().collect(),
+                ..report(&[1, 2, 3], &[])
+            };
+            next_step(3, &report, &goal(voters), &without(&[3]))
+        };
+        assert_eq!(step(&[], &[2, 1, 3]), Some(Step::HandOver(2)));
+        assert_eq!(step(&[2], &[2, 1, 3]), None);
+        assert!(matches!(step(&[2], &[1, 2]), Some(Step::Demote { .. })));
+        assert_eq!(step(&[1, 2], &[1, 2]), None, "node 3 has the last copy");
     }
 
     #[test]

@@ -211,6 +211,7 @@ impl LocalStatus {
             preserve_downgrade: self.config.preserve_downgrade,
             would_found_alone: self.config.would_found_alone,
             not_ready: not_ready.to_owned(),
+            damaged_shards: self.replication.damaged_shards(),
             foreign_node: self.replication.foreigner().unwrap_or_default(),
             ..NodeDetails::default()
         };

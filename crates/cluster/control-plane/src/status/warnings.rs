@@ -31,6 +31,7 @@ pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<St
     warnings.extend(leader_warnings(status));
     warnings.extend(replica_warnings(status, layout));
     warnings.extend(lost_data_warnings(status, layout));
+    warnings.extend(damage_warnings(status));
     warnings.extend(lock_warning(status));
 
     for node in &status.nodes {
@@ -330,6 +331,37 @@ fn lost_data_warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<Str
                 shard.problem
             ));
         }
+    }
+    warnings
+}
+
+/// Warns of the shards that have replicas with damaged blocks.
+fn damage_warnings(status: &StatusResponse) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for shard in &status.shards {
+        let shard_id = shard.shard_id;
+        let has_damage = |node: &&NodeStatus| {
+            let details = node.details.as_ref();
+            details.is_some_and(|details| details.damaged_shards.contains(&shard_id))
+        };
+        let damaged_nodes = status.nodes.iter().filter(has_damage);
+        let node_ids: Vec<u64> = damaged_nodes.map(|node| node.node_id).collect();
+        if node_ids.is_empty() {
+            continue;
+        }
+
+        let has_intact_voter = shard.voters.iter().any(|id| !node_ids.contains(id));
+        let remedy = if has_intact_voter {
+            "it is rebuilt once an intact replica leads. Check the disk, and do not stop another \
+             node"
+        } else {
+            "no replica is intact, so requests for that block fail. Check the disk, and use \
+             `cirrus restore` to fill a new cluster from a backup"
+        };
+        warnings.push(format!(
+            "shard {shard_id} has a damaged block on {}: {remedy}",
+            named_nodes(&node_ids)
+        ));
     }
     warnings
 }

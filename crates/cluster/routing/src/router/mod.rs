@@ -413,7 +413,7 @@ impl Router {
                 Route::Here(shard) => match self.evaluators.answer(&shard, query, deadline).await {
                     Ok(ReadOutcome::Done(value)) => Ok(Routed::anywhere(value)),
                     Ok(ReadOutcome::Deferred) => break,
-                    Err(failure) => Err(failure),
+                    Err(failure) => Err(shard.retryable_if_damaged(failure)),
                 },
                 Route::Leader(leader) => {
                     self.forward_query(leader, shard_id, query, deadline).await
@@ -616,12 +616,15 @@ fn read_failure(mut failure: Failure) -> Failure {
 }
 
 /// Whether this node's replica of the shard may serve a read with that consistency. A data shard's
-/// learner may still be empty.
+/// learner may still be empty, and a damaged replica leaves all reads to an intact leader.
 pub(crate) fn may_read(shard: &Shard, consistency: ReadConsistency) -> bool {
     if shard.leads() {
         return true;
     }
-    consistency == ReadConsistency::Stale && (shard.id() == CATALOG_SHARD || shard.is_established())
+    if consistency != ReadConsistency::Stale || shard.awaits_rebuild() {
+        return false;
+    }
+    shard.id() == CATALOG_SHARD || shard.is_established()
 }
 
 /// Creates the failure that reports a shard's unexpected answer.

@@ -4,6 +4,7 @@
 pub(crate) mod clock;
 pub(crate) mod connectivity;
 pub(crate) mod contacts;
+pub(crate) mod damage_reports;
 pub(crate) mod disk_health;
 pub(crate) mod disk_reports;
 pub(crate) mod disk_space;

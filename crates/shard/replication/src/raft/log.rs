@@ -36,6 +36,9 @@ const PREFETCH_DISTANCE_MAX: u64 = 8;
 /// arrive.
 const FULL_PAUSE: Duration = Duration::from_millis(2);
 
+/// The pause before a leader tries again to read entries for a follower, if one of them is damaged.
+const DAMAGED_PAUSE: Duration = Duration::from_millis(100);
+
 /// Adapts [`ShardLog`] to openraft.
 #[derive(Clone)]
 pub(crate) struct LogStore {
@@ -112,6 +115,14 @@ impl LogStore {
             .iter()
             .map(|entry| Ok(entry_from_bytes(entry.bytes.clone())?))
             .collect()
+    }
+
+    /// Whether the entry at `index` will be purged because it, or a later one, is damaged. The log
+    /// only remembers the last of several damaged entries.
+    fn awaits_purge_of_damage(&self, index: u64) -> bool {
+        self.log
+            .damaged_index()
+            .is_some_and(|damaged| index <= damaged && damaged < self.applied.next())
     }
 
     /// Turns any kind of range into a half-open one.
@@ -241,7 +252,16 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        let entries = self.read(start, end, READ_BYTES_MAX).await?;
+        let entries = match self.read(start, end, READ_BYTES_MAX).await {
+            Ok(entries) => entries,
+            // An error would make the group fail. But only this follower has to wait, until the
+            // leader has handed over, or has purged the entry and sends a snapshot.
+            Err(_) if self.awaits_purge_of_damage(start) => {
+                tokio::time::sleep(DAMAGED_PAUSE).await;
+                Vec::new()
+            }
+            Err(error) => return Err(error),
+        };
 
         // The first of these entries may just have been purged. The others would leave a gap in the
         // follower's log, but openraft only checks this in debug builds. Without entries, it sends

@@ -414,6 +414,13 @@ pub(crate) fn read_fence(state: &ShardState) -> io::Result<pb::StoredFence> {
     Ok(fence)
 }
 
+/// Reads the records without which no state machine can start.
+pub(crate) fn check_startable(shard_id: u32, state: &ShardState) -> io::Result<()> {
+    let fence = read_fence(state)?;
+    position_of(shard_id, state, fence)?;
+    Ok(())
+}
+
 /// Returns the effect that stores the fence.
 #[inline]
 fn fence_effect(fence: &pb::StoredFence) -> pb::Effect {

@@ -15,6 +15,7 @@ use super::{Replication, WantedReplica};
 use crate::raft::lease::Lease;
 use crate::raft::log::until_durable;
 use crate::raft::splits::Splits;
+use crate::raft::state_machine::check_startable;
 use crate::shard::Shard;
 use crate::transport::link::Target;
 
@@ -177,6 +178,12 @@ impl Replication {
             self.report_lost(target, problem);
             return Ok(None);
         }
+
+        if let Some(problem) = fatal_damage(shard_id, &state) {
+            drop(state);
+            self.report_lost(target, problem);
+            return Ok(None);
+        }
         Ok(Some(Arc::new(state)))
     }
 
@@ -198,10 +205,25 @@ impl Replication {
         state: Arc<ShardState>,
     ) -> Result<(), Failure> {
         let _one_at_a_time = self.files.lock_replica(shard_id).await;
-        let is_same_replica = self
-            .shard(shard_id)
-            .is_some_and(|failed| Arc::ptr_eq(failed.state(), &state));
-        if !is_same_replica {
+        if let Some(error) = self.context.log.failure() {
+            return Err(Failure::internal(error));
+        }
+
+        // If the group was stopped for two reasons at once, it may run again already.
+        let Some(failed) = self.shard(shard_id) else {
+            return Ok(());
+        };
+        if !Arc::ptr_eq(failed.state(), &state) || !failed.is_stopping() {
+            return Ok(());
+        }
+
+        if let Some(problem) = reopen_if_damaged(shard_id, state.newest()).await? {
+            let target = Target {
+                shard_id,
+                replica_id: failed.replica_id(),
+            };
+            self.retire(failed).await;
+            self.report_lost(target, problem);
             return Ok(());
         }
 
@@ -233,6 +255,8 @@ impl Replication {
                 return Err(Failure::internal(error));
             }
 
+            // The state may have been replaced while the group was stopped.
+            let state = state.newest();
             let make = self.make_evaluator.clone();
             let make_evaluator = Arc::new(move || make(shard_id));
             let snapshots = self.files.snapshots_of(shard_id);
@@ -265,4 +289,27 @@ impl Replication {
         }
         .boxed()
     }
+}
+
+/// If damage has hit the records without which no group can start, returns the problem.
+fn fatal_damage(shard_id: u32, state: &ShardState) -> Option<String> {
+    let problem = check_startable(shard_id, state).err()?.to_string();
+    StorageError::is_damage_in(&problem).then_some(problem)
+}
+
+/// Reopens the state of a stopped group if it is damaged, since it may refuse all writes until
+/// then. Returns the problem if the damage makes it unusable.
+async fn reopen_if_damaged(
+    shard_id: u32,
+    state: Arc<ShardState>,
+) -> Result<Option<String>, Failure> {
+    if !state.is_damaged() {
+        return Ok(None);
+    }
+    let reopening = threads::spawn_blocking(move || match state.reopen() {
+        Ok(()) => Ok(fatal_damage(shard_id, &state.newest())),
+        Err(error @ StorageError::Damaged(_)) => Ok(Some(error.to_string())),
+        Err(error) => Err(Failure::internal(error)),
+    });
+    reopening.await.map_err(Failure::internal)?
 }

@@ -122,6 +122,15 @@ impl Groups {
             .collect()
     }
 
+    /// Returns the shards whose running replicas have a damaged state, in the order of their ids.
+    pub(crate) fn damaged(&self) -> Vec<u32> {
+        let running = self.running.read();
+        let damaged = running.values().filter(|shard| shard.state().is_damaged());
+        let mut shard_ids: Vec<u32> = damaged.map(|shard| shard.id()).collect();
+        shard_ids.sort_unstable();
+        shard_ids
+    }
+
     /// Finds the replica that a peer addresses. If it is not running, and `may_begin` is set, asks
     /// the node to start it where that is allowed.
     pub(crate) fn find(&self, asked: Target, may_begin: bool) -> Found {

@@ -117,13 +117,15 @@ impl<'a> HandOver<'a> {
     ) -> Option<u64> {
         let targets = shard.transfer_targets();
         let unfit = unfit_to_lead(self.log, self.links.peers());
+        let damaged = shard.report().damaged;
         let drawbacks = |target: &u64| {
+            let is_damaged = damaged.contains(target);
             let is_unfit = unfit.contains(target);
             let broken_links = connectivity.cut_off_from(*target).len();
             // Use the preferred target if possible, since a hand-over to it may already be running,
             // and another target might compete with it.
             let is_not_preferred = Some(*target) != preferred;
-            (is_unfit, broken_links, is_not_preferred)
+            (is_damaged, is_unfit, broken_links, is_not_preferred)
         };
         targets
             .into_iter()

@@ -1,5 +1,6 @@
 //! Checks a snapshot that a leader has sent, and passes it to the replica's group.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_platform::threads;
@@ -9,14 +10,14 @@ use openraft::storage::Snapshot;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
+use super::Replication;
 use super::replica_files::ReplicaFiles;
-use crate::health::disk_space::DiskSpace;
 use crate::raft::convert::{log_id_to_pb, vote_to_pb};
 use crate::raft::types::{AppendRequest, LogId, Vote};
-use crate::replication::groups::{Found, Groups};
+use crate::replication::groups::Found;
 use crate::shard::Shard;
 use crate::snapshot::source::SnapshotSource;
-use crate::snapshot::transfer::{Received, Recipient, receive};
+use crate::snapshot::transfer::{Purpose, Received, Recipient, receive};
 use crate::transport::link::Target;
 
 /// Time limit for applying the entries up to a split. After that, the leader sends the snapshot
@@ -26,18 +27,21 @@ const SPLIT_BOUND: Duration = Duration::from_secs(60);
 /// Receives a snapshot from a leader and installs it. `certified_id` is the node that the sender's
 /// certificate names.
 pub(super) async fn receive_snapshot(
-    groups: &Groups,
-    files: &ReplicaFiles,
-    space: &DiskSpace,
+    replication: &Arc<Replication>,
     incoming: Streaming<pb::SnapshotChunk>,
     certified_id: Option<u64>,
 ) -> Result<pb::InstallSnapshotResponse, Status> {
+    let groups = &replication.groups;
+    let files = &replication.files;
+    let space = replication.context.links.peers().space();
+
     // A snapshot never starts a replica.
     let may_begin = false;
     let find = |target: Target| match groups.find(target, may_begin) {
         Found::Here(shard) => Ok(Recipient {
             folder: files.snapshots_of(target.shard_id),
             state_bytes: shard.state().statistics().disk_bytes,
+            is_damaged: shard.state().is_damaged(),
         }),
         Found::Gone => Err("the replica lost its data".to_owned()),
         Found::NotHere(problem) => Err(problem),
@@ -60,17 +64,28 @@ pub(super) async fn receive_snapshot(
         ));
     }
 
-    let vote = install(&shard, received).await?;
-    Ok(pb::InstallSnapshotResponse {
-        vote: Some(vote_to_pb(&vote)),
-    })
+    let vote = match received.purpose {
+        Purpose::CatchUp => Some(vote_to_pb(&install(&shard, received).await?)),
+        Purpose::Rebuild => {
+            let vote = shard.log().vote();
+            // The rebuild stops the group, so it must go on even if the sender gives up.
+            let rebuilding = tokio::spawn(replication.clone().rebuild(shard, received));
+            rebuilding.await.map_err(stopped)??;
+            vote
+        }
+    };
+    Ok(pb::InstallSnapshotResponse { vote })
 }
 
-/// Checks that the received files are a sound state, which ends where the sender says.
+/// Checks that the received files are a sound state, which ends where the sender says. The
+/// transfer's checksums would not show a block that was damaged before, so all blocks are read.
 async fn check_files(files: &ReplicaFiles, received: &Received) -> Result<(), Status> {
     let directory = received.directory.clone();
     let resources = files.resources().clone();
-    let opening = threads::spawn_blocking(move || Checkpoint::open(directory.path(), &resources));
+    let opening = threads::spawn_blocking(move || {
+        let checkpoint = Checkpoint::open(directory.path(), &resources)?;
+        Checkpoint::verify(directory.path(), &resources).map(|()| checkpoint)
+    });
     let checkpoint = opening
         .await
         .map_err(|error| Status::internal(error.to_string()))?
@@ -172,7 +187,7 @@ async fn apply_split(shard: &Shard, vote: Vote, split: LogId) -> Result<(), Stat
 }
 
 /// Returns the id of the entry that the replica's log has at `index`.
-async fn log_id_at(shard: &Shard, index: u64) -> Result<Option<LogId>, Status> {
+pub(super) async fn log_id_at(shard: &Shard, index: u64) -> Result<Option<LogId>, Status> {
     shard
         .group()
         .with_raft_state(move |state| state.log_ids.get(index))
@@ -191,6 +206,6 @@ fn commit_notice(vote: Vote, committed: Option<LogId>) -> AppendRequest {
     }
 }
 
-fn stopped(error: impl std::fmt::Display) -> Status {
+pub(super) fn stopped(error: impl std::fmt::Display) -> Status {
     Status::unavailable(error.to_string())
 }

@@ -2,6 +2,7 @@
 //! and stops all groups at shutdown.
 
 mod begin;
+mod damage;
 mod failover;
 mod groups;
 mod hand_over;
@@ -10,9 +11,11 @@ mod install;
 mod ownership;
 mod peers;
 mod read_rounds;
+mod rebuild;
 mod recover;
 mod remove;
 mod replica_files;
+mod scrub;
 mod serve;
 mod split;
 mod supervisor;
@@ -44,6 +47,7 @@ use crate::health::disk_space::{self, DiskSpace, ReadDiskUsage};
 use crate::health::speed::{NodeSpeed, watch_speed};
 use crate::node::{Incarnation, Node};
 use crate::raft::completions::Completions;
+use crate::replication::damage::watch_damage;
 use crate::replication::failover::replace_ended_leaders;
 use crate::replication::groups::Groups;
 use crate::replication::hand_over::HandOver;
@@ -51,7 +55,9 @@ use crate::replication::heartbeats::share_heartbeats;
 use crate::replication::install::receive_snapshot;
 use crate::replication::ownership::{ClaimedLog, claim_log};
 use crate::replication::read_rounds::run_read_rounds;
+use crate::replication::rebuild::Rebuilder;
 use crate::replication::replica_files::ReplicaFiles;
+use crate::replication::scrub::Scrubber;
 use crate::replication::serve::serve;
 use crate::replication::supervisor::{Restarts, stop_groups_if_log_fails, stop_outdated};
 use crate::replication::trimming::keep_logs_short;
@@ -196,6 +202,15 @@ impl Replication {
         tokio::spawn(stop_outdated(groups(), peers.clone()));
         tokio::spawn(stop_groups_if_log_fails(groups()));
 
+        tokio::spawn(watch_damage(groups(), peers.clone()));
+        let transfers = self.context.transfers.clone();
+        tokio::spawn(
+            Rebuilder::new(links.clone(), transfers, self.files.snapshots()).run(groups()),
+        );
+        let scrub = self.config.storage.scrub;
+        let clock = peers.clock().clone();
+        tokio::spawn(Scrubber::new(scrub, clock, self.files.snapshots()).run(groups()));
+
         let peer_records = Arc::downgrade(&self.peer_records);
         tokio::spawn(keep_peer_records(peer_records, peers.clone()));
 
@@ -281,6 +296,11 @@ impl Replication {
         self.files.reserved_files()
     }
 
+    /// Returns the shards whose replicas on this node have a damaged state, and still run.
+    pub fn damaged_shards(&self) -> Vec<u32> {
+        self.groups.damaged()
+    }
+
     /// Returns the shards that have ever had a replica on this node.
     pub fn stored_shards(&self) -> Vec<u32> {
         let mut shard_ids = self.context.log.shard_ids();
@@ -343,12 +363,11 @@ impl Replication {
     /// # Errors
     /// INVALID_ARGUMENT for an incomplete transfer, UNAVAILABLE if there is no such replica.
     pub async fn serve_snapshot(
-        &self,
+        self: &Arc<Self>,
         incoming: Streaming<pb::SnapshotChunk>,
         certified_id: Option<u64>,
     ) -> Result<pb::InstallSnapshotResponse, Status> {
-        let space = self.context.links.peers().space();
-        receive_snapshot(&self.groups, &self.files, space, incoming, certified_id).await
+        receive_snapshot(self, incoming, certified_id).await
     }
 
     /// Hands over the leadership of every shard that has another reachable voter, and waits until
@@ -470,6 +489,19 @@ fn describe_metrics() {
     metrics::describe_counter!(
         "cirrus_replicas_lost_total",
         "Replicas whose files were unusable"
+    );
+    metrics::describe_gauge!(
+        "cirrus_replicas_damaged",
+        "Replicas with a damaged block that have not been rebuilt yet"
+    );
+    metrics::describe_counter!(
+        "cirrus_replicas_rebuilt_total",
+        "Damaged states that were replaced with a leader's"
+    );
+    metrics::describe_counter!(
+        "cirrus_scrub_bytes_total",
+        metrics::Unit::Bytes,
+        "Keys and values that the scrub has read"
     );
     metrics::describe_counter!(
         "cirrus_replicas_removed_total",

@@ -57,8 +57,13 @@ impl ReplicaFiles {
         self.data_dir.join("shards").join(shard_id.to_string())
     }
 
+    /// Returns the folder for temporary copies of states, which is cleared at every start.
+    pub(super) fn snapshots(&self) -> PathBuf {
+        self.data_dir.join("snapshots")
+    }
+
     pub(super) fn snapshots_of(&self, shard_id: u32) -> PathBuf {
-        self.data_dir.join("snapshots").join(shard_id.to_string())
+        self.snapshots().join(shard_id.to_string())
     }
 
     /// Waits until nobody else starts or removes the shard's replica.

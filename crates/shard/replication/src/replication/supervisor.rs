@@ -4,6 +4,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use cirrus_platform::threads;
+use cirrus_proto::Failure;
+use cirrus_storage::ShardState;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -61,15 +64,22 @@ pub(super) async fn supervise(replication: Arc<Replication>, shard: Arc<Shard>) 
     let state = shard.state().clone();
     shard.stop_to_restart().await;
     drop(shard);
+    restart_or_give_up(&replication, shard_id, &state, &failure).await;
+    close_if_replaced(state).await;
+}
 
+/// Restarts a stopped group, in as many attempts as a failed one gets. If none succeeds, the node
+/// fails.
+pub(super) async fn restart_or_give_up(
+    replication: &Arc<Replication>,
+    shard_id: u32,
+    state: &Arc<ShardState>,
+    failure: &str,
+) {
     // A log that has failed never works again.
     while replication.context.log.failure().is_none() && replication.restarts.may_restart(shard_id)
     {
-        // A restarted replica has forgotten which leader it granted a lease to, so it must not vote
-        // until that lease has expired.
-        let lease_length = Duration::from_millis(replication.config.timing.election_max_ms);
-        tokio::time::sleep(lease_length).await;
-        match replication.restart_shard(shard_id, state.clone()).await {
+        match restart_after_lease(replication, shard_id, state).await {
             Ok(()) => return,
             Err(failure) => {
                 tracing::error!(shard = shard_id, %failure, "the group does not restart")
@@ -80,6 +90,26 @@ pub(super) async fn supervise(replication: Arc<Replication>, shard: Arc<Shard>) 
     replication
         .restarts
         .give_up(format!("shard {shard_id} failed: {failure}"));
+}
+
+/// Tries once to restart a stopped group.
+pub(super) async fn restart_after_lease(
+    replication: &Arc<Replication>,
+    shard_id: u32,
+    state: &Arc<ShardState>,
+) -> Result<(), Failure> {
+    // A restarted replica has forgotten which leader it granted a lease to, so it must not vote
+    // until that lease has expired.
+    let lease_length = Duration::from_millis(replication.config.timing.election_max_ms);
+    tokio::time::sleep(lease_length).await;
+    replication.restart_shard(shard_id, state.clone()).await
+}
+
+/// Lets go of the state with which a group ran before its restart. If another has replaced it, this
+/// may close it, which waits for the disk.
+pub(super) async fn close_if_replaced(state: Arc<ShardState>) {
+    // There is nothing to do about a panic while it closes.
+    let _ = threads::spawn_blocking(move || drop(state)).await;
 }
 
 /// Stops every group once another node finds that this node runs on an older copy of its data: such

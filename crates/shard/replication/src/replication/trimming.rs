@@ -249,11 +249,21 @@ fn log_status(shard: &Shard, links: &Links) -> LogStatus {
 /// Plans a shard's next steps. The archives can only hold a purge back, so their position is read
 /// only if there is something to purge.
 async fn plan(shard: &Shard, mut log_status: LogStatus, bounds: &Bounds) -> Plan {
+    if let Some(index) = shard.dispensable_damaged_index() {
+        return Plan::to_purge(&log_status, index);
+    }
+
     let without_archives = Plan::new(&log_status, bounds, shard.log());
     if without_archives.purge_upto.is_none() {
         return without_archives;
     }
-    log_status.archived = last_archived(shard).await;
+    log_status.archived = if shard.awaits_rebuild() {
+        // The log must continue the leader's snapshot when that arrives. So keep as much of it as
+        // for an archive that needs everything.
+        Some(0)
+    } else {
+        last_archived(shard).await
+    };
     Plan::new(&log_status, bounds, shard.log())
 }
 

@@ -7,6 +7,7 @@
 
 pub(crate) mod batcher;
 mod catch_up;
+mod damage;
 mod divergence;
 pub(crate) mod evaluation;
 pub(crate) mod evaluator;
@@ -561,6 +562,11 @@ impl Shard {
     /// Whether the replica accepts messages from its peers.
     pub(crate) fn takes_part(&self) -> bool {
         !self.lifecycle.is_stopping() && !self.divergence.is_found()
+    }
+
+    /// Whether the group has been told to stop.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.lifecycle.is_stopping()
     }
 
     /// Waits until the group or its executor ends. Returns the reason, or `None` if it was stopped

@@ -30,6 +30,8 @@ pub struct ShardReport {
     pub lost_voters: BTreeSet<u64>,
     /// On the leader: the voters that acknowledge nothing until they have received a snapshot.
     pub voters_awaiting_snapshot: BTreeSet<u64>,
+    /// Nodes that have reported a damaged block in their replica's state.
+    pub damaged: BTreeSet<u64>,
     /// Whether any learner has lost its data, or is on a node that also has a voter.
     pub has_idle_learners: bool,
     /// Whether a change of voters is running, or was interrupted.
@@ -159,6 +161,7 @@ impl Shard {
                 .map_or(0, |changed| changed.index),
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied_index: metrics.last_applied.map_or(0, |applied| applied.index),
+            damaged: self.links.peers().damage().nodes_with(self.id),
             is_changing: membership.get_joint_config().len() > 1,
             ..ShardReport::default()
         };

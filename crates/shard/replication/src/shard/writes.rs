@@ -116,12 +116,12 @@ impl Shard {
     }
 
     /// Replaces the executor's NOT_LEADER, which names no leader, with an error that redirects the
-    /// caller to the current one. Returns other failures unchanged.
+    /// caller to the current one. The same is needed if the command has met a damaged block.
     fn name_leader(&self, failure: Failure) -> Failure {
         if failure.reason == Reason::NotLeader {
             self.elsewhere()
         } else {
-            failure
+            self.retryable_if_damaged(failure)
         }
     }
 

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::node::Node;
 use crate::raft::types::{AppendRequest, TypeConfig, Vote};
 use crate::snapshot::source::SnapshotSource;
-use crate::snapshot::transfer::{self, text};
+use crate::snapshot::transfer::{self, Delivery, Purpose, text};
 use crate::transport::link::{Call, Target};
 use crate::transport::links::Links;
 
@@ -28,6 +28,8 @@ pub(crate) const TRANSFERS_MAX: usize = 2;
 const GRACE: Duration = Duration::from_secs(10);
 /// How long to wait before each attempt to send a snapshot to a node whose disk is nearly full.
 const LOW_DISK_DELAY: Duration = Duration::from_secs(5);
+/// How long each attempt takes to fail while this replica's state is damaged.
+const DAMAGED_DELAY: Duration = Duration::from_secs(5);
 /// Why a snapshot is useless once entries that follow it are purged.
 const LOG_HAS_GAP: &str = "the log no longer continues the snapshot";
 
@@ -175,6 +177,12 @@ impl Followers {
         }
 
         let transfer = async {
+            if snapshot.snapshot.is_damaged() {
+                // The follower would refuse it, and openraft tries again at once.
+                tokio::time::sleep(DAMAGED_DELAY).await;
+                return Err("this replica is damaged".to_owned());
+            }
+
             // The node will probably refuse the snapshot. Do not try too often, since each attempt
             // flushes the shard's state on this node.
             if links.peers().space().is_peer_low(node.node_id) {
@@ -182,10 +190,14 @@ impl Followers {
             }
             let _permit = self.transfers.acquire().await.map_err(text)?;
 
-            let source = snapshot.snapshot;
-            let (meta, files) = source.clone().files(snapshot.meta).await.map_err(text)?;
-            let last_split = source.last_split().await.map_err(text)?;
-            transfer::send(links, node, target, vote, meta, last_split, files).await
+            let delivery = Delivery {
+                links,
+                node,
+                target,
+                vote,
+                purpose: Purpose::CatchUp,
+            };
+            transfer::send_from(delivery, snapshot.snapshot, snapshot.meta).await
         };
         tokio::select! {
             sent = transfer => sent.map_err(|problem| {

@@ -148,6 +148,14 @@ impl LogStatus {
             .filter(move |follower| follower.last_index >= purged)
     }
 
+    /// Returns the replica ids of the followers that expect to get an entry from the log.
+    fn followers_that_need(&self, index: u64) -> Vec<u64> {
+        self.followers_within_log()
+            .filter(|follower| follower.last_index < index)
+            .map(|follower| follower.replica_id)
+            .collect()
+    }
+
     /// Returns the last entry to purge, if there is anything new to purge.
     fn purge_upto(&self, bounds: &Bounds, log: &impl Sizes) -> Option<u64> {
         // Only entries that a snapshot covers can be purged.
@@ -190,17 +198,28 @@ impl Plan {
         let takes_snapshot = log_status.needs_snapshot(bounds, log);
         let purge_upto = log_status.purge_upto(bounds, log);
         let left_behind = match purge_upto {
-            Some(upto) => log_status
-                .followers_within_log()
-                .filter(|follower| follower.last_index < upto)
-                .map(|follower| follower.replica_id)
-                .collect(),
+            Some(upto) => log_status.followers_that_need(upto),
             None => Vec::new(),
         };
         Plan {
             takes_snapshot,
             purge_upto,
             left_behind,
+        }
+    }
+
+    /// Returns the next step towards purging an applied entry, whoever still needs it.
+    pub(crate) fn to_purge(log_status: &LogStatus, index: u64) -> Self {
+        if log_status.snapshot.is_none_or(|snapshot| snapshot < index) {
+            return Plan {
+                takes_snapshot: true,
+                ..Plan::default()
+            };
+        }
+        Plan {
+            takes_snapshot: false,
+            purge_upto: Some(index),
+            left_behind: log_status.followers_that_need(index),
         }
     }
 }

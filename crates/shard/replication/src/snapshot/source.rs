@@ -99,6 +99,23 @@ impl fmt::Debug for SnapshotSource {
 }
 
 impl SnapshotSource {
+    /// Whether the files would come from a state that is known to be damaged.
+    pub(crate) fn is_damaged(&self) -> bool {
+        matches!(self, SnapshotSource::Own(own) if own.state.is_damaged())
+    }
+
+    /// Reads all blocks of files that came from this replica's state. If one of them is damaged,
+    /// the state counts as damaged from now on.
+    pub(crate) async fn verify(self, files: SnapshotDirectory) {
+        let SnapshotSource::Own(own) = self else {
+            return;
+        };
+        let verifying = move || own.state.verify_own_checkpoint(files.path());
+        if let Ok(Err(error)) = threads::spawn_blocking(verifying).await {
+            tracing::warn!(%error, "a snapshot that was refused is unreadable here, too");
+        }
+    }
+
     /// Returns the last entry that split this replica's shard.
     pub(crate) async fn last_split(self) -> std::io::Result<Option<pb::LogId>> {
         let SnapshotSource::Own(own) = self else {

@@ -16,7 +16,7 @@ use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::node_client::NodeClient;
 use cirrus_proto::internal::v1::snapshot_chunk::Part;
 use cirrus_proto::{CLUSTER_METADATA, RECEIVER_METADATA};
-use cirrus_storage::create_directory;
+use cirrus_storage::{StorageError, create_directory};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -29,7 +29,7 @@ use crate::raft::convert::{
 };
 use crate::raft::types::{LogId, SnapshotMeta, Vote};
 use crate::snapshot::budget::TransferBudget;
-use crate::snapshot::source::{SnapshotDirectory, fresh_path};
+use crate::snapshot::source::{SnapshotDirectory, SnapshotSource, fresh_path};
 use crate::transport::channel::channel;
 use crate::transport::link::Target;
 use crate::transport::links::Links;
@@ -40,22 +40,67 @@ const CHUNK_BYTES: usize = 256 * 1024;
 const CHUNKS_WAITING: usize = 8;
 /// Maximum time without progress. After that, the transfer is cancelled.
 const STANDSTILL_MAX: Duration = Duration::from_secs(30);
-/// Time limit for the receiver to check and install the snapshot.
+/// Time limit for the receiver to install the snapshot.
 const INSTALL_MAX: Duration = Duration::from_secs(300);
+/// What each chunk adds to that limit, since the receiver first reads all blocks. This allows for
+/// 5 MiB a second.
+const CHUNK_CHECK_MAX: Duration = Duration::from_millis(50);
 /// Call fsync after this many bytes, since a single large fsync at the end would delay the fsyncs
 /// of the log.
 const UNSYNCED_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
+/// What a replica needs a snapshot for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// It lacks entries that the leader has purged.
+    CatchUp,
+    /// Its state is damaged. Its log is not affected.
+    Rebuild,
+}
+
+/// To whom a leader sends a snapshot, and why.
+#[derive(Clone, Copy)]
+pub(crate) struct Delivery<'a> {
+    pub(crate) links: &'a Links,
+    pub(crate) node: &'a Node,
+    pub(crate) target: Target,
+    /// The leader's vote.
+    pub(crate) vote: Vote,
+    pub(crate) purpose: Purpose,
+}
+
+/// Makes the files of a snapshot, and sends them like [`send`].
+pub(crate) async fn send_from(
+    delivery: Delivery<'_>,
+    source: SnapshotSource,
+    meta: SnapshotMeta,
+) -> Result<Vote, String> {
+    let (meta, files) = source.clone().files(meta).await.map_err(text)?;
+    let last_split = source.clone().last_split().await.map_err(text)?;
+    let sent = send(delivery, meta, last_split, files.clone()).await;
+
+    // The receiver reads all blocks. If it has found damage, its own disk may be at fault, too.
+    if let Err(problem) = &sent
+        && StorageError::is_damage_in(problem)
+    {
+        source.verify(files).await;
+    }
+    sent
+}
+
 /// Sends a snapshot. Returns the receiver's vote once it has installed the snapshot.
 pub(crate) async fn send(
-    links: &Links,
-    node: &Node,
-    target: Target,
-    vote: Vote,
+    delivery: Delivery<'_>,
     meta: SnapshotMeta,
     last_split: Option<pb::LogId>,
     files: SnapshotDirectory,
 ) -> Result<Vote, String> {
+    let Delivery {
+        links,
+        node,
+        target,
+        ..
+    } = delivery;
     let address = links.peers().addresses(node).swap_remove(0);
     let channel = channel(&links.connector().to_node(node.node_id), &address).map_err(text)?;
     let mut client = NodeClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -71,7 +116,7 @@ pub(crate) async fn send(
 
     // The files are read into the channel while the call sends what comes out of it.
     let reading = async {
-        let result = emit_snapshot(target, vote, &meta, last_split, &files, output).await;
+        let result = emit_snapshot(delivery, &meta, last_split, &files, output).await;
         if let Err(problem) = &result {
             // The receiver will refuse the transfer, since the end mark is missing.
             tracing::warn!(
@@ -119,13 +164,14 @@ const ALL_SENT: u64 = 1 << 63;
 
 /// Watches the counter of sent parts, and returns an error message once the transfer has made no
 /// progress for too long. After the last part, the limit is longer, since the receiver is then
-/// installing the snapshot.
+/// checking and installing the snapshot.
 async fn standstill(sent: &AtomicU64) -> String {
     loop {
         let before = sent.load(Ordering::Relaxed);
         let is_installing = before & ALL_SENT != 0;
         let bound = if is_installing {
-            INSTALL_MAX
+            let parts = u32::try_from(before & !ALL_SENT).unwrap_or(u32::MAX);
+            INSTALL_MAX + CHUNK_CHECK_MAX * parts
         } else {
             STANDSTILL_MAX
         };
@@ -162,8 +208,7 @@ impl ChunkSender {
 
 /// Sends all parts of a snapshot: its header, each of its files, and the end mark.
 async fn emit_snapshot(
-    target: Target,
-    vote: Vote,
+    delivery: Delivery<'_>,
     meta: &SnapshotMeta,
     last_split: Option<pb::LogId>,
     directory: &SnapshotDirectory,
@@ -172,9 +217,10 @@ async fn emit_snapshot(
     let listed = directory.clone();
     let files = blocking(move || list_files(&listed)).await?;
     let header = pb::SnapshotHeader {
-        shard_id: target.shard_id,
-        replica_id: target.replica_id,
-        vote: Some(vote_to_pb(&vote)),
+        shard_id: delivery.target.shard_id,
+        replica_id: delivery.target.replica_id,
+        vote: Some(vote_to_pb(&delivery.vote)),
+        rebuilds: delivery.purpose == Purpose::Rebuild,
         meta: Some(pb::SnapshotMeta {
             last_log_id: meta.last_log_id.as_ref().map(log_id_to_pb),
             membership: Some(stored_membership_to_pb(&meta.last_membership)),
@@ -246,6 +292,7 @@ pub(crate) struct Received {
     pub(crate) target: Target,
     pub(crate) vote: Vote,
     pub(crate) meta: SnapshotMeta,
+    pub(crate) purpose: Purpose,
     pub(crate) last_split: Option<LogId>,
     pub(crate) directory: SnapshotDirectory,
 }
@@ -256,6 +303,8 @@ pub(crate) struct Recipient {
     pub(crate) folder: PathBuf,
     /// Size of the state that the snapshot replaces.
     pub(crate) state_bytes: u64,
+    /// Whether that state is damaged.
+    pub(crate) is_damaged: bool,
 }
 
 /// Receives a transfer, if the disk has room for it. `find` returns the replica that needs it, or
@@ -271,6 +320,9 @@ pub(crate) async fn receive(
     };
     let header = Header::parse(header)?;
     let recipient = find(header.target)?;
+    if header.purpose == Purpose::Rebuild && !recipient.is_damaged {
+        return Err("the replica needs no rebuild".to_owned());
+    }
     let promised = space
         .promise(header.total_bytes, recipient.state_bytes)
         .ok_or_else(|| format!("the disk has no room for {} bytes", header.total_bytes))?;
@@ -301,6 +353,7 @@ pub(crate) async fn receive(
         target: header.target,
         vote: header.vote,
         meta: header.meta,
+        purpose: header.purpose,
         last_split: header.last_split,
         directory,
     })
@@ -311,6 +364,7 @@ struct Header {
     target: Target,
     vote: Vote,
     meta: SnapshotMeta,
+    purpose: Purpose,
     last_split: Option<LogId>,
     total_bytes: u64,
 }
@@ -329,7 +383,14 @@ impl Header {
         let last_split =
             checked_log_id(&header.last_split, term, "SnapshotHeader").map_err(text)?;
 
+        let purpose = if header.rebuilds {
+            Purpose::Rebuild
+        } else {
+            Purpose::CatchUp
+        };
+
         Ok(Header {
+            purpose,
             target: Target {
                 shard_id: header.shard_id,
                 replica_id: header.replica_id,

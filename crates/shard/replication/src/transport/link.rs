@@ -526,6 +526,7 @@ impl<'a> OpenLink<'a> {
         let peers = &self.shared.peers;
         let peer_id = self.peer.node_id;
         peers.space().note_peer(peer_id, ping.disk_low);
+        peers.damage().note(peer_id, &ping.damaged_shards);
         peers.note_health(peer_id, ping);
         peers.leaders().note(self.peer, ping.leads.clone());
         self.listener.note_report(ping);

@@ -32,6 +32,7 @@ use tokio::time::Instant;
 
 use crate::health::clock::NodeClock;
 use crate::health::contacts::Contacts;
+use crate::health::damage_reports::DamageReports;
 use crate::health::disk_health::DiskHealth;
 use crate::health::disk_space::DiskSpace;
 use crate::health::speed::{NodeSpeed, Speeds};
@@ -62,6 +63,7 @@ pub(crate) struct Peers {
     /// Why this node refused links, and when it last logged each reason.
     logged: Mutex<BTreeMap<String, Instant>>,
     leaders: Leaders,
+    damage: DamageReports,
     contacts: Mutex<Contacts>,
     /// Reports the ids of nodes whose processes have ended.
     ended_processes: broadcast::Sender<u64>,
@@ -206,6 +208,7 @@ impl Peers {
             refusals: Mutex::default(),
             logged: Mutex::default(),
             leaders: Leaders::default(),
+            damage: DamageReports::default(),
             ended_processes: broadcast::Sender::new(64),
             feature_level: AtomicU32::new(feature_level::FIRST),
             removed: Mutex::default(),
@@ -223,6 +226,10 @@ impl Peers {
 
     pub(crate) fn leaders(&self) -> &Leaders {
         &self.leaders
+    }
+
+    pub(crate) fn damage(&self) -> &DamageReports {
+        &self.damage
     }
 
     pub(crate) fn ended_processes(&self) -> &broadcast::Sender<u64> {
@@ -263,6 +270,7 @@ impl Peers {
             disk_low: self.space.is_low(),
             leads: self.leaders.own().borrow().clone(),
             contacts: Vec::new(),
+            damaged_shards: self.damage.shards_of(self.own.node_id),
             speed: Some(self.own_speed().into()),
         }
     }

@@ -216,6 +216,7 @@ async fn no_group_runs_again_after_its_nodes_log_has_failed() {
         .await
         .unwrap_err();
     // The shard's supervisor may or may not see the failure before the node stops all groups.
+    until("the group has stopped", || node.shard().is_stopping()).await;
     let restarted = node
         .replication
         .restart_shard(29, node.shard().state().clone())

@@ -62,16 +62,14 @@ async fn a_follower_applies_the_entries_after_a_snapshot_that_arrives_late() {
         replica_id: replica.replica_id(),
     };
     let send_snapshot = async || {
-        transfer::send(
-            source.links(),
-            &follower.member(),
+        let delivery = transfer::Delivery {
+            links: source.links(),
+            node: &follower.member(),
             target,
             vote,
-            meta.clone(),
-            None,
-            files.clone(),
-        )
-        .await
+            purpose: transfer::Purpose::CatchUp,
+        };
+        transfer::send(delivery, meta.clone(), None, files.clone()).await
     };
 
     let append = AppendRequest {

@@ -27,6 +27,7 @@ fn header(shard_id: u32) -> Part {
     });
     Part::Header(pb::SnapshotHeader {
         last_split: None,
+        rebuilds: false,
         shard_id,
         replica_id: 1,
         vote,

@@ -132,17 +132,16 @@ async fn a_snapshot_does_not_skip_a_split_that_the_follower_has_acknowledged() {
         shard_id: 1,
         replica_id: follower.shard().replica_id(),
     };
-    transfer::send(
-        source.links(),
-        &follower.member(),
+    let delivery = transfer::Delivery {
+        links: source.links(),
+        node: &follower.member(),
         target,
         vote,
-        meta,
-        last_split,
-        files,
-    )
-    .await
-    .unwrap();
+        purpose: transfer::Purpose::CatchUp,
+    };
+    transfer::send(delivery, meta, last_split, files)
+        .await
+        .unwrap();
 
     assert_eq!(value(&follower.shard(), STAYS).unwrap(), "later");
     assert_eq!(
