@@ -34,7 +34,7 @@ const REPEAT_EVERY: u64 = 100;
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total`
 /// is not among them: openraft already refuses the proposals of a deposed leader, so that its fence
 /// is only a second barrier.
-const RARE_PATHS: [(&str, &str); 39] = [
+const RARE_PATHS: [(&str, &str); 41] = [
     ("serving_majorities", "majorities that served during faults"),
     ("bank_transfers", "transfers in the bank"),
     ("bank_totals", "readings of the bank's total"),
@@ -94,6 +94,14 @@ const RARE_PATHS: [(&str, &str); 39] = [
     (
         "cirrus_replicas_lost_total",
         "replicas whose data was unusable",
+    ),
+    (
+        "cirrus_state_damages_total",
+        "damaged states that were found",
+    ),
+    (
+        "cirrus_replicas_rebuilt_total",
+        "replicas that were rebuilt",
     ),
     ("cirrus_state_installs_total", "installed snapshots"),
     (

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use cirrus_storage::SimulatedDamage;
+
 use crate::broken_links::Breakage;
 use crate::network::CLIENTS;
 use crate::randomness::Dice;
@@ -28,7 +30,9 @@ impl fmt::Display for Fault {
         let Fault { kind, lasts, .. } = self;
         write!(f, "{} ({kind:?})", kind.name())?;
         match kind {
-            FaultKind::Reset { .. } | FaultKind::Service(ServiceFault::StoreGoesBack) => Ok(()),
+            FaultKind::Reset { .. }
+            | FaultKind::DamagedBlock { .. }
+            | FaultKind::Service(ServiceFault::StoreGoesBack) => Ok(()),
             FaultKind::InterruptedDisk { .. } | FaultKind::FailedSync { .. } => {
                 write!(f, ", once the node uses its disk")
             }
@@ -89,6 +93,13 @@ pub(crate) enum FaultKind {
     FullDisk { node: usize, free_mib: u64 },
     /// A bit on a node's disk flips while the node is off.
     FlippedBit { node: usize },
+    /// A block in the state of one of a running node's replicas becomes unreadable.
+    DamagedBlock {
+        node: usize,
+        /// Chooses the replica among those that the node has.
+        replica: usize,
+        damage: SimulatedDamage,
+    },
     /// A node loses its disk, and starts with an empty one.
     LostDisk { node: usize },
     /// A node fails in the middle of a transaction across shards.
@@ -149,6 +160,7 @@ impl FaultKind {
             FaultKind::SlowDisks { .. } => "slow disks",
             FaultKind::FullDisk { .. } => "full disk",
             FaultKind::FlippedBit { .. } => "flipped bit",
+            FaultKind::DamagedBlock { .. } => "damaged block",
             FaultKind::LostDisk { .. } => "lost disk",
             FaultKind::Ambush(_) => "ambush of a transaction",
             FaultKind::LateCopies => "late copies of messages",
@@ -157,7 +169,7 @@ impl FaultKind {
     }
 
     /// All names of faults, except for those of the services.
-    pub(crate) const NAMES: [&str; 22] = [
+    pub(crate) const NAMES: [&str; 23] = [
         INTERRUPTED_DISK,
         "killed process",
         "power cut",
@@ -176,6 +188,7 @@ impl FaultKind {
         "slow disks",
         "full disk",
         "flipped bit",
+        "damaged block",
         "lost disk",
         "ambush of a transaction",
         "late copies of messages",
@@ -266,6 +279,33 @@ pub(crate) fn plan_overload(seed: u64, from: Duration, to: Duration) -> Vec<Faul
             at,
             kind: FaultKind::Overload,
             lasts: Duration::from_millis(dice.within(1_500..=4_000)),
+        });
+    }
+}
+
+/// Plans the blocks that are damaged between two moments.
+pub(crate) fn plan_damage(seed: u64, nodes: usize, from: Duration, to: Duration) -> Vec<Fault> {
+    let mut dice = Dice::new(seed, "damaged blocks");
+    let mut faults = Vec::new();
+    let mut at = from;
+    loop {
+        at += Duration::from_millis(dice.within(200..=40_000));
+        if at >= to {
+            return faults;
+        }
+
+        let kind = FaultKind::DamagedBlock {
+            node: dice.within(1..=nodes as u64) as usize,
+            replica: dice.within(0..=1_000) as usize,
+            damage: SimulatedDamage {
+                choice: dice.within(0..=1_000_000),
+                stops_writes: dice.once_in(4),
+            },
+        };
+        faults.push(Fault {
+            at,
+            kind,
+            lasts: Duration::ZERO,
         });
     }
 }

@@ -16,6 +16,7 @@ use cirrus_proto::CATALOG_SHARD;
 use cirrus_quarantine::Incidents;
 use cirrus_security_admin::ClusterKeys;
 use cirrus_server::{AfterStop, ServerConfig, SimulatedNode};
+use cirrus_storage::SimulatedDamage;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
@@ -126,6 +127,7 @@ pub(crate) struct Settings {
     /// Whether the run is a short one for transactions across shards, on machines that are never
     /// overloaded. If it has four nodes, an operator drains one.
     pub(crate) is_bank_only: bool,
+    pub(crate) scrub_interval_seconds: u64,
     snapshot_log_entries: u64,
     idle_heartbeats: u32,
     keep_log_entries: u64,
@@ -157,6 +159,7 @@ impl Settings {
             has_poison: false,
             ends_in_disaster: false,
             is_bank_only: false,
+            scrub_interval_seconds: config.storage.scrub_interval_seconds,
             snapshot_log_entries: timing.snapshot_log_entries,
             idle_heartbeats: timing.idle_heartbeats,
             keep_log_entries: timing.keep_log_entries,
@@ -188,6 +191,7 @@ impl Settings {
             session_idle_ms: dice.one_of(&[10_000, 600_000]),
             clients_ahead_ms: dice.one_of(&[0, 0, 0, 3_600_000, -3_600_000]),
             idle_heartbeats: dice.one_of(&[1, 20]),
+            scrub_interval_seconds: Dice::new(seed, "scrub").one_of(&[10, 20]),
             snapshot_log_entries: dice.one_of(&[50, 200, 100_000]),
             keep_log_entries: dice.one_of(&[5, 50, 50_000]),
             catch_up_log_bytes: dice.one_of(&[4 << 10, 2 << 30]),
@@ -454,6 +458,25 @@ impl NodeHost {
         self.disk.end_crash(loses_power);
     }
 
+    /// Makes a block in the running node's replica of a shard unreadable. Returns a description of
+    /// the block, or `None` if nothing has changed.
+    pub(crate) fn damage_block(&self, shard_id: u32, damage: SimulatedDamage) -> Option<String> {
+        let shard = self.running()?.replication().shard(shard_id)?;
+        let process = self.process.as_ref()?;
+        process.look(|| shard.state().newest().simulate_damage(damage))
+    }
+
+    /// Whether the node runs, and none of its replicas is lost or has an unreadable block.
+    pub(crate) fn is_intact(&self) -> bool {
+        let Some(node) = self.running() else {
+            return false;
+        };
+        let replication = node.replication();
+        let mut shards = replication.shards().into_values();
+        let has_damage = shards.any(|shard| shard.state().has_simulated_damage());
+        !has_damage && replication.lost_replicas().is_empty()
+    }
+
     /// Replaces the disk with an empty one.
     pub(crate) fn wipe(&mut self) {
         self.disk.wipe();
@@ -487,6 +510,7 @@ impl NodeHost {
         }
         config.limits.session_idle_ms = self.settings.session_idle_ms;
         config.storage.disk_reserve_mib = 64;
+        config.storage.scrub_interval_seconds = self.settings.scrub_interval_seconds;
         config
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use cirrus_client::ClientError;
+use cirrus_storage::StorageError;
 use metrics::{
     Counter, CounterFn, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit,
 };
@@ -176,7 +177,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Observer {
         let mut text = Text(event.metadata().level().to_string());
         event.record(&mut text);
         // After a panic, the panic itself says more.
-        let is_explained = text.0.contains(DISK_ERROR) || text.0.contains("failure=\"panicked\"");
+        let is_explained = text.0.contains(DISK_ERROR)
+            || StorageError::is_damage_in(&text.0)
+            || text.0.contains("failure=\"panicked\"");
         if text.0.starts_with("ERROR the group failed") && !is_explained {
             fail(text.0.clone());
         }

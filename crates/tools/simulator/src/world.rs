@@ -2,6 +2,7 @@
 //! planned.
 
 mod backstop;
+mod damage;
 mod injection;
 mod lasting_breakage;
 mod majority;
@@ -96,6 +97,8 @@ struct World {
     lost_replicas: u64,
     /// Nodes whose disk was damaged on purpose, so that they may refuse to start.
     damaged: BTreeSet<usize>,
+    /// The node on which a block was damaged, until all its replicas are intact again.
+    damaged_block_on: Option<usize>,
     /// Until when the other nodes may believe a node's clock, although it is or was wrong.
     wrong_clocks: BTreeMap<usize, Duration>,
     /// The leader of each shard in each term.
@@ -143,6 +146,7 @@ pub(crate) fn run(plan: &Plan, observer: &Observer) -> Result<Outcome> {
         doomed: BTreeMap::new(),
         lost_replicas: 0,
         damaged: BTreeSet::new(),
+        damaged_block_on: None,
         wrong_clocks: BTreeMap::new(),
         leaders: BTreeMap::new(),
         interference: Interference::default(),
@@ -268,6 +272,7 @@ impl World {
         if !is_bank_only {
             let mut dice = Dice::new(seed, "faults");
             planned.extend(faults::plan(&mut dice, nodes, from, to));
+            planned.extend(faults::plan_damage(seed, nodes, from, to));
             planned.extend(faults::plan_slow_disks(seed, nodes, from, to));
             planned.extend(faults::plan_overload(seed, from, to));
         }
@@ -290,6 +295,9 @@ impl World {
         if self.settings.has_poison {
             self.recover_from_poison()?;
         }
+        self.run_until("the damaged replica is rebuilt", PATIENCE, |world| {
+            world.damaged_block_on.is_none()
+        })?;
         self.run_until("all nodes are ready", PATIENCE, World::are_all_ready)?;
         self.observer.line("all nodes are ready again");
         self.check_lasting_breakage(seed)?;
@@ -366,6 +374,8 @@ impl World {
 
         if now.as_millis().is_multiple_of(LOOK_INTERVAL.as_millis()) {
             self.check_lost_replicas()?;
+            self.check_damage_has_not_spread()?;
+            self.notice_rebuild();
             for id in 1..=self.nodes.len() {
                 self.supervise(id)?;
             }
@@ -378,8 +388,9 @@ impl World {
     fn check_lost_replicas(&mut self) -> Result<()> {
         let before = self.lost_replicas;
         self.lost_replicas = self.observer.counter("cirrus_replicas_lost_total");
+        let has_damage = !self.damaged.is_empty() || self.damaged_block_on.is_some();
         ensure!(
-            self.lost_replicas == before || !self.damaged.is_empty(),
+            self.lost_replicas == before || has_damage,
             "a replica lost its data on a sound disk"
         );
         Ok(())

@@ -173,3 +173,18 @@ fn one_users_flood_gets_no_other_user_refused() {
 fn code_that_crashes_costs_one_restart_and_stays_quarantined_until_it_is_lifted() {
     holds("backstop");
 }
+
+#[test]
+fn no_request_fails_on_a_damaged_block_while_one_replica_is_intact() {
+    holds("damaged-block");
+}
+
+#[test]
+fn the_scrub_finds_damage_that_nobody_reads() {
+    holds("scrub");
+}
+
+#[test]
+fn a_shard_without_an_intact_replica_serves_what_is_readable_and_warns() {
+    holds("all-damaged");
+}

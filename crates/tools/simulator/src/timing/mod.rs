@@ -8,6 +8,7 @@ mod backstop;
 mod cluster;
 mod contention;
 pub(crate) mod cost;
+mod damage;
 mod networks;
 mod overload;
 mod planned_changes;
@@ -100,6 +101,12 @@ pub(crate) enum Scenario {
     SlowLinks,
     /// A leader stops whose fsyncs take a second, while those of the others are quick.
     SlowLeaderStops,
+    /// Readers meet a damaged block: of a leader, of two replicas, and while a node is down.
+    DamagedBlock,
+    /// Blocks that nobody reads are damaged while the shards sleep.
+    Scrub,
+    /// Each replica of a shard has a damaged block.
+    AllDamaged,
     /// SQL transactions, calls, timers, messages and schedules compete for the same databases.
     Contention,
     /// Users' code crashes in a call, a query, a script, a timer and a schedule.
@@ -131,6 +138,9 @@ impl Scenario {
                 | Scenario::SlowLinks
         ) {
             settings.shards = slow_elections::SHARDS;
+        }
+        if matches!(self, Scenario::Scrub | Scenario::AllDamaged) {
+            settings.scrub_interval_seconds = damage::SCRUB_INTERVAL.as_secs();
         }
         settings
     }
@@ -170,6 +180,9 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::SlowDisksColdStart => slow_elections::cold_start(cluster),
             Scenario::SlowLinks => slow_elections::slow_links(cluster),
             Scenario::SlowLeaderStops => slow_elections::slow_leader_stops(cluster),
+            Scenario::DamagedBlock => damage::met_by_readers(cluster),
+            Scenario::Scrub => damage::found_by_scrub(cluster),
+            Scenario::AllDamaged => damage::in_all_replicas(cluster),
             Scenario::Contention => contention::run(cluster),
             Scenario::Backstop => backstop::run(cluster),
             Scenario::OverloadOfPuts => overload::run(cluster, overload::Request::Put),

@@ -39,7 +39,7 @@ pub(super) fn status_at(cluster: &mut Cluster, id: usize) -> Result<StatusRespon
 }
 
 /// Checks that a node's status names the problem, and gives no advice that would do harm.
-fn check_warns(cluster: &mut Cluster, id: usize, expected: &str) -> Result<()> {
+pub(super) fn check_warns(cluster: &mut Cluster, id: usize, expected: &str) -> Result<()> {
     let warnings = status_at(cluster, id)?.warnings.join("\n");
     let misleads = warnings.contains("cirrus recover") || warnings.contains("start it");
     ensure!(

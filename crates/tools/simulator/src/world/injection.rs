@@ -120,7 +120,9 @@ impl World {
         let has_others = self.progress.has_three_nodes.load(Ordering::Relaxed);
         match kind {
             // Data survives as long as most nodes keep it.
-            FaultKind::LostDisk { node } | FaultKind::FlippedBit { node } => {
+            FaultKind::LostDisk { node }
+            | FaultKind::FlippedBit { node }
+            | FaultKind::DamagedBlock { node, .. } => {
                 self.in_service.contains(node) && self.survives_lost_disk()
             }
             // The median of the clocks is right as long as most of them are. A node that was just
@@ -267,6 +269,11 @@ impl World {
                 }
                 flipped.is_some()
             }
+            FaultKind::DamagedBlock {
+                node,
+                replica,
+                damage,
+            } => self.damage_block(node, replica, damage),
             FaultKind::LostDisk { node } => {
                 self.crash(node, true);
                 self.nodes[node - 1].wipe();

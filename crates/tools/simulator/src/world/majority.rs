@@ -1,9 +1,9 @@
 //! Checks, while faults last, that a majority which can do any work serves.
 //!
 //! Faults follow each other so quickly that a cluster which never recovers from one of them would
-//! be rescued by its end. So now and then the faults are held: none begins and none ends until every
-//! shard has taken a write. The check knows nothing about kinds of faults. It only asks which nodes
-//! can work, so a node that is slow, busy or partly damaged counts as one that must serve.
+//! be rescued by its end. So now and then the faults are held: none begins and none ends until
+//! every shard has taken a write. The check knows nothing about kinds of faults. It only asks which
+//! nodes can work, so a node that is slow or busy counts as one that must serve.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -131,7 +131,9 @@ impl World {
             return false;
         };
         let has_failed = node.replication().failed().is_some() || host.is_tainted();
-        !has_failed && !self.paused.contains(&host.id) && host.disk.takes_writes()
+        // A follower that needs a snapshot cannot get one from a damaged leader.
+        let is_damaged = self.damaged_block_on == Some(host.id);
+        !has_failed && !is_damaged && !self.paused.contains(&host.id) && host.disk.takes_writes()
     }
 
     /// Whether these nodes have all that they need to serve every shard.

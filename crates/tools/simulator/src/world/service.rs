@@ -62,7 +62,7 @@ impl World {
             .flat_map(|node| node.replication().stored_shards())
             .fold(self.settings.shards, u32::max);
 
-        if !self.damaged.is_empty() || !self.are_all_ready() {
+        if !self.damaged.is_empty() || self.damaged_block_on.is_some() || !self.are_all_ready() {
             return false;
         }
         (0..=last_shard_id).all(|shard_id| is_fully_replicated(&nodes, shard_id))

@@ -1,0 +1,186 @@
+//! Scenarios in which blocks of the replicas' states become unreadable.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use cirrus_proto::v1::ReadConsistency;
+use cirrus_proto::{CATALOG_SHARD, Reason};
+use cirrus_storage::SimulatedDamage;
+use cirrus_tests::node_client::reason;
+
+use super::cluster::{Cluster, NODES};
+use super::networks::check_warns;
+use super::{SHARD, keys, others};
+use crate::progress::PATIENCE;
+use crate::time;
+
+/// The time between two passes of the scrub, in the scenarios that wait for it.
+pub(super) const SCRUB_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a request may take that meets a damaged block, even in two leaders in a row.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+/// How long it may take from finding the damage until the replica is intact and its node is ready.
+const REBUILT_WITHIN: Duration = Duration::from_secs(10);
+const KEY_COUNT: usize = 24;
+
+/// Writes the keys of [`SHARD`], and waits until all replicas have them.
+fn fill(cluster: &mut Cluster) -> Result<Vec<String>> {
+    let keys = keys(cluster, "key", KEY_COUNT)?;
+    let client = cluster.client(1, PATIENCE)?;
+    let written = keys.clone();
+    cluster.block_on(async move {
+        for key in &written {
+            client.put(key, "1").await?;
+        }
+        anyhow::Ok(())
+    })??;
+    cluster.run_for(Duration::from_secs(1))?;
+    Ok(keys)
+}
+
+/// Damages a block of a node's replica. The blocks of different nodes do not overlap.
+fn damage(cluster: &Cluster, id: usize, shard_id: u32) -> Result<()> {
+    let damage = SimulatedDamage {
+        choice: 5 * id as u64,
+        stops_writes: false,
+    };
+    let block = cluster.host(id).damage_block(shard_id, damage);
+    block.map(drop).context("no block was damaged")
+}
+
+/// Reads each key once through a node, without retries. Fails if one is wrong or late.
+fn check_readable(
+    cluster: &mut Cluster,
+    id: usize,
+    keys: &[String],
+    consistency: ReadConsistency,
+) -> Result<()> {
+    let client = cluster.client(id, PATIENCE)?;
+    let keys = keys.to_vec();
+    let began = time::now();
+    cluster.block_on(async move {
+        for key in &keys {
+            let found = client.get(key, consistency).await?;
+            ensure!(found.value == "1", "{key} has {found:?}");
+        }
+        anyhow::Ok(())
+    })??;
+    cluster.check("all keys are read", time::now() - began, ANSWERS_WITHIN)
+}
+
+fn wait_until_rebuilt(cluster: &mut Cluster, ids: &[usize], bound: Duration) -> Result<()> {
+    cluster.within(bound, "the replicas are rebuilt", |cluster| {
+        ids.iter()
+            .all(|id| cluster.host(*id).is_intact() && cluster.not_ready(*id).is_none())
+    })
+}
+
+/// No request fails as long as one replica is intact, whichever others are damaged.
+pub(super) fn met_by_readers(cluster: &mut Cluster) -> Result<()> {
+    let keys = fill(cluster)?;
+
+    let leader = cluster.leader_of(SHARD)?;
+    damage(cluster, leader, SHARD)?;
+    check_readable(
+        cluster,
+        others(leader)[0],
+        &keys,
+        ReadConsistency::Linearizable,
+    )?;
+    wait_until_rebuilt(cluster, &[leader], REBUILT_WITHIN)?;
+
+    // Two replicas at once. Stale reads make each of them meet its block.
+    cluster.start_again(&[])?;
+    let leader = cluster.leader_of(SHARD)?;
+    let pair = [leader, others(leader)[1]];
+    for id in pair {
+        damage(cluster, id, SHARD)?;
+    }
+    for id in pair {
+        check_readable(cluster, id, &keys, ReadConsistency::Stale)?;
+    }
+    wait_until_rebuilt(cluster, &pair, REBUILT_WITHIN)?;
+
+    // The damaged replica is needed for a majority, and a write meets the block.
+    cluster.start_again(&[])?;
+    let leader = cluster.leader_of(SHARD)?;
+    cluster.kill(others(leader)[0], false);
+    cluster.run_for(Duration::from_secs(3))?;
+    damage(cluster, leader, SHARD)?;
+    let client = cluster.client(leader, PATIENCE)?;
+    cluster.block_on(async move {
+        for key in &keys {
+            ensure!(client.delete(key).await?, "{key} was not deleted once");
+        }
+        anyhow::Ok(())
+    })??;
+    wait_until_rebuilt(cluster, &[leader], REBUILT_WITHIN)?;
+
+    let lost = cluster.counter("cirrus_replicas_lost_total");
+    ensure!(lost == 0, "{lost} replicas were given up");
+    Ok(())
+}
+
+/// The scrub finds damage in a follower and in the catalog's leader. A restart does not hide it.
+pub(super) fn found_by_scrub(cluster: &mut Cluster) -> Result<()> {
+    fill(cluster)?;
+    cluster.run_for(Duration::from_secs(5))?;
+    let bound = 2 * SCRUB_INTERVAL + REBUILT_WITHIN;
+
+    let follower = others(cluster.leader_of(SHARD)?)[0];
+    let catalog_leader = cluster.leader_of(CATALOG_SHARD)?;
+    damage(cluster, follower, SHARD)?;
+    let first_block = SimulatedDamage {
+        choice: 0,
+        stops_writes: true,
+    };
+    cluster
+        .host(catalog_leader)
+        .damage_block(CATALOG_SHARD, first_block)
+        .context("no block was damaged")?;
+    wait_until_rebuilt(cluster, &NODES, bound)?;
+
+    damage(cluster, follower, SHARD)?;
+    let found = cluster.counter("cirrus_state_damages_total");
+    cluster.within(bound, "the scrub has found the damage", |cluster| {
+        cluster.counter("cirrus_state_damages_total") > found
+    })?;
+    cluster.kill(follower, false);
+    cluster.switch_on(&[follower])?;
+    wait_until_rebuilt(cluster, &NODES, REBUILT_WITHIN)
+}
+
+/// Without an intact replica, all of them stay, and the shard serves what its leader can read.
+pub(super) fn in_all_replicas(cluster: &mut Cluster) -> Result<()> {
+    let keys = fill(cluster)?;
+    for id in NODES {
+        damage(cluster, id, SHARD)?;
+    }
+    cluster.run_for(3 * SCRUB_INTERVAL)?;
+
+    let terms = cluster.terms();
+    let client = cluster.client(1, PATIENCE)?;
+    let unreadable = cluster.block_on(async move {
+        let mut unreadable = 0;
+        for key in &keys {
+            if let Err(status) = client.get(key, ReadConsistency::Linearizable).await {
+                ensure!(reason(&status) == Some(Reason::Internal), "{status:?}");
+                unreadable += 1;
+            } else {
+                client.put(key, "2").await?;
+            }
+        }
+        anyhow::Ok(unreadable)
+    })??;
+    ensure!(
+        (1..KEY_COUNT / 3).contains(&unreadable),
+        "{unreadable} keys are unreadable"
+    );
+
+    cluster.run_for(SCRUB_INTERVAL)?;
+    ensure!(cluster.terms() == terms, "the leadership keeps moving");
+    for id in NODES {
+        let not_ready = cluster.not_ready(id);
+        ensure!(not_ready.is_none(), "node {id} says {not_ready:?}");
+    }
+    check_warns(cluster, 1, "no replica is intact")
+}
