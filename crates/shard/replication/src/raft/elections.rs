@@ -25,7 +25,9 @@ use cirrus_storage::NodeLog;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::health::speed::too_slow_to_lead;
 use crate::raft::election_pace::ElectionPace;
+use crate::raft::head_start::HeadStart;
 use crate::timing::Timing;
 use crate::transport::peers::Peers;
 
@@ -39,6 +41,7 @@ pub(crate) struct Elections {
     /// The nodes of the group's voters.
     voters: Mutex<BTreeSet<u64>>,
     progress: Mutex<Progress>,
+    head_start: Mutex<HeadStart>,
 }
 
 impl Elections {
@@ -53,6 +56,7 @@ impl Elections {
             peers,
             voters: Mutex::default(),
             progress: Mutex::new(Progress::new(replica_id, timing)),
+            head_start: Mutex::new(HeadStart::new(timing)),
         })
     }
 
@@ -67,6 +71,19 @@ impl Elections {
 
     pub(crate) fn may_ask_for_pre_votes(&self) -> bool {
         self.progress.lock().may_ask(Instant::now())
+    }
+
+    /// Whether this replica, whose election is due, must still wait because its node is slow.
+    pub(crate) fn lets_others_go_first(&self, leader_heard: Option<Instant>) -> bool {
+        let slow_nodes = too_slow_to_lead(&self.peers.speeds());
+        if !slow_nodes.contains(&self.peers.own().node_id) {
+            return false;
+        }
+
+        let now = Instant::now();
+        let mut head_start = self.head_start.lock();
+        head_start.note_election_due(leader_heard, now);
+        head_start.lasts(now)
     }
 
     pub(crate) fn may_grant_pre_votes(&self) -> bool {

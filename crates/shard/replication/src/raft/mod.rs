@@ -11,6 +11,7 @@ pub(crate) mod convert;
 pub(crate) mod election_pace;
 pub(crate) mod elections;
 pub(crate) mod group;
+mod head_start;
 pub(crate) mod lease;
 pub(crate) mod log;
 pub(crate) mod network;

@@ -471,6 +471,10 @@ impl NetVote<TypeConfig> for Network {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if self.elections.lets_others_go_first(self.lease.renewed()) {
+            let problem = NetworkError::from_string("this node is slow, and lets others go first");
+            return Err(RPCError::Network(problem));
+        }
         if !self.elections.may_ask_for_pre_votes() {
             return Err(election_under_way());
         }
