@@ -24,6 +24,8 @@ use crate::time;
 pub(crate) const DISK_ERROR: &str = "the disk reports an error";
 const SECTOR_BYTES: usize = 512;
 const TOTAL_BYTES: u64 = 1 << 30;
+/// The longest usual fsync of a disk that is neither quick nor slow, in microseconds.
+const TYPICAL_SYNC_US_MAX: u64 = 4_000;
 
 /// The disk of one machine. It outlives the node's processes.
 #[derive(Clone)]
@@ -154,7 +156,7 @@ impl Contents {
 
 impl SimulatedDisk {
     pub(crate) fn new(mut dice: Dice) -> SimulatedDisk {
-        let sync_us_max = dice.one_of(&[1_000, 4_000, 20_000]);
+        let sync_us_max = dice.one_of(&[1_000, TYPICAL_SYNC_US_MAX, 20_000]);
         let root = BTreeMap::from([(PathBuf::from("/"), Inode::Directory)]);
         SimulatedDisk(Arc::new(Mutex::new(State {
             dice,
@@ -175,6 +177,11 @@ impl SimulatedDisk {
     /// From now on, no fsync takes longer than usual.
     pub(crate) fn make_steady(&self) {
         self.0.lock().has_spikes = false;
+    }
+
+    /// From now on, the disk is as quick as any other for which this was called.
+    pub(crate) fn make_typical(&self) {
+        self.0.lock().sync_us_max = TYPICAL_SYNC_US_MAX;
     }
 
     /// Returns the disk for a new process. From now on, all operations of the previous one fail.

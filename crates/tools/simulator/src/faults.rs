@@ -63,6 +63,8 @@ pub(crate) enum FaultKind {
     },
     /// A node's process does not run for a while, although its machine does.
     Pause { node: usize },
+    /// A node's process runs only in the first tenth of each period.
+    Starved { node: usize, period_ms: u64 },
     /// The hosts in the set do not reach the others. If `one_way` is set, the others still reach
     /// them. Host 0 has the clients.
     Partition {
@@ -140,6 +142,7 @@ impl FaultKind {
             FaultKind::PowerCut { .. } => "power cut",
             FaultKind::InterruptedDisk { .. } => INTERRUPTED_DISK,
             FaultKind::Pause { .. } => "paused process",
+            FaultKind::Starved { .. } => "starved node",
             FaultKind::Partition { one_way: false, .. } => "partition",
             FaultKind::Partition { one_way: true, .. } => "one-way partition",
             FaultKind::Firewall {
@@ -169,11 +172,12 @@ impl FaultKind {
     }
 
     /// All names of faults, except for those of the services.
-    pub(crate) const NAMES: [&str; 23] = [
+    pub(crate) const NAMES: [&str; 24] = [
         INTERRUPTED_DISK,
         "killed process",
         "power cut",
         "paused process",
+        "starved node",
         "partition",
         "one-way partition",
         "node that accepts no connections",
@@ -280,6 +284,27 @@ pub(crate) fn plan_overload(seed: u64, from: Duration, to: Duration) -> Vec<Faul
             kind: FaultKind::Overload,
             lasts: Duration::from_millis(dice.within(1_500..=4_000)),
         });
+    }
+}
+
+/// Plans the times in which a node is starved. Most are long enough for its leaders to leave.
+pub(crate) fn plan_starvation(seed: u64, nodes: usize, from: Duration, to: Duration) -> Vec<Fault> {
+    let mut dice = Dice::new(seed, "starvation");
+    let mut faults = Vec::new();
+    let mut at = from;
+    loop {
+        at += Duration::from_millis(dice.within(1_000..=90_000));
+        if at >= to {
+            return faults;
+        }
+
+        let kind = FaultKind::Starved {
+            node: dice.within(1..=nodes as u64) as usize,
+            period_ms: dice.one_of(&[40, 100, 100, 1_000]),
+        };
+        let lasts = Duration::from_millis(dice.within(2_000..=20_000));
+        faults.push(Fault { at, kind, lasts });
+        at += lasts;
     }
 }
 

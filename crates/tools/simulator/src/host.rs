@@ -29,6 +29,7 @@ use crate::network::{CLIENTS, Network, address};
 use crate::observer::{self, Observer};
 use crate::randomness::Dice;
 use crate::services::Services;
+use crate::starvation::{Starvation, Turn};
 use crate::time;
 
 /// How long each host runs before the next one does. Messages take longer than that.
@@ -271,6 +272,7 @@ pub(crate) struct NodeHost {
     pub(crate) id: usize,
     pub(crate) disk: SimulatedDisk,
     pub(crate) process: Option<Process>,
+    pub(crate) starvation: Starvation,
     /// How far the machine's clock is ahead, in milliseconds.
     pub(crate) clock_ahead_ms: Arc<AtomicI64>,
     /// The setting of this name, from the node's next start on.
@@ -293,6 +295,7 @@ impl NodeHost {
             id,
             disk: SimulatedDisk::new(Dice::new(seed, &format!("disk {id}"))),
             process: None,
+            starvation: Starvation::default(),
             clock_ahead_ms: Arc::default(),
             stop_pause_ms: 0,
             started: Arc::default(),
@@ -423,8 +426,14 @@ impl NodeHost {
         self.shutdown.notify_one();
     }
 
-    /// Lets the node's process run until the world's clock shows `until`. See [`Process::run`].
+    /// Lets the node's process run until the world's clock shows `until`, unless it is starved.
+    /// See [`Process::run`].
     pub(crate) fn run(&self, until: Duration, jumps: bool, observer: &Observer) {
+        let jumps = match self.starvation.next_turn(until) {
+            Turn::Waits => return,
+            Turn::Resumes => true,
+            Turn::Runs => jumps,
+        };
         if let Some(process) = &self.process {
             observer.run_as(self.id);
             time::disk_hangs_until(self.disk.hangs_until());

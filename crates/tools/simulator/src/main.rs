@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | `world`, `world/injection` | the loop that lets hosts run; how faults begin and end |
 //! | `world/majority` | whether a majority that can work serves while faults last |
-//! | `host`, `network`, `disk`, `time` | the simulated machines |
+//! | `host`, `network`, `disk`, `time`, `starvation` | the simulated machines |
 //! | `services` | the object store and the key service |
 //! | `randomness` | where all random numbers come from |
 //! | `faults` | what can go wrong, and the plan for a run |
@@ -39,6 +39,7 @@ mod repeats;
 mod scenario;
 mod services;
 mod splits;
+mod starvation;
 mod time;
 mod timing;
 mod wiretap;

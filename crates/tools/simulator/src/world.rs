@@ -274,6 +274,7 @@ impl World {
             planned.extend(faults::plan(&mut dice, nodes, from, to));
             planned.extend(faults::plan_damage(seed, nodes, from, to));
             planned.extend(faults::plan_slow_disks(seed, nodes, from, to));
+            planned.extend(faults::plan_starvation(seed, nodes, from, to));
             planned.extend(faults::plan_overload(seed, from, to));
         }
         planned.extend(faults::plan_for_bank(seed, nodes, is_bank_only, from, to));

@@ -145,6 +145,26 @@ fn a_hand_over_does_not_wait_for_the_old_leaders_slow_disk() {
 }
 
 #[test]
+fn one_slow_disk_does_not_slow_down_the_clients_of_the_other_nodes() {
+    holds("one-slow-disk");
+}
+
+#[test]
+fn one_starved_node_does_not_slow_down_the_clients_of_the_others() {
+    holds("one-starved-node");
+}
+
+#[test]
+fn a_node_that_is_slow_again_and_again_gets_no_leaders_back_and_wins_no_election() {
+    holds("relapses");
+}
+
+#[test]
+fn no_leader_moves_if_all_nodes_are_starved() {
+    holds("all-starved");
+}
+
+#[test]
 fn no_waiter_is_overtaken_without_bound_or_holds_up_another_user() {
     holds("contention");
 }

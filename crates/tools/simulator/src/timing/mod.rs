@@ -14,6 +14,7 @@ mod overload;
 mod planned_changes;
 mod readiness;
 mod slow_elections;
+mod slow_nodes;
 
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::workload::{Access, Mix, Running, Workload};
 
 use self::cluster::{Cluster, NODES};
+use self::slow_nodes::Sickness;
 use crate::host::Settings;
 use crate::observer::Observer;
 use crate::progress::PATIENCE;
@@ -101,6 +103,14 @@ pub(crate) enum Scenario {
     SlowLinks,
     /// A leader stops whose fsyncs take a second, while those of the others are quick.
     SlowLeaderStops,
+    /// The fsyncs of one node take 1.5 s.
+    OneSlowDisk,
+    /// One node runs for a tenth of the time.
+    OneStarvedNode,
+    /// One node is starved again and again.
+    Relapses,
+    /// All nodes run for a tenth of the time.
+    AllStarved,
     /// Readers meet a damaged block: of a leader, of two replicas, and while a node is down.
     DamagedBlock,
     /// Blocks that nobody reads are damaged while the shards sleep.
@@ -180,6 +190,10 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::SlowDisksColdStart => slow_elections::cold_start(cluster),
             Scenario::SlowLinks => slow_elections::slow_links(cluster),
             Scenario::SlowLeaderStops => slow_elections::slow_leader_stops(cluster),
+            Scenario::OneSlowDisk => slow_nodes::one_slow_node(cluster, Sickness::SlowDisk),
+            Scenario::OneStarvedNode => slow_nodes::one_slow_node(cluster, Sickness::Starved),
+            Scenario::Relapses => slow_nodes::relapses(cluster),
+            Scenario::AllStarved => slow_nodes::all_slow(cluster),
             Scenario::DamagedBlock => damage::met_by_readers(cluster),
             Scenario::Scrub => damage::found_by_scrub(cluster),
             Scenario::AllDamaged => damage::in_all_replicas(cluster),

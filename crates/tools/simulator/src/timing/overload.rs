@@ -16,7 +16,7 @@ use super::{SHARD, keys};
 use crate::open_loop::{self, Ended, Fate, count};
 use crate::progress::PATIENCE;
 
-const COMMAND_TIME: Duration = Duration::from_millis(4);
+const COMMAND_TIME: Duration = Duration::from_millis(8);
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// How long each load lasts, and how much of its beginning is not measured.
 const LOAD_TIME: Duration = Duration::from_secs(6);

@@ -30,6 +30,7 @@ pub(super) enum Condition {
     StaleNames,
     SlowNetwork,
     SlowDisk(usize),
+    Starved(usize),
     WrongClock(usize),
     FullDisk(usize),
 }
@@ -67,6 +68,7 @@ impl World {
                     Condition::StaleNames => self.network.misdirect(false),
                     Condition::SlowNetwork => self.network.slow_down(None),
                     Condition::SlowDisk(id) => self.nodes[id - 1].disk.delay_syncs(Duration::ZERO),
+                    Condition::Starved(id) => self.nodes[id - 1].starvation.end(),
                     Condition::WrongClock(id) => self.nodes[id - 1]
                         .clock_ahead_ms
                         .store(0, Ordering::Relaxed),
@@ -191,6 +193,12 @@ impl World {
                     self.do_later(lasts, Later::Resume(node));
                 }
                 runs
+            }
+            FaultKind::Starved { node, period_ms } => {
+                let period = Duration::from_millis(period_ms);
+                self.nodes[node - 1].starvation.begin(period);
+                self.do_later(lasts, Later::End(Condition::Starved(node)));
+                self.nodes[node - 1].process.is_some()
             }
             FaultKind::Partition { hosts, one_way } => {
                 let mut cuts = BTreeSet::new();

@@ -27,6 +27,9 @@ use crate::time;
 const SERVES_WITHIN: Duration = Duration::from_secs(30);
 /// How many fsyncs of the slowest disk the majority may take in addition.
 const SERVES_WITHIN_FSYNCS: u32 = 20;
+/// A node that waits longer for its processor answers no leader within its lease, and counts as
+/// paused.
+const PROCESSOR_WAIT_MAX: Duration = Duration::from_millis(300);
 /// The faults are held after one in this many, on average.
 const HELD_ONCE_IN: u64 = 6;
 
@@ -133,7 +136,9 @@ impl World {
         let has_failed = node.replication().failed().is_some() || host.is_tainted();
         // A follower that needs a snapshot cannot get one from a damaged leader.
         let is_damaged = self.damaged_block_on == Some(host.id);
-        !has_failed && !is_damaged && !self.paused.contains(&host.id) && host.disk.takes_writes()
+        let is_paused =
+            self.paused.contains(&host.id) || host.starvation.longest_wait() > PROCESSOR_WAIT_MAX;
+        !has_failed && !is_damaged && !is_paused && host.disk.takes_writes()
     }
 
     /// Whether these nodes have all that they need to serve every shard.
