@@ -444,6 +444,13 @@ impl ShardState {
 
     /// Makes a directory the next generation, which is not the live one yet.
     fn move_into_next_generation(&self, directory: &Path) -> Result<NextGeneration, StorageError> {
+        // A stopped group may still be installing a snapshot. If it published that now, a restart
+        // would open other files than those to which the successor writes.
+        if self.successor.get().is_some() {
+            let problem = "the state has been replaced".to_owned();
+            return Err(StorageError::Refused(problem));
+        }
+
         let generation = self.generations.next()?;
         self.disk()
             .rename(directory, generation.path())

@@ -51,8 +51,10 @@ impl ShardState {
     /// `Damaged`, which marks the state and ends the pass; `Failed`.
     pub fn begin_scrub(&self, directory: &Path, now_ms: u64) -> Result<Scrub, StorageError> {
         let live = self.live();
-        live.store.copy_flushed(directory)?;
-        let copy = backend::open_uncached(directory, &self.resources)
+        let copy = live
+            .store
+            .copy_flushed(directory)
+            .and_then(|()| backend::open_uncached(directory, &self.resources))
             .inspect_err(|error| self.note_scrub_error(&live, error, now_ms))?;
 
         // Only a pass that has begun after the mark can prove the mark wrong.

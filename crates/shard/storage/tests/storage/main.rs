@@ -12,6 +12,7 @@ mod log_process;
 mod log_segments;
 mod replica_power_cut;
 mod state_contract;
+mod state_damage;
 mod state_deletions;
 mod state_power_cut;
 mod state_stores;

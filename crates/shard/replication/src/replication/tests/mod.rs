@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod clocks;
+mod damage;
 mod disk_space;
 mod executor;
 mod failover;
