@@ -13,6 +13,7 @@ tests:
       - { series: 'cirrus_disk_free_bytes{job="cirrus"}', values: 21x9 19x20 }
       - { series: 'cirrus_disk_size_bytes{job="cirrus"}', values: 100x30 }
       - { series: 'cirrus_log_failures_total{job="cirrus"}', values: 0x9 1x20 }
+      - { series: 'cirrus_state_damages_total{job="cirrus"}', values: 0x9 1x20 }
       - { series: 'cirrus_node_slow{job="cirrus",resource="disk"}', values: 0x9 1x20 }
       - { series: 'cirrus_group_failures_total{job="cirrus"}', values: 0x9 1x20 }
       - { series: 'cirrus_clock_skew_seconds{job="cirrus"}', values: 0.1x9 -2x20 }
@@ -34,6 +35,7 @@ tests:
           - { labels: '{alertname="CirrusLockOld"}', value: 1 }
           - { labels: '{alertname="CirrusDiskFilling"}', value: 1 }
           - { labels: '{alertname="CirrusDiskFailed"}', value: 1 }
+          - { labels: '{alertname="CirrusReplicaDamaged"}', value: 1 }
           - { labels: '{alertname="CirrusNodeSlow"}', value: 1 }
           - { labels: '{alertname="CirrusGroupFailed"}', value: 1 }
           - { labels: '{alertname="CirrusClockSkew"}', value: 1 }

@@ -61,6 +61,11 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} cannot write its log. Repair its disk, and restart it."
+      - alert: CirrusReplicaDamaged
+        expr: cirrus_replicas_damaged > 0 or increase(cirrus_state_damages_total[30m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has found a damaged block. Check its disk. `cirrus status` says whether an intact replica is left."
       - alert: CirrusNodeSlow
         expr: cirrus_node_slow > 0
         for: 2m

@@ -16,7 +16,7 @@ use super::a_node_starts_only_on_its_own_data::copy;
 use super::operators_see_what_is_wrong::wait_for_warning;
 
 /// How each row of the page's table begins, and its test.
-const REMEDIES: [(&str, &str); 21] = [
+const REMEDIES: [(&str, &str); 22] = [
     (
         "A node dies",
         "writes_resume_and_nothing_acknowledged_is_lost",
@@ -59,6 +59,7 @@ const REMEDIES: [(&str, &str); 21] = [
         "A copy of a running node's directory",
         "a_copy_of_a_running_node_takes_nothing_from_it",
     ),
+    ("A block in the files", "when_a_reader_meets_it"),
     (
         "The files of one shard",
         "its_node_serves_on_and_its_leader_fills_it",
