@@ -26,6 +26,7 @@
 //! - [`workload`] runs many concurrent clients, and records a [`history`];
 //! - [`writers`] runs clients that write while a test causes faults, and counts the acknowledged
 //!   writes;
+//! - [`pinned_clients`] use one node until it stops, and check that no write lacks its reply;
 //! - [`bank`] moves money between shards, and checks that these transactions are strictly
 //!   serializable;
 //! - [`checker`] decides whether a history is linearizable.
@@ -59,5 +60,5 @@ pub mod wait;
 // Provides the C library behind `rusqlite`.
 use cirrus_sqlite as _;
 pub use databases::{random_database, sql, sql_logic};
-pub use load::{bank, checker, history, post, steady_load, workload, writers};
+pub use load::{bank, checker, history, pinned_clients, post, steady_load, workload, writers};
 pub use programs::{command_line, haproxy, node_js, pages, python};

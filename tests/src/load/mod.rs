@@ -3,6 +3,7 @@
 pub mod bank;
 pub mod checker;
 pub mod history;
+pub mod pinned_clients;
 pub mod post;
 pub mod steady_load;
 pub mod workload;

@@ -8,6 +8,7 @@ mod a_follower_catches_up_while_others_write;
 mod a_lagging_follower_returns_by_snapshot;
 mod a_minority_refuses;
 mod a_paused_leader_wakes_up_deposed;
+mod a_stop_answers_every_protocol;
 pub(crate) mod a_stop_loses_nothing;
 mod a_survivor_says_that_it_is_alone;
 mod a_wiped_node_is_filled_again;

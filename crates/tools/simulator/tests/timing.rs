@@ -60,6 +60,11 @@ fn a_node_that_returns_is_only_ready_once_the_next_one_may_stop() {
 }
 
 #[test]
+fn a_node_that_stops_answers_every_write_and_lets_transactions_finish() {
+    holds("drain");
+}
+
+#[test]
 fn all_nodes_stop_together_without_delay() {
     holds("stop-all");
 }

@@ -7,3 +7,4 @@ mod differential;
 mod limits;
 mod memory;
 mod scripts;
+mod stopping;

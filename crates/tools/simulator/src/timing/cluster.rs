@@ -178,6 +178,13 @@ impl Cluster {
         );
     }
 
+    /// Sets the nodes' pause for load balancers, from their next start on.
+    pub(super) fn set_stop_pause(&mut self, pause: Duration) {
+        for host in &mut self.nodes {
+            host.stop_pause_ms = pause.as_millis() as u64;
+        }
+    }
+
     /// Asks nodes to stop, all at the same time. Fails unless they all have within `bound`.
     pub(super) fn stop(&mut self, ids: &[usize], bound: Duration) -> Result<()> {
         ids.iter().for_each(|id| self.nodes[id - 1].terminate());

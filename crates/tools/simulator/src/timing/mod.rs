@@ -9,6 +9,7 @@ mod cluster;
 mod contention;
 pub(crate) mod cost;
 mod damage;
+mod drain;
 mod networks;
 mod overload;
 mod planned_changes;
@@ -65,6 +66,8 @@ pub(crate) enum Scenario {
     Partition,
     /// Each node in turn stops, and starts again.
     RollingRestart,
+    /// The same, while clients of several protocols use only the node that stops.
+    Drain,
     /// A leader stops and returns, and its shard is split, while SQL transactions run.
     PlannedChanges,
     /// A node returns to idle shards, then needs a snapshot, and then has lost its disk.
@@ -173,6 +176,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::RollingRestart => rolling_restart(cluster),
             Scenario::PlannedChanges => planned_changes::run(cluster),
             Scenario::Readiness => readiness::run(cluster),
+            Scenario::Drain => drain::run(cluster),
             Scenario::StopAll => stop_all(cluster),
             Scenario::StopLast => stop_last(cluster),
             Scenario::Minority => minority(cluster),
