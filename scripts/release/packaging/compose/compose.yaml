@@ -17,7 +17,7 @@ x-cirrus: &cirrus
 x-node: &node
   <<: *cirrus
   restart: unless-stopped
-  stop_grace_period: 30s
+  stop_grace_period: 60s
   healthcheck: { test: [CMD, cirrus, health], interval: 5s, timeout: 5s, start_period: 60s }
   depends_on:
     certificates: { condition: service_completed_successfully }
