@@ -15,7 +15,8 @@ pub(crate) fn disks(log: &NodeLog, peers: &Peers) -> BTreeMap<u64, DiskHealth> {
     disks
 }
 
-/// Returns the nodes whose disks hang, have failed or are nearly full, and those that are slow.
+/// Returns the nodes whose disks hang, have failed or are nearly full, and those that are slow or
+/// stopping.
 pub(crate) fn unfit_to_lead(log: &NodeLog, peers: &Peers) -> BTreeSet<u64> {
     let mut unfit = BTreeSet::new();
     for (node_id, disk) in disks(log, peers) {
@@ -25,5 +26,6 @@ pub(crate) fn unfit_to_lead(log: &NodeLog, peers: &Peers) -> BTreeSet<u64> {
     }
     unfit.extend(peers.space().low_nodes(peers.own().node_id));
     unfit.extend(too_slow_to_lead(&peers.speeds()));
+    unfit.extend(peers.stopping_nodes());
     unfit
 }

@@ -46,6 +46,9 @@ impl<'a> HandOver<'a> {
         bound: Duration,
         preferred: impl Fn(u32, &BTreeSet<u64>) -> Option<u64>,
     ) {
+        // Otherwise, the new leaders would hand the shards back if the stop takes some seconds.
+        self.links.peers().announce_stop();
+
         let handed_over = shards.values().map(|shard| {
             shard.resign();
             let election_time = shard.elections().pace().election();

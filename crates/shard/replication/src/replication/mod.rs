@@ -279,8 +279,8 @@ impl Replication {
         self.context.links.peers().speeds()
     }
 
-    /// Returns the nodes that should lead no shard, because they are slow, or because their disks
-    /// hang, have failed or are nearly full.
+    /// Returns the nodes that should lead no shard, because they are slow or stopping, or because
+    /// their disks hang, have failed or are nearly full.
     pub fn unfit_to_lead(&self) -> BTreeSet<u64> {
         disk_reports::unfit_to_lead(&self.context.log, self.context.links.peers())
     }

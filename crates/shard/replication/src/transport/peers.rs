@@ -19,7 +19,7 @@
 //! the original, it does not accept the copy.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -68,6 +68,7 @@ pub(crate) struct Peers {
     /// Reports the ids of nodes whose processes have ended.
     ended_processes: broadcast::Sender<u64>,
     feature_level: AtomicU32,
+    is_stopping: AtomicBool,
     /// The nodes that were removed from the cluster.
     removed: Mutex<BTreeSet<u64>>,
     /// The last node of another cluster that greeted this one, and when.
@@ -83,6 +84,7 @@ struct Known {
     start_id: u64,
     /// The highest log record number that this incarnation has reported.
     last_record: u64,
+    is_stopping: bool,
     disk: DiskHealth,
     /// `None` if the node's version does not report its speed.
     speed: Option<NodeSpeed>,
@@ -122,6 +124,7 @@ impl Known {
             replaced,
             start_id: 0,
             last_record: 0,
+            is_stopping: false,
             disk: DiskHealth::default(),
             speed: None,
             round_trip: None,
@@ -211,6 +214,7 @@ impl Peers {
             damage: DamageReports::default(),
             ended_processes: broadcast::Sender::new(64),
             feature_level: AtomicU32::new(feature_level::FIRST),
+            is_stopping: AtomicBool::new(false),
             removed: Mutex::default(),
             foreigner: Mutex::default(),
         }
@@ -272,6 +276,7 @@ impl Peers {
             contacts: Vec::new(),
             damaged_shards: self.damage.shards_of(self.own.node_id),
             speed: Some(self.own_speed().into()),
+            is_stopping: self.is_stopping.load(Ordering::Relaxed),
         }
     }
 
@@ -497,9 +502,11 @@ impl Peers {
         true
     }
 
-    /// Stores the condition of a node's disk and its speed, as reported on its link.
+    /// Stores the condition of a node's disk, its speed, and whether it is stopping, as reported on
+    /// its link.
     pub(crate) fn note_health(&self, node_id: u64, ping: &pb::Ping) {
         if let Some(known) = self.known.lock().get_mut(&node_id) {
+            known.is_stopping = ping.is_stopping;
             known.speed = ping.speed.map(NodeSpeed::from);
             known.disk = DiskHealth {
                 wait: Duration::from_millis(ping.disk_wait_ms),
@@ -543,6 +550,21 @@ impl Peers {
             .iter()
             .filter(|(_, known)| known.runs())
             .map(|(node_id, known)| (*node_id, known.disk))
+            .collect()
+    }
+
+    /// Tells the other nodes, with all further pings, that this one is stopping.
+    pub(crate) fn announce_stop(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the other nodes that still run, and have announced that they are stopping.
+    pub(crate) fn stopping_nodes(&self) -> BTreeSet<u64> {
+        let known = self.known.lock();
+        known
+            .iter()
+            .filter(|(_, known)| known.runs() && known.is_stopping)
+            .map(|(node_id, _)| *node_id)
             .collect()
     }
 

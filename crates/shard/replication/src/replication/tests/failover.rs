@@ -81,6 +81,18 @@ async fn a_stopping_leader_waits_idly_for_a_successor_that_only_pings_have_named
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn no_shard_is_handed_back_to_a_stopping_node() {
+    let cluster = without_timeouts().await;
+    let stopping = &cluster.0[0].replication;
+    stopping.hand_over(BOUND, |_, _| Some(2)).await;
+
+    until("the next leader knows that the node is stopping", || {
+        cluster.0[1].replication.unfit_to_lead().contains(&1)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_follower_names_no_leader_that_it_has_not_heard_from() {
     let mut cluster = without_timeouts().await;
     let follower = cluster.0.pop().unwrap();
