@@ -400,7 +400,7 @@ impl Replication {
         self.peer_records.store(self.context.links.peers()).await;
         self.context.links.close();
 
-        let flushed = shards.into_iter().map(async |(shard_id, shard)| {
+        let flushed = shards.into_iter().map(|(shard_id, shard)| async move {
             let state = shard.state().clone();
             match threads::spawn_blocking(move || state.flush()).await {
                 Ok(Ok(())) => {}
