@@ -85,6 +85,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "QueryResult.kind.sql_get_schema",
         "QueryResult.kind.sql_try_upgrade",
         "SqlCommit.step.change",
+        "LinkFrame.body.ping",
     ];
     let builder = boxed.iter().fold(builder, |builder, field| {
         builder.boxed(format!(".cirrus.internal.v1.{field}"))

@@ -81,7 +81,7 @@ async fn report_leadership(peers: &Peers, to: u64, outbox: Outbox) {
     while leaderships.changed().await.is_ok() {
         let frame = pb::LinkFrame {
             call_id: UNASKED_CALL_ID,
-            body: Some(Body::Ping(peers.ping_to(to))),
+            body: Some(Body::Ping(Box::new(peers.ping_to(to)))),
             ..Default::default()
         };
         if outbox.send(frame).await.is_err() {
@@ -167,7 +167,9 @@ async fn serve_frames<R: AsyncRead + Unpin>(
                     }
                     listener.note_report(&ping);
                     let peer_id = peer.node.node_id;
-                    exchange.answer(Body::Ping(peers.ping_to(peer_id))).await;
+                    exchange
+                        .answer(Body::Ping(Box::new(peers.ping_to(peer_id))))
+                        .await;
                 }
                 Some(Body::ConfirmLeader(claimed)) => {
                     let confirmed = groups.confirmed(&claimed);

@@ -498,7 +498,9 @@ impl<'a> OpenLink<'a> {
         self.ping_sent_at = Instant::now();
         pb::LinkFrame {
             call_id: self.ping_id,
-            body: Some(Body::Ping(self.shared.peers.ping_to(self.peer.node_id))),
+            body: Some(Body::Ping(Box::new(
+                self.shared.peers.ping_to(self.peer.node_id),
+            ))),
             ..Default::default()
         }
     }

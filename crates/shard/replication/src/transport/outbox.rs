@@ -234,7 +234,7 @@ mod tests {
         let (outbox, messages) = outbox();
         let before = Instant::now();
         outbox.try_send(pb::LinkFrame {
-            body: Some(Body::Ping(pb::Ping::default())),
+            body: Some(Body::Ping(Box::default())),
             ..frame(1)
         });
         assert_eq!(calls(&Box::pin(messages).next().await.unwrap()), [1]);
