@@ -39,6 +39,9 @@ const DELAY_TO_GO_ON: u32 = 8;
 /// It outlasts the last refusal with such a delay by this time. A queue whose requests have all
 /// expired is quick for a moment, and would otherwise be flooded again.
 const SHEDDING_LASTS: Duration = Duration::from_secs(1);
+/// A refused client should wait until half of the queue is served, but within these bounds.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The requests that one server has admitted and not answered yet, and how fast it answers.
 #[derive(Default)]
@@ -65,6 +68,13 @@ pub struct Admitted {
 pub struct Overload {
     /// How long it would probably have taken.
     pub expected: Duration,
+}
+
+impl Overload {
+    /// Returns how long the request's sender should wait before it tries again.
+    pub fn retry_delay(self) -> Duration {
+        (self.expected / 2).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)
+    }
 }
 
 /// How a request has left a [`Backlog`].

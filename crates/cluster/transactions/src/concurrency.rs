@@ -2,14 +2,16 @@
 //!
 //! The more transactions hold locks, the more often they meet, wait and begin again, until hardly
 //! any of them ends. So further ones wait here, where they hold nothing that others need.
+//!
+//! Transactions that all need one hot user would take every place, and only wait for its lock
+//! there. So each counts for a user that it must lock, and half of the places are shared fairly.
 
 use std::time::Duration;
 
-use cirrus_limiter::ServiceTime;
+use cirrus_limiter::{FairPermit, FairSemaphore, ServiceTime};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_replication::{CommandResult, Handover};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 /// Enough to keep the logs and the processors busy.
@@ -20,20 +22,20 @@ const COUNTED_FOR: Duration = Duration::from_secs(1);
 
 /// The places of a node's running transactions.
 pub(crate) struct ConcurrencyLimit {
-    places: Semaphore,
+    places: FairSemaphore,
     service_time: Mutex<ServiceTime>,
 }
 
 /// The right to run a transaction.
 pub(crate) struct Place<'l> {
     limit: &'l ConcurrencyLimit,
-    permit: SemaphorePermit<'l>,
+    permit: FairPermit,
 }
 
 impl ConcurrencyLimit {
     pub(crate) fn new() -> Self {
         ConcurrencyLimit {
-            places: Semaphore::new(RUNNING_MAX),
+            places: FairSemaphore::new(RUNNING_MAX),
             service_time: Mutex::default(),
         }
     }
@@ -44,12 +46,14 @@ impl ConcurrencyLimit {
     /// DEADLINE_EXCEEDED if none is free while the transaction could still end in time.
     pub(crate) async fn acquire(&self, handover: &Handover) -> Result<Place<'_>, Failure> {
         let deadline = handover.deadline();
-        let Ok(acquired) = tokio::time::timeout_at(deadline, self.places.acquire()).await else {
+        let user = handover.needs.first_user().unwrap_or_default();
+        let Ok(acquired) = tokio::time::timeout_at(deadline, self.places.acquire(user)).await
+        else {
             let text = "the request had no effect, since its deadline passed while it waited for \
                         other transactions of this node";
             return Err(Failure::new(Reason::DeadlineExceeded, text));
         };
-        let permit = acquired.map_err(Failure::internal)?;
+        let permit = acquired?;
 
         let is_from_client = matches!(handover.command().principal(), Principal::Client(_));
         let service_time = self.service_time.lock();

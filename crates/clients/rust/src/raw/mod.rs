@@ -21,12 +21,13 @@ use cirrus_proto::{Reason, ShardMap};
 use http::HeaderValue;
 use tokio::time::Instant;
 
-use crate::transport::attempt::{AttemptLimits, DEADLINE_MARGIN_MAX, attempt, deadline_header};
+use crate::transport::attempt::{AttemptLimits, DEADLINE_MARGIN_MAX, deadline_header};
 use crate::transport::node::Node;
 use crate::transport::policy::{AttemptError, Backoff, Decision, decide};
 use crate::transport::request::Route;
 use crate::transport::request_ids::{RequestIds, Ticket};
 use crate::transport::router::Router;
+use crate::transport::throttle::{Urgency, attempt_unless_overloaded};
 use crate::{Authorization, ClientConfig, ClientError};
 
 pub use crate::transport::request::UnaryRequest;
@@ -176,7 +177,8 @@ impl RawClient {
         let mut time_left = self.timeout;
         loop {
             let limits = self.attempt_limits::<R>(&retry, time_left);
-            let cause = match attempt(&node, &request, limits).await {
+            let outcome = attempt_unless_overloaded(&node, &request, limits, retry.urgency()).await;
+            let cause = match outcome {
                 Ok(answer) => {
                     if let Some(header) = &answer.leader
                         && let Ok(leader) = header.to_str()
@@ -365,6 +367,14 @@ pub(crate) struct Retry {
 impl Retry {
     fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
+    }
+
+    fn urgency(&self) -> Urgency {
+        if self.outcome_unknown {
+            Urgency::MustBeSent
+        } else {
+            Urgency::Usual
+        }
     }
 
     /// Decides what follows a failed attempt, with regard to the earlier ones.

@@ -10,3 +10,4 @@ pub(crate) mod request;
 pub(crate) mod request_ids;
 pub(crate) mod router;
 mod shard_map;
+pub(crate) mod throttle;

@@ -6,7 +6,6 @@
 //! node that forwards requests sees the same delay as the leader, and so refuses them by itself.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use cirrus_kv::{describe, describe_query};
 use cirrus_limiter::{Admitted, Backlog, Departure, Overload, Tenant};
@@ -14,10 +13,6 @@ use cirrus_proto::internal::v1::{Command, Query, command, query};
 use cirrus_proto::{Failure, Principal, Reason};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-/// A refused client should wait until half of the queue is served, but within these bounds.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The kinds of request that wait for each other in a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -202,13 +197,11 @@ impl Refusal {
         let Queue { shard_id, work } = self.queue;
         metrics::counter!("cirrus_requests_shed_total", "kind" => work.label()).increment(1);
 
-        let expected = self.overload.expected;
         let text = format!(
             "shard {shard_id} is overloaded: the request would take about {} ms, which is too \
              close to its deadline",
-            expected.as_millis()
+            self.overload.expected.as_millis()
         );
-        let retry_delay = (expected / 2).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-        Failure::new(Reason::MailboxFull, text).retry_after(retry_delay)
+        Failure::new(Reason::MailboxFull, text).retry_after(self.overload.retry_delay())
     }
 }

@@ -44,6 +44,11 @@ impl Needs {
         self.bytes == 0
     }
 
+    /// Returns the first of the users to lock, in the order of their names.
+    pub fn first_user(&self) -> Option<&[u8]> {
+        self.users.first().map(|user| &user[..])
+    }
+
     fn count(&mut self, bytes: usize) {
         self.bytes += bytes + OVERHEAD_BYTES;
     }
