@@ -45,14 +45,36 @@ pub fn create_directory(disk: &dyn Disk, directory: &Path) -> Result<(), Storage
         create_directory(disk, parent)?;
     }
 
-    if let Err(error) = disk.create_directory(directory) {
-        let was_created_meanwhile =
-            error.kind() == std::io::ErrorKind::AlreadyExists && disk.is_directory(directory);
-        if !was_created_meanwhile {
-            return Err(StorageError::file("create", directory)(error));
-        }
-    }
+    create_if_missing(disk, directory)?;
     sync_parent(disk, directory)
+}
+
+/// Creates a directory and its missing parents for files that no restart needs. This waits for no
+/// fsync, so a crash may remove it.
+///
+/// # Errors
+/// `Failed` if a file operation fails.
+pub fn create_scratch_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
+    if let Some(parent) = directory.parent()
+        && !parent.as_os_str().is_empty()
+        && !disk.is_directory(parent)
+    {
+        create_scratch_directory(disk, parent)?;
+    }
+    create_if_missing(disk, directory)
+}
+
+fn create_if_missing(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
+    match disk.create_directory(directory) {
+        Ok(()) => Ok(()),
+        Err(error)
+            if error.kind() == std::io::ErrorKind::AlreadyExists
+                && disk.is_directory(directory) =>
+        {
+            Ok(())
+        }
+        Err(error) => Err(StorageError::file("create", directory)(error)),
+    }
 }
 
 /// Removes a directory with everything in it, if it exists.

@@ -37,7 +37,9 @@ mod resources;
 mod sealed;
 mod state;
 
-pub use durable_files::{create_directory, remove_directory, replace_file};
+pub use durable_files::{
+    create_directory, create_scratch_directory, remove_directory, replace_file,
+};
 pub use error::StorageError;
 pub use inspection::{InspectedLog, InspectedState, LoggedReplica};
 pub use log::{Done, EncodedEntry, LogConfig, LogState, NodeLog, ShardLog, fuzz_record};

@@ -31,8 +31,8 @@ const SLOW_PAUSE: Duration = Duration::from_secs(1);
 /// long before they start it themselves.
 const TAKE_OVER_DELAY: Duration = Duration::from_secs(3);
 /// Maximum number of replicas whose state is opened at the same time. Opening one mostly means
-/// waiting for the disk.
-pub(crate) const OPENED_AT_ONCE: usize = 8;
+/// waiting for the disk. By default, a node has nine replicas at most, which should not take turns.
+pub(crate) const OPENED_AT_ONCE: usize = 16;
 /// How long to wait for links to the other founders before starting the groups anyway.
 const LINKS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often these links are checked in the meantime.

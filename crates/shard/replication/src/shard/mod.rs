@@ -41,7 +41,7 @@ use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{Leadership, OwnSlots};
 use cirrus_proto::limits::CurrentLimits;
 use cirrus_proto::{Failure, Reason};
-use cirrus_storage::{NodeLog, ShardLog, ShardState, create_directory};
+use cirrus_storage::{NodeLog, ShardLog, ShardState, create_scratch_directory};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -188,7 +188,8 @@ impl Shard {
         lease: Arc<Lease>,
         splits: Arc<Splits>,
     ) -> Result<Arc<Shard>, Failure> {
-        create_directory(&**state.disk(), &snapshots).map_err(Failure::internal)?;
+        // An fsync here would hold up a thread that carries heartbeats, and each start of a node.
+        create_scratch_directory(&**state.disk(), &snapshots).map_err(Failure::internal)?;
 
         // The storage, in the form that openraft uses.
         let applied = Arc::new(AppliedIndex::default());
