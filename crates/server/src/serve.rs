@@ -82,7 +82,6 @@ pub async fn run(
 
     let stop = Stop::new(Duration::from_millis(config.stop_pause_ms));
     let drain = stop.drain.clone();
-    drain.track_answers(descriptors.answers.clone());
 
     // Dropping this set ends the background tasks, no matter how the function returns.
     let mut background = JoinSet::new();

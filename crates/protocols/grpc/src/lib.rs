@@ -15,6 +15,7 @@ mod dispatch;
 mod methods;
 mod server;
 pub mod timeout;
+mod tracked_body;
 pub mod web;
 mod whole_messages;
 

@@ -17,6 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::server::Connected;
 
 use super::Dispatcher;
+use super::tracked_body::TrackedBody;
 
 /// Flow-control windows: the number of bytes that a peer may send before this node has read them,
 /// first for one request, and then for one connection.
@@ -97,12 +98,17 @@ fn spawn_connection<C>(
         return;
     }
 
+    let service_drain = drain.clone();
     let service = service_fn(move |request| {
         let info = connection_info.next();
         let origin = info.origin();
+        let drain = service_drain.clone();
         dispatcher.answer(info, request).map(|answer| {
-            let counted = answer.map(|body| CountedBody::new(body, origin));
-            Ok::<_, Infallible>(counted)
+            let tracked = answer.map(|body| {
+                let counted = CountedBody::new(body, origin);
+                TrackedBody::new(counted, drain)
+            });
+            Ok::<_, Infallible>(tracked)
         })
     });
 

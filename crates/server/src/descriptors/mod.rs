@@ -26,7 +26,7 @@ pub(crate) struct Descriptors {
     shares: ClientShares,
     timeouts: Timeouts,
     ports: Vec<Arc<ConnectionTable>>,
-    pub(crate) answers: Arc<Answers>,
+    answers: Arc<Answers>,
     pub(crate) http: Arc<ConnectionTable>,
     pub(crate) http_requests: Limiter,
     pub(crate) subscriptions: Limiter,

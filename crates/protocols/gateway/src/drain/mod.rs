@@ -10,9 +10,9 @@ mod sql_transactions;
 mod stream;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize};
-use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use cirrus_proto::{Failure, Reason};
@@ -22,7 +22,6 @@ use parking_lot::Mutex;
 
 pub use self::sql_transactions::{SqlAdmission, SqlTransactions};
 pub use self::stream::TrackedStream;
-use crate::Answers;
 
 /// How far a node's stop has come. A phase may be skipped, and then counts as reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,7 +55,6 @@ struct Shared {
     connections: Arc<AtomicUsize>,
     holds: Arc<AtomicUsize>,
     transfers: AtomicU64,
-    answers: OnceLock<Arc<Answers>>,
 }
 
 /// What the connections of a stopping node are doing.
@@ -64,7 +62,7 @@ struct Shared {
 pub struct Activity {
     /// The number of open connections, without those that came after [`Phase::Closing`].
     pub connections: usize,
-    /// The number of [`Hold`]s, and one more while large answers wait for their clients.
+    /// The number of [`Hold`]s.
     pub holds: usize,
     /// Grows whenever one of these connections sends bytes, or discards some while it lingers.
     pub transfers: u64,
@@ -103,22 +101,16 @@ impl Drain {
     }
 
     /// Says that an answer is still to come, although the gateway may be running no request for it.
+    #[inline]
     pub fn hold(&self) -> Hold {
         Hold::on(&self.0.holds)
     }
 
-    /// Lets these answers hold the stop while they wait. A socket does not show that HTTP/2's flow
-    /// control keeps an answer back, and with it those of later requests. Further calls do nothing.
-    pub fn track_answers(&self, answers: Arc<Answers>) {
-        self.0.answers.get_or_init(|| answers);
-    }
-
     /// Returns what the connections are doing.
     pub fn activity(&self) -> Activity {
-        let waiting_bytes = self.0.answers.get().map_or(0, |answers| answers.bytes());
         Activity {
             connections: self.0.connections.load(SeqCst),
-            holds: self.0.holds.load(SeqCst) + usize::from(waiting_bytes > 0),
+            holds: self.0.holds.load(SeqCst),
             transfers: self.0.transfers.load(Relaxed),
         }
     }
@@ -134,6 +126,7 @@ pub fn refusal() -> Failure {
 pub struct Hold(Arc<AtomicUsize>);
 
 impl Hold {
+    #[inline]
     fn on(count: &Arc<AtomicUsize>) -> Hold {
         count.fetch_add(1, SeqCst);
         Hold(count.clone())
@@ -141,6 +134,7 @@ impl Hold {
 }
 
 impl Drop for Hold {
+    #[inline]
     fn drop(&mut self) {
         self.0.fetch_sub(1, SeqCst);
     }

@@ -64,7 +64,7 @@ impl Answers {
     }
 
     /// Returns the number of waiting bytes on the whole node.
-    pub(crate) fn bytes(&self) -> usize {
+    fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }
 
