@@ -30,6 +30,9 @@ use crate::telemetry::traces::Traces;
 use crate::telemetry::{logging, metrics};
 use crate::{memcached, peers, probes, redis};
 
+/// How long a node that has stopped waits until its last audit events are written.
+const AUDIT_FLUSH_BOUND: Duration = Duration::from_secs(5);
+
 /// Runs a node until the first of the `stop_requests` arrives. After that, pauses for load
 /// balancers, hands over the node's leadership, finishes its requests, and stops it. A second
 /// request, or the end of the requests, skips the pause. If users' code crashes or stalls, the node
@@ -197,8 +200,10 @@ pub async fn run(
     let after = running.serve(accepted, &mut stop_requests).await;
 
     let prunes = false;
-    if let Err(failure) = audit.flush(prunes).await {
-        tracing::error!(%failure, "the last audit events are lost");
+    match tokio::time::timeout(AUDIT_FLUSH_BOUND, audit.flush(prunes)).await {
+        Ok(Ok(_)) => {}
+        Ok(Err(failure)) => tracing::error!(%failure, "the last audit events are lost"),
+        Err(_) => tracing::warn!("the disk is slow, so the last audit events may be lost"),
     }
     if let Some(traces) = traces {
         traces.stop().await;

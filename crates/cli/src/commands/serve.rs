@@ -8,6 +8,7 @@ use std::time::Duration;
 use cirrus_server::{Flags, LogGuard, ServerConfig};
 use cirrus_tls::Files;
 use futures::{StreamExt as _, stream};
+use nix::libc::EXIT_SUCCESS;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
@@ -20,6 +21,9 @@ use crate::{idle_polling, output};
 
 /// How long a node that has failed waits for standard error to take the reason.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node that has stopped may take to close its files. That waits for all flushes that
+/// the stop has given up on. Ending without them loses nothing, since the log has all effects.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn run(arguments: &ServeArgs) -> Outcome {
     let config = config(arguments)?;
@@ -30,19 +34,31 @@ pub(crate) fn run(arguments: &ServeArgs) -> Outcome {
     set_policy(config.scheduling)?;
 
     let _log = LogGuard::install();
-    let outcome = runtime(&config)?.block_on(serve(config, arguments.exit_with_parent));
+    let runtime = runtime(&config)?;
+    let outcome = runtime.block_on(serve(config, arguments.exit_with_parent));
+
+    // Dropping the runtime waits for all blocking work, and closes the storage.
+    if outcome.is_ok() {
+        exit_after(CLOSE_TIMEOUT, EXIT_SUCCESS);
+    }
+    drop(runtime);
+
     if outcome.is_err() {
-        exit_after(REPORT_TIMEOUT);
+        exit_after(REPORT_TIMEOUT, EXIT_ERROR.into());
     }
     outcome
 }
 
-/// Ends the process with an error after a time, unless it has ended by then.
-fn exit_after(timeout: Duration) {
+/// Ends the process with this status after a time, unless it has ended by then.
+#[allow(unsafe_code)]
+fn exit_after(timeout: Duration, status: i32) {
     // Without this thread, the process only ends later.
     let _ = std::thread::Builder::new().spawn(move || {
         std::thread::sleep(timeout);
-        std::process::exit(EXIT_ERROR.into())
+
+        // An ordinary exit would run RocksDB's static destructors, which wait for its threads.
+        // SAFETY: the call takes no pointer, and no code of this process runs after it.
+        unsafe { nix::libc::_exit(status) }
     });
 }
 

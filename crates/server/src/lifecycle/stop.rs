@@ -9,6 +9,8 @@
 //! | the ports close, and streams end | new requests go to other nodes, and all others are answered |
 //! | requests that still wait for a leader are refused | `SHUTTING_DOWN`, which guarantees that the request had no effect |
 //! | the Raft groups stop, the state is flushed | none, since nobody is connected any more |
+//!
+//! docs/operations.md adds up the time limits, and the packages allow for that sum.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -23,12 +25,16 @@ use super::delivery::{Delivery, Verdict};
 use super::readiness::{self, State};
 
 /// Time limit for handing over leadership. If the other voters are healthy, this takes a few
-/// milliseconds.
+/// milliseconds. Open SQL transactions and slow elections extend this limit, and that of the second
+/// hand-over.
 const HAND_OVER_BOUND: Duration = Duration::from_secs(1);
 /// How long a client may take to finish a transaction or a pipeline that it has begun.
 const FINISH_BOUND: Duration = Duration::from_secs(2);
 /// How long requests may still wait for a leader after the ports have closed.
 const LEADERLESS_BOUND: Duration = Duration::from_millis(300);
+/// Time limit for stopping the groups that have no quorum, which waits for the disk. It runs within
+/// the time limit for delivering answers.
+const STRANDED_BOUND: Duration = Duration::from_secs(5);
 /// How often to check whether a step is done.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 /// Time limit for handing over leadership a second time, in case another stopping node has made
@@ -143,7 +149,9 @@ impl Stop {
 
         let mut delivered = pin!(self.deliver_answers(gateway));
         if timeout(LEADERLESS_BOUND, &mut delivered).await.is_err() {
-            node.turn_away_leaderless().await;
+            // A group that has not stopped by then is stopped with all others.
+            let _ = timeout(STRANDED_BOUND, node.turn_away_leaderless()).await;
+
             let rest = FINISH_BOUND - LEADERLESS_BOUND;
             if timeout(rest, &mut delivered).await.is_err() {
                 self.drain.advance(Phase::Overdue);
