@@ -10,6 +10,8 @@ from host import RESOLV_CONF, new_directory, run
 
 ARCHIVE = Path(os.environ["CIRRUS_TEST_IMAGE"])
 ROOT = new_directory()
+# How long docs/operations.md tells operators to wait for a stop.
+STOP_TIMEOUT_S = 60
 _RUNC = ["runc", "--root", new_directory()]
 
 
@@ -96,9 +98,11 @@ class Container:
         """Returns the exit code."""
         while self.exit_code() is None:
             # This fails until the container has started, and after it has ended.
-            run(*_RUNC, "kill", self.name, signal, check=False)
+            is_sent = run(*_RUNC, "kill", self.name, signal, check=False).returncode == 0
+            # A second signal would end the node's pause for load balancers. It is only needed if the first came before the node
+            # had a handler, since a container's first process then ignores it.
             try:
-                self._process.wait(1)
+                self._process.wait(STOP_TIMEOUT_S if is_sent else 1)
             except subprocess.TimeoutExpired:
                 continue
         return self.exit_code()

@@ -71,6 +71,7 @@ podSecurityContext:
   seccompProfile: { type: RuntimeDefault }
 
 # How long a pod waits until it can stop without harm. After that, Kubernetes ends it anyway. Usually it stops within seconds.
+# This includes the stop itself, which needs up to 60 s, or more if you raise stop_pause_ms.
 terminationGracePeriodSeconds: 3600
 # "[::]" if your pods have IPv6 addresses.
 listenHost: 0.0.0.0
