@@ -7,6 +7,7 @@
 //! survey ────► Planner ───┘
 //! ```
 
+mod failed_splits;
 mod hand_overs;
 pub(crate) mod layout_editor;
 mod nodes;

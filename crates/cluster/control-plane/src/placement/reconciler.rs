@@ -14,6 +14,7 @@ use cirrus_replication::{MemoryView, Node, Quiesced, Replication, Shard, ShardRe
 use cirrus_routing::{CatalogSnapshot, ClusterView, Router};
 use tokio::time::Instant;
 
+use super::failed_splits::FailedSplits;
 use super::hand_overs::FailedHandOvers;
 use crate::planning::steps::{Goal, NodeObservations, Step, next_step};
 
@@ -36,6 +37,7 @@ pub struct Reconciler {
     /// The earliest time of the next hand-over, for each shard that this node leads.
     hand_over_from: BTreeMap<u32, Instant>,
     failed: FailedHandOvers,
+    failed_splits: FailedSplits,
     /// What the last round was based on, if it found nothing to do.
     at_rest: Option<RoundInputs>,
 }
@@ -62,6 +64,7 @@ impl Reconciler {
             connected_since: BTreeMap::new(),
             hand_over_from: BTreeMap::new(),
             failed: FailedHandOvers::default(),
+            failed_splits: FailedSplits::default(),
             at_rest: None,
         }
     }
@@ -140,6 +143,8 @@ impl Reconciler {
         shards.retain(|_, shard| shard.leads() && shard.successor().is_none());
         self.hand_over_from
             .retain(|shard_id, _| shards.contains_key(shard_id));
+        self.failed_splits
+            .retain_led(|shard_id| shards.contains_key(&shard_id));
 
         let is_unchanged = self.at_rest.as_ref().is_some_and(|last| {
             last.read_at == catalog.read_at && last.observations == *observations
@@ -167,6 +172,7 @@ impl Reconciler {
         let report = shard.report();
         if let Some(split) = self.announced_split(shard, catalog)
             && !report.is_changing
+            && !self.failed_splits.is_pausing(shard.id(), Instant::now())
         {
             return Some(Step::Split(split));
         }
@@ -273,9 +279,12 @@ impl Task for Reconciler {
         for ((shard, step), outcome) in steps.into_iter().zip(outcomes) {
             let Err(failure) = outcome else {
                 self.failed.note_success(step);
+                self.failed_splits.note_success(shard.id(), step);
                 continue;
             };
-            self.failed.note_failure(step, Instant::now());
+            let now = Instant::now();
+            self.failed.note_failure(step, now);
+            self.failed_splits.note_failure(shard.id(), step, now);
             tracing::warn!(shard = shard.id(), ?step, %failure, "placement: will try again");
         }
         self.at_rest = (!has_work).then_some(RoundInputs {
