@@ -31,6 +31,9 @@ struct State {
     running: usize,
     /// When each open transaction last got an answer, by its handle.
     last_used: BTreeMap<Bytes, Instant>,
+    /// When `last_used` was last emptied because it was full. Any of its transactions may have been
+    /// in use at that time.
+    overflowed_at: Option<Instant>,
 }
 
 /// A running request on a SQL connection. It counts as a transaction, since it may begin one.
@@ -64,9 +67,9 @@ impl SqlTransactions {
 
     /// Whether a transaction may still need this node.
     pub fn is_any_open(&self, now: Instant) -> bool {
-        let mut state = self.state.lock();
-        state.forget_idle(now);
-        state.running > 0 || !state.last_used.is_empty()
+        let state = self.state.lock();
+        let mut uses = state.last_used.values().chain(&state.overflowed_at);
+        state.running > 0 || uses.any(|used| now.duration_since(*used) < IDLE_MAX)
     }
 
     /// Records what a statement has made of its connection.
@@ -84,20 +87,14 @@ impl SqlTransactions {
             return;
         };
 
+        // Searching for idle transactions might free nothing, and each statement would search
+        // again. Forgetting all of them delays a stop by `IDLE_MAX` at most.
         if state.last_used.len() >= OPEN_MAX {
-            state.forget_idle(now);
+            state.last_used.clear();
+            state.overflowed_at = Some(now);
         }
-        if state.last_used.len() < OPEN_MAX {
-            // A slice would keep the whole response in memory.
-            state.last_used.insert(Bytes::copy_from_slice(handle), now);
-        }
-    }
-}
-
-impl State {
-    fn forget_idle(&mut self, now: Instant) {
-        self.last_used
-            .retain(|_, used| now.duration_since(*used) < IDLE_MAX);
+        // A slice would keep the whole response in memory.
+        state.last_used.insert(Bytes::copy_from_slice(handle), now);
     }
 }
 
@@ -135,6 +132,26 @@ mod tests {
         assert!(!transactions.is_any_open(now));
 
         transactions.record(None, Some(&open), now);
+        assert!(!transactions.is_any_open(now + IDLE_MAX));
+    }
+
+    #[test]
+    fn transactions_beyond_the_bound_take_no_room_and_still_delay_a_stop() {
+        let transactions = SqlTransactions::default();
+        let now = Instant::now();
+        for number in 0..OPEN_MAX {
+            let other = SqlConnection {
+                handle: number.to_string().into(),
+                ..in_transaction()
+            };
+            transactions.record(None, Some(&other), now);
+        }
+
+        let last = in_transaction();
+        transactions.record(None, Some(&last), now);
+        transactions.record(Some(&last), None, now);
+        assert!(transactions.state.lock().last_used.is_empty());
+        assert!(transactions.is_any_open(now));
         assert!(!transactions.is_any_open(now + IDLE_MAX));
     }
 
