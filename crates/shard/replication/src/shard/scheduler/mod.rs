@@ -68,7 +68,8 @@ enum Arrival {
     Prepared(Place),
     /// A user who gets its next time slice.
     NextSlice(Bytes),
-    /// The same for the waiters.
+    /// The same for the waiters. The queue has one of these while their slice is
+    /// [`WaitersSlice::Queued`], and none otherwise.
     WaitersNextSlice,
 }
 
@@ -325,7 +326,10 @@ impl Scheduler {
                     envelope.answer(Err(not_leader(self.shard_id)));
                 }
                 Arrival::Prepared(place) => self.waiters.wake(place),
-                Arrival::WaitersNextSlice => self.waiters_slice = WaitersSlice::FRESH,
+                Arrival::WaitersNextSlice => {
+                    debug_assert!(matches!(self.waiters_slice, WaitersSlice::Queued { .. }));
+                    self.waiters_slice = WaitersSlice::FRESH;
+                }
                 Arrival::NextSlice(user) => {
                     self.slices.renew(&user);
                     self.waiters.wake_user(&user);
@@ -455,7 +459,7 @@ impl Scheduler {
         if let WaitersSlice::Queued { arrivals_used } = &mut self.waiters_slice {
             *arrivals_used += took;
             if *arrivals_used >= TIME_SLICE {
-                self.waiters_slice = WaitersSlice::FRESH;
+                self.begin_waiters_slice_early();
             }
         }
 
@@ -463,6 +467,15 @@ impl Scheduler {
             // The next slice is queued once the executor has read its mailbox.
             self.mailbox.tell(Message::Due);
         }
+    }
+
+    /// Begins the waiters' next slice before its turn in the queue has come. They give up that
+    /// turn, since it would cut a later slice of the arrivals short.
+    #[cold]
+    fn begin_waiters_slice_early(&mut self) {
+        self.waiters_slice = WaitersSlice::FRESH;
+        self.arrivals
+            .retain(|arrival| !matches!(arrival, Arrival::WaitersNextSlice));
     }
 
     /// Finishes a command that is done. Grants the lock that it takes, wakes the waiters for the

@@ -400,6 +400,34 @@ async fn arrivals_pass_many_woken_waiters_but_do_not_take_their_locks() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn waiters_whose_slice_begins_early_give_up_their_turn_in_the_queue() {
+    let queued_turns = |shard: &Harness| {
+        let arrivals = shard.scheduler.arrivals.iter();
+        arrivals
+            .filter(|arrival| matches!(arrival, Arrival::WaitersNextSlice))
+            .count()
+    };
+    let mut shard = Harness::new();
+    let lock = shard.begin("holder", "a");
+    shard.write("first", "a");
+    shard.write("second", "a");
+    shard.run();
+
+    drop(lock);
+    shard.write("bystander", "");
+    shard.write("last", "");
+    let first = shard.next().unwrap();
+    shard.scheduler.charge(&first, TIME_SLICE);
+    shard.scheduler.finish(&first);
+
+    let bystander = shard.next().unwrap();
+    assert_eq!(queued_turns(&shard), 1);
+    shard.scheduler.charge(&bystander, TIME_SLICE);
+    assert_eq!(queued_turns(&shard), 0);
+    assert_eq!(shard.run(), ["second", "last"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn steps_of_transactions_pass_new_commands_but_do_not_starve_them() {
     let mut shard = Harness::new();
     shard.write("new", "");
