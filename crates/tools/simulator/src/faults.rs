@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use cirrus_storage::SimulatedDamage;
@@ -200,17 +201,59 @@ impl FaultKind {
     ];
 }
 
+/// When the episodes of a series of faults begin. An episode is a fault, and perhaps others that
+/// accompany it.
+struct Series {
+    /// The pause before each episode is drawn from this range.
+    pause_ms: RangeInclusive<u64>,
+    spacing: Spacing,
+}
+
+/// From when the pause before the next episode is counted.
+#[derive(Clone, Copy)]
+enum Spacing {
+    /// From the beginning of an episode, so that episodes may overlap.
+    FromBeginning,
+    /// From the end of an episode's first fault.
+    FromEnd,
+}
+
+impl Series {
+    /// Plans the episodes that begin between two moments. `draw_episode` gets an episode's time.
+    fn plan(
+        &self,
+        dice: &mut Dice,
+        from: Duration,
+        to: Duration,
+        draw_episode: impl Fn(&mut Dice, Duration) -> Vec<Fault>,
+    ) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        let mut at = from;
+        loop {
+            at += Duration::from_millis(dice.within(self.pause_ms.clone()));
+            if at >= to {
+                return faults;
+            }
+
+            let episode = draw_episode(dice, at);
+            at += match self.spacing {
+                Spacing::FromBeginning => Duration::ZERO,
+                Spacing::FromEnd => episode[0].lasts,
+            };
+            faults.extend(episode);
+        }
+    }
+}
+
 /// Plans the faults between two moments.
 pub(crate) fn plan(dice: &mut Dice, nodes: usize, from: Duration, to: Duration) -> Vec<Fault> {
-    let mut faults = Vec::new();
-    let mut at = from;
     // Some runs have many faults at once, others have time to recover in between.
     let pause_ms_max = dice.one_of(&[2_000, 6_000, 10_000]);
-    loop {
-        at += Duration::from_millis(dice.within(200..=pause_ms_max));
-        if at >= to {
-            return faults;
-        }
+    let series = Series {
+        pause_ms: 200..=pause_ms_max,
+        spacing: Spacing::FromBeginning,
+    };
+    series.plan(dice, from, to, |dice, at| {
         let kind = draw(dice, nodes);
         let lasts_ms = match kind {
             FaultKind::Kill { .. } | FaultKind::PowerCut { .. } if dice.once_in(2) => {
@@ -222,103 +265,88 @@ pub(crate) fn plan(dice: &mut Dice, nodes: usize, from: Duration, to: Duration) 
             FaultKind::Pause { .. } if dice.once_in(4) => dice.within(10_000..=30_000),
             _ => dice.within(100..=10_000),
         };
-        faults.push(Fault {
-            at,
-            kind,
-            lasts: Duration::from_millis(lasts_ms),
-        });
-    }
+        let lasts = Duration::from_millis(lasts_ms);
+        vec![Fault { at, kind, lasts }]
+    })
 }
 
 /// Plans the times in which disks are slow. In most of them, a node is killed, so that the others
 /// must elect leaders.
 pub(crate) fn plan_slow_disks(seed: u64, nodes: usize, from: Duration, to: Duration) -> Vec<Fault> {
     let mut dice = Dice::new(seed, "slow disks");
-    let mut faults = Vec::new();
-    let mut at = from;
-    loop {
-        at += Duration::from_millis(dice.within(1_000..=120_000));
-        if at >= to {
-            return faults;
-        }
-
+    let series = Series {
+        pause_ms: 1_000..=120_000,
+        spacing: Spacing::FromEnd,
+    };
+    series.plan(&mut dice, from, to, |dice, at| {
         let slow_nodes = if nodes == 1 || dice.once_in(2) {
             (1..=nodes).collect()
         } else {
-            draw_some_hosts(&mut dice, 1, nodes)
+            draw_some_hosts(dice, 1, nodes)
         };
         let lasts_ms = dice.within(2_000..=12_000);
-        faults.push(Fault {
+        let mut episode = vec![Fault {
             at,
             kind: FaultKind::SlowDisks {
                 nodes: slow_nodes,
                 delay_ms: dice.within(200..=1_500),
             },
             lasts: Duration::from_millis(lasts_ms),
-        });
+        }];
 
         if !dice.once_in(4) {
             let node = dice.within(1..=nodes as u64) as usize;
-            faults.push(Fault {
+            episode.push(Fault {
                 at: at + Duration::from_millis(dice.within(0..=lasts_ms - 1)),
                 kind: FaultKind::Kill { node },
                 lasts: Duration::from_millis(dice.within(100..=10_000)),
             });
         }
-        at += Duration::from_millis(lasts_ms);
-    }
+        episode
+    })
 }
 
 /// Plans the times of overload. They are rare and short, since each has many requests.
 pub(crate) fn plan_overload(seed: u64, from: Duration, to: Duration) -> Vec<Fault> {
     let mut dice = Dice::new(seed, "overload");
-    let mut faults = Vec::new();
-    let mut at = from;
-    loop {
-        at += Duration::from_millis(dice.within(5_000..=120_000));
-        if at >= to {
-            return faults;
-        }
-        faults.push(Fault {
+    let series = Series {
+        pause_ms: 5_000..=120_000,
+        spacing: Spacing::FromBeginning,
+    };
+    series.plan(&mut dice, from, to, |dice, at| {
+        vec![Fault {
             at,
             kind: FaultKind::Overload,
             lasts: Duration::from_millis(dice.within(1_500..=4_000)),
-        });
-    }
+        }]
+    })
 }
 
 /// Plans the times in which a node is starved. Most are long enough for its leaders to leave.
 pub(crate) fn plan_starvation(seed: u64, nodes: usize, from: Duration, to: Duration) -> Vec<Fault> {
     let mut dice = Dice::new(seed, "starvation");
-    let mut faults = Vec::new();
-    let mut at = from;
-    loop {
-        at += Duration::from_millis(dice.within(1_000..=90_000));
-        if at >= to {
-            return faults;
-        }
-
+    let series = Series {
+        pause_ms: 1_000..=90_000,
+        spacing: Spacing::FromEnd,
+    };
+    series.plan(&mut dice, from, to, |dice, at| {
         let kind = FaultKind::Starved {
             node: dice.within(1..=nodes as u64) as usize,
             period_ms: dice.one_of(&[40, 100, 100, 1_000]),
         };
         let lasts = Duration::from_millis(dice.within(2_000..=20_000));
-        faults.push(Fault { at, kind, lasts });
-        at += lasts;
-    }
+        vec![Fault { at, kind, lasts }]
+    })
 }
 
 /// Plans the blocks that are damaged between two moments.
 pub(crate) fn plan_damage(seed: u64, nodes: usize, from: Duration, to: Duration) -> Vec<Fault> {
     let mut dice = Dice::new(seed, "damaged blocks");
-    let mut faults = Vec::new();
-    let mut at = from;
-    loop {
-        at += Duration::from_millis(dice.within(200..=40_000));
-        if at >= to {
-            return faults;
-        }
-
+    let series = Series {
+        pause_ms: 200..=40_000,
+        spacing: Spacing::FromBeginning,
+    };
+    series.plan(&mut dice, from, to, |dice, at| {
         let kind = FaultKind::DamagedBlock {
             node: dice.within(1..=nodes as u64) as usize,
             replica: dice.within(0..=1_000) as usize,
@@ -327,12 +355,12 @@ pub(crate) fn plan_damage(seed: u64, nodes: usize, from: Duration, to: Duration)
                 stops_writes: dice.once_in(4),
             },
         };
-        faults.push(Fault {
+        vec![Fault {
             at,
             kind,
             lasts: Duration::ZERO,
-        });
-    }
+        }]
+    })
 }
 
 /// Plans the faults that are aimed at transactions. If the bank runs alone, they are frequent, and
