@@ -2,7 +2,11 @@
 //!
 //! RocksDB takes its limit on open files when it opens a state, and nobody knows then how many
 //! states the node will have. So each state gets a part of what the earlier ones have left.
+//!
+//! That limit does not hold for a scan, which opens all of a table's files that were not compacted
+//! yet. They pile up in a damaged state, so such a state must borrow descriptors for them.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,6 +15,7 @@ use std::time::Duration;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::threads;
 use nix::errno::Errno;
+use parking_lot::Mutex;
 
 /// RocksDB accepts no lower limit on its open files.
 pub(crate) const ROCKSDB_LIMIT_MIN: u16 = 20;
@@ -19,6 +24,11 @@ pub(crate) const ROCKSDB_LIMIT_MIN: u16 = 20;
 const BEYOND_LIMIT: usize = 3;
 /// A state gets one part in this many of the descriptors that are left.
 const PARTS: usize = 16;
+/// Even the lowest limit has room for this many table files, so a scan need not borrow for them.
+const SCANNED_FILES_FREE: usize = 10;
+/// All loans together may have one part in this many of the total. A loan is taken at once, before
+/// clients have made room for it, so it must be small.
+const LENT_PARTS: usize = 8;
 
 /// The number of descriptors that a state reserves even if none are left.
 pub const STATE_FILES_MIN: usize = ROCKSDB_LIMIT_MIN as usize + BEYOND_LIMIT;
@@ -32,6 +42,8 @@ pub(crate) struct StateFiles {
     total: usize,
     limit_max: u16,
     reserved: Arc<AtomicUsize>,
+    /// The sum of all loans.
+    lent: Arc<Mutex<usize>>,
 }
 
 /// The descriptors of one state, until this is dropped.
@@ -41,6 +53,13 @@ pub(crate) struct Allowance {
     reserved: Arc<AtomicUsize>,
 }
 
+/// The descriptors that one state has borrowed for its scans, until this is dropped.
+pub(crate) struct Loan {
+    files: StateFiles,
+    /// By table, since all scans of a table share its open files.
+    borrowed: Mutex<BTreeMap<String, usize>>,
+}
+
 impl StateFiles {
     /// Creates `total` descriptors. No state gets a limit above `limit_max`.
     pub(crate) fn new(total: usize, limit_max: u16) -> StateFiles {
@@ -48,13 +67,22 @@ impl StateFiles {
             total,
             limit_max,
             reserved: Arc::default(),
+            lent: Arc::default(),
         }
     }
 
     /// Returns how many descriptors the open states may use. With many states, this exceeds the
     /// total.
     pub(crate) fn reserved(&self) -> usize {
-        self.reserved.load(Ordering::Relaxed)
+        self.reserved.load(Ordering::Relaxed) + *self.lent.lock()
+    }
+
+    /// Returns a loan that has no descriptors yet.
+    pub(crate) fn loan(&self) -> Loan {
+        Loan {
+            files: self.clone(),
+            borrowed: Mutex::default(),
+        }
     }
 
     pub(crate) fn reserve(&self) -> Allowance {
@@ -84,6 +112,41 @@ impl Drop for Allowance {
     fn drop(&mut self) {
         self.reserved
             .fetch_sub(self.descriptors(), Ordering::Relaxed);
+    }
+}
+
+impl Loan {
+    /// Borrows what is missing for scans that open this many files of a table. Returns false, and
+    /// borrows nothing, if that is more than can be lent.
+    #[must_use]
+    pub(crate) fn try_cover(&self, table: &str, open_files: usize) -> bool {
+        let needed = open_files.saturating_sub(SCANNED_FILES_FREE);
+        let mut borrowed = self.borrowed.lock();
+        let missing = needed.saturating_sub(borrowed.get(table).copied().unwrap_or(0));
+        if missing == 0 {
+            return true;
+        }
+
+        let mut lent = self.files.lent.lock();
+        if *lent + missing > self.files.total / LENT_PARTS {
+            return false;
+        }
+        *lent += missing;
+        borrowed.insert(table.to_owned(), needed);
+        true
+    }
+
+    /// Gives all borrowed descriptors back.
+    pub(crate) fn repay(&self) {
+        let mut borrowed = self.borrowed.lock();
+        *self.files.lent.lock() -= borrowed.values().sum::<usize>();
+        borrowed.clear();
+    }
+}
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        self.repay();
     }
 }
 
@@ -125,5 +188,24 @@ mod tests {
 
         drop(allowances);
         assert_eq!(files.reserved(), 0);
+    }
+
+    #[test]
+    fn all_loans_share_one_bound_and_count_as_reserved() {
+        let files = StateFiles::new(100 * LENT_PARTS, 128);
+        let first = files.loan();
+        assert!(first.try_cover("data", SCANNED_FILES_FREE + 50));
+        assert!(first.try_cover("data", SCANNED_FILES_FREE + 60));
+        assert!(first.try_cover("sql", SCANNED_FILES_FREE + 40));
+        assert_eq!(files.reserved(), 100);
+
+        let second = files.loan();
+        assert!(second.try_cover("data", SCANNED_FILES_FREE));
+        assert!(!second.try_cover("data", SCANNED_FILES_FREE + 1));
+        assert!(first.try_cover("data", SCANNED_FILES_FREE + 60));
+
+        drop(first);
+        assert!(second.try_cover("data", SCANNED_FILES_FREE + 1));
+        assert_eq!(files.reserved(), 1);
     }
 }

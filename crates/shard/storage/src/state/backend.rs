@@ -22,12 +22,18 @@ pub(super) fn open(
 }
 
 /// Opens a copy of a store only for reading, so that each block comes from the disk.
+/// `compactions` are those of the original.
 pub(super) fn open_uncached(
     directory: &Path,
     resources: &SharedResources,
+    compactions: Compactions,
 ) -> Result<Box<dyn Store>, StorageError> {
     Ok(match resources.rocksdb() {
-        Some(rocksdb) => Box::new(RocksDbStore::open_uncached(directory, rocksdb)?),
+        Some(rocksdb) => Box::new(RocksDbStore::open_uncached(
+            directory,
+            rocksdb,
+            compactions,
+        )?),
         None => Box::new(MemoryStore::open(resources.disk().clone(), directory)?),
     })
 }

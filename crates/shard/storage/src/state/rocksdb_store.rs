@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -21,7 +22,7 @@ use super::tables::{
 };
 use super::{Applied, StateStatistics, Visit};
 use crate::durable_files::{create_directory, sync_directory, sync_parent};
-use crate::open_files::{Allowance, ROCKSDB_LIMIT_MIN};
+use crate::open_files::{Allowance, Loan, ROCKSDB_LIMIT_MIN};
 use crate::resources::RocksDbResources;
 use crate::{StorageConfig, StorageError};
 use cirrus_platform::SystemDisk;
@@ -36,14 +37,21 @@ const TOMBSTONES_STEP: usize = 16;
 const FLUSH_ALWAYS: u64 = 0;
 const FLUSH_NEVER: u64 = u64::MAX;
 
+/// RocksDB's property with the number of a table's files that no compaction has merged yet.
+const UNCOMPACTED_FILES: &str = "rocksdb.num-files-at-level0";
+
 pub(super) struct RocksDbStore {
     db: DB,
     /// `None` for a copy, which is only open for a short time.
     _files: Option<Allowance>,
+    /// Whether the store, or the one of which it is a copy, has no compactions.
+    files_pile_up: AtomicBool,
+    /// The descriptors for scans of files that have piled up.
+    loan: Loan,
 }
 
 struct Snapshot<'store> {
-    db: &'store DB,
+    store: &'store RocksDbStore,
     snapshot: rocksdb::Snapshot<'store>,
 }
 
@@ -65,14 +73,17 @@ impl RocksDbStore {
         Ok(RocksDbStore {
             db,
             _files: Some(files),
+            files_pile_up: AtomicBool::new(compactions == Compactions::Off),
+            loan: resources.files.loan(),
         })
     }
 
     /// Opens a copy of a state only for reading, without a block cache. Where the file system
-    /// allows it, reads also go past the kernel's cache.
+    /// allows it, reads also go past the kernel's cache. `compactions` are those of the original.
     pub(super) fn open_uncached(
         directory: &Path,
         resources: &RocksDbResources,
+        compactions: Compactions,
     ) -> Result<Self, StorageError> {
         let mut table = BlockBasedOptions::default();
         table.disable_cache();
@@ -95,7 +106,30 @@ impl RocksDbStore {
         let db = open(&direct_options)
             .or_else(|_| open(&options))
             .map_err(StorageError::blocks("open a copy of the state"))?;
-        Ok(RocksDbStore { db, _files: None })
+        Ok(RocksDbStore {
+            db,
+            _files: None,
+            files_pile_up: AtomicBool::new(compactions == Compactions::Off),
+            loan: resources.files.loan(),
+        })
+    }
+
+    /// Borrows the descriptors for a scan, which keeps all uncompacted files of its table open. If
+    /// there are too many, the scan must fail, since it would take those of the other states.
+    #[cold]
+    fn borrow_for_scan(&self, table: &str) -> Result<(), StorageError> {
+        let counted = self
+            .db
+            .property_int_value_cf(column_family(&self.db, table)?, UNCOMPACTED_FILES)
+            .map_err(StorageError::rocksdb("count the state's files"))?;
+        let files = counted.unwrap_or(0) as usize;
+        if self.loan.try_cover(table, files) {
+            return Ok(());
+        }
+        Err(StorageError::Damaged(format!(
+            "the state has stopped compacting, and a scan of its table {table} would open {files} \
+             files; raise the limit on open files (ulimit -n)"
+        )))
     }
 
     /// Links or copies the state's files. `flush_at_bytes` says whether to flush first.
@@ -250,7 +284,7 @@ impl Store for RocksDbStore {
 
     fn snapshot(&self) -> Box<dyn StoreSnapshot + '_> {
         Box::new(Snapshot {
-            db: &self.db,
+            store: self,
             snapshot: self.db.snapshot(),
         })
     }
@@ -272,6 +306,8 @@ impl Store for RocksDbStore {
                 .set_options_cf(family, &[("disable_auto_compactions", "false")])
                 .map_err(StorageError::rocksdb("resume compactions"))?;
         }
+        self.files_pile_up.store(false, Ordering::Relaxed);
+        self.loan.repay();
         Ok(())
     }
 
@@ -293,11 +329,16 @@ impl Store for RocksDbStore {
 
 impl StoreSnapshot for Snapshot<'_> {
     fn get(&self, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        get(self.db, table, key, &self.options())
+        get(&self.store.db, table, key, &self.options())
     }
 
     fn scan(&self, scan: &StoreScan<'_>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
-        let table = column_family(self.db, scan.table)?;
+        if self.store.files_pile_up.load(Ordering::Relaxed) {
+            self.store.borrow_for_scan(scan.table)?;
+        }
+
+        let db = &self.store.db;
+        let table = column_family(db, scan.table)?;
         let seek = |start: &[u8], skipped_max: usize| {
             let mut options = self.options();
             options.fill_cache(scan.fills_cache);
@@ -307,7 +348,7 @@ impl StoreSnapshot for Snapshot<'_> {
                 // over tombstones after the bound.
                 options.set_iterate_upper_bound(end);
             }
-            let mut iterator = self.db.raw_iterator_cf_opt(table, options);
+            let mut iterator = db.raw_iterator_cf_opt(table, options);
             iterator.seek(start);
             iterator
         };

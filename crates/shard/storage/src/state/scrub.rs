@@ -13,7 +13,7 @@ use bytes::Bytes;
 use cirrus_platform::Disk;
 use cirrus_proto::internal::v1::{ScrubPass, ScrubProgress};
 
-use super::store::{Store, StoreScan};
+use super::store::{Compactions, Store, StoreScan};
 use super::tables::NAMES;
 use super::{Checkpoint, Live, ShardState, backend};
 use crate::durable_files::replace_file;
@@ -51,10 +51,11 @@ impl ShardState {
     /// `Damaged`, which marks the state and ends the pass; `Failed`.
     pub fn begin_scrub(&self, directory: &Path, now_ms: u64) -> Result<Scrub, StorageError> {
         let live = self.live();
+        let compactions = live.damage.compactions();
         let copy = live
             .store
             .copy_flushed(directory)
-            .and_then(|()| backend::open_uncached(directory, &self.resources))
+            .and_then(|()| backend::open_uncached(directory, &self.resources, compactions))
             .inspect_err(|error| self.note_scrub_error(&live, error, now_ms))?;
 
         // Only a pass that has begun after the mark can prove the mark wrong.
@@ -150,7 +151,7 @@ impl Checkpoint {
     /// # Errors
     /// `Damaged`, `Failed`.
     pub fn verify(directory: &Path, resources: &SharedResources) -> Result<(), StorageError> {
-        let store = backend::open_uncached(directory, resources)?;
+        let store = backend::open_uncached(directory, resources, Compactions::On)?;
         read_on(&*store, &mut ScrubPass::default(), u64::MAX)?;
         Ok(())
     }

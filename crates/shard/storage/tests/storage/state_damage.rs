@@ -1,11 +1,12 @@
 //! Tests what a state does about a damaged block in one of RocksDB's files.
 
+use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cirrus_proto::internal::v1::Table;
-use cirrus_storage::{Checkpoint, ShardState, StorageError};
+use cirrus_storage::{Checkpoint, ShardState, SharedResources, StorageConfig, StorageError};
 
 use crate::fixture::*;
 
@@ -140,6 +141,48 @@ fn a_state_takes_writes_again_after_a_compaction_has_met_the_damage() {
     for later in 1..=10 {
         fill(&reopened, index + later).unwrap();
     }
+}
+
+#[test]
+fn scans_of_a_state_without_compactions_take_no_more_descriptors_than_it_can_borrow() {
+    let directory = scratch();
+    let state = filled(directory.path());
+    flip_byte(directory.path());
+    assert!(unreadable_keys(&state) > 0);
+    drop(state);
+
+    // A scan may open ten files, and borrow an eighth of these descriptors for ten more.
+    let few_files = SharedResources::new(StorageConfig {
+        open_files: 80,
+        ..resources().config().clone()
+    })
+    .unwrap();
+    let state = ShardState::open(&directory.path().join("state"), &few_files).unwrap();
+    let reserved_at_first = few_files.reserved_files();
+    let add_file = |index| {
+        let effects = vec![put(Table::Data, "later", "value")];
+        state.apply(&batch(index, effects)).unwrap();
+        state.flush().unwrap();
+    };
+    let scan = |state: &ShardState, table| {
+        state.scan(table, b"later", None, &mut |_, _| ControlFlow::Continue(()))
+    };
+
+    (2..=15).for_each(add_file);
+    scan(&state, Table::Data).unwrap();
+    assert!(few_files.reserved_files() > reserved_at_first);
+
+    (16..=30).for_each(add_file);
+    let scanned = scan(&state, Table::Data);
+    assert!(matches!(scanned, Err(StorageError::Damaged(_))));
+    assert!(few_files.reserved_files() <= reserved_at_first + 10);
+    assert!(state.get(Table::Data, b"later").unwrap().is_some());
+    scan(&state, Table::Meta).unwrap();
+
+    drop(state);
+    assert_eq!(few_files.reserved_files(), 0);
+    let with_higher_limit = open(directory.path());
+    scan(&with_higher_limit, Table::Data).unwrap();
 }
 
 #[test]
