@@ -1,14 +1,15 @@
-//! For tests: the machine's file system with fsyncs that hang or fail.
+//! For tests: the machine's file system with fsyncs that hang or fail, or reads that fail.
 
 use std::any::Any;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::disk::{Disk, DiskFile, DiskUsage, Entry, Kind, OpenMode};
 use crate::system_disk::SystemDisk;
 
 type BeforeSync = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
+type BeforeRead = Arc<dyn Fn(&Path) -> io::Result<()> + Send + Sync>;
 
 /// The machine's file system, which calls a function before each fsync of a file. Only tests use
 /// it.
@@ -16,6 +17,7 @@ type BeforeSync = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
 pub struct FaultyDisk {
     before_sync: BeforeSync,
     before_directory_sync: BeforeSync,
+    before_read: BeforeRead,
 }
 
 impl FaultyDisk {
@@ -25,6 +27,7 @@ impl FaultyDisk {
         FaultyDisk {
             before_sync: Arc::new(before_sync),
             before_directory_sync: Arc::new(|| Ok(())),
+            before_read: Arc::new(read_succeeds),
         }
     }
 
@@ -35,17 +38,37 @@ impl FaultyDisk {
         FaultyDisk {
             before_sync: Arc::new(|| Ok(())),
             before_directory_sync: Arc::new(before_sync),
+            before_read: Arc::new(read_succeeds),
+        }
+    }
+
+    /// Makes each read from an open file fail if `before_read` returns an error for its path.
+    #[must_use]
+    pub fn with_reads(
+        self,
+        before_read: impl Fn(&Path) -> io::Result<()> + Send + Sync + 'static,
+    ) -> Self {
+        FaultyDisk {
+            before_read: Arc::new(before_read),
+            ..self
         }
     }
 }
 
+fn read_succeeds(_: &Path) -> io::Result<()> {
+    Ok(())
+}
+
 struct FaultyFile {
     file: Arc<dyn DiskFile>,
+    path: PathBuf,
     before_sync: BeforeSync,
+    before_read: BeforeRead,
 }
 
 impl DiskFile for FaultyFile {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        (self.before_read)(&self.path)?;
         self.file.read_exact_at(buffer, offset)
     }
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
@@ -68,7 +91,9 @@ impl Disk for FaultyDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         Ok(Arc::new(FaultyFile {
             file: SystemDisk.open(path, mode)?,
+            path: path.to_owned(),
             before_sync: self.before_sync.clone(),
+            before_read: self.before_read.clone(),
         }))
     }
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {

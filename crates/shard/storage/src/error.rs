@@ -3,6 +3,8 @@
 use std::fmt::Display;
 use std::path::Path;
 
+use nix::errno::Errno;
+
 /// How the text of [`StorageError::Damaged`] begins.
 const DAMAGED: &str = "stored data is damaged";
 
@@ -53,8 +55,8 @@ impl StorageError {
         }
     }
 
-    /// Like [`Self::rocksdb`], for a state that is open. There, a sector that the disk cannot read
-    /// is damage, too.
+    /// Like [`Self::rocksdb`], for a state that is open, or a copy of one. There, a sector that the
+    /// disk cannot read is damage, too.
     pub(crate) fn blocks(action: impl Display) -> impl FnOnce(rocksdb::Error) -> StorageError {
         move |error| match Self::rocksdb(action)(error) {
             StorageError::Failed(text) if is_unreadable_sector(&text) => {
@@ -68,9 +70,23 @@ impl StorageError {
     pub(crate) fn file(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> StorageError {
         move |error| StorageError::Failed(format!("{action} {}: {error}", path.display()))
     }
+
+    /// Converts the error of a read from one of a state's files. As in [`Self::blocks`], a sector
+    /// that the disk cannot read is damage.
+    pub(crate) fn state_file(path: &Path, error: &std::io::Error) -> StorageError {
+        let text = format!("read {}: {error}", path.display());
+        if error.raw_os_error().map(Errno::from_raw) == Some(Errno::EIO) {
+            StorageError::Damaged(text)
+        } else {
+            StorageError::Failed(text)
+        }
+    }
 }
 
-/// Whether RocksDB's message says that a read of a table file has failed with EIO.
+/// Whether RocksDB's message says that a read has failed with EIO. It reads table files with
+/// `pread`, and its manifest sequentially.
 fn is_unreadable_sector(message: &str) -> bool {
-    message.contains("While pread") && message.contains("Input/output error")
+    let is_read =
+        message.contains("While pread") || message.contains("While reading file sequentially");
+    is_read && message.contains("Input/output error")
 }

@@ -8,7 +8,7 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use cirrus_platform::{Disk, threads};
 use cirrus_proto::internal::v1 as pb;
@@ -32,11 +32,34 @@ pub(crate) struct SnapshotDirectory(Arc<OwnedDirectory>);
 struct OwnedDirectory {
     disk: Arc<dyn Disk>,
     path: PathBuf,
+    /// The state on this node whose files are linked here, if there is one.
+    origin: Weak<ShardState>,
 }
 
 impl SnapshotDirectory {
     pub(crate) fn new(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
-        SnapshotDirectory(Arc::new(OwnedDirectory { disk, path }))
+        SnapshotDirectory(Arc::new(OwnedDirectory {
+            disk,
+            path,
+            origin: Weak::new(),
+        }))
+    }
+
+    /// Like [`Self::new`], for a checkpoint of a state on this node.
+    fn for_checkpoint_of(state: &Arc<ShardState>, path: PathBuf) -> Self {
+        SnapshotDirectory(Arc::new(OwnedDirectory {
+            disk: state.disk().clone(),
+            path,
+            origin: Arc::downgrade(state),
+        }))
+    }
+
+    /// Tells the state from which the files came that one of them could not be read, which may mean
+    /// that it is damaged. This may wait for the disk.
+    pub(super) fn note_read_error(&self, path: &Path, error: &std::io::Error) {
+        if let Some(state) = self.0.origin.upgrade() {
+            state.note_read_error(path, error);
+        }
     }
 
     /// Returns the disk with the directory.
@@ -137,7 +160,7 @@ impl SnapshotSource {
             SnapshotSource::Received(directory) => return Ok((meta, directory)),
         };
 
-        let directory = SnapshotDirectory::new(state.disk().clone(), fresh_path(&folder, "sent"));
+        let directory = SnapshotDirectory::for_checkpoint_of(&state, fresh_path(&folder, "sent"));
         let created = directory.clone();
         let checkpoint = threads::spawn_blocking(move || state.checkpoint(created.path()))
             .await

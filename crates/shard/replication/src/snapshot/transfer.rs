@@ -237,7 +237,7 @@ async fn emit_snapshot(
         output
             .emit(Part::FileStart(pb::FileStart { name, bytes }))
             .await?;
-        let crc32c = emit_contents(directory.disk().clone(), path, bytes, &output).await?;
+        let crc32c = emit_contents(directory, path, bytes, &output).await?;
         output.emit(Part::FileEnd(pb::FileEnd { crc32c })).await?;
     }
 
@@ -246,18 +246,19 @@ async fn emit_snapshot(
 
 /// Sends the contents of a file. Returns their checksum.
 async fn emit_contents(
-    disk: Arc<dyn Disk>,
+    directory: &SnapshotDirectory,
     path: PathBuf,
     bytes: u64,
     output: &ChunkSender,
 ) -> Result<u32, String> {
-    let file = blocking(move || disk.open(&path, OpenMode::Existing)).await?;
+    let directory = directory.clone();
+    let file = Arc::new(blocking(move || SentFile::open(directory, path)).await?);
     let mut offset = 0;
     let mut file_crc32c = 0;
     while offset < bytes {
         let length = (bytes - offset).min(CHUNK_BYTES as u64) as usize;
         let file = file.clone();
-        let chunk = blocking(move || read_chunk(&*file, offset, length)).await?;
+        let chunk = blocking(move || file.read_chunk(offset, length)).await?;
         offset += length as u64;
         file_crc32c = crc32c::crc32c_combine(file_crc32c, chunk.crc32c, length);
 
@@ -268,13 +269,36 @@ async fn emit_contents(
     Ok(file_crc32c)
 }
 
-fn read_chunk(file: &dyn DiskFile, offset: u64, length: usize) -> io::Result<pb::FileChunk> {
-    let mut buffer = BytesMut::zeroed(length);
-    file.read_exact_at(&mut buffer, offset)?;
-    Ok(pb::FileChunk {
-        crc32c: crc32c::crc32c(&buffer),
-        data: buffer.freeze(),
-    })
+/// A file that is being sent. Its reads go past the state, so it must tell the state of their
+/// errors. Otherwise, a leader with an unreadable sector would send the same snapshot for ever.
+struct SentFile {
+    file: Arc<dyn DiskFile>,
+    path: PathBuf,
+    directory: SnapshotDirectory,
+}
+
+impl SentFile {
+    fn open(directory: SnapshotDirectory, path: PathBuf) -> io::Result<SentFile> {
+        let opened = directory.disk().open(&path, OpenMode::Existing);
+        let file = opened.inspect_err(|error| directory.note_read_error(&path, error))?;
+        Ok(SentFile {
+            file,
+            path,
+            directory,
+        })
+    }
+
+    fn read_chunk(&self, offset: u64, length: usize) -> io::Result<pb::FileChunk> {
+        let mut buffer = BytesMut::zeroed(length);
+        if let Err(error) = self.file.read_exact_at(&mut buffer, offset) {
+            self.directory.note_read_error(&self.path, &error);
+            return Err(error);
+        }
+        Ok(pb::FileChunk {
+            crc32c: crc32c::crc32c(&buffer),
+            data: buffer.freeze(),
+        })
+    }
 }
 
 /// Returns the names and sizes of a directory's files.

@@ -119,6 +119,13 @@ impl ShardState {
         self.live.read().damage.is_found()
     }
 
+    /// Marks the state if this error means damage. Call it after a failed read of a file in one of
+    /// the state's checkpoints, since the state does not see such reads.
+    pub fn note_read_error(&self, path: &Path, error: &io::Error) {
+        let error = StorageError::state_file(path, error);
+        self.live().damage.note(&error);
+    }
+
     /// Returns the state that has replaced this one, or this one if there is none.
     pub fn newest(self: &Arc<Self>) -> Arc<Self> {
         match self.successor.get() {

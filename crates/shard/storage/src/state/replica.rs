@@ -92,7 +92,7 @@ impl ShardState {
         // With the files, the new state shares their damage.
         live.damage.mark(&generation)?;
 
-        let forked = Self::open(directory, &self.resources)?;
+        let forked = live.watch(Self::open(directory, &self.resources))?;
         forked.apply(batch)?;
         forked.flush()?;
 

@@ -177,7 +177,7 @@ impl RocksDbStore {
             };
             let mut iterator = db.raw_iterator_cf(column_family(&db, table)?);
             iterator.seek_to_first();
-            visit_all(iterator, &mut count).map_err(StorageError::rocksdb("scan the state"))?;
+            visit_all(iterator, &mut count).map_err(StorageError::blocks("scan the state"))?;
         }
 
         let position = applied(|table, key| get(&db, table, key, &ReadOptions::default()))?;
@@ -197,7 +197,7 @@ impl RocksDbStore {
         // A checkpoint from an older version does not have the newer tables. They are created
         // when the state is opened.
         let present =
-            DB::list_cf(&options, directory).map_err(StorageError::rocksdb("list its tables"))?;
+            DB::list_cf(&options, directory).map_err(StorageError::blocks("list its tables"))?;
         let mut families = column_families(config, resources, Compactions::Off);
         families.retain(|family| {
             let is_present = present.iter().any(|name| name == family.name());
@@ -205,7 +205,7 @@ impl RocksDbStore {
         });
 
         let db = DB::open_cf_descriptors_read_only(&options, directory, families, false)
-            .map_err(StorageError::rocksdb("open it"))?;
+            .map_err(StorageError::blocks("open it"))?;
         open_each_file(&db)?;
         Ok(db)
     }
@@ -407,9 +407,7 @@ fn open_each_file(db: &DB) -> Result<(), StorageError> {
         let table = column_family(db, &file.column_family_name)?;
         let mut iterator = db.raw_iterator_cf_opt(table, options);
         iterator.seek(&first_key);
-        iterator
-            .status()
-            .map_err(StorageError::rocksdb("open it"))?;
+        iterator.status().map_err(StorageError::blocks("open it"))?;
     }
     Ok(())
 }

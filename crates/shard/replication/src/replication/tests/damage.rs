@@ -62,6 +62,27 @@ async fn a_snapshot_with_unnoticed_damage_is_refused_and_its_sender_learns_of_it
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_cannot_read_a_sector_of_its_snapshot_counts_as_damaged() {
+    const EIO: i32 = 5;
+    let settings = Settings::default().with_short_log();
+    let unreadable = Settings {
+        table_read_errno: Some(EIO),
+        ..settings.clone()
+    };
+    let cluster = Cluster::start(1, unreadable).await;
+    let leader = &cluster.0[0];
+    let first_index = cluster.put("key", "value").await.applied_index;
+    while leader.purged_upto() < Some(first_index) {
+        cluster.put("other", "value").await;
+    }
+    assert!(!leader.shard().state().is_damaged());
+
+    let newcomer = TestNode::start(2, settings).await;
+    add_learner(&cluster, &newcomer).await;
+    until("the leader knows", || leader.shard().state().is_damaged()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_follower_gets_a_snapshot_instead_of_a_damaged_entry() {
     let mut cluster = Cluster::start(1, Settings::default()).await;
     cluster.put("needle", NEEDLE).await;

@@ -238,6 +238,8 @@ struct Settings {
     free_bytes: Arc<Mutex<BTreeMap<u64, u64>>>,
     /// Whether every fsync fails.
     syncs_fail: Arc<AtomicBool>,
+    /// The number of the error with which reads of table files fail, except for RocksDB's own.
+    table_read_errno: Option<i32>,
 }
 
 impl Default for Settings {
@@ -257,6 +259,7 @@ impl Default for Settings {
             clocks_ahead_ms: BTreeMap::new(),
             free_bytes: Arc::default(),
             syncs_fail: Arc::default(),
+            table_read_errno: None,
         }
     }
 }
@@ -323,6 +326,13 @@ impl TestNode {
         let disk = FaultyDisk::new(move || match syncs_fail.load(Ordering::Relaxed) {
             true => Err(std::io::Error::other("as the test wants")),
             false => Ok(()),
+        });
+        let table_read_errno = settings.table_read_errno;
+        let disk = disk.with_reads(move |path| match table_read_errno {
+            Some(errno) if path.extension().is_some_and(|it| it == "sst") => {
+                Err(std::io::Error::from_raw_os_error(errno))
+            }
+            _ => Ok(()),
         });
         let config = ReplicationConfig {
             cipher: None,
