@@ -37,7 +37,8 @@ pub enum StorageError {
 
 impl StorageError {
     /// Whether a message reports [`StorageError::Damaged`]. Errors lose their type on their way
-    /// through SQLite, Lua, Raft or the network, but they keep their text.
+    /// through SQLite, Lua, Raft or the network, but they keep their text. Anywhere else, match
+    /// the variant.
     pub fn is_damage_in(message: &str) -> bool {
         message.contains(DAMAGED)
     }

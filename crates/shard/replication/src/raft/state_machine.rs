@@ -414,10 +414,11 @@ pub(crate) fn read_fence(state: &ShardState) -> io::Result<pb::StoredFence> {
     Ok(fence)
 }
 
-/// Reads the records without which no state machine can start.
-pub(crate) fn check_startable(shard_id: u32, state: &ShardState) -> io::Result<()> {
-    let fence = read_fence(state)?;
-    position_of(shard_id, state, fence)?;
+/// Reads the records without which no state machine can start: those that [`read_fence`] and
+/// [`position_of`] need.
+pub(crate) fn check_startable(state: &ShardState) -> Result<(), StorageError> {
+    state.get(pb::Table::Meta, FENCE_KEY)?;
+    state.get(pb::Table::Meta, ShardHead::KEY)?;
     Ok(())
 }
 

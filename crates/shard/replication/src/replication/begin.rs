@@ -179,7 +179,7 @@ impl Replication {
             return Ok(None);
         }
 
-        if let Some(problem) = fatal_damage(shard_id, &state) {
+        if let Some(problem) = fatal_damage(&state) {
             drop(state);
             self.report_lost(target, problem);
             return Ok(None);
@@ -217,7 +217,7 @@ impl Replication {
             return Ok(());
         }
 
-        if let Some(problem) = reopen_if_damaged(shard_id, state.newest()).await? {
+        if let Some(problem) = reopen_if_damaged(state.newest()).await? {
             let target = Target {
                 shard_id,
                 replica_id: failed.replica_id(),
@@ -292,22 +292,21 @@ impl Replication {
 }
 
 /// If damage has hit the records without which no group can start, returns the problem.
-fn fatal_damage(shard_id: u32, state: &ShardState) -> Option<String> {
-    let problem = check_startable(shard_id, state).err()?.to_string();
-    StorageError::is_damage_in(&problem).then_some(problem)
+fn fatal_damage(state: &ShardState) -> Option<String> {
+    match check_startable(state) {
+        Err(error @ StorageError::Damaged(_)) => Some(error.to_string()),
+        _ => None,
+    }
 }
 
 /// Reopens the state of a stopped group if it is damaged, since it may refuse all writes until
 /// then. Returns the problem if the damage makes it unusable.
-async fn reopen_if_damaged(
-    shard_id: u32,
-    state: Arc<ShardState>,
-) -> Result<Option<String>, Failure> {
+async fn reopen_if_damaged(state: Arc<ShardState>) -> Result<Option<String>, Failure> {
     if !state.is_damaged() {
         return Ok(None);
     }
     let reopening = threads::spawn_blocking(move || match state.reopen() {
-        Ok(()) => Ok(fatal_damage(shard_id, &state.newest())),
+        Ok(()) => Ok(fatal_damage(&state.newest())),
         Err(error @ StorageError::Damaged(_)) => Ok(Some(error.to_string())),
         Err(error) => Err(Failure::internal(error)),
     });
