@@ -33,7 +33,9 @@ use cirrus_proto::{
     CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Principal, Reason, ShardMap,
     feature_level,
 };
-use cirrus_replication::{Executed, Node, PipelineId, Recipient, Replication, Shard, Submitted};
+use cirrus_replication::{
+    DiskHealth, Executed, Node, PipelineId, Recipient, Replication, Shard, Submitted,
+};
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::time::Instant;
@@ -586,10 +588,8 @@ impl Router {
     /// Whether another node answers calls, and has a disk that neither hangs nor has failed.
     fn is_working(&self, node_id: u64) -> bool {
         let disks = self.replication.disks();
-        let has_broken_disk = disks
-            .get(&node_id)
-            .is_some_and(|disk| disk.hangs() || disk.has_failed);
-        self.replication.is_answering(node_id) && !has_broken_disk
+        let is_disk_unavailable = disks.get(&node_id).is_some_and(DiskHealth::is_unavailable);
+        self.replication.is_answering(node_id) && !is_disk_unavailable
     }
 }
 

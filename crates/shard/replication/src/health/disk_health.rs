@@ -31,4 +31,9 @@ impl DiskHealth {
     pub fn hangs(&self) -> bool {
         self.wait > WAIT_MAX
     }
+
+    /// Whether the disk stores nothing at present, because it hangs or has failed.
+    pub fn is_unavailable(&self) -> bool {
+        self.hangs() || self.has_failed
+    }
 }

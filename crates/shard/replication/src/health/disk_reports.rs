@@ -20,7 +20,7 @@ pub(crate) fn disks(log: &NodeLog, peers: &Peers) -> BTreeMap<u64, DiskHealth> {
 pub(crate) fn unfit_to_lead(log: &NodeLog, peers: &Peers) -> BTreeSet<u64> {
     let mut unfit = BTreeSet::new();
     for (node_id, disk) in disks(log, peers) {
-        if disk.hangs() || disk.has_failed {
+        if disk.is_unavailable() {
             unfit.insert(node_id);
         }
     }

@@ -158,7 +158,7 @@ impl Shard {
     /// dropped, and gives the open ones a moment to end. Returns at once if there are none, or if
     /// this node's `disk` hangs or has failed, which makes the change urgent.
     pub async fn quiesce(&self, disk: DiskHealth) -> Quiesced {
-        let is_urgent = disk.hangs() || disk.has_failed;
+        let is_urgent = disk.is_unavailable();
         let grace = if is_urgent { Duration::ZERO } else { GRACE };
         let quiesced = self.quiescence.quiesce(grace).await;
 
