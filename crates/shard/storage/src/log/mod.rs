@@ -47,7 +47,6 @@
 //! | `queue` | the queue to the writer |
 //! | `writer` | writes one batch with one fsync, then calls the callbacks |
 //! | `appender` | encodes a batch as one record, writes and fsyncs it, and records where its entries are |
-//! | `sync_times` | how long the last fsyncs took |
 //! | `record` | the layout of a record on disk |
 //! | `segment`, `preparer` | the files, which are prepared before they are needed, and recycled when they are freed |
 //! | `space`, `relocation` | decide which segments to free, and move the entries that are still needed out of them |
@@ -67,7 +66,6 @@ mod replay;
 mod segment;
 mod shard;
 mod space;
-mod sync_times;
 mod tail;
 mod writer;
 
@@ -78,6 +76,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use cirrus_limiter::RecentMedian;
 use cirrus_platform::{Disk, SystemDisk};
 use cirrus_proto::internal::v1::LogOwner;
 use parking_lot::{Mutex, RwLock};
@@ -97,7 +96,6 @@ use queue::{Change, Operation, Queue};
 use record::SECTOR_BYTES;
 use segment::SegmentFiles;
 use shard::{REMOVED, Shard};
-use sync_times::SyncTimes;
 use writer::Writer;
 
 /// Minimum and maximum size of a segment, in bytes. A configured size outside this range is
@@ -106,6 +104,10 @@ const SEGMENT_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=1 << 30;
 
 /// An eviction frees one part in this many of the cache's limit, on top of what it must free.
 const EXTRA_EVICTION_DIVISOR: usize = 32;
+
+/// How many fsyncs are remembered. The median of five ignores two outliers, and follows a lasting
+/// change after three fsyncs, which matters if each takes seconds.
+const SYNC_SAMPLES: usize = 5;
 
 /// Limits of the node's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -170,7 +172,8 @@ struct Core {
     last_record: AtomicU64,
     /// Whether the files are much larger than the entries that are still needed.
     is_sparse: AtomicBool,
-    sync_times: Mutex<SyncTimes>,
+    /// How long the last fsyncs took.
+    sync_times: Mutex<RecentMedian<SYNC_SAMPLES>>,
     /// Prevents other processes from opening the log.
     _lock: Box<dyn Any + Send + Sync>,
     #[cfg(test)]
@@ -417,7 +420,8 @@ impl NodeLog {
     /// An fsync that has not ended does not count (see [`Self::waits_for`]), and the value stays as
     /// it is while nothing is written.
     pub fn sync_latency(&self) -> Duration {
-        self.core.sync_times.lock().median()
+        // The elections after a start need the latency when there has been only one fsync.
+        self.core.sync_times.lock().early_estimate()
     }
 
     /// Writes a record even if nothing has changed, so that [`Self::sync_latency`] gets a new
