@@ -369,21 +369,41 @@ impl Survey {
         }
     }
 
-    /// Completes this node's status of a shard without a leader: voters that report the loss of
-    /// their data cannot help to elect one.
+    /// Completes this node's status of a shard without a leader, so that `voters` lists only those
+    /// that may help to elect one. A voter whose node reports that it has no replica is lost.
     fn leaderless_shard(&self, local: &ShardStatus) -> ShardStatus {
-        let mut shard = local.clone();
-        for &node_id in &local.voters {
+        let members = self.report_with_members(local);
+        let mut voters = Vec::new();
+        let mut lost_voters = members.lost_voters.clone();
+        for &node_id in &members.voters {
             let answer = self.answer_of(node_id);
-            let replica = answer.and_then(|answer| answer.shards.get(local.shard_id as usize));
-            if replica.is_some_and(|replica| replica.role == "lost") {
-                shard.voters.retain(|id| *id != node_id);
-                shard.lost_voters.push(node_id);
+            let report = answer.and_then(|answer| answer.shards.get(local.shard_id as usize));
+            if report.is_some_and(lacks_replica) {
+                lost_voters.push(node_id);
+            } else {
+                voters.push(node_id);
             }
         }
-        shard.lost_voters.sort_unstable();
-        shard.lost_voters.dedup();
-        shard
+        lost_voters.sort_unstable();
+        lost_voters.dedup();
+
+        ShardStatus {
+            voters,
+            lost_voters,
+            ..local.clone()
+        }
+    }
+
+    /// Returns the report that knows a shard's members best. A node without a replica only lists
+    /// the voters that the layout wants, so its report is the last resort.
+    fn report_with_members<'a>(&'a self, local: &'a ShardStatus) -> &'a ShardStatus {
+        if knows_members(local) {
+            return local;
+        }
+        self.reports(local.shard_id)
+            .filter(|report| knows_members(report))
+            .max_by_key(|report| report.last_log_index)
+            .unwrap_or(local)
     }
 
     /// Completes a node's status with its details, and with totals over the merged `shards`.
@@ -492,6 +512,16 @@ impl Survey {
     }
 }
 
+/// Whether the reporting node has no replica of the shard, or one whose data cannot be used.
+fn lacks_replica(report: &ShardStatus) -> bool {
+    matches!(report.role.as_str(), "none" | "lost")
+}
+
+/// Whether a report lists the members in a replica's log. A new replica knows none yet.
+fn knows_members(report: &ShardStatus) -> bool {
+    !lacks_replica(report) && !report.voters.is_empty()
+}
+
 fn data_shards(shards: &[ShardStatus]) -> impl Iterator<Item = &ShardStatus> {
     shards
         .iter()
@@ -536,4 +566,78 @@ fn works(node: &NodeStatus) -> bool {
 pub(crate) fn no_catalog() -> Failure {
     Failure::new(Reason::NotReady, "this node does not have the catalog yet")
         .retry_after(Duration::from_millis(100))
+}
+
+#[cfg(test)]
+mod tests {
+    use cirrus_proto::internal::v1::StoredLayout;
+
+    use super::*;
+
+    /// Returns a report about a shard without a leader.
+    fn report(role: &str, voters: &[u64]) -> ShardStatus {
+        ShardStatus {
+            role: role.to_owned(),
+            voters: voters.to_vec(),
+            ..Default::default()
+        }
+    }
+
+    /// Returns the warnings of one of four running nodes. The first report is that of node 1.
+    fn warnings_of(asked_id: u64, reports: &[ShardStatus; 4]) -> String {
+        let nodes: Vec<NodeStatus> = (1..=4)
+            .map(|node_id| NodeStatus {
+                node_id,
+                reachable: true,
+                ..Default::default()
+            })
+            .collect();
+
+        let mut others = BTreeMap::new();
+        for (node, report) in nodes.iter().zip(reports) {
+            let answer = StatusResponse {
+                answering_node_id: node.node_id,
+                nodes: nodes.clone(),
+                shards: vec![report.clone()],
+                ..Default::default()
+            };
+            others.insert(node.node_id, answer);
+        }
+
+        let local = others.remove(&asked_id).unwrap_or_default();
+        let survey = Survey {
+            local,
+            first_shard_count: 1,
+            others,
+        };
+        warnings(&survey.merged(), &StoredLayout::default()).join("\n")
+    }
+
+    #[test]
+    fn every_node_advises_a_recovery_if_most_voters_have_no_data() {
+        for role in ["none", "lost"] {
+            let reports = [role, role, "candidate", "none"].map(|role| report(role, &[1, 2, 3]));
+            for asked_id in 1..=4 {
+                let found = warnings_of(asked_id, &reports);
+                assert!(found.contains("cirrus recover"), "{found}");
+                assert!(!found.contains("is electing"), "{found}");
+            }
+        }
+    }
+
+    #[test]
+    fn no_node_advises_a_recovery_while_most_voters_have_their_data() {
+        // The layout wants to move the replica of node 1 to node 4, and node 3 has lost its disk.
+        let reports = [
+            report("follower", &[1, 2, 3]),
+            report("candidate", &[1, 2, 3]),
+            report("none", &[2, 3, 4]),
+            report("none", &[2, 3, 4]),
+        ];
+        for asked_id in 1..=4 {
+            let found = warnings_of(asked_id, &reports);
+            assert!(found.contains("is electing"), "{found}");
+            assert!(!found.contains("cirrus recover"), "{found}");
+        }
+    }
 }

@@ -302,12 +302,9 @@ fn misses_voter(shard: &ShardStatus, status: &StatusResponse) -> bool {
 
 /// Whether a majority of a shard's voters has its data, runs, and can write.
 fn has_majority(shard: &ShardStatus, status: &StatusResponse) -> bool {
-    // Without a replica, the answering node lists the layout's voters, which may include itself.
-    let has_no_replica = matches!(shard.role.as_str(), "lost" | "none");
-    let lacks_data = |id: u64| has_no_replica && id == status.answering_node_id;
-
-    let can_vote = |id: &&u64| is_up(**id, status) && !lacks_data(**id);
-    shard.voters.iter().filter(can_vote).count() * 2 > voter_count(shard)
+    // The survey has moved the voters without data to `lost_voters`.
+    let running = shard.voters.iter().filter(|id| is_up(**id, status));
+    running.count() * 2 > voter_count(shard)
 }
 
 /// Whether a node runs, and can write.
@@ -725,7 +722,7 @@ mod tests {
 
     #[test]
     fn a_recovery_is_advised_only_if_no_majority_runs() {
-        let warnings_with = |running: u64, role: &str| {
+        let warnings_with = |running: u64| {
             let nodes = (1..=3).map(|node_id| NodeStatus {
                 node_id,
                 reachable: node_id <= running,
@@ -733,7 +730,6 @@ mod tests {
             });
             let shard = ShardStatus {
                 voters: vec![1, 2, 3],
-                role: role.to_owned(),
                 ..Default::default()
             };
             let status = StatusResponse {
@@ -745,10 +741,9 @@ mod tests {
             leader_warnings(&status).join("\n")
         };
 
-        assert!(warnings_with(1, "follower").contains("cirrus recover"));
-        assert!(!warnings_with(2, "follower").contains("cirrus recover"));
-        assert!(warnings_with(2, "follower").contains("is electing"));
-        assert!(warnings_with(2, "lost").contains("cirrus recover"));
+        assert!(warnings_with(1).contains("cirrus recover"));
+        assert!(!warnings_with(2).contains("cirrus recover"));
+        assert!(warnings_with(2).contains("is electing"));
     }
 
     #[test]
