@@ -7,6 +7,7 @@ mod injection;
 mod lasting_breakage;
 mod majority;
 mod service;
+mod slow_election;
 mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -302,6 +303,7 @@ impl World {
         self.run_until("all nodes are ready", PATIENCE, World::are_all_ready)?;
         self.observer.line("all nodes are ready again");
         self.check_lasting_breakage(seed)?;
+        self.check_slow_election(seed)?;
         self.run_until("the clients have sent enough requests", PATIENCE, |world| {
             world.progress.operations.load(Ordering::Relaxed) >= OPERATIONS_MIN
         })

@@ -57,7 +57,7 @@ impl World {
 
     /// Waits until no disk hangs and all replicas have their data. Returns false if that takes
     /// longer than [`SETTLES_WITHIN`].
-    fn wait_until_settled(&mut self) -> Result<bool> {
+    pub(super) fn wait_until_settled(&mut self) -> Result<bool> {
         let gives_up_at = time::now() + SETTLES_WITHIN;
         loop {
             let now = time::now();
