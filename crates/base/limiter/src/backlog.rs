@@ -15,11 +15,11 @@
 
 use std::time::Duration;
 
-use hashbrown::HashMap;
 use tokio::time::Instant;
 
 use crate::recent_median::RecentMedian;
 use crate::tenant::Tenant;
+use crate::turns::Turns;
 
 /// Answers are counted in samples of at least this length.
 const SAMPLE_TIME: Duration = Duration::from_millis(100);
@@ -49,8 +49,8 @@ pub struct Backlog {
     under_way: usize,
     /// `None` until the first answer.
     measurements: Option<Measurements>,
-    accounts: Tenants,
-    users: Tenants,
+    accounts: Turns,
+    users: Turns,
     shedding_until: Option<Instant>,
 }
 
@@ -180,55 +180,6 @@ impl Measurements {
     }
 }
 
-/// The requests under way of each account, or of each user.
-#[derive(Default)]
-struct Tenants {
-    by_id: HashMap<u64, TenantRequests>,
-    total: usize,
-}
-
-#[derive(Clone, Copy, Default)]
-struct TenantRequests {
-    under_way: usize,
-    /// How long the last one that was served has taken.
-    last_took: Duration,
-}
-
-impl Tenants {
-    fn get(&self, id: u64) -> TenantRequests {
-        self.by_id.get(&id).copied().unwrap_or_default()
-    }
-
-    /// Returns how many requests are served until a tenant's next one is, if tenants take turns.
-    fn turns_until_served(&self, id: u64) -> usize {
-        let own = self.get(id).under_way;
-        let others = self.by_id.len() - usize::from(own > 0);
-
-        // Each of the others gets as many turns as this tenant, unless it has fewer requests.
-        let own_turns = own + 1;
-        own_turns + (others * own_turns).min(self.total - own)
-    }
-
-    fn add(&mut self, id: u64) {
-        self.by_id.entry(id).or_default().under_way += 1;
-        self.total += 1;
-    }
-
-    /// `took` is `None` unless the request was served.
-    fn remove(&mut self, id: u64, took: Option<Duration>) {
-        let requests = self
-            .by_id
-            .get_mut(&id)
-            .expect("a tenant is listed while it has requests");
-        requests.under_way -= 1;
-        requests.last_took = took.unwrap_or(requests.last_took);
-        if requests.under_way == 0 {
-            self.by_id.remove(&id);
-        }
-        self.total -= 1;
-    }
-}
-
 impl Backlog {
     /// Admits a request, unless it would probably not be answered well before its deadline.
     /// `tenant` is only called if requests are slow.
@@ -308,7 +259,7 @@ impl Backlog {
         let turns = among_accounts.min(among_users);
 
         // A user's queue may stand while other users pass it.
-        let own_delay = self.users.get(tenant.user_id()).last_took;
+        let own_delay = self.users.last_took(tenant.user_id());
         Some(Estimate {
             expected: measurements.interval.get().saturating_mul(turns as u32),
             observed: measurements.quickest.get().max(own_delay),
@@ -325,8 +276,11 @@ impl Backlog {
         };
 
         if let Some(tenant) = admitted.tenant {
-            self.accounts.remove(tenant.account_id(), took);
-            self.users.remove(tenant.user_id(), took);
+            self.accounts.remove(tenant.account_id());
+            self.users.remove(tenant.user_id());
+            if let Some(took) = took {
+                self.users.note_served(tenant.user_id(), took);
+            }
         }
 
         let Some(took) = took else { return };
@@ -432,7 +386,7 @@ mod tests {
                 server.serve();
             }
             assert!(server.backlog.is_idle(server.now));
-            assert_eq!(server.backlog.users.by_id.len(), 0);
+            assert_eq!(server.backlog.users.total(), 0);
         }
     }
 

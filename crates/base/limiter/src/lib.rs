@@ -33,6 +33,7 @@ mod semaphore;
 mod service_time;
 mod shares;
 mod tenant;
+mod turns;
 
 pub use backlog::{Admitted, Backlog, Departure, Overload};
 pub use cache::FairCache;
@@ -41,3 +42,4 @@ pub use recent_median::RecentMedian;
 pub use semaphore::{FairPermit, FairSemaphore};
 pub use service_time::ServiceTime;
 pub use tenant::Tenant;
+pub use turns::Turns;
