@@ -49,6 +49,11 @@ impl ClientError {
         self.code == Code::Unavailable
     }
 
+    /// Whether the request's time ran out, in the client or in a node.
+    pub(crate) fn is_timeout(&self) -> bool {
+        self.code == Code::DeadlineExceeded
+    }
+
     /// Returns the name of the error's class, which is that of a gRPC status code:
     /// `INVALID_ARGUMENT`, `UNAVAILABLE`.
     pub fn code_name(&self) -> &'static str {

@@ -190,6 +190,11 @@ fn transfers_keep_their_rate_of_useful_answers_under_overload() {
 }
 
 #[test]
+fn our_client_holds_back_a_flood_so_that_nodes_need_not_refuse_it() {
+    holds("overload-of-our-client");
+}
+
+#[test]
 fn one_users_flood_gets_no_other_user_refused() {
     holds("flood");
 }

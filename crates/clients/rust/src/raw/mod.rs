@@ -21,13 +21,13 @@ use cirrus_proto::{Reason, ShardMap};
 use http::HeaderValue;
 use tokio::time::Instant;
 
-use crate::transport::attempt::{AttemptLimits, DEADLINE_MARGIN_MAX, deadline_header};
+use crate::transport::attempt::{AttemptLimits, DEADLINE_MARGIN_MAX, attempt, deadline_header};
 use crate::transport::node::Node;
 use crate::transport::policy::{AttemptError, Backoff, Decision, decide};
 use crate::transport::request::Route;
 use crate::transport::request_ids::{RequestIds, Ticket};
 use crate::transport::router::Router;
-use crate::transport::throttle::{Urgency, attempt_unless_overloaded};
+use crate::transport::throttle::{Destination, Method, Permit, Throttle};
 use crate::{Authorization, ClientConfig, ClientError};
 
 pub use crate::transport::request::UnaryRequest;
@@ -42,7 +42,7 @@ pub use sql_parts::SqlParts;
 const ATTEMPT_MIN: Duration = Duration::from_millis(10);
 
 /// What [`Client::raw`](crate::Client::raw) returns. Clones are cheap and share connections, the
-/// shard map, the request ids and the budget for retries.
+/// shard map, the request ids, the concurrency limits and the budget for retries.
 #[derive(Clone)]
 pub struct RawClient {
     shared: Arc<Shared>,
@@ -54,6 +54,7 @@ struct Shared {
     router: Arc<Router>,
     request_ids: Option<RequestIds>,
     retry_budget: RetryBudget,
+    throttle: Throttle,
     /// The deadline header for a first attempt with the configured timeout, the usual case.
     usual_deadline: HeaderValue,
 }
@@ -69,6 +70,7 @@ impl RawClient {
                 .request_ids
                 .then(|| RequestIds::new(config.clock.clone())),
             retry_budget: RetryBudget::full(),
+            throttle: Throttle::default(),
             usual_deadline: deadline_header(timeout),
             router,
             config,
@@ -127,16 +129,16 @@ impl RawClient {
 
     /// Like [`RawClient::retry`], for a request that changes nothing.
     pub(crate) fn retry_for_read(&self) -> Retry {
-        self.retry(RequestKind::Read)
+        self.retry(RequestKind::Read, self.timeout)
     }
 
-    /// Returns the initial state of a request's attempts. The request's timeout starts now.
-    fn retry(&self, kind: RequestKind) -> Retry {
+    /// Returns the initial state of a request's attempts, which have `time_left` from now on.
+    fn retry(&self, kind: RequestKind, time_left: Duration) -> Retry {
         let config = &self.shared.config;
         Retry {
             mutates: !matches!(kind, RequestKind::Read),
             resendable: !matches!(kind, RequestKind::WriteWithoutId),
-            deadline: Instant::now() + self.timeout,
+            deadline: Instant::now() + time_left,
             patience: config.attempt_timeout,
             backoff: Backoff::new(config.backoff_min, config.backoff_max),
             outcome_unknown: false,
@@ -153,8 +155,46 @@ impl RawClient {
 
     /// Sends a request, repeatedly if necessary, until it is answered, cannot be retried, or runs
     /// out of time. A write that has no request id gets one, unless [`ClientConfig::request_ids`]
-    /// is off.
-    pub async fn send<R: UnaryRequest>(&self, mut request: R) -> Result<R::Response, ClientError> {
+    /// is off. A request for users' data first waits while its shard has as many of this client's
+    /// requests as it can answer in time.
+    pub async fn send<R: UnaryRequest>(&self, request: R) -> Result<R::Response, ClientError> {
+        let permit = self.acquire_permit(&request).await?;
+        let waited = permit.as_ref().map_or(Duration::ZERO, Permit::waited);
+
+        let time_left = self.timeout.saturating_sub(waited);
+        let outcome = self
+            .send_with_retries(request, time_left, permit.as_ref())
+            .await;
+        if let Some(permit) = permit {
+            permit.finish(&outcome);
+        }
+        outcome
+    }
+
+    /// Waits until the request may be sent. Returns `None` if it is never held back.
+    async fn acquire_permit<R: UnaryRequest>(
+        &self,
+        request: &R,
+    ) -> Result<Option<Permit<'_>>, ClientError> {
+        let Some(method) = Method::of_path(R::PATH) else {
+            return Ok(None);
+        };
+        let route = request.route();
+        let shard = self.shared.router.shard(route);
+        let destination = Destination { shard, method };
+        let acquiring = self
+            .shared
+            .throttle
+            .acquire(destination, route, self.timeout);
+        acquiring.await.map(Some)
+    }
+
+    async fn send_with_retries<R: UnaryRequest>(
+        &self,
+        mut request: R,
+        mut time_left: Duration,
+        permit: Option<&Permit<'_>>,
+    ) -> Result<R::Response, ClientError> {
         // The ticket keeps a new id from being acknowledged until this function returns.
         let mut ticket = None;
         let kind = match request.request_id() {
@@ -172,13 +212,11 @@ impl RawClient {
         };
 
         let router = &self.shared.router;
-        let mut retry = self.retry(kind);
+        let mut retry = self.retry(kind, time_left);
         let mut node = router.choose(request.route(), None);
-        let mut time_left = self.timeout;
         loop {
             let limits = self.attempt_limits::<R>(&retry, time_left);
-            let outcome = attempt_unless_overloaded(&node, &request, limits, retry.urgency()).await;
-            let cause = match outcome {
+            let cause = match attempt(&node, &request, limits).await {
                 Ok(answer) => {
                     if let Some(header) = &answer.leader
                         && let Ok(leader) = header.to_str()
@@ -190,6 +228,9 @@ impl RawClient {
                 }
                 Err(cause) => cause,
             };
+            if let Some(permit) = permit {
+                permit.note_failed_attempt(&cause, node.address());
+            }
 
             // If only the time in the id was wrong, the same node gets a new id at once.
             let is_renewed = match self.correct_clock(&cause) {
@@ -367,14 +408,6 @@ pub(crate) struct Retry {
 impl Retry {
     fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
-    }
-
-    fn urgency(&self) -> Urgency {
-        if self.outcome_unknown {
-            Urgency::MustBeSent
-        } else {
-            Urgency::Usual
-        }
     }
 
     /// Decides what follows a failed attempt, with regard to the earlier ones.

@@ -3,6 +3,7 @@
 
 pub(crate) mod attempt;
 mod cluster_time;
+mod concurrency_limit;
 pub(crate) mod connection;
 pub(crate) mod node;
 pub(crate) mod policy;

@@ -11,7 +11,6 @@ use tokio::time::{Instant, timeout};
 use crate::ClientConfig;
 use crate::transport::attempt::ask_if_ready;
 use crate::transport::connection::{ClusterName, Connection};
-use crate::transport::throttle::Throttle;
 
 /// After a failed attempt to connect, requests fail immediately for this long, instead of trying to
 /// connect again.
@@ -33,7 +32,6 @@ pub(crate) struct Node {
     was_reached: AtomicBool,
     /// Locked by the caller that asks whether the node is ready, while others wait for its result.
     readiness: tokio::sync::Mutex<Option<Readiness>>,
-    throttle: Throttle,
     config: Arc<ClientConfig>,
     cluster: ClusterName,
 }
@@ -74,7 +72,6 @@ impl Node {
     pub(crate) fn new(address: &str, config: &Arc<ClientConfig>, cluster: &ClusterName) -> Self {
         Node {
             address: address.to_owned(),
-            throttle: Throttle::default(),
             slots: (0..config.connections_per_node.max(1))
                 .map(|_| Slot::default())
                 .collect(),
@@ -85,10 +82,6 @@ impl Node {
             config: Arc::clone(config),
             cluster: Arc::clone(cluster),
         }
-    }
-
-    pub(crate) fn throttle(&self) -> &Throttle {
-        &self.throttle
     }
 
     /// Returns the address, as host:port.

@@ -160,6 +160,11 @@ impl Router {
         })
     }
 
+    /// Returns the shard of a request, if it has one and the map is known.
+    pub(crate) fn shard(&self, route: Route<'_>) -> Option<usize> {
+        self.table.read().shard(route)
+    }
+
     /// Returns the node for a request. Avoids the node `avoid` if there is another.
     pub(crate) fn choose(
         self: &Arc<Self>,

@@ -5,11 +5,10 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use cirrus_client::{Client, ClientConfig, ClientError};
+use cirrus_client::{Client, ClientError};
 use cirrus_platform::Connector;
 use cirrus_proto::Reason;
 use cirrus_proto::v1::{ReadConsistency, ScheduleProcedureRequest, SqlQueryRequest};
@@ -25,7 +24,6 @@ use tokio::time::sleep;
 use super::cluster::{Cluster, NODES};
 use crate::host::{NodeHost, RESTARTS_COUNTER, agreed_incidents};
 use crate::network::{CLIENTS, address};
-use crate::time;
 use crate::workloads::poison::{self, DBNAME, QUERY, SCRIPT, USER};
 
 /// Less than the 30 s after which a node restarts without its turn.
@@ -50,7 +48,7 @@ enum Carrier {
 }
 
 pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
-    let client = connect(cluster)?;
+    let client = cluster.connect()?;
     let preparing = client.clone();
     cluster.block_on(async move { poison::prepare(&preparing).await })??;
 
@@ -73,15 +71,6 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
     bystander.stop(cluster)?;
 
     check_survives_power_cut(cluster, &client)
-}
-
-fn connect(cluster: &mut Cluster) -> Result<Client> {
-    let config = ClientConfig {
-        connector: cluster.network().connector(CLIENTS),
-        clock: time::clock(Arc::default()),
-        ..ClientConfig::new(NODES.map(address))
-    };
-    Ok(cluster.block_on(Client::connect(config))??)
 }
 
 fn check_absent_node_learns(cluster: &mut Cluster, client: &Client) -> Result<()> {
@@ -298,7 +287,7 @@ struct Bystander {
 
 impl Bystander {
     fn start(cluster: &mut Cluster) -> Result<Bystander> {
-        let client = connect(cluster)?;
+        let client = cluster.connect()?;
         let goes_on = Rc::new(Cell::new(true));
         let work = Bystander::work(client, goes_on.clone());
         cluster.block_on(async move {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use cirrus_client::{Client, ClientConfig};
 use cirrus_node::ClusterNode;
 use cirrus_tests::node_client::NodeClient;
 use tokio::sync::oneshot;
@@ -140,6 +141,16 @@ impl Cluster {
     /// Returns the sum of a counter over all nodes.
     pub(super) fn counter(&self, name: &str) -> u64 {
         self.observer.counter(name)
+    }
+
+    /// Returns a Rust client that knows all nodes.
+    pub(super) fn connect(&mut self) -> Result<Client> {
+        let config = ClientConfig {
+            connector: self.network.connector(CLIENTS),
+            clock: time::clock(Arc::default()),
+            ..ClientConfig::new(NODES.map(address))
+        };
+        Ok(self.block_on(Client::connect(config))??)
     }
 
     /// Returns a client that sends each request once, to this node, with this deadline.

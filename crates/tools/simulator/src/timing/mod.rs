@@ -130,6 +130,8 @@ pub(crate) enum Scenario {
     OverloadOfCalls,
     /// The same with transactions across shards.
     OverloadOfTransfers,
+    /// The same with puts of the Rust client, which holds back what cannot be served.
+    OverloadOfOurClient,
     /// One user floods a shard, which others use, too.
     Flood,
 }
@@ -206,6 +208,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::OverloadOfPuts => overload::run(cluster, overload::Request::Put),
             Scenario::OverloadOfCalls => overload::run(cluster, overload::Request::Call),
             Scenario::OverloadOfTransfers => overload::run(cluster, overload::Request::Transfer),
+            Scenario::OverloadOfOurClient => overload::through_our_client(cluster),
             Scenario::Flood => overload::flood(cluster),
         }
     });

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use cirrus_client::ClientError;
 use cirrus_platform::threads;
 use cirrus_tests::node_client::NodeClient;
 use futures::future::try_join_all;
@@ -185,6 +186,48 @@ pub(super) fn run(cluster: &mut Cluster, request: Request) -> Result<()> {
     );
     ensure!(cluster.terms() == terms, "there was an election");
     Ok(())
+}
+
+/// Sends ten times as many puts as [`SHARD`] can serve, through the Rust client. Real nodes spend
+/// time on each refusal, so the flood must not reach them.
+pub(super) fn through_our_client(cluster: &mut Cluster) -> Result<()> {
+    const SHED: &str = "cirrus_requests_shed_total";
+
+    let users = prepare(cluster, Request::Put)?;
+    let client = cluster.connect()?.with_timeout(TIMEOUT);
+    let put = move |number: usize| {
+        let client = client.clone();
+        let user = users[number % users.len()].clone();
+        async move { client.put(user, "1").await.map(drop).map_err(status_of) }
+    };
+
+    let capacity = Duration::from_secs(1).div_duration_f64(COMMAND_TIME);
+    let ended = cluster.block_on(open_loop::run(10 * capacity as u32, LOAD_TIME, put))??;
+
+    let rate = useful_rate(&ended);
+    let shed = cluster.counter(SHED);
+    cluster.note(&format!(
+        "{rate:.0} answers a second are useful, and the nodes have refused {shed} of {} requests",
+        ended.len()
+    ));
+    ensure!(
+        rate >= capacity * USEFUL_PART_MIN,
+        "{rate:.0} answers a second are useful, of a capacity of {capacity:.0}"
+    );
+    ensure!(
+        shed as usize <= ended.len() / 20,
+        "the nodes had to refuse {shed} of {} requests",
+        ended.len()
+    );
+    Ok(())
+}
+
+/// Returns the status that says the same about a request's effect.
+fn status_of(error: ClientError) -> Status {
+    match error.failure {
+        Some(failure) if !error.outcome_unknown => Status::from(failure),
+        _ => Status::unknown(error.message),
+    }
 }
 
 /// One user sends calls far beyond the capacity of [`SHARD`], and the others send a few.

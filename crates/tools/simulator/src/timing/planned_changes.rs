@@ -3,12 +3,11 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use cirrus_client::Client;
 use cirrus_client::sql::Database;
-use cirrus_client::{Client, ClientConfig};
 use cirrus_proto::v1::SplitShardsRequest;
 use cirrus_tests::node_client::NodeClient;
 use futures::future::{join, join_all};
@@ -16,7 +15,6 @@ use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, NODES};
 use super::{HANDOVER_OUTAGE_MAX, SHARD, STOPS_WITHIN, keys, others};
-use crate::network::{CLIENTS, address};
 use crate::progress::PATIENCE;
 use crate::time;
 
@@ -46,7 +44,7 @@ struct Tally {
 
 pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
     let leader = cluster.leader_of(SHARD)?;
-    let client = connect(cluster)?;
+    let client = cluster.connect()?;
     let databases = create_databases(cluster, &client)?;
     let tally = Rc::new(Tally::default());
     start_clients(cluster, &databases, others(leader)[0], &tally)?;
@@ -79,16 +77,6 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
     let database = client.database(keys(cluster, "user", 1)?.concat(), "log");
     let _open = cluster.block_on(async move { database.begin().await })??;
     stop(cluster, cluster.leader_of(SHARD)?)
-}
-
-/// Returns a client that knows all nodes.
-pub(super) fn connect(cluster: &mut Cluster) -> Result<Client> {
-    let config = ClientConfig {
-        connector: cluster.network().connector(CLIENTS),
-        clock: time::clock(Arc::default()),
-        ..ClientConfig::new(NODES.map(address))
-    };
-    Ok(cluster.block_on(Client::connect(config))??)
 }
 
 /// Creates a database for each of some users of [`SHARD`].

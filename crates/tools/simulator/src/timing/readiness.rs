@@ -10,7 +10,6 @@ use cirrus_proto::v1::change_settings_request::Change;
 use cirrus_proto::v1::{ChangeSettingsRequest, Setting, StatusScope};
 
 use super::cluster::Cluster;
-use super::planned_changes::connect;
 use super::{HANDOVER_OUTAGE_MAX, SHARD, STOPS_WITHIN, all_sleep, check_outage, keys, load};
 use crate::network::address;
 use crate::progress::PATIENCE;
@@ -31,7 +30,7 @@ const TRANSFER_RUNS_AFTER: Duration = Duration::from_secs(3);
 const READY_WITHIN: Duration = Duration::from_secs(2);
 
 pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
-    let client = connect(cluster)?;
+    let client = cluster.connect()?;
     return_to_sleeping_shards(cluster)?;
 
     slow_down_transfers(cluster, &client)?;
