@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_proto::{Failure, Reason};
-use cirrus_tests::cluster::TestCluster;
+use cirrus_tests::cluster::{ClusterOptions, Fault, TestCluster};
 use cirrus_tests::node_client::{NodeClient, certainly_refused, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::tier::size;
@@ -251,5 +251,29 @@ async fn all_nodes_stop_together_and_lose_nothing() -> TestResult {
             "{sum} in the cluster, {acknowledged} acknowledged"
         );
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_disk_hangs_still_exits() -> TestResult {
+    const SICK_NODE: u64 = 3;
+    let mut cluster = TestCluster::start(ClusterOptions {
+        faults: true,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let client = cluster.client(true).await?;
+    // The node must have something to flush.
+    for number in 0..KEYS {
+        client.put(format!("key-{number}"), "before").await?;
+    }
+
+    cluster.set_fault(SICK_NODE, Fault::DiskHangs, true)?;
+    let exit = cluster.stop(SICK_NODE).await?;
+    assert!(exit.success(), "the node ended with {exit}");
+
+    cluster.set_fault(SICK_NODE, Fault::DiskHangs, false)?;
+    cluster.start_again(SICK_NODE)?;
+    cluster.wait_ready().await?;
     Ok(())
 }

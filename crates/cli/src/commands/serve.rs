@@ -3,11 +3,13 @@
 use std::io::Read as _;
 use std::path::Path;
 use std::process::ExitCode;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use cirrus_server::{Flags, LogGuard, ServerConfig};
 use cirrus_tls::Files;
-use futures::{StreamExt as _, stream};
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _, stream};
 use nix::libc::EXIT_SUCCESS;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
@@ -24,6 +26,11 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node that has stopped may take to close its files. That waits for all flushes that
 /// the stop has given up on. Ending without them loses nothing, since the log has all effects.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a stop may take after its pause. The time limits of its steps add up to less, but they
+/// cannot end a step that blocks the runtime's only thread.
+const STOP_TIMEOUT: Duration = Duration::from_secs(50);
+/// How long the log gets to say that a stop has exceeded that.
+const LAST_LINE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(arguments: &ServeArgs) -> Outcome {
     let config = config(arguments)?;
@@ -59,6 +66,32 @@ fn exit_after(timeout: Duration, status: i32) {
         // An ordinary exit would run RocksDB's static destructors, which wait for its threads.
         // SAFETY: the call takes no pointer, and no code of this process runs after it.
         unsafe { nix::libc::_exit(status) }
+    });
+}
+
+/// Passes the requests to stop on. From the first one, or from their end, the process has `timeout`
+/// to exit, and then ends with an error.
+fn with_stop_timeout(
+    mut requests: BoxStream<'static, ()>,
+    timeout: Duration,
+) -> impl Stream<Item = ()> {
+    let mut has_begun = false;
+    stream::poll_fn(move |context| {
+        let request = ready!(requests.poll_next_unpin(context));
+        if !has_begun {
+            has_begun = true;
+            give_up_stop_after(timeout);
+        }
+        Poll::Ready(request)
+    })
+}
+
+fn give_up_stop_after(timeout: Duration) {
+    // Without this thread, the process only ends later.
+    let _ = std::thread::Builder::new().spawn(move || {
+        std::thread::sleep(timeout);
+        exit_after(LAST_LINE_TIMEOUT, EXIT_ERROR.into());
+        tracing::error!("the stop is stuck after {} s; exiting", timeout.as_secs());
     });
 }
 
@@ -166,6 +199,8 @@ async fn serve(config: ServerConfig, exit_with_parent: bool) -> Outcome {
         None => signals.boxed(),
         Some(parent_ended) => signals.take_until(parent_ended).boxed(),
     };
+    let stop_timeout = Duration::from_millis(config.stop_pause_ms).saturating_add(STOP_TIMEOUT);
+    let stop_requests = with_stop_timeout(stop_requests, stop_timeout);
 
     // The build script generates the list of the console's files.
     let console: cirrus_server::ConsoleFiles = include!(concat!(env!("OUT_DIR"), "/console.rs"));

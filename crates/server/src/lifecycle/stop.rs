@@ -13,6 +13,7 @@
 //! docs/operations.md adds up the time limits, and the packages allow for that sum.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_gateway::Gateway;
@@ -78,7 +79,7 @@ impl Stop {
     pub(crate) async fn run(
         &self,
         after: AfterStop,
-        node: &ClusterNode,
+        node: &Arc<ClusterNode>,
         gateway: &Gateway,
         hurry: impl Future<Output = ()>,
     ) {
@@ -110,12 +111,7 @@ impl Stop {
         // Another stopping node may have made this one a leader in the meantime.
         let drained = Instant::now();
         node.hand_over(LAST_HAND_OVER_BOUND).await;
-        if timeout(FLUSH_BOUND, node.shutdown()).await.is_err() {
-            tracing::warn!(
-                "the state was not flushed within {} s; the log has it all",
-                FLUSH_BOUND.as_secs()
-            );
-        }
+        stop_groups_and_flush(node.clone()).await;
 
         if !wait_until(LAST_REQUESTS_BOUND, || gateway.under_way() == 0).await {
             tracing::warn!("late requests were cut off");
@@ -143,14 +139,13 @@ impl Stop {
     }
 
     /// Closes the ports, ends the streams, and waits until the clients have their answers.
-    async fn close_connections(&self, node: &ClusterNode, gateway: &Gateway) {
+    async fn close_connections(&self, node: &Arc<ClusterNode>, gateway: &Gateway) {
         self.drain.advance(Phase::Closing);
         self.streams.send_replace(true);
 
         let mut delivered = pin!(self.deliver_answers(gateway));
         if timeout(LEADERLESS_BOUND, &mut delivered).await.is_err() {
-            // A group that has not stopped by then is stopped with all others.
-            let _ = timeout(STRANDED_BOUND, node.turn_away_leaderless()).await;
+            turn_away_leaderless(node.clone()).await;
 
             let rest = FINISH_BOUND - LEADERLESS_BOUND;
             if timeout(rest, &mut delivered).await.is_err() {
@@ -179,6 +174,30 @@ impl Stop {
                 }
             }
         }
+    }
+}
+
+/// Refuses the requests that wait for a leader. A group that is slow to stop for this goes on
+/// stopping in the background, since a cancelled stop would leave it half stopped.
+async fn turn_away_leaderless(node: Arc<ClusterNode>) {
+    let turning_away = tokio::spawn(async move { node.turn_away_leaderless().await });
+    if !matches!(timeout(STRANDED_BOUND, turning_away).await, Ok(Ok(()))) {
+        tracing::warn!("groups without a quorum have not stopped in time");
+    }
+}
+
+/// Stops the Raft groups and flushes their states, or gives up waiting for that.
+async fn stop_groups_and_flush(node: Arc<ClusterNode>) {
+    // This task is never cancelled. That would close the states on a thread of the runtime, which
+    // would then wait for the very disk that has made it late.
+    let shutdown = tokio::spawn(async move { node.shutdown().await });
+    match timeout(FLUSH_BOUND, shutdown).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::warn!(%error, "the state was not flushed; the log has it all"),
+        Err(_elapsed) => tracing::warn!(
+            "the state was not flushed within {} s; the log has it all",
+            FLUSH_BOUND.as_secs()
+        ),
     }
 }
 
