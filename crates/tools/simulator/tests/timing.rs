@@ -210,6 +210,11 @@ fn no_request_fails_on_a_damaged_block_while_one_replica_is_intact() {
 }
 
 #[test]
+fn a_slow_node_takes_over_from_damaged_ones_only_if_it_must() {
+    holds("damage-beside-slow-node");
+}
+
+#[test]
 fn the_scrub_finds_damage_that_nobody_reads() {
     holds("scrub");
 }

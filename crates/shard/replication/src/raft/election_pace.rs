@@ -39,6 +39,20 @@ impl ElectionPace {
         ElectionPace::of_majority(running.into_values().collect(), voter_count)
     }
 
+    /// Returns the pace of an election that the replica on this node must win. Unlike others, it
+    /// cannot do without a slow node.
+    pub(crate) fn with_candidate(self, log: &NodeLog, peers: &Peers, node_id: u64) -> Self {
+        let candidate = running_nodes(log, peers)
+            .remove(&node_id)
+            .unwrap_or_default();
+        let sync_latency = self.sync_latency.max(candidate.sync_latency);
+        let round_trip = self.round_trip.max(candidate.round_trip);
+        ElectionPace {
+            sync_latency: sync_latency.min(SYNC_LATENCY_MAX),
+            round_trip: round_trip.min(ROUND_TRIP_MAX),
+        }
+    }
+
     fn of_majority(running: Vec<ElectionPace>, voter_count: usize) -> Self {
         let slowest_of_majority = |measure: fn(&ElectionPace) -> Duration| {
             let mut durations: Vec<Duration> = running.iter().map(measure).collect();

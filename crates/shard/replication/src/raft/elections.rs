@@ -69,6 +69,11 @@ impl Elections {
         ElectionPace::of_voters(&self.log, &self.peers, &voters)
     }
 
+    /// Returns the pace of a transfer of leadership to the replica on this node.
+    pub(crate) fn pace_of_transfer(&self, node_id: u64) -> ElectionPace {
+        self.pace().with_candidate(&self.log, &self.peers, node_id)
+    }
+
     pub(crate) fn may_ask_for_pre_votes(&self) -> bool {
         self.progress.lock().may_ask(Instant::now())
     }
@@ -103,8 +108,7 @@ impl Elections {
     }
 
     /// Records that the leader hands over to the replica `target_id`.
-    pub(crate) fn note_transfer(&self, target_id: u64) {
-        let pace = self.pace();
+    pub(crate) fn note_transfer(&self, target_id: u64, pace: ElectionPace) {
         let mut progress = self.progress.lock();
         progress.note_transfer(target_id, pace, Instant::now());
     }

@@ -8,8 +8,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cirrus_platform::retry::Cooldown;
+use cirrus_proto::Failure;
+use cirrus_storage::NodeLog;
+use futures::FutureExt as _;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::health::disk_reports::unfit_to_lead;
 use crate::replication::groups::Groups;
 use crate::shard::Shard;
 use crate::transport::peers::Peers;
@@ -21,12 +26,12 @@ const TRANSFER_BOUND: Duration = Duration::from_secs(1);
 const FAILURE_PAUSE: Duration = Duration::from_secs(2);
 
 /// Watches the node's replicas until the groups are gone.
-pub(super) async fn watch_damage(groups: Weak<Groups>, peers: Arc<Peers>) {
+pub(super) async fn watch_damage(groups: Weak<Groups>, log: Weak<NodeLog>, peers: Arc<Peers>) {
     let damaged_gauge = metrics::gauge!("cirrus_replicas_damaged");
-    let mut failures: BTreeMap<u32, Cooldown> = BTreeMap::new();
+    let mut hand_overs = HandOvers::default();
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;
-        let Some(groups) = groups.upgrade() else {
+        let (Some(groups), Some(log)) = (groups.upgrade(), log.upgrade()) else {
             return;
         };
 
@@ -34,32 +39,63 @@ pub(super) async fn watch_damage(groups: Weak<Groups>, peers: Arc<Peers>) {
         damaged_gauge.set(damaged.len() as f64);
         peers.damage().note(peers.own().node_id, &damaged);
 
-        let now = Instant::now();
-        let mut hand_overs = Vec::new();
+        hand_overs.collect_ended();
         for (shard_id, shard) in groups.all() {
-            let is_pausing = failures.get(&shard_id).is_some_and(|it| it.is_pausing(now));
-            if !is_pausing && let Some(successor) = shard.intact_successor() {
-                hand_overs.push(hand_over(shard, successor));
+            if hand_overs.may_begin(shard_id)
+                && let Some(successor) = best_successor(&shard, &log, &peers)
+            {
+                hand_overs.begin(shard, successor);
             }
         }
-        drop(groups);
+    }
+}
 
-        for outcome in futures::future::join_all(hand_overs).await {
-            if let Err(shard_id) = outcome {
-                let cooldown = failures.entry(shard_id).or_default();
+/// The hand-overs of damaged leaders. Each has a task, since one to a slow node takes seconds.
+#[derive(Default)]
+struct HandOvers {
+    running: BTreeMap<u32, JoinHandle<Result<(), Failure>>>,
+    failures: BTreeMap<u32, Cooldown>,
+}
+
+impl HandOvers {
+    fn may_begin(&self, shard_id: u32) -> bool {
+        let cooldown = self.failures.get(&shard_id);
+        let is_pausing = cooldown.is_some_and(|cooldown| cooldown.is_pausing(Instant::now()));
+        !is_pausing && !self.running.contains_key(&shard_id)
+    }
+
+    fn begin(&mut self, shard: Arc<Shard>, successor: u64) {
+        let shard_id = shard.id();
+        tracing::warn!(shard = shard_id, successor, "a damaged leader hands over");
+        let transfer = async move { shard.transfer_leader(successor, TRANSFER_BOUND).await };
+        self.running.insert(shard_id, tokio::spawn(transfer));
+    }
+
+    /// Forgets the hand-overs that have ended, and begins a pause for each one that has failed.
+    fn collect_ended(&mut self) {
+        for (shard_id, mut task) in std::mem::take(&mut self.running) {
+            let Some(ended) = (&mut task).now_or_never() else {
+                self.running.insert(shard_id, task);
+                continue;
+            };
+            if let Err(failure) = ended.unwrap_or_else(|error| Err(Failure::internal(error))) {
+                tracing::warn!(shard = shard_id, %failure, "leadership was not taken over");
+                let cooldown = self.failures.entry(shard_id).or_default();
                 cooldown.fail(Instant::now(), FAILURE_PAUSE);
             }
         }
     }
 }
 
-/// Hands a shard over to a node. The error is the shard's id.
-async fn hand_over(shard: Arc<Shard>, successor: u64) -> Result<(), u32> {
-    let shard_id = shard.id();
-    tracing::warn!(shard = shard_id, successor, "a damaged leader hands over");
-    if let Err(failure) = shard.transfer_leader(successor, TRANSFER_BOUND).await {
-        tracing::warn!(shard = shard_id, %failure, "leadership was not taken over");
-        return Err(shard_id);
+/// Returns the node that should take over from a damaged leader. One that is slow or has a sick
+/// disk only does so if no other replica is intact.
+fn best_successor(shard: &Shard, log: &NodeLog, peers: &Peers) -> Option<u64> {
+    let successors = shard.intact_successors();
+    if successors.is_empty() {
+        return None;
     }
-    Ok(())
+    let unfit = unfit_to_lead(log, peers);
+    successors
+        .into_iter()
+        .min_by_key(|node_id| unfit.contains(node_id))
 }

@@ -202,7 +202,8 @@ impl Replication {
         tokio::spawn(stop_outdated(groups(), peers.clone()));
         tokio::spawn(stop_groups_if_log_fails(groups()));
 
-        tokio::spawn(watch_damage(groups(), peers.clone()));
+        let log = Arc::downgrade(&self.context.log);
+        tokio::spawn(watch_damage(groups(), log, peers.clone()));
         let transfers = self.context.transfers.clone();
         tokio::spawn(
             Rebuilder::new(links.clone(), transfers, self.files.snapshots()).run(groups()),

@@ -579,13 +579,18 @@ async fn transfer_leader(
     let term = from.leader_id().term;
     let last_log_id = checked_log_id(&request.last_log_id, term, message_name).map_err(text)?;
 
+    let elections = shard.elections();
+    let pace = match shard.node_of(request.to_replica_id) {
+        Some(node_id) => elections.pace_of_transfer(node_id),
+        None => elections.pace(),
+    };
     if shard.holds_to(from.leader_id().voted_for, term) {
-        shard.elections().note_transfer(request.to_replica_id);
+        elections.note_transfer(request.to_replica_id, pace);
     }
 
     // The target must have the leader's last entries on its disk. Each attempt waits one election
     // timeout for that, which is too short for a slow disk.
-    let gives_up_at = Instant::now() + shard.elections().pace().step();
+    let gives_up_at = Instant::now() + pace.step();
     let refused = loop {
         let transfer = TransferLeaderRequest::new(from, request.to_replica_id, last_log_id);
         let outcome = shard.group().handle_transfer_leader(transfer).await;

@@ -27,19 +27,20 @@ impl Shard {
         has_intact_leader && !view.is_here
     }
 
-    /// If this replica leads although its state or its log is damaged, returns an intact voter that
-    /// can take over now.
-    pub(crate) fn intact_successor(&self) -> Option<u64> {
+    /// If this replica leads although its state or its log is damaged, returns the intact voters
+    /// that can take over now, beginning with the one that has most of the log.
+    pub(crate) fn intact_successors(&self) -> Vec<u64> {
         let has_damage = self.state.is_damaged() || self.log.damaged_index().is_some();
         if !has_damage || !self.leads() {
-            return None;
+            return Vec::new();
         }
         let damaged_nodes = self.links.peers().damage().nodes_with(self.id);
         let stopping_nodes = self.links.peers().stopping_nodes();
         self.transfer_targets()
             .into_iter()
             .filter(|node_id| !stopping_nodes.contains(node_id))
-            .find(|node_id| !damaged_nodes.contains(node_id) && self.links.is_connected(*node_id))
+            .filter(|node_id| !damaged_nodes.contains(node_id) && self.links.is_connected(*node_id))
+            .collect()
     }
 
     /// Returns the index of a damaged entry of the log that should be purged. The state has its
@@ -48,7 +49,7 @@ impl Shard {
     pub(crate) fn dispensable_damaged_index(&self) -> Option<u64> {
         let index = self.log.damaged_index()?;
         let state_has_effects = index < self.applied_next() && !self.state.is_damaged();
-        (state_has_effects && self.intact_successor().is_none()).then_some(index)
+        (state_has_effects && self.intact_successors().is_empty()).then_some(index)
     }
 
     /// Turns the failure of a read or an evaluation that has met a damaged block into NO_LEADER, if

@@ -330,7 +330,7 @@ impl Shard {
 
     /// Transfers leadership to another voter, which must have caught up, and waits until it leads.
     /// The wait lasts for `bound`, or as long as an election takes if the disks or the links of a
-    /// majority are slower than that. Only the leader can do this.
+    /// majority or of the target are slower than that. Only the leader can do this.
     ///
     /// # Errors
     /// INVALID_FIELD if the target is not another voter; NO_LEADER if it lags too far behind, or
@@ -342,8 +342,9 @@ impl Shard {
             return Err(self.elsewhere());
         };
 
-        let bound = bound.max(self.elections().pace().election());
-        self.elections().note_transfer(replica_id);
+        let pace = self.elections().pace_of_transfer(to);
+        let bound = bound.max(pace.election());
+        self.elections().note_transfer(replica_id, pace);
         self.sleep().hand_over(report.term);
         self.group()
             .trigger()
@@ -418,6 +419,14 @@ impl Shard {
             .into_iter()
             .find(|member| member.is_on(node_id) && member.is_intact_voter())
             .map(|member| member.replica_id)
+    }
+
+    /// Returns the node of a member of the group.
+    pub(crate) fn node_of(&self, replica_id: u64) -> Option<u64> {
+        self.members()
+            .into_iter()
+            .find(|member| member.replica_id == replica_id)
+            .map(|member| member.node.node_id)
     }
 
     /// Whether the replica `replica_id`, which a leader wants to start on this node, may replace

@@ -120,6 +120,39 @@ pub(super) fn met_by_readers(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
+/// A node with a slow disk takes over from a damaged leader only if it has the last intact replica.
+pub(super) fn beside_a_slow_node(cluster: &mut Cluster) -> Result<()> {
+    const SYNC_DELAY: Duration = Duration::from_millis(1500);
+    const REBUILT_BY_SLOW_NODE_WITHIN: Duration = Duration::from_secs(30);
+
+    let keys = fill(cluster)?;
+    let leader = cluster.leader_of(SHARD)?;
+    // Of two followers that have all of the log, the one with the higher id is usually chosen.
+    let slow = others(leader)[1];
+    cluster.host(slow).disk.delay_syncs(SYNC_DELAY);
+    for _ in 0..15 {
+        // Only a disk that writes shows that it is slow.
+        fill(cluster)?;
+    }
+    check_warns(cluster, leader, &format!("the disk of node {slow} is slow"))?;
+    cluster.run_for(3 * SYNC_DELAY)?;
+
+    let leader = cluster.leader_of(SHARD)?;
+    damage(cluster, leader, SHARD)?;
+    check_readable(cluster, leader, &keys, ReadConsistency::Linearizable)?;
+    wait_until_rebuilt(cluster, &[leader], REBUILT_WITHIN)?;
+
+    let quick_nodes = others(slow);
+    for &id in &quick_nodes {
+        damage(cluster, id, SHARD)?;
+    }
+    wait_until_rebuilt(
+        cluster,
+        &quick_nodes,
+        2 * SCRUB_INTERVAL + REBUILT_BY_SLOW_NODE_WITHIN,
+    )
+}
+
 /// The scrub finds damage in a follower and in the catalog's leader. A restart does not hide it.
 pub(super) fn found_by_scrub(cluster: &mut Cluster) -> Result<()> {
     fill(cluster)?;

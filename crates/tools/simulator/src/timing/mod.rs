@@ -116,6 +116,8 @@ pub(crate) enum Scenario {
     AllStarved,
     /// Readers meet a damaged block: of a leader, of two replicas, and while a node is down.
     DamagedBlock,
+    /// Blocks are damaged while the fsyncs of the last intact replica take 1.5 s.
+    DamageBesideSlowNode,
     /// Blocks that nobody reads are damaged while the shards sleep.
     Scrub,
     /// Each replica of a shard has a damaged block.
@@ -154,7 +156,10 @@ impl Scenario {
         ) {
             settings.shards = slow_elections::SHARDS;
         }
-        if matches!(self, Scenario::Scrub | Scenario::AllDamaged) {
+        if matches!(
+            self,
+            Scenario::Scrub | Scenario::AllDamaged | Scenario::DamageBesideSlowNode
+        ) {
             settings.scrub_interval_seconds = damage::SCRUB_INTERVAL.as_secs();
         }
         settings
@@ -201,6 +206,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::Relapses => slow_nodes::relapses(cluster),
             Scenario::AllStarved => slow_nodes::all_slow(cluster),
             Scenario::DamagedBlock => damage::met_by_readers(cluster),
+            Scenario::DamageBesideSlowNode => damage::beside_a_slow_node(cluster),
             Scenario::Scrub => damage::found_by_scrub(cluster),
             Scenario::AllDamaged => damage::in_all_replicas(cluster),
             Scenario::Contention => contention::run(cluster),
