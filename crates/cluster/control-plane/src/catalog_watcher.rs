@@ -52,6 +52,23 @@ impl CatalogWatcher {
         });
     }
 
+    /// Reads the catalog when the node starts. If a damaged block prevents that, the node starts
+    /// like one that has no catalog yet, and is not ready until its replica has been rebuilt.
+    ///
+    /// # Errors
+    /// As [`Self::refresh`], except for damage.
+    pub async fn refresh_at_start(&self) -> Result<(), Failure> {
+        let Err(failure) = self.refresh().await else {
+            return Ok(());
+        };
+        let replica = self.replication.shard(CATALOG_SHARD);
+        if !replica.is_some_and(|replica| replica.state().is_damaged()) {
+            return Err(failure);
+        }
+        tracing::warn!(%failure, "the node starts without its catalog, which must be rebuilt");
+        Ok(())
+    }
+
     /// Reads the catalog now, if it has changed.
     ///
     /// # Errors

@@ -200,7 +200,7 @@ impl ClusterNode {
 
         // All parts exist. Resume the node's membership, and read its catalog.
         membership.resume(identity, &config.data_dir).await?;
-        watcher.refresh().await?;
+        watcher.refresh_at_start().await?;
 
         // The background tasks.
         membership.start();

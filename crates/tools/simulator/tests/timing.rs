@@ -215,6 +215,11 @@ fn a_slow_node_takes_over_from_damaged_ones_only_if_it_must() {
 }
 
 #[test]
+fn a_node_with_a_damaged_catalog_starts_and_is_rebuilt() {
+    holds("damaged-catalog");
+}
+
+#[test]
 fn the_scrub_finds_damage_that_nobody_reads() {
     holds("scrub");
 }

@@ -99,7 +99,13 @@ impl Membership {
         let Some(catalog) = self.replication.shard(CATALOG_SHARD) else {
             return Ok(());
         };
-        if !catalog::cluster(&catalog.view())?.is_some_and(|cluster| cluster.closed) {
+        let cluster = match catalog::cluster(&catalog.view()) {
+            Ok(cluster) => cluster,
+            // Only a node that runs can be rebuilt, so damage must not prevent its start.
+            Err(_) if catalog.state().is_damaged() => return Ok(()),
+            Err(failure) => return Err(failure),
+        };
+        if !cluster.is_some_and(|cluster| cluster.closed) {
             return Ok(());
         }
         let directory = data_dir.display();

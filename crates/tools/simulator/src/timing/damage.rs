@@ -10,7 +10,7 @@ use cirrus_tests::node_client::reason;
 
 use super::cluster::{Cluster, NODES};
 use super::networks::check_warns;
-use super::{SHARD, keys, others};
+use super::{SHARD, STOPS_WITHIN, keys, others};
 use crate::progress::PATIENCE;
 use crate::time;
 
@@ -180,6 +180,30 @@ pub(super) fn found_by_scrub(cluster: &mut Cluster) -> Result<()> {
     cluster.kill(follower, false);
     cluster.switch_on(&[follower])?;
     wait_until_rebuilt(cluster, &NODES, REBUILT_WITHIN)
+}
+
+/// A node starts and is rebuilt, whichever block of its catalog was damaged before.
+pub(super) fn in_the_catalog_at_a_start(cluster: &mut Cluster) -> Result<()> {
+    const BLOCKS_TRIED: u64 = 8;
+    const KEYS_APART: u64 = 3;
+
+    for block in 0..BLOCKS_TRIED {
+        // A restart flushes the catalog, so that the damaged block is not replayed from the log.
+        let id = others(cluster.leader_of(CATALOG_SHARD)?)[0];
+        cluster.stop(&[id], STOPS_WITHIN)?;
+        cluster.start_again(&[id])?;
+
+        let damage = SimulatedDamage {
+            choice: block * KEYS_APART,
+            stops_writes: false,
+        };
+        let damaged = cluster.host(id).damage_block(CATALOG_SHARD, damage);
+        damaged.context("no block was damaged")?;
+        cluster.kill(id, false);
+        cluster.switch_on(&[id])?;
+        wait_until_rebuilt(cluster, &[id], 2 * SCRUB_INTERVAL + REBUILT_WITHIN)?;
+    }
+    Ok(())
 }
 
 /// Without an intact replica, all of them stay, and the shard serves what its leader can read.

@@ -118,6 +118,8 @@ pub(crate) enum Scenario {
     DamagedBlock,
     /// Blocks are damaged while the fsyncs of the last intact replica take 1.5 s.
     DamageBesideSlowNode,
+    /// A node starts with a damaged block in its catalog.
+    DamagedCatalog,
     /// Blocks that nobody reads are damaged while the shards sleep.
     Scrub,
     /// Each replica of a shard has a damaged block.
@@ -158,7 +160,10 @@ impl Scenario {
         }
         if matches!(
             self,
-            Scenario::Scrub | Scenario::AllDamaged | Scenario::DamageBesideSlowNode
+            Scenario::Scrub
+                | Scenario::AllDamaged
+                | Scenario::DamageBesideSlowNode
+                | Scenario::DamagedCatalog
         ) {
             settings.scrub_interval_seconds = damage::SCRUB_INTERVAL.as_secs();
         }
@@ -207,6 +212,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::AllStarved => slow_nodes::all_slow(cluster),
             Scenario::DamagedBlock => damage::met_by_readers(cluster),
             Scenario::DamageBesideSlowNode => damage::beside_a_slow_node(cluster),
+            Scenario::DamagedCatalog => damage::in_the_catalog_at_a_start(cluster),
             Scenario::Scrub => damage::found_by_scrub(cluster),
             Scenario::AllDamaged => damage::in_all_replicas(cluster),
             Scenario::Contention => contention::run(cluster),
