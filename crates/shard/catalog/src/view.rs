@@ -31,6 +31,9 @@ pub const CATALOG_WAIT: Duration = Duration::from_millis(500);
 /// the log index that the command names. A healthy replica never needs this long.
 const ENTRY_WAIT: Duration = Duration::from_secs(5);
 
+/// How long a client should wait if this node's catalog lags, or is being rebuilt.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
 /// The log index that requires nothing: any state of the catalog will do.
 pub const ANY_INDEX: u64 = 0;
 
@@ -215,7 +218,7 @@ impl CatalogHandle {
     /// # Errors
     /// NOT_READY.
     pub fn check_applied(&self, index: u64) -> Result<(), Failure> {
-        self.at_least(index, Duration::ZERO).map(|_| ())
+        self.replica_at_least(index, Duration::ZERO).map(drop)
     }
 
     /// Returns the library version that runs when this procedure is called with this key. First
@@ -228,12 +231,13 @@ impl CatalogHandle {
         index: u64,
         wait: Duration,
     ) -> Result<Found, Failure> {
-        let (applied_next, state) = self.at_least(index, wait)?;
-        let view = StateView(&state);
-        let (runnable, terms) =
-            self.libraries
-                .runnable(&Committed(&view), applied_next, procedure, key)?;
-        Ok(Found { runnable, terms })
+        self.read_at_least(index, wait, |state, applied_next| {
+            let view = StateView(state);
+            let (runnable, terms) =
+                self.libraries
+                    .runnable(&Committed(&view), applied_next, procedure, key)?;
+            Ok(Found { runnable, terms })
+        })
     }
 
     /// Returns the schedule with this name if its key is in `slots`, and a catalog index that
@@ -246,14 +250,15 @@ impl CatalogHandle {
         index: u64,
         wait: Duration,
     ) -> Result<(Option<Schedule>, u64), Failure> {
-        let (_, state) = self.at_least(index, wait)?;
-        let schedule = schedules::find(&Committed(&StateView(&state)), name)?;
-        let schedule = schedule.filter(|schedule| slots.has_key(&schedule.key));
+        self.read_at_least(index, wait, |state, _| {
+            let schedule = schedules::find(&Committed(&StateView(state)), name)?;
+            let schedule = schedule.filter(|schedule| slots.has_key(&schedule.key));
 
-        // Read the index after the schedule, so that it covers the state from which the schedule
-        // was read.
-        let catalog_index = state.applied().log_id.map_or(0, |applied| applied.index);
-        Ok((schedule, catalog_index))
+            // Read the index after the schedule, so that it covers the state from which the
+            // schedule was read.
+            let catalog_index = state.applied().log_id.map_or(0, |applied| applied.index);
+            Ok((schedule, catalog_index))
+        })
     }
 
     /// Whether the procedure is declared read-only, according to this node's current catalog.
@@ -279,9 +284,10 @@ impl CatalogHandle {
         wait: Duration,
         limits: &SqlLimits,
     ) -> Result<Option<Arc<Schema>>, Failure> {
-        let (applied_next, state) = self.at_least(index, wait)?;
-        self.schemas
-            .schema(&Committed(&StateView(&state)), applied_next, dbname, limits)
+        self.read_at_least(index, wait, |state, applied_next| {
+            self.schemas
+                .schema(&Committed(&StateView(state)), applied_next, dbname, limits)
+        })
     }
 
     /// Calls `read` with this node's current replica of the catalog.
@@ -289,24 +295,49 @@ impl CatalogHandle {
         &self,
         read: impl FnOnce(&dyn Reads) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let (_, state) = self.at_least(ANY_INDEX, Duration::ZERO)?;
-        read(&Committed(&StateView(&state)))
+        self.read_at_least(ANY_INDEX, Duration::ZERO, |state, _| {
+            read(&Committed(&StateView(state)))
+        })
     }
 
-    /// Blocks, for at most `wait`, until this node has applied the catalog up to `index`. Returns
-    /// the next index that the catalog will apply, and a state that is at least as new.
-    pub fn at_least(&self, index: u64, wait: Duration) -> Result<(u64, Arc<ShardState>), Failure> {
+    /// Blocks, for at most `wait`, until this node has applied the catalog up to `index`. Then
+    /// calls `read` with the catalog's state, and with an index below which that has all entries.
+    ///
+    /// # Errors
+    /// Those of `read`; NOT_READY if the replica lags, or if `read` has met a damaged block that
+    /// another node can repair. Both pass by themselves, and say nothing about the request.
+    pub fn read_at_least<T>(
+        &self,
+        index: u64,
+        wait: Duration,
+        read: impl FnOnce(&ShardState, u64) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let catalog = self.replica_at_least(index, wait)?;
+
+        // Read the index first, so that the state is at least as new.
+        let applied_next = catalog.applied_next();
+        match read(catalog.state(), applied_next) {
+            Err(failure) if catalog.is_repairable_damage(&failure) => Err(not_rebuilt()),
+            outcome => outcome,
+        }
+    }
+
+    /// Returns this node's replica of the catalog, once it has applied the entry `index`. Blocks
+    /// for at most `wait`.
+    fn replica_at_least(&self, index: u64, wait: Duration) -> Result<Arc<Shard>, Failure> {
         let Some(catalog) = self.find_replica(CATALOG_SHARD) else {
             return Err(not_reached(index, wait));
         };
         if index != ANY_INDEX && !catalog.block_until_applied(index, Instant::now() + wait) {
             return Err(not_reached(index, wait));
         }
-
-        // Read the index first, so that the state is at least as new.
-        let applied_next = catalog.applied_next();
-        Ok((applied_next, catalog.state().clone()))
+        Ok(catalog)
     }
+}
+
+fn not_rebuilt() -> Failure {
+    let problem = "this node's catalog has a damaged block, and has not been rebuilt yet";
+    Failure::new(Reason::NotReady, problem).retry_after(RETRY_DELAY)
 }
 
 fn not_reached(index: u64, wait: Duration) -> Failure {
@@ -314,5 +345,5 @@ fn not_reached(index: u64, wait: Duration) -> Failure {
         "this node's catalog has not reached entry {index} in {} ms",
         wait.as_millis()
     );
-    Failure::new(Reason::NotReady, problem).retry_after(Duration::from_millis(100))
+    Failure::new(Reason::NotReady, problem).retry_after(RETRY_DELAY)
 }

@@ -19,6 +19,7 @@ use cirrus_proto::internal::v1::{Caller, StoredAccess};
 use cirrus_proto::v1::{AuditEvent, ReadConsistency};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{NodeClock, Shard, StateView};
+use cirrus_storage::ShardState;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
@@ -106,8 +107,13 @@ impl Rights {
     /// # Errors
     /// NOT_READY; INTERNAL if the records are unreadable.
     pub fn refresh(&self, index: u64, wait: Duration) -> Result<(), Failure> {
-        let (_, state) = self.catalog.at_least(index, wait)?;
+        self.catalog
+            .read_at_least(index, wait, |state, _| self.load(state))
+    }
 
+    /// Adopts the access policy and the encryption keys in a state of the catalog, unless newer
+    /// ones are in force.
+    fn load(&self, state: &ShardState) -> Result<(), Failure> {
         // The index is read first, so that the records are at least as new.
         let applied_next = state
             .applied()
@@ -121,7 +127,7 @@ impl Rights {
             return Ok(());
         }
 
-        let view = StateView(&state);
+        let view = StateView(state);
         let (access, _) = record::<StoredAccess>(&view)?;
         if access.version != self.policy().stored().version {
             *self.policy.write() = Arc::new(Policy::new(access)?);

@@ -220,6 +220,11 @@ fn a_node_with_a_damaged_catalog_starts_and_is_rebuilt() {
 }
 
 #[test]
+fn a_call_that_meets_a_damaged_catalog_can_be_retried() {
+    holds("damaged-catalog-under-calls");
+}
+
+#[test]
 fn the_scrub_finds_damage_that_nobody_reads() {
     holds("scrub");
 }

@@ -52,25 +52,31 @@ impl Shard {
         (state_has_effects && self.intact_successors().is_empty()).then_some(index)
     }
 
-    /// Turns the failure of a read or an evaluation that has met a damaged block into NO_LEADER, if
-    /// another voter may have the block intact. Such a request has had no effect, and succeeds once
-    /// that voter leads. Returns other failures unchanged.
-    pub fn retryable_if_damaged(&self, failure: Failure) -> Failure {
+    /// Whether a request has failed because it has met a damaged block of this replica, which
+    /// another voter may have intact.
+    pub fn is_repairable_damage(&self, failure: &Failure) -> bool {
         if failure.reason != Reason::Internal || !StorageError::is_damage_in(&failure.message) {
-            return failure;
+            return false;
         }
 
         let own_id = self.links.peers().own().node_id;
         let report = self.report();
         let mut intact_voters = report.voters.difference(&report.damaged);
-        if !self.state.is_damaged() || !intact_voters.any(|node_id| *node_id != own_id) {
+        self.state.is_damaged() && intact_voters.any(|node_id| *node_id != own_id)
+    }
+
+    /// Turns the failure of a read or an evaluation into NO_LEADER, if it
+    /// [is repairable damage](Self::is_repairable_damage). Such a request has had no effect, and
+    /// succeeds once an intact voter leads. Returns other failures unchanged.
+    pub fn retryable_if_damaged(&self, failure: Failure) -> Failure {
+        if !self.is_repairable_damage(&failure) {
             return failure;
         }
 
         let text = format!(
-            "the replica of shard {} on node {own_id} is damaged, and another has not taken over \
-             yet",
-            self.id
+            "the replica of shard {} on node {} is damaged, and another has not taken over yet",
+            self.id,
+            self.links.peers().own().node_id
         );
         Failure::new(Reason::NoLeader, text).retry_after(RETRY_DELAY)
     }

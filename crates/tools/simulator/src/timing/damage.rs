@@ -7,6 +7,7 @@ use cirrus_proto::v1::ReadConsistency;
 use cirrus_proto::{CATALOG_SHARD, Reason};
 use cirrus_storage::SimulatedDamage;
 use cirrus_tests::node_client::reason;
+use tonic::Status;
 
 use super::cluster::{Cluster, NODES};
 use super::networks::check_warns;
@@ -21,6 +22,8 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 /// How long it may take from finding the damage until the replica is intact and its node is ready.
 const REBUILT_WITHIN: Duration = Duration::from_secs(10);
 const KEY_COUNT: usize = 24;
+/// The scenarios of the catalog damage this many of its blocks.
+const CATALOG_BLOCKS_TRIED: u64 = 8;
 
 /// Writes the keys of [`SHARD`], and waits until all replicas have them.
 fn fill(cluster: &mut Cluster) -> Result<Vec<String>> {
@@ -45,6 +48,18 @@ fn damage(cluster: &Cluster, id: usize, shard_id: u32) -> Result<()> {
     };
     let block = cluster.host(id).damage_block(shard_id, damage);
     block.map(drop).context("no block was damaged")
+}
+
+/// Damages the block with this number in a node's replica of the catalog.
+fn damage_catalog(cluster: &Cluster, id: usize, block: u64) -> Result<()> {
+    const KEYS_APART: u64 = 3;
+
+    let damage = SimulatedDamage {
+        choice: block * KEYS_APART,
+        stops_writes: false,
+    };
+    let damaged = cluster.host(id).damage_block(CATALOG_SHARD, damage);
+    damaged.map(drop).context("no block was damaged")
 }
 
 /// Reads each key once through a node, without retries. Fails if one is wrong or late.
@@ -184,26 +199,49 @@ pub(super) fn found_by_scrub(cluster: &mut Cluster) -> Result<()> {
 
 /// A node starts and is rebuilt, whichever block of its catalog was damaged before.
 pub(super) fn in_the_catalog_at_a_start(cluster: &mut Cluster) -> Result<()> {
-    const BLOCKS_TRIED: u64 = 8;
-    const KEYS_APART: u64 = 3;
-
-    for block in 0..BLOCKS_TRIED {
+    for block in 0..CATALOG_BLOCKS_TRIED {
         // A restart flushes the catalog, so that the damaged block is not replayed from the log.
         let id = others(cluster.leader_of(CATALOG_SHARD)?)[0];
         cluster.stop(&[id], STOPS_WITHIN)?;
         cluster.start_again(&[id])?;
 
-        let damage = SimulatedDamage {
-            choice: block * KEYS_APART,
-            stops_writes: false,
-        };
-        let damaged = cluster.host(id).damage_block(CATALOG_SHARD, damage);
-        damaged.context("no block was damaged")?;
+        damage_catalog(cluster, id, block)?;
         cluster.kill(id, false);
         cluster.switch_on(&[id])?;
         wait_until_rebuilt(cluster, &[id], 2 * SCRUB_INTERVAL + REBUILT_WITHIN)?;
     }
     Ok(())
+}
+
+/// A call whose library lies in a damaged block of its leader's catalog is told to retry, and
+/// succeeds after the rebuild.
+pub(super) fn in_the_catalog_under_calls(cluster: &mut Cluster) -> Result<()> {
+    let keys = fill(cluster)?;
+    let uploader = cluster.client(1, PATIENCE)?;
+    let source = "function greet() return 'hello' end";
+    cluster.block_on(async move { uploader.upload("greeter", source).await })??;
+
+    // No call has run yet, so the library is in no cache.
+    let leader = cluster.leader_of(SHARD)?;
+    for block in 0..CATALOG_BLOCKS_TRIED {
+        damage_catalog(cluster, leader, block)?;
+    }
+    let outcome = greet(cluster, leader, &keys[0])?;
+    let refusal = outcome.err().context("the call has met no damaged block")?;
+    ensure!(reason(&refusal) == Some(Reason::NotReady), "{refusal:?}");
+    ensure!(refusal.message().contains("damaged block"), "{refusal:?}");
+
+    wait_until_rebuilt(cluster, &[leader], REBUILT_WITHIN)?;
+    let greeting = greet(cluster, leader, &keys[0])??;
+    ensure!(greeting == b"hello", "the call has returned {greeting:?}");
+    Ok(())
+}
+
+/// Calls the library "greeter" once through a node, without retries.
+fn greet(cluster: &mut Cluster, id: usize, key: &str) -> Result<Result<Vec<u8>, Status>> {
+    let client = cluster.client(id, PATIENCE)?;
+    let key = key.to_owned();
+    cluster.block_on(async move { client.call("greeter.greet", &key, &[]).await })
 }
 
 /// Without an intact replica, all of them stay, and the shard serves what its leader can read.

@@ -120,6 +120,8 @@ pub(crate) enum Scenario {
     DamageBesideSlowNode,
     /// A node starts with a damaged block in its catalog.
     DamagedCatalog,
+    /// Calls meet a damaged block in their leader's catalog.
+    DamagedCatalogUnderCalls,
     /// Blocks that nobody reads are damaged while the shards sleep.
     Scrub,
     /// Each replica of a shard has a damaged block.
@@ -213,6 +215,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::DamagedBlock => damage::met_by_readers(cluster),
             Scenario::DamageBesideSlowNode => damage::beside_a_slow_node(cluster),
             Scenario::DamagedCatalog => damage::in_the_catalog_at_a_start(cluster),
+            Scenario::DamagedCatalogUnderCalls => damage::in_the_catalog_under_calls(cluster),
             Scenario::Scrub => damage::found_by_scrub(cluster),
             Scenario::AllDamaged => damage::in_all_replicas(cluster),
             Scenario::Contention => contention::run(cluster),
