@@ -1,7 +1,7 @@
 //! Follows the layout, the rights and the feature level in this node's replica of the catalog, and
 //! puts them into force.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -105,7 +105,7 @@ impl CatalogWatcher {
             layout: Arc::new(records.layout),
             backups: records.backups,
             read_at: records.read_at,
-            member_ids: records.member_ids,
+            nodes: Arc::new(records.nodes),
             history_id: records.cluster.history_id,
             schedules,
         });
@@ -118,7 +118,7 @@ struct CatalogRecords {
     read_at: u64,
     layout: StoredLayout,
     backups: Arc<StoredBackups>,
-    member_ids: BTreeSet<u64>,
+    nodes: BTreeMap<u64, catalog::KnownNode>,
     cluster: StoredCluster,
 }
 
@@ -131,7 +131,7 @@ impl CatalogRecords {
                 read_at: applied_index(replica),
                 layout: catalog::layout(&replica.view())?,
                 backups: Arc::new(catalog::backups(&replica.view())?),
-                member_ids: catalog::nodes(&replica.view())?.into_keys().collect(),
+                nodes: catalog::nodes(&replica.view())?,
                 cluster: catalog::cluster(&replica.view())?.unwrap_or_default(),
             };
             if applied_index(replica) == records.read_at {

@@ -1,7 +1,7 @@
 //! What this node knows about its cluster: the id, the nodes, the layout, the limits and the time.
 //! Reading it never asks another node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -43,8 +43,8 @@ pub struct CatalogSnapshot {
     pub backups: Arc<StoredBackups>,
     /// The last entry that the catalog had applied then.
     pub read_at: u64,
-    /// The ids of the nodes that the catalog listed then.
-    pub member_ids: BTreeSet<u64>,
+    /// The nodes that the catalog listed then, by id.
+    pub nodes: Arc<BTreeMap<u64, KnownNode>>,
     /// The id that the cluster's history had then.
     pub history_id: u64,
     /// The schedules that splits must take into account.
@@ -245,14 +245,16 @@ impl ClusterView {
             .is_some_and(|registered| registered.node.incarnation == incarnation)
     }
 
-    /// Returns the nodes as they are registered in this node's copy of the catalog.
+    /// Returns the nodes as they are registered in this node's copy of the catalog. While a damaged
+    /// block hides them, returns those that were read last: with none, every check of all nodes
+    /// would pass.
     pub fn known_nodes(&self) -> BTreeMap<u64, KnownNode> {
         let Some(shard) = self.replication.shard(CATALOG_SHARD) else {
             return BTreeMap::new();
         };
         catalog::nodes(&shard.view()).unwrap_or_else(|failure| {
             tracing::error!(%failure, "the catalog is unreadable");
-            BTreeMap::new()
+            BTreeMap::clone(&self.snapshot.read().nodes)
         })
     }
 
@@ -281,7 +283,7 @@ impl ClusterView {
     /// Whether the node has put a catalog into force that lists it: its feature level, its rights
     /// and its layout.
     pub fn has_read_catalog(&self) -> bool {
-        self.snapshot.read().member_ids.contains(&self.node_id())
+        self.snapshot.read().nodes.contains_key(&self.node_id())
     }
 
     /// Returns the id of the cluster's history, and the number of its recoveries. Log indexes only
@@ -370,8 +372,8 @@ impl ClusterView {
     /// Whether the snapshot is recent enough to list this node, but does not list the other one.
     fn is_unlisted(&self, other_node_id: u64) -> bool {
         let snapshot = self.snapshot.read();
-        let member_ids = &snapshot.member_ids;
-        !member_ids.contains(&other_node_id) && member_ids.contains(&self.node_id())
+        let nodes = &snapshot.nodes;
+        !nodes.contains_key(&other_node_id) && nodes.contains_key(&self.node_id())
     }
 
     /// Whether this node has a replica of the catalog that knows its leader.
