@@ -109,7 +109,8 @@ impl ReplicaReader {
             Kind::ReadState(request) => {
                 let shard = self.local_replica(shard_id)?;
                 shard.read_barrier(deadline).await?;
-                let (page, _) = self.with_permit(read_page(shard.clone(), request)).await?;
+                let read = self.with_permit(read_page(shard.clone(), request)).await;
+                let (page, _) = read.map_err(|failure| shard.retryable_if_damaged(failure))?;
                 answer.page = Some(page);
                 answer.position = Some(self.cluster.with_slots(shard.position()));
             }

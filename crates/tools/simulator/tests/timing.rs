@@ -225,6 +225,11 @@ fn a_call_that_meets_a_damaged_catalog_can_be_retried() {
 }
 
 #[test]
+fn a_damaged_block_costs_a_schedule_no_tick() {
+    holds("damage-under-schedule");
+}
+
+#[test]
 fn the_scrub_finds_damage_that_nobody_reads() {
     holds("scrub");
 }

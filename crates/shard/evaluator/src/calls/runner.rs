@@ -152,7 +152,8 @@ impl CallRunner {
     }
 
     /// Like [`call`](Self::call), but for a schedule's tick, on the shard's own thread. Returns the
-    /// version that ran and the call's outcome. Fails only if the call could not start.
+    /// version that ran and the call's outcome. Fails only if the call could not start, or
+    /// because of this node.
     pub(crate) fn tick(
         &mut self,
         schedule: &Schedule,
@@ -167,8 +168,8 @@ impl CallRunner {
 
         let outcome = match self.answer(&request, &callee, transaction, ThreadKind::Own, sql) {
             Ok(response) => Ok(response),
-            // NOT_READY is this node's problem, and so not the tick's outcome.
-            Err(Stopped::Failed(failure)) if failure.reason != Reason::NotReady => Err(failure),
+            // A lagging catalog or a damaged block is this node's problem, and not the tick's.
+            Err(Stopped::Failed(failure)) if !failure.is_node_fault() => Err(failure),
             Err(stopped) => return Err(stopped),
         };
         Ok((callee.library_version(), outcome))
@@ -232,7 +233,7 @@ impl CallRunner {
 
         let mut response = match outcome {
             Ok(outcome) => call_response(callee.library_version(), outcome),
-            Err(failure) if failure.reason == Reason::Internal => return Err(failure.into()),
+            Err(failure) if failure.is_node_fault() => return Err(failure.into()),
             Err(failure) => {
                 report.failure = Some(failure.into());
                 self.failed_response(callee.library_version())

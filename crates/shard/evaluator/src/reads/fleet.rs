@@ -117,6 +117,7 @@ pub(super) fn try_upgrade(
     let began = Instant::now();
     let failure = match copy.upgrade(&Schema::load(schema, &limits)?) {
         Ok(_) => None,
+        Err(failure) if failure.is_node_fault() => return Err(failure),
         Err(failure) => Some(failure.into()),
     };
     let size_after_bytes = copy.size_bytes() as u64;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use cirrus_proto::v1::ReadConsistency;
+use cirrus_proto::v1::{ListSchedulesRequest, ReadConsistency, ScheduleProcedureRequest};
 use cirrus_proto::{CATALOG_SHARD, Reason};
 use cirrus_storage::SimulatedDamage;
 use cirrus_tests::node_client::reason;
@@ -214,7 +214,7 @@ pub(super) fn in_the_catalog_at_a_start(cluster: &mut Cluster) -> Result<()> {
 }
 
 /// A call whose library lies in a damaged block of its leader's catalog is told to retry, and
-/// succeeds after the rebuild.
+/// succeeds after the rebuild. The node knows the other nodes all the time.
 pub(super) fn in_the_catalog_under_calls(cluster: &mut Cluster) -> Result<()> {
     let keys = fill(cluster)?;
     let uploader = cluster.client(1, PATIENCE)?;
@@ -226,6 +226,10 @@ pub(super) fn in_the_catalog_under_calls(cluster: &mut Cluster) -> Result<()> {
     for block in 0..CATALOG_BLOCKS_TRIED {
         damage_catalog(cluster, leader, block)?;
     }
+    let node = cluster.host(leader).running().context("the node is down")?;
+    let members = node.cluster().members();
+    ensure!(members.len() == NODES.len(), "the members are {members:?}");
+
     let outcome = greet(cluster, leader, &keys[0])?;
     let refusal = outcome.err().context("the call has met no damaged block")?;
     ensure!(reason(&refusal) == Some(Reason::NotReady), "{refusal:?}");
@@ -242,6 +246,41 @@ fn greet(cluster: &mut Cluster, id: usize, key: &str) -> Result<Result<Vec<u8>, 
     let client = cluster.client(id, PATIENCE)?;
     let key = key.to_owned();
     cluster.block_on(async move { client.call("greeter.greet", &key, &[]).await })
+}
+
+/// A schedule's tick that meets a damaged block runs again on the next leader, instead of failing.
+pub(super) fn met_by_a_schedule(cluster: &mut Cluster) -> Result<()> {
+    const LIBRARY: &str = "function read(key, ...) for _, other in {...} do kv.get(other) end end";
+    const TICK_INTERVAL: Duration = Duration::from_secs(1);
+
+    let keys = fill(cluster)?;
+    let request = ScheduleProcedureRequest {
+        name: "reads".to_owned(),
+        procedure: "reader.read".to_owned(),
+        key: keys[0].clone().into(),
+        args: keys.into_iter().map(Into::into).collect(),
+        every_ms: TICK_INTERVAL.as_millis() as u64,
+        ..Default::default()
+    };
+    let mut client = cluster.client(1, PATIENCE)?;
+    cluster.block_on(async move {
+        client.upload("reader", LIBRARY).await?;
+        client.procedures.schedule_procedure(request).await
+    })??;
+
+    // Nothing but a tick reads the block, so the rebuild shows that one has met it.
+    let leader = cluster.leader_of(SHARD)?;
+    damage(cluster, leader, SHARD)?;
+    wait_until_rebuilt(cluster, &[leader], TICK_INTERVAL + REBUILT_WITHIN)?;
+    cluster.run_for(3 * TICK_INTERVAL)?;
+
+    let mut procedures = cluster.client(1, PATIENCE)?.procedures;
+    let listing = async move { procedures.list_schedules(ListSchedulesRequest {}).await };
+    let mut schedules = cluster.block_on(listing)??.into_inner().schedules;
+    let status = schedules.pop().context("the schedule is gone")?;
+    let progress = status.progress.context("no tick has run")?;
+    ensure!(progress.failures == 0, "a tick has failed: {progress:?}");
+    Ok(())
 }
 
 /// Without an intact replica, all of them stay, and the shard serves what its leader can read.

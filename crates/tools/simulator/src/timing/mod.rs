@@ -122,6 +122,8 @@ pub(crate) enum Scenario {
     DamagedCatalog,
     /// Calls meet a damaged block in their leader's catalog.
     DamagedCatalogUnderCalls,
+    /// A schedule's tick meets a damaged block.
+    DamageUnderSchedule,
     /// Blocks that nobody reads are damaged while the shards sleep.
     Scrub,
     /// Each replica of a shard has a damaged block.
@@ -216,6 +218,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::DamageBesideSlowNode => damage::beside_a_slow_node(cluster),
             Scenario::DamagedCatalog => damage::in_the_catalog_at_a_start(cluster),
             Scenario::DamagedCatalogUnderCalls => damage::in_the_catalog_under_calls(cluster),
+            Scenario::DamageUnderSchedule => damage::met_by_a_schedule(cluster),
             Scenario::Scrub => damage::found_by_scrub(cluster),
             Scenario::AllDamaged => damage::in_all_replicas(cluster),
             Scenario::Contention => contention::run(cluster),
