@@ -9,7 +9,7 @@ use axum::Router;
 use cirrus_gateway::drain::Drain;
 use cirrus_http::console::{self, Console, ConsoleFiles};
 use cirrus_http::{Ingress, sphivedb};
-use cirrus_listener::{Connections, Protocol, serve_each};
+use cirrus_listener::{Connections, PortLifetime, Protocol, serve_each};
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::Machine;
 use cirrus_security_admin::SecurityConfig;
@@ -178,7 +178,8 @@ pub async fn run(
     let connections =
         Connections::new(grpc_listener, descriptors.add_port("grpc", Protocol::Http2));
     background.spawn(descriptors.follow(node.replication().clone()));
-    let accepted = connections.into_stream(Some(links), tls.clone());
+    let lifetime = PortLifetime::UntilStop(drain.open_port());
+    let accepted = connections.into_stream(lifetime, Some(links), tls.clone());
 
     tracing::info!(
         node = node.replication().node().node_id,

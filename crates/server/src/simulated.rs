@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use cirrus_gateway::drain::{DrainWatch, Phase};
 use cirrus_node::{ClusterNode, NodeConfig};
 use cirrus_platform::{Machine, Stream};
 use cirrus_proto::LINK_FIRST_BYTE;
@@ -78,14 +77,9 @@ impl SimulatedNode {
         shutdown: impl Future<Output = ()>,
     ) -> AfterStop {
         let (clients, connections) = mpsc::unbounded_channel();
-        tokio::spawn(accept(
-            self.node,
-            self.memcached,
-            self.redis,
-            accepted,
-            clients,
-            self.running.gateway.drain().watch(),
-        ));
+        let accepting = accept(self.node, self.memcached, self.redis, accepted, clients);
+        let port = self.running.gateway.drain().open_port();
+        tokio::spawn(port.run(accepting));
 
         // No second request follows, so the node makes its whole pause.
         let stop_requests = pin!(stream::once(shutdown).chain(stream::pending()).fuse());
@@ -96,18 +90,15 @@ impl SimulatedNode {
 }
 
 /// Serves the links of other nodes and the clients of memcached and Redis. Passes all other
-/// connections on to `clients`. Returns when the node closes its ports.
+/// connections on to `clients`.
 async fn accept(
     node: Arc<ClusterNode>,
     memcached: Arc<cirrus_memcached::Service>,
     redis: cirrus_redis::Port,
-    accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>,
+    mut accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>,
     clients: mpsc::UnboundedSender<io::Result<Connection>>,
-    drain: DrainWatch,
 ) {
-    let closing = drain.reached(Phase::Closing);
-    let mut accepted = pin!(UnboundedReceiverStream::new(accepted).take_until(closing));
-    while let Some(mut stream) = accepted.next().await {
+    while let Some(mut stream) = accepted.recv().await {
         let clients = clients.clone();
         let node = Arc::clone(&node);
         let memcached = memcached.clone();

@@ -53,6 +53,7 @@ pub async fn serve<C>(
     let http = http2_settings(streams_per_connection);
     let dispatcher = Arc::new(dispatcher);
 
+    // A simulated node's stream does not end with its port.
     let watch = drain.watch();
     let mut connections = pin!(connections.take_until(watch.reached(Phase::Closing)));
     while let Some(accepted) = connections.next().await {

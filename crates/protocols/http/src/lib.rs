@@ -63,7 +63,7 @@ use hyper_util::server::conn::auto::Builder;
 use tonic::Status;
 use tower_service::Service as _;
 
-use cirrus_listener::{ConnectionState, Connections, CountedBody, Opened};
+use cirrus_listener::{ConnectionState, Connections, CountedBody, Opened, PortLifetime};
 pub use events::UNBUFFERED;
 pub use hosts::{HttpHosts, host_of};
 pub use ingress::{Ingress, Received};
@@ -78,7 +78,7 @@ pub async fn serve(connections: Connections, tls: Option<Arc<Tls>>, router: Rout
         .layer(middleware::from_fn(track_request))
         .with_state(());
 
-    let mut accepted = pin!(connections.into_stream(None, tls));
+    let mut accepted = pin!(connections.into_stream(PortLifetime::ThroughStop, None, tls));
     while let Some(Ok(opened)) = accepted.next().await {
         tokio::spawn(serve_connection(opened, router.clone(), drain.clone()));
     }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use cirrus_gateway::drain::OpenPort;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::tcp;
 use cirrus_proto::LINK_FIRST_BYTE;
@@ -36,6 +37,14 @@ pub struct Connections {
     table: Arc<ConnectionTable>,
     next_number: AtomicU64,
     checks: Interval,
+}
+
+/// How long a port accepts connections.
+pub enum PortLifetime {
+    /// The node's stop closes it, which ends the stream of its connections.
+    UntilStop(OpenPort),
+    /// It stays open while the node stops, so that probes are answered.
+    ThroughStop,
 }
 
 /// An accepted connection. It occupies one of the listener's [`ConnectionTable`] until it is
@@ -123,12 +132,14 @@ impl Connections {
         Ok(())
     }
 
-    /// Returns client connections as a stream. Dropping the stream closes the listener. Links, the
-    /// connections on which other nodes send Raft messages, go to `links` instead. They remain open
-    /// after the listener has closed, since a stopping node needs their messages to finish its
-    /// requests.
+    /// Returns client connections as a stream. Links, the connections on which other nodes send
+    /// Raft messages, go to `links` instead. They remain open after the listener has closed, since
+    /// a stopping node needs their messages to finish its requests.
+    ///
+    /// Dropping the stream closes the listener, if `lifetime` has not ended before.
     pub fn into_stream(
-        mut self,
+        self,
+        lifetime: PortLifetime,
         links: Option<mpsc::Sender<Opened>>,
         tls: Option<Arc<Tls>>,
     ) -> impl futures::Stream<Item = Result<Opened, io::Error>> {
@@ -140,13 +151,15 @@ impl Connections {
         let (clients, accepted) = mpsc::channel(ACCEPTED_MAX);
         let accepting = async move {
             let mut open = JoinSet::new();
+            // Declared last, so that the listener is dropped before the connections in `open`.
+            let mut connections = self;
             loop {
                 // Accept only once `clients` has room, which is all that the reservation is for.
                 // Until then, new connections wait in the kernel, where they cannot displace those
                 // that the server has not read yet.
                 let next = async {
                     drop(clients.reserve().await);
-                    self.next().await
+                    connections.next().await
                 };
                 let connection = tokio::select! {
                     (connection, _) = next => connection,
@@ -170,7 +183,10 @@ impl Connections {
         // The stream owns this set. Dropping the stream therefore cancels the task that accepts
         // connections.
         let mut tasks = JoinSet::new();
-        tasks.spawn(accepting);
+        match lifetime {
+            PortLifetime::UntilStop(port) => tasks.spawn(port.run(accepting)),
+            PortLifetime::ThroughStop => tasks.spawn(accepting),
+        };
         futures::stream::unfold((accepted, tasks), |(mut accepted, tasks)| async {
             let connection = accepted.recv().await?;
             Some((connection, (accepted, tasks)))
@@ -297,6 +313,7 @@ mod tests {
     use super::*;
     use crate::Timeouts;
     use cirrus_gateway::Answers;
+    use cirrus_gateway::drain::{Drain, Phase};
     use cirrus_limiter::Tenant;
     use tokio::net::TcpSocket;
 
@@ -350,6 +367,25 @@ mod tests {
             assert!(socket.tcp_keepalive_time().unwrap() < tcp::SILENCE_MAX);
             assert_eq!(socket.tcp_user_timeout().unwrap(), Some(tcp::SILENCE_MAX));
         }
+    }
+
+    #[tokio::test]
+    async fn a_port_refuses_clients_before_any_connection_is_told_to_end() {
+        let drain = Drain::default();
+        let (connections, address) = connections(Protocol::Http2, 1, TIMEOUTS).await;
+        let lifetime = PortLifetime::UntilStop(drain.open_port());
+        let _accepted = connections.into_stream(lifetime, None, None);
+        let watch = drain.watch();
+
+        let reconnect = async {
+            watch.reached(Phase::Closing).await;
+            // This blocks, so that no other task can close the port in the meantime.
+            std::net::TcpStream::connect(address)
+        };
+        let ((), reconnected) = tokio::join!(drain.close_ports(), reconnect);
+
+        let error = reconnected.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     }
 
     #[tokio::test]

@@ -16,7 +16,7 @@ mod state;
 mod table;
 mod transport;
 
-pub use accept::Connections;
+pub use accept::{Connections, PortLifetime};
 pub use counted_body::CountedBody;
 pub use credentials::HeaderCredentials;
 pub use pooled::serve_each;

@@ -1,16 +1,17 @@
 //! Serves the ports of Redis and memcached, with one task for each connection.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use cirrus_gateway::Transport;
-use cirrus_gateway::drain::{Drain, Phase};
+use cirrus_gateway::drain::Drain;
 use cirrus_limiter::Tenant;
 use cirrus_platform::Stream;
 use cirrus_tls::{Certificate, Tls};
 use futures::StreamExt as _;
 use tokio::task::JoinSet;
 
-use super::{ConnectionState, Connections};
+use super::{ConnectionState, Connections, PortLifetime};
 
 /// Accepts connections until the node closes its ports, and serves them until they have ended.
 pub async fn serve_each<F: Future<Output = ()> + Send + 'static>(
@@ -19,9 +20,8 @@ pub async fn serve_each<F: Future<Output = ()> + Send + 'static>(
     drain: Drain,
     serve: impl Fn(Box<dyn Stream>, Arc<ConnectionState>) -> F,
 ) {
-    let watch = drain.watch();
-    let closing = watch.reached(Phase::Closing);
-    let mut accepted = Box::pin(connections.into_stream(None, tls).take_until(closing));
+    let lifetime = PortLifetime::UntilStop(drain.open_port());
+    let mut accepted = pin!(connections.into_stream(lifetime, None, tls));
     let mut open = JoinSet::new();
     while let Some(Ok(opened)) = accepted.next().await {
         // The set keeps finished tasks until they are joined.
@@ -30,8 +30,6 @@ pub async fn serve_each<F: Future<Output = ()> + Send + 'static>(
         open.spawn(serve(Box::new(opened), state));
     }
 
-    // This closes the port.
-    drop(accepted);
     while open.join_next().await.is_some() {}
 }
 

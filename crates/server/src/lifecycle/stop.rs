@@ -140,7 +140,7 @@ impl Stop {
 
     /// Closes the ports, ends the streams, and waits until the clients have their answers.
     async fn close_connections(&self, node: &Arc<ClusterNode>, gateway: &Gateway) {
-        self.drain.advance(Phase::Closing);
+        self.drain.close_ports().await;
         self.streams.send_replace(true);
 
         let mut delivered = pin!(self.deliver_answers(gateway));

@@ -4,8 +4,11 @@
 //! read or refused.
 //!
 //! The node's stop advances the [`Phase`], and has all time limits. A port needs no timer: it wraps
-//! each connection with [`Drain::track`], and learns from a [`DrainWatch`] when to close it.
+//! each connection with [`Drain::track`], and learns from a [`DrainWatch`] when to close it. It
+//! accepts connections under an [`OpenPort`], so that it is closed before they are. Only the port
+//! for HTTP stays open, for probes.
 
+mod ports;
 mod sql_transactions;
 mod stream;
 
@@ -20,6 +23,8 @@ use futures::future::poll_fn;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
+pub use self::ports::OpenPort;
+use self::ports::Ports;
 pub use self::sql_transactions::{SqlAdmission, SqlTransactions};
 pub use self::stream::TrackedStream;
 
@@ -32,8 +37,8 @@ pub enum Phase {
     Unready,
     /// Load balancers have had time to notice, so HTTP/2 clients are asked to connect again.
     MovingClients,
-    /// The ports accept no further clients. Each connection ends once it has answered what has
-    /// arrived, and its client is in no transaction.
+    /// The ports are closed, except that for HTTP. Each connection ends once it has answered what
+    /// has arrived, and its client is in no transaction.
     Closing,
     /// Connections end after their current request, even within a pipeline or a transaction. Failed
     /// requests are not tried again.
@@ -49,6 +54,7 @@ pub struct Drain(Arc<Shared>);
 #[derive(Default)]
 struct Shared {
     phase: AtomicU8,
+    ports: Ports,
     next_watch_id: AtomicU64,
     /// The tasks to wake when the phase changes, by the ids of their watches.
     wakers: Mutex<BTreeMap<u64, Arc<AtomicWaker>>>,
@@ -81,6 +87,18 @@ impl Drain {
     #[inline]
     pub fn has_reached(&self, phase: Phase) -> bool {
         self.0.phase.load(SeqCst) >= phase as u8
+    }
+
+    /// Registers a port that [`Drain::close_ports`] must close.
+    pub fn open_port(&self) -> OpenPort {
+        self.0.ports.open()
+    }
+
+    /// Closes the ports, and then enters [`Phase::Closing`]. So a client whose connection ends in
+    /// that phase is refused if it connects again. This waits for no client and for no disk.
+    pub async fn close_ports(&self) {
+        self.0.ports.close().await;
+        self.advance(Phase::Closing);
     }
 
     /// Returns a watch for one task.
