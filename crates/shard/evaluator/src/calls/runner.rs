@@ -217,9 +217,7 @@ impl CallRunner {
         let trace = Trace::begin();
         let outcome = match self.invoke(request, &callee, Some(&trace), transaction, thread, sql) {
             Ok(outcome) => Ok(outcome),
-            // Report the procedure's failure as the result of the dry run. But if the call was
-            // refused, the procedure never ran, so the dry run itself fails.
-            Err(Stopped::Failed(failure)) if !is_refusal(failure.reason) => Err(failure),
+            Err(Stopped::Failed(failure)) if is_result_of_dry_run(&failure) => Err(failure),
             Err(stopped) => return Err(stopped),
         };
 
@@ -233,7 +231,6 @@ impl CallRunner {
 
         let mut response = match outcome {
             Ok(outcome) => call_response(callee.library_version(), outcome),
-            Err(failure) if failure.is_node_fault() => return Err(failure.into()),
             Err(failure) => {
                 report.failure = Some(failure.into());
                 self.failed_response(callee.library_version())
@@ -570,6 +567,12 @@ fn report_writes(transaction: &Transaction<'_>, since: Savepoint) -> Result<DryR
 /// records it.
 fn is_of_procedure(failure: &Failure) -> bool {
     failure.advice() == Advice::FixRequest && failure.reason != Reason::SchemaUpgradeFailed
+}
+
+/// Whether a dry run reports a failure as its result. A refused call has never run, and a node's
+/// fault says nothing about the procedure. Both make the dry run itself fail.
+fn is_result_of_dry_run(failure: &Failure) -> bool {
+    !is_refusal(failure.reason) && !failure.is_node_fault()
 }
 
 fn call_response(library_version: u64, outcome: CallOutcome) -> CallResponse {
