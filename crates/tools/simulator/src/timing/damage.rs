@@ -40,14 +40,24 @@ fn fill(cluster: &mut Cluster) -> Result<Vec<String>> {
     Ok(keys)
 }
 
+/// Damages a node's replica. Fails if it has no block that could be damaged.
+fn damage_block(
+    cluster: &Cluster,
+    id: usize,
+    shard_id: u32,
+    damage: SimulatedDamage,
+) -> Result<()> {
+    let block = cluster.host(id).damage_block(shard_id, damage);
+    block.map(drop).context("no block was damaged")
+}
+
 /// Damages a block of a node's replica. The blocks of different nodes do not overlap.
 fn damage(cluster: &Cluster, id: usize, shard_id: u32) -> Result<()> {
     let damage = SimulatedDamage {
         choice: 5 * id as u64,
         stops_writes: false,
     };
-    let block = cluster.host(id).damage_block(shard_id, damage);
-    block.map(drop).context("no block was damaged")
+    damage_block(cluster, id, shard_id, damage)
 }
 
 /// Damages the block with this number in a node's replica of the catalog.
@@ -58,8 +68,7 @@ fn damage_catalog(cluster: &Cluster, id: usize, block: u64) -> Result<()> {
         choice: block * KEYS_APART,
         stops_writes: false,
     };
-    let damaged = cluster.host(id).damage_block(CATALOG_SHARD, damage);
-    damaged.map(drop).context("no block was damaged")
+    damage_block(cluster, id, CATALOG_SHARD, damage)
 }
 
 /// Reads each key once through a node, without retries. Fails if one is wrong or late.
@@ -181,10 +190,7 @@ pub(super) fn found_by_scrub(cluster: &mut Cluster) -> Result<()> {
         choice: 0,
         stops_writes: true,
     };
-    cluster
-        .host(catalog_leader)
-        .damage_block(CATALOG_SHARD, first_block)
-        .context("no block was damaged")?;
+    damage_block(cluster, catalog_leader, CATALOG_SHARD, first_block)?;
     wait_until_rebuilt(cluster, &NODES, bound)?;
 
     damage(cluster, follower, SHARD)?;
