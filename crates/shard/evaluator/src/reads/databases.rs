@@ -215,7 +215,11 @@ impl SqlReads {
             reader.meters.follow(&reader.databases);
             outcome
         };
-        self.pool.run(shard, user, deadline, make, read).await
+        let attempt = self.pool.run(shard, user, deadline, make, read).await?;
+        if let SqlAttempt::Done(query_result::Kind::SqlQueryAll(page)) = &attempt {
+            fleet::check_undamaged(page, shard)?;
+        }
+        Ok(attempt)
     }
 }
 

@@ -12,7 +12,7 @@ use cirrus_proto::internal::v1::{
 };
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::SqlUpgradeTrial;
-use cirrus_replication::OwnedSnapshot;
+use cirrus_replication::{OwnedSnapshot, Shard};
 use cirrus_sql::{Databases, ListFilter, PrivateCopy, Request, Schema};
 use cirrus_storage::ShardState;
 use prost::Message as _;
@@ -98,6 +98,21 @@ pub(super) fn query_page(
         }
     }
     Ok(answer)
+}
+
+/// Fails a whole page if one of its databases has met a damaged block that another replica may
+/// have intact. The page is then read again there, and the database is neither blamed nor skipped.
+pub(super) fn check_undamaged(page: &SqlShardQueryResult, shard: &Shard) -> Result<(), Failure> {
+    let failures = page
+        .results
+        .iter()
+        .filter_map(|result| result.failure.clone());
+    for failure in failures.map(Failure::from) {
+        if shard.is_repairable_damage(&failure) {
+            return Err(failure);
+        }
+    }
+    Ok(())
 }
 
 /// Tests a schema's upgrade on a private copy of a database, and stores nothing. Reports the sizes
