@@ -1,6 +1,6 @@
 //! Observes the nodes: writes the trace, and counts what happens on rare paths of the code.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -38,6 +38,35 @@ struct Seen {
     sees_raft: bool,
     hash: AtomicU64,
     counters: Mutex<BTreeMap<String, Arc<AtomicU64>>>,
+    group_failures: Mutex<GroupFailures>,
+}
+
+/// Tells the failures of Raft groups that a fault explains from those that are defects.
+#[derive(Default)]
+struct GroupFailures {
+    /// The hosts on which a fault has ended a state machine, whose group has not failed yet. If
+    /// openraft's core finds the state machine gone before it receives its error, the group fails
+    /// without naming the cause.
+    hosts_with_ended_state_machine: BTreeSet<usize>,
+}
+
+impl GroupFailures {
+    /// Takes note of a line of a host's log. Returns false if it reports a failure of a group that
+    /// no fault explains.
+    fn accept(&mut self, host: usize, line: &str) -> bool {
+        let names_fault = line.contains(DISK_ERROR) || StorageError::is_damage_in(line);
+        if names_fault && line.starts_with("ERROR state machine worker failed") {
+            self.hosts_with_ended_state_machine.insert(host);
+        }
+        if !line.starts_with("ERROR the group failed") {
+            return true;
+        }
+
+        let follows_fault = self.hosts_with_ended_state_machine.remove(&host);
+        let has_lost_cause = follows_fault && line.contains("its state machine ended");
+        // After a panic, the panic itself says more.
+        names_fault || has_lost_cause || line.contains("failure=\"panicked\"")
+    }
 }
 
 impl Observer {
@@ -176,11 +205,10 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Observer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut text = Text(event.metadata().level().to_string());
         event.record(&mut text);
-        // After a panic, the panic itself says more.
-        let is_explained = text.0.contains(DISK_ERROR)
-            || StorageError::is_damage_in(&text.0)
-            || text.0.contains("failure=\"panicked\"");
-        if text.0.starts_with("ERROR the group failed") && !is_explained {
+
+        let host = HOST.load(Ordering::Relaxed);
+        let is_accepted = self.0.group_failures.lock().accept(host, &text.0);
+        if !is_accepted {
             fail(text.0.clone());
         }
         self.line(&text.0);
@@ -196,5 +224,26 @@ impl Visit for Text {
             "message" => write!(self.0, " {value:?}"),
             name => write!(self.0, " {name}={value:?}"),
         };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_may_fail_without_a_cause_only_after_a_fault_has_ended_its_state_machine() {
+        let group_failed = "ERROR the group failed shard=1 failure=\"its state machine ended\"";
+        let by_defect = "ERROR state machine worker failed error=a defect";
+        let by_fault = format!("ERROR state machine worker failed error={DISK_ERROR}");
+        let mut failures = GroupFailures::default();
+
+        failures.accept(1, by_defect);
+        assert!(!failures.accept(1, group_failed));
+
+        failures.accept(1, &by_fault);
+        assert!(!failures.accept(2, group_failed), "on another host");
+        assert!(failures.accept(1, group_failed));
+        assert!(!failures.accept(1, group_failed), "for a second time");
     }
 }
