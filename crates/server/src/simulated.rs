@@ -99,7 +99,8 @@ async fn accept(
     clients: mpsc::UnboundedSender<io::Result<Connection>>,
 ) {
     while let Some(mut stream) = accepted.recv().await {
-        let clients = clients.clone();
+        // The channel must end with the port, although this connection may outlive it.
+        let clients = clients.downgrade();
         let node = Arc::clone(&node);
         let memcached = memcached.clone();
         let redis = redis.clone();
@@ -120,9 +121,17 @@ async fn accept(
                 LINK_FIRST_BYTE => node.replication().serve_link(connection, None).await,
                 b'a'..=b'z' => cirrus_memcached::serve(&memcached, Box::new(connection), &()).await,
                 b'*' => redis.serve(Box::new(connection), String::new(), &()).await,
-                _ => drop(clients.send(Ok(connection))),
+                _ => pass_on(connection, &clients),
             }
         });
+    }
+}
+
+/// Passes a connection on to the gRPC server. If the port has closed in the meantime, this closes
+/// the connection instead.
+fn pass_on(connection: Connection, clients: &mpsc::WeakUnboundedSender<io::Result<Connection>>) {
+    if let Some(clients) = clients.upgrade() {
+        drop(clients.send(Ok(connection)));
     }
 }
 

@@ -40,8 +40,8 @@ const CANCELLED_UNSEEN_MIN: usize = 1024;
 /// Maximum size of a request's headers, in bytes.
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
-/// Accepts connections until the node closes its ports. Each connection goes on until its requests
-/// are answered.
+/// Accepts connections until their stream ends, which it must when the node closes its ports. Each
+/// connection goes on until its requests are answered.
 pub async fn serve<C>(
     dispatcher: Dispatcher,
     streams_per_connection: u32,
@@ -53,9 +53,7 @@ pub async fn serve<C>(
     let http = http2_settings(streams_per_connection);
     let dispatcher = Arc::new(dispatcher);
 
-    // A simulated node's stream does not end with its port.
-    let watch = drain.watch();
-    let mut connections = pin!(connections.take_until(watch.reached(Phase::Closing)));
+    let mut connections = pin!(connections);
     while let Some(accepted) = connections.next().await {
         match accepted {
             Ok(connection) => spawn_connection(connection, dispatcher.clone(), &http, drain),
