@@ -67,6 +67,11 @@ impl GroupFailures {
         // After a panic, the panic itself says more.
         names_fault || has_lost_cause || line.contains("failure=\"panicked\"")
     }
+
+    /// Forgets a host's faults, which cannot explain a failure in its next process.
+    fn forget(&mut self, host: usize) {
+        self.hosts_with_ended_state_machine.remove(&host);
+    }
 }
 
 impl Observer {
@@ -88,6 +93,11 @@ impl Observer {
 
     pub(crate) fn run_as(&self, host: usize) {
         HOST.store(host, Ordering::Relaxed);
+    }
+
+    /// Takes note that a host's process has ended.
+    pub(crate) fn process_ended(&self, host: usize) {
+        self.0.group_failures.lock().forget(host);
     }
 
     /// Adds a line to the trace.
@@ -245,5 +255,9 @@ mod tests {
         assert!(!failures.accept(2, group_failed), "on another host");
         assert!(failures.accept(1, group_failed));
         assert!(!failures.accept(1, group_failed), "for a second time");
+
+        failures.accept(1, &by_fault);
+        failures.forget(1);
+        assert!(!failures.accept(1, group_failed), "in the next process");
     }
 }

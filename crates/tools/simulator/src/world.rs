@@ -494,6 +494,7 @@ impl World {
             // Name the node in what its tasks log while they are dropped.
             self.observer.run_as(id);
             self.nodes[id - 1].crash(&self.network, loses_power);
+            self.observer.process_ended(id);
             self.observer.run_as(CLIENTS);
             self.paused.remove(&id);
             self.jumping.remove(&id);
