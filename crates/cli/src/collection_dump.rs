@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
-use cirrus_client::v1::{RedisExecuteRequest, RedisUnit};
+use cirrus_client::v1::{RedisExecuteRequest, RedisUnit, RedisWatch};
 use cirrus_client::{Client, ClientError};
 use cirrus_redis_commands::{Reply, request};
 
@@ -30,14 +30,18 @@ pub(crate) fn with_key(key: &Bytes, words: &[Bytes]) -> Bytes {
     request::to_bytes(&[name, std::slice::from_ref(key), arguments].concat())
 }
 
-/// Runs commands in a cluster, as one unit. Returns the first error, or else the last reply.
+/// Runs commands in a cluster, all of them or none. Returns the error that has undone them, or else
+/// the last reply. If a `watched` key has changed, nothing runs, and the reply is a null array.
 pub(crate) async fn execute(
     client: &Client,
     key: &Bytes,
     commands: Bytes,
+    watched: Option<RedisWatch>,
 ) -> Result<Reply, ClientError> {
     let units = vec![RedisUnit {
         commands,
+        watched: Vec::from_iter(watched),
+        abort_on_error: true,
         ..Default::default()
     }];
     let request = RedisExecuteRequest {
@@ -47,11 +51,7 @@ pub(crate) async fn execute(
     };
     let mut response = client.raw().send(request).await?;
     let replies = response.results.pop().unwrap_or_default().replies;
-
-    // In RESP, an error begins with a minus sign.
-    let first_error = replies.iter().find(|reply| reply.starts_with(b"-"));
-    let decisive = first_error.or(replies.last());
-    match decisive.and_then(Reply::decode) {
+    match replies.last().and_then(Reply::decode) {
         Some((reply, _length)) => Ok(reply),
         None => Err(cirrus_client::Failure::internal("a node's reply is no RESP").into()),
     }

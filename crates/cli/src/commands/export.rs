@@ -250,7 +250,7 @@ async fn key_line(client: &Client, pair: KeyValuePair) -> Result<serde_json::Val
         return Ok(line);
     }
 
-    let ask = async |command| Ok(collection_dump::execute(client, &pair.key, command).await?);
+    let ask = async |command| Ok(collection_dump::execute(client, &pair.key, command, None).await?);
     let dump = collection_dump::dump(&pair.key, pair.value_type().name(), ask)
         .await
         .map_err(|error| {

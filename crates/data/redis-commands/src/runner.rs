@@ -322,9 +322,10 @@ impl UnitRun<'_> {
             context.spend(request::announced_words(&commands) * ELEMENT_WORK)?;
             let words = request::take(&mut commands)?;
 
-            // One of Redis's errors is only that command's reply. A failure ends the unit.
+            // One of Redis's errors is usually only that command's reply. A failure ends the unit.
             let reply = match self.run_command(context, &words) {
                 Ok(reply) => reply,
+                Err(error) if self.unit.abort_on_error => return Err(error),
                 Err(error @ Error::Reply(_)) => error.into(),
                 Err(failure @ Error::Failure(_)) => return Err(failure),
             };

@@ -130,6 +130,7 @@ impl Session {
                 commands: encode_for_shard(commands),
                 resp3: self.resp3,
                 watched: Vec::new(),
+                abort_on_error: false,
             },
             scripts,
         };

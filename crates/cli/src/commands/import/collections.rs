@@ -1,9 +1,20 @@
-//! Stores Redis's collections. A large one takes several requests, so readers may see it grow.
+//! Stores Redis's collections. A key gets its whole collection at once, or keeps what it had.
+//!
+//! A small collection replaces its key in one request. A larger one is built under a staging key,
+//! which RENAME then moves to the real key in constant time. The staging key expires unless the
+//! import goes on, so an import that is killed leaves nothing behind for good.
+//!
+//! A few keys can have no staging key. If their collection is too large for one request, it is
+//! built in place, where readers see it grow, and only if that destroys no old value.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_client::{Client, ClientError, Failure};
+use cirrus_client::v1::RedisWatch;
+use cirrus_client::{Client, ClientError, Failure, Reason};
+use cirrus_platform::retry::RetryPolicy;
+use cirrus_proto::routing::{key_of_user, routing_key};
 use cirrus_redis_commands::Reply;
 use futures::{StreamExt as _, stream};
 
@@ -16,6 +27,16 @@ use crate::output::cell;
 
 /// Number of collections that are stored at the same time.
 const AT_ONCE: usize = 64;
+/// A staging key expires this long after its last part.
+const STAGING_LIFETIME: Duration = Duration::from_secs(5 * 60);
+/// A staging key repeats this much of its key, or the hash tag if that ends later.
+const STAGING_PREFIX_BYTES: usize = 1024;
+/// No larger request is sent to replace a key. It is what a request may write by default.
+const REPLACEMENT_BYTES_MAX: usize = 4 << 20;
+/// The attempts to write a key on the condition that it is still missing. The condition also fails
+/// if the shard gets another leader.
+const RETRY_IF_ABSENT: RetryPolicy =
+    RetryPolicy::linear(Duration::from_millis(20)).with_attempts_max(10);
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Collection {
@@ -64,6 +85,26 @@ impl Collection {
     fn expires(&self) -> bool {
         self.expires_at_ms != 0
     }
+
+    /// Returns the command that gives a key the collection's expiry, or none.
+    fn expiry_command(&self) -> Words {
+        if self.expires() {
+            vec!["PEXPIREAT".into(), self.expires_at_ms.to_string().into()]
+        } else {
+            vec!["PERSIST".into()]
+        }
+    }
+
+    /// Returns the commands, in RESP, that replace the key's value with the whole collection.
+    fn replacement(&self) -> Bytes {
+        let key = &self.key;
+        let mut commands = vec![with_key(key, &["DEL".into()])];
+        for words in &self.commands {
+            commands.push(with_key(key, words));
+        }
+        commands.push(with_key(key, &self.expiry_command()));
+        commands.concat().into()
+    }
 }
 
 impl Sink<Collection> for Checks {
@@ -78,75 +119,301 @@ pub(super) struct Collections {
 }
 
 impl Collections {
-    /// Runs commands in RESP as one unit, and returns the last reply. Fails if a reply is an error.
-    async fn run(&self, key: &Bytes, commands: Bytes) -> Result<Reply, ClientError> {
-        match execute(&self.client, key, commands).await? {
+    async fn store_one(&self, collection: &Collection) -> Result<Effect, ClientError> {
+        collection.check_commands()?;
+        // A collection has no commands if it has vanished from its source while it was read.
+        let has_expired = collection.expires() && collection.expires_at_ms <= now_ms();
+        if has_expired || collection.commands.is_empty() {
+            return Ok(Effect::Expired);
+        }
+
+        let parts = split_into_parts(&collection.commands);
+        if parts.len() == 1 {
+            return self
+                .publish(&collection.key, collection.replacement())
+                .await;
+        }
+        match staging_key(&collection.key, rand::random()) {
+            Some(staging_key) => self.store_in_parts(collection, &parts, &staging_key).await,
+            None => self.store_without_staging_key(collection, &parts).await,
+        }
+    }
+
+    /// Replaces the key in one request if the cluster accepts that. Otherwise builds the collection
+    /// in place, unless the key has a value.
+    async fn store_without_staging_key(
+        &self,
+        collection: &Collection,
+        parts: &[&[Words]],
+    ) -> Result<Effect, ClientError> {
+        let key = &collection.key;
+        if self.if_absent && self.watch_missing(key).await?.is_none() {
+            self.check_is_no_leftover(key).await?;
+            return Ok(Effect::Existing);
+        }
+
+        let replacement = collection.replacement();
+        let refusal = if replacement.len() > REPLACEMENT_BYTES_MAX {
+            let problem = format!(
+                "have {} bytes, and only {REPLACEMENT_BYTES_MAX} can replace the value of a key \
+                 like this one; delete the key first",
+                replacement.len()
+            );
+            ClientError::from(Failure::invalid_field("commands", problem))
+        } else {
+            match self.publish(key, replacement).await {
+                Err(error) if is_refused(&error) => error,
+                outcome => return outcome,
+            }
+        };
+
+        match self.build_in_place(collection, parts).await? {
+            Effect::Existing if !self.if_absent => Err(refusal),
+            effect => Ok(effect),
+        }
+    }
+
+    /// Fails if a key's value may be the first parts of an import that was killed. To count it as
+    /// existing would leave the key without its collection once these have expired.
+    async fn check_is_no_leftover(&self, key: &Bytes) -> Result<(), ClientError> {
+        let reply = self.run(key, with_key(key, &["PTTL".into()]), None).await?;
+        let Reply::Integer(remaining_ms) = reply else {
+            return Err(Failure::internal("the reply to PTTL is malformed").into());
+        };
+
+        // The number is negative if the key has no expiry.
+        let remaining = u64::try_from(remaining_ms).map(Duration::from_millis);
+        if remaining.is_ok_and(|remaining| remaining <= STAGING_LIFETIME) {
+            let problem = format!(
+                "expires in {remaining_ms} ms, and may be the rest of an earlier import; repeat \
+                 the import after that time"
+            );
+            return Err(Failure::invalid_field("key", problem).into());
+        }
+        Ok(())
+    }
+
+    /// Builds the collection under its own key, if that is missing. Until it is complete, the key
+    /// expires like a staging key.
+    async fn build_in_place(
+        &self,
+        collection: &Collection,
+        parts: &[&[Words]],
+    ) -> Result<Effect, ClientError> {
+        let key = &collection.key;
+        let first_part = staging_commands(key, parts[0]);
+        if let Effect::Existing = self.publish_if_absent(key, first_part).await? {
+            return Ok(Effect::Existing);
+        }
+
+        let set_expiry = with_key(key, &collection.expiry_command());
+        let finish = [require_key(key), set_expiry].concat();
+        let outcome = match self.stage_later_parts(&parts[1..], key).await {
+            Ok(()) => self.run(key, finish.into(), None).await,
+            Err(error) => Err(error),
+        };
+        if outcome.as_ref().is_err_and(is_refused) {
+            self.discard(key).await;
+        }
+        outcome.map(|_reply| Effect::Written)
+    }
+
+    /// Builds the collection under the staging key, and then gives it its real name.
+    async fn store_in_parts(
+        &self,
+        collection: &Collection,
+        parts: &[&[Words]],
+        staging_key: &Bytes,
+    ) -> Result<Effect, ClientError> {
+        let key = &collection.key;
+        // This only saves work. The key is checked again when it is written.
+        if self.if_absent && self.watch_missing(key).await?.is_none() {
+            return Ok(Effect::Existing);
+        }
+
+        let rename = with_key(staging_key, &["RENAME".into(), key.clone()]);
+        let set_expiry = with_key(key, &collection.expiry_command());
+        let outcome = match self.stage(parts, staging_key).await {
+            Ok(()) => {
+                self.publish(key, [rename, set_expiry].concat().into())
+                    .await
+            }
+            Err(error) => Err(error),
+        };
+
+        // After any other error the cluster may not answer, and the staging key is left to expire.
+        let is_abandoned = match &outcome {
+            Ok(Effect::Written) => false,
+            Ok(Effect::Existing | Effect::Expired) => true,
+            Err(error) => is_refused(error),
+        };
+        if is_abandoned {
+            self.discard(staging_key).await;
+        }
+        outcome
+    }
+
+    /// Runs each part on the staging key.
+    async fn stage(&self, parts: &[&[Words]], staging_key: &Bytes) -> Result<(), ClientError> {
+        let first_part = staging_commands(staging_key, parts[0]);
+        self.run(staging_key, first_part, None).await?;
+        self.stage_later_parts(&parts[1..], staging_key).await
+    }
+
+    /// Runs the parts that follow the first one. Fails if the key has expired or was flushed, since
+    /// a later part would create it anew, without the earlier ones.
+    async fn stage_later_parts(&self, parts: &[&[Words]], key: &Bytes) -> Result<(), ClientError> {
+        for part in parts {
+            let commands = [require_key(key), staging_commands(key, part)].concat();
+            self.run(key, commands.into(), None).await?;
+        }
+        Ok(())
+    }
+
+    /// Frees a staging key's space now, instead of when it expires.
+    async fn discard(&self, staging_key: &Bytes) {
+        let delete = with_key(staging_key, &["DEL".into()]);
+        if let Err(error) = self.run(staging_key, delete, None).await {
+            tracing::debug!(%error, "a staging key was not deleted, and is left to expire");
+        }
+    }
+
+    /// Runs the commands that give a key its new value. With `--if-absent`, they only run if the
+    /// key is missing at that very moment.
+    async fn publish(&self, key: &Bytes, commands: Bytes) -> Result<Effect, ClientError> {
+        if self.if_absent {
+            return self.publish_if_absent(key, commands).await;
+        }
+        self.run(key, commands, None).await?;
+        Ok(Effect::Written)
+    }
+
+    /// Runs commands only if the key is missing at that very moment.
+    async fn publish_if_absent(&self, key: &Bytes, commands: Bytes) -> Result<Effect, ClientError> {
+        let mut retries = RETRY_IF_ABSENT.start();
+        loop {
+            let Some(watch) = self.watch_missing(key).await? else {
+                return Ok(Effect::Existing);
+            };
+            let reply = self.run(key, commands.clone(), Some(watch)).await?;
+            if reply != Reply::NullArray {
+                return Ok(Effect::Written);
+            }
+
+            if !retries.can_retry() {
+                let problem = "others keep creating and deleting the key; nothing was written";
+                return Err(Failure::new(Reason::ConditionFailed, problem).into());
+            }
+            retries.pause().await;
+        }
+    }
+
+    /// Returns the condition that a key stays missing, or `None` if it has a value.
+    async fn watch_missing(&self, key: &Bytes) -> Result<Option<RedisWatch>, ClientError> {
+        let reply = self
+            .run(key, with_key(key, &["WATCH".into()]), None)
+            .await?;
+        let &[Reply::Integer(token)] = reply.elements() else {
+            return Err(Failure::internal("the reply to WATCH is malformed").into());
+        };
+
+        // The token of a key with a value is its version.
+        let is_missing = token < 0;
+        let watch = RedisWatch {
+            key: key.clone(),
+            token,
+        };
+        Ok(is_missing.then_some(watch))
+    }
+
+    /// Like [`execute`], but fails if a command has been answered with an error.
+    async fn run(
+        &self,
+        key: &Bytes,
+        commands: Bytes,
+        watched: Option<RedisWatch>,
+    ) -> Result<Reply, ClientError> {
+        match execute(&self.client, key, commands, watched).await? {
             Reply::Error(text) => Err(Failure::invalid_field("commands", text).into()),
             reply => Ok(reply),
         }
     }
-
-    async fn store_one(&self, collection: &Collection) -> Result<Effect, ClientError> {
-        collection.check_commands()?;
-        if collection.expires() && collection.expires_at_ms <= now_ms() {
-            return Ok(Effect::Expired);
-        }
-        if self.if_absent && self.exists(&collection.key).await? {
-            return Ok(Effect::Existing);
-        }
-
-        self.replace(collection).await?;
-        Ok(Effect::Written)
-    }
-
-    async fn exists(&self, key: &Bytes) -> Result<bool, ClientError> {
-        let reply = self.run(key, with_key(key, &["EXISTS".into()])).await?;
-        Ok(reply == Reply::Integer(1))
-    }
-
-    /// Deletes what the key holds, builds the collection, and sets its expiry.
-    async fn replace(&self, collection: &Collection) -> Result<(), ClientError> {
-        let key = &collection.key;
-        let delete: Words = vec!["DEL".into()];
-        let expiry = collection.expires_at_ms.to_string();
-        let expire: Words = vec!["PEXPIREAT".into(), expiry.into()];
-
-        let mut commands = VecDeque::from([&delete]);
-        commands.extend(collection.commands.iter());
-        if collection.expires() {
-            commands.push_back(&expire);
-        }
-
-        while !commands.is_empty() {
-            let part = take_part(key, &mut commands);
-            if let Err(error) = self.run(key, part).await {
-                // Delete the earlier parts, so that nobody takes them for the whole collection.
-                self.run(key, with_key(key, &delete)).await?;
-                return Err(error);
-            }
-        }
-        Ok(())
-    }
 }
 
-/// Takes the commands for the next request, and returns them in RESP.
-fn take_part(key: &Bytes, commands: &mut VecDeque<&Words>) -> Bytes {
-    let mut part: Vec<u8> = Vec::new();
-    let mut words = 0;
-    while part.len() < BYTES_TARGET && words < WORDS_TARGET {
-        let Some(command) = commands.pop_front() else {
-            break;
-        };
-        part.extend_from_slice(&with_key(key, command));
-        words += command.len();
+/// Returns a part's commands in RESP, followed by one that renews the staging key's expiry.
+fn staging_commands(staging_key: &Bytes, part: &[Words]) -> Bytes {
+    let mut commands = Vec::new();
+    for words in part {
+        commands.push(with_key(staging_key, words));
     }
-    part.into()
+    let lifetime_ms = STAGING_LIFETIME.as_millis().to_string();
+    commands.push(with_key(
+        staging_key,
+        &["PEXPIRE".into(), lifetime_ms.into()],
+    ));
+    commands.concat().into()
+}
+
+/// Returns a command that changes nothing, but fails if the key is missing: it renames the key to
+/// itself.
+fn require_key(key: &Bytes) -> Bytes {
+    with_key(key, &["RENAME".into(), key.clone()])
+}
+
+/// Divides commands into the parts for one request each.
+fn split_into_parts(commands: &[Words]) -> Vec<&[Words]> {
+    let mut parts = Vec::new();
+    let mut start = 0;
+    let mut bytes = 0;
+    let mut words = 0;
+    for (index, command) in commands.iter().enumerate() {
+        bytes += command.iter().map(Bytes::len).sum::<usize>();
+        words += command.len();
+
+        let end = index + 1;
+        if bytes >= BYTES_TARGET || words >= WORDS_TARGET || end == commands.len() {
+            parts.push(&commands[start..end]);
+            start = end;
+            bytes = 0;
+            words = 0;
+        }
+    }
+    parts
+}
+
+/// Returns the key under which a collection is built. It belongs to the same user, so that RENAME
+/// moves no pages, and that user's encryption, quota and erasure cover it. It also begins like the
+/// key, so that rights to a prefix apply to it.
+///
+/// Returns `None` if no other key can belong to that user. That is so if the key has a `}` but no
+/// hash tag, or if the user's name nearly fills a key.
+fn staging_key(key: &[u8], nonce: u64) -> Option<Bytes> {
+    let user = routing_key(key);
+    let has_hash_tag = user.len() < key.len();
+    let mut staging_key = if has_hash_tag {
+        let tag_end = key.iter().position(|byte| *byte == b'{')? + user.len() + "{}".len();
+        let length = key.len().min(STAGING_PREFIX_BYTES).max(tag_end);
+        key[..length].to_vec()
+    } else {
+        // A brace of the key's own would begin the hash tag too early.
+        let before_brace = key.iter().take_while(|byte| **byte != b'{');
+        let mut start: Vec<u8> = before_brace.take(STAGING_PREFIX_BYTES).copied().collect();
+        start.extend(key_of_user(user));
+        start
+    };
+    staging_key.extend_from_slice(format!(".importing-{nonce:016x}").as_bytes());
+
+    let is_too_long = check_key_size(staging_key.len()).is_err();
+    if is_too_long || routing_key(&staging_key) != user {
+        return None;
+    }
+    Some(staging_key.into())
 }
 
 impl Sink<Collection> for Collections {
     async fn store(&self, entries: Vec<(u64, Collection)>) -> Result<Stored, ClientError> {
-        // SCAN may repeat a key, and the parts of two copies must not mix. So only the last copy is
-        // stored, and the others count as existing.
+        // SCAN may repeat a key, and an earlier copy must not overtake a later one. So only the
+        // last copy is stored, and the others count as existing.
         let mut last_copies = BTreeMap::new();
         for (number, collection) in &entries {
             last_copies.insert(&collection.key, (*number, collection));
@@ -170,5 +437,33 @@ impl Sink<Collection> for Collections {
             }
         }
         Ok(stored)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_staging_key_belongs_to_the_user_of_its_key() {
+        let suffix = ".importing-0000000000000007";
+        for (key, expected) in [
+            ("{db0}cache:jobs", Some("{db0}cache:jobs")),
+            ("a}{ada}b", Some("a}{ada}b")),
+            ("jobs", Some("jobs{jobs}")),
+            ("open{", Some("open{open{}")),
+            ("a}b", None),
+            ("a{}b", None),
+        ] {
+            let expected = expected.map(|start| Bytes::from(format!("{start}{suffix}")));
+            assert_eq!(staging_key(key.as_bytes(), 7), expected, "{key}");
+        }
+    }
+
+    #[test]
+    fn the_longest_key_has_a_staging_key_within_the_limit() {
+        let key = format!("{{ada}}{}", "x".repeat(4091));
+        let staging_key = staging_key(key.as_bytes(), 7).expect("the key has a hash tag");
+        assert_eq!(check_key_size(staging_key.len()), Ok(()));
     }
 }

@@ -93,6 +93,9 @@ impl JsonLines {
             Line::Begin { format, .. } if format > FORMAT => Err(format!(
                 "format: is {format}, and this version reads {FORMAT}"
             )),
+            Line::Begin { .. } if self.in_export => Err(
+                "the export before this line is incomplete: it has no line of type end".to_owned(),
+            ),
             Line::Begin { .. } => {
                 self.in_export = true;
                 Ok(None)
@@ -304,6 +307,15 @@ mod tests {
             problem.unwrap(),
             "the export is incomplete: it has no line of type end"
         );
+    }
+
+    #[test]
+    fn a_complete_export_does_not_hide_an_incomplete_one_before_it() {
+        let begin = r#"{"type":"begin","format":1,"cluster_id":"","at_ms":0}"#;
+        let end = r#"{"type":"end"}"#;
+        let (entries, _) = read(format!("{begin}\n{begin}\n{end}").leak());
+        let problem = entries[0].1.as_ref().unwrap_err();
+        assert!(problem.contains("is incomplete"), "{problem}");
     }
 
     #[test]
