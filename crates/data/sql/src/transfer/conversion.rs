@@ -16,6 +16,8 @@ use crate::sqlite::{errors, introspection};
 use crate::storage::stored::new_generation;
 use crate::text::ddl::quoted;
 
+const BUILT_IN_COLLATIONS: [&str; 3] = ["BINARY", "NOCASE", "RTRIM"];
+
 /// Returns the contents of `image`, whose pages have `page_bytes`, as a new file without deleted
 /// data.
 pub(crate) fn convert(
@@ -37,6 +39,7 @@ pub(crate) fn convert(
         check_virtual_tables(&session)?;
         check_integrity(&session)?;
         check_values(&session, limits)?;
+        define_missing_collations(&session)?;
 
         let mut file = copy(&session, limits.page_bytes)?;
         // Some rows waste much space in smaller pages. If the file has become too large, it keeps
@@ -74,6 +77,29 @@ fn copy(session: &Session<'_>, page_bytes: usize) -> Result<Vec<u8>, Failure> {
         .serialize(MAIN_DB)
         .map(|file| file.to_vec())
         .map_err(|error| session.failure(&error))
+}
+
+/// Gives a meaning to the collations of the file's application, such as Android's LOCALIZED, for
+/// this connection only. The copy creates each table anew, which fails if a column names an unknown
+/// collation.
+///
+/// The order does not matter, since the copy never compares with it. The integrity check has run
+/// without these collations, and has refused the file if an index is sorted by one of them.
+fn define_missing_collations(session: &Session<'_>) -> Result<(), Failure> {
+    // The list also has the names that SQLite has met in the schema. Its rows are `seq, name`.
+    let names: Vec<String> = session.rows("PRAGMA collation_list", [], |row| row.get(1))?;
+    for name in names {
+        let is_built_in = BUILT_IN_COLLATIONS
+            .iter()
+            .any(|built_in| built_in.eq_ignore_ascii_case(&name));
+        if !is_built_in {
+            session
+                .connection()
+                .create_collation(name.as_str(), |one, other| one.cmp(other))
+                .map_err(|error| session.failure(&error))?;
+        }
+    }
+    Ok(())
 }
 
 /// Refuses a virtual table that no statement could have created here, before anything opens it.

@@ -607,3 +607,56 @@ fn an_import_replaces_nothing_and_goes_in_order() {
         .unwrap();
     assert_eq!(rows[0].rows, [[Cell::Integer(9000)]]);
 }
+
+/// Returns a file from an application that has a collation of its own, which sorts backwards.
+fn made_with_collation(sql: &str) -> Vec<u8> {
+    let (folder, connection) = opened(b"");
+    connection
+        .create_collation("backwards", |one, other| other.cmp(one))
+        .unwrap();
+    connection.execute_batch(sql).unwrap();
+    connection.close().unwrap();
+    std::fs::read(folder.path().join("exported.db")).unwrap()
+}
+
+#[test]
+fn a_column_may_name_an_unknown_collation_which_is_never_guessed() {
+    for encoding in ["UTF-8", "UTF-16le"] {
+        let mut shard = Shard::new();
+        let file = made_with_collation(&format!(
+            "PRAGMA encoding = '{encoding}';
+             CREATE TABLE t (a TEXT COLLATE backwards, b TEXT COLLATE nocase UNIQUE);
+             INSERT INTO t VALUES ('x', 'B'), ('y', 'a')"
+        ));
+        imported(&mut shard, &book(), &file, 1 << 20);
+
+        shard
+            .sql(&book(), "INSERT INTO t VALUES ('z', 'c')")
+            .unwrap();
+        let found = shard.query(&book(), "SELECT a FROM t ORDER BY b").unwrap();
+        assert_eq!(found.rows, [[text("y")], [text("x")], [text("z")]]);
+        let failure = shard
+            .query(&book(), "SELECT a FROM t ORDER BY a")
+            .unwrap_err();
+        assert!(failure.message.contains("no such collation"), "{failure}");
+    }
+}
+
+#[test]
+fn a_file_that_is_sorted_by_an_unknown_collation_is_refused() {
+    for schema in [
+        "CREATE TABLE t (a COLLATE backwards); CREATE INDEX i ON t (a)",
+        "CREATE TABLE t (a); CREATE INDEX i ON t (a COLLATE backwards)",
+        "CREATE TABLE t (a COLLATE backwards UNIQUE)",
+        "CREATE TABLE t (a COLLATE backwards PRIMARY KEY) WITHOUT ROWID",
+        "CREATE TABLE t (a COLLATE backwards); CREATE INDEX i ON t (length(a)) WHERE a > 'x'",
+    ] {
+        let file = made_with_collation(&format!("{schema}; INSERT INTO t VALUES ('x'), ('y')"));
+        let failure = Import::prepare(&file, &AMPLE).expect_err(schema);
+        assert_eq!(
+            failure.reason,
+            Reason::DatabaseInvalid,
+            "{schema}: {failure}"
+        );
+    }
+}
