@@ -51,7 +51,7 @@ async fn a_rollout_is_tried_pauses_after_its_canary_and_stops_at_a_failure() -> 
     assert_eq!((code, &canary["rollout"]["state"]), (0, &json!("paused")));
     let (_, old) = sql(
         &cirrus,
-        "query --all-users d",
+        "query --all-users d --mixed-versions",
         &["SELECT count(*) FROM sqlite_schema HAVING count(*) = 1"],
     )
     .await?;
@@ -198,5 +198,81 @@ async fn a_read_shows_the_random_values_that_a_migration_stores() -> TestResult 
         read["results"][0]["rows"][0][0].is_string()
             && read["results"][0]["rows"] == stored["results"][0]["rows"]
     );
+    Ok(())
+}
+
+/// Stores a version that multiplies each number by 100, and then demands that they are unique.
+async fn multiply_by_100(cirrus: &CommandLine, options: &str) -> Result<Value> {
+    let folder = tempfile::tempdir()?;
+    let file = folder.path().join("1-cents.sql");
+    std::fs::write(&file, "UPDATE t SET n = n * 100")?;
+    let words = format!("schema set d {options}");
+    let texts = [UNIQUE, "--migration", &file.to_string_lossy()];
+    let (code, report) = sql(cirrus, words.trim_end(), &texts).await?;
+    assert_eq!(code, 0, "{report}");
+    Ok(report)
+}
+
+/// Returns the exit status, and the sum of all users' numbers or else the error.
+async fn total(cirrus: &CommandLine, options: &str) -> Result<(i32, Value)> {
+    let words = format!("query --all-users d {options}");
+    let statements = ["SELECT n FROM t", "SELECT sum(n) FROM results"];
+    let (code, output) = sql(cirrus, words.trim_end(), &statements).await?;
+    if output.is_string() {
+        return Ok((code, output));
+    }
+    Ok((code, output["results"][0]["rows"][0][0].clone()))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_query_names_the_database_whose_upgrade_fails() -> TestResult {
+    let (_cluster, cirrus) = start(3).await?;
+    let duplicate = ["sql", "exec", "u1/d", "INSERT INTO t VALUES (1)"];
+    cirrus.json(&duplicate).await?;
+    multiply_by_100(&cirrus, "").await?;
+
+    // At first, the query meets the failure itself. After `migrate`, it finds its record.
+    for _ in 0..2 {
+        let (code, error) = total(&cirrus, "").await?;
+        let text = error.to_string();
+        let names_user = text.contains("SCHEMA_UPGRADE_FAILED") && text.contains("user u1");
+        assert!(code == 2 && names_user, "{code}: {text}");
+        assert_eq!(total(&cirrus, "--skip-failures").await?, (1, json!(500)));
+        assert_eq!(total(&cirrus, "--mixed-versions").await?, (0, json!(502)));
+        sql(&cirrus, "schema migrate d", &[]).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_query_does_not_add_up_the_two_versions_of_a_rollout() -> TestResult {
+    let (_cluster, cirrus) = start(20).await?;
+    let canary = multiply_by_100(&cirrus, "--canary 50").await?;
+    let upgraded = canary["rollout"]["upgraded"].as_u64();
+    assert!(matches!(upgraded, Some(1..20)), "{canary}");
+
+    let (code, error) = total(&cirrus, "").await?;
+    let names_versions = error.to_string().contains("of the schema, and others have");
+    assert!(code == 2 && names_versions, "{code}: {error}");
+    assert_eq!(total(&cirrus, "--skip-failures").await?.0, 1);
+    assert_eq!(total(&cirrus, "--mixed-versions").await?.0, 0);
+
+    sql(&cirrus, "schema rollout promote d", &[]).await?;
+    assert_eq!(total(&cirrus, "").await?, (0, json!(21_000)));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_query_reads_all_dbfiles_unless_it_names_one() -> TestResult {
+    let (_cluster, cirrus) = start(2).await?;
+    for database in ["u1/d", "u3/d"] {
+        let words = format!("exec {database} --dbfile 103");
+        let (code, output) = sql(&cirrus, &words, &["INSERT INTO t VALUES (10)"]).await?;
+        assert_eq!(code, 0, "{output}");
+    }
+
+    assert_eq!(total(&cirrus, "").await?, (0, json!(23)));
+    assert_eq!(total(&cirrus, "--dbfile 0").await?, (0, json!(3)));
+    assert_eq!(total(&cirrus, "--dbfile 103").await?, (0, json!(20)));
     Ok(())
 }

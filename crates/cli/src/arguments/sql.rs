@@ -87,9 +87,9 @@ pub(crate) struct QueryArguments {
     /// The user who owns the database, and the dbname. With --all-users, only the dbname.
     #[arg(value_name = "USER/DBNAME")]
     pub(crate) name: String,
-    /// The number of the dbfile that contains the database.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    pub(crate) dbfile: u32,
+    /// The number of the dbfile that contains the database. By default 0, or with --all-users, all.
+    #[arg(long, value_name = "N")]
+    pub(crate) dbfile: Option<u32>,
     /// One statement per argument.
     #[arg(required = true, value_name = "SQL")]
     pub(crate) statements: Vec<String>,
@@ -112,13 +112,17 @@ pub(crate) struct QueryArguments {
     /// Name the databases in which the statement fails, and go on. The exit status is then 1.
     #[arg(long, requires = "all_users")]
     pub(crate) skip_failures: bool,
+    /// Read the databases even if they have different versions of their schema, as during a rollout
+    /// or after a failed upgrade.
+    #[arg(long, requires = "all_users")]
+    pub(crate) mixed_versions: bool,
 }
 
 impl QueryArguments {
     pub(crate) fn database(&self) -> Result<SqlDatabase, String> {
         let arguments = DatabaseArguments {
             name: self.name.parse()?,
-            dbfile: self.dbfile,
+            dbfile: self.dbfile.unwrap_or_default(),
         };
         Ok(arguments.into())
     }

@@ -270,7 +270,7 @@ impl Databases {
 
     /// Runs read-only statements on committed state. `now_ms` is the time that `datetime('now')`
     /// returns. If the database has an older schema version, it is upgraded for this query only. If
-    /// that fails, the query reads the old version.
+    /// that fails, the query reads the old version, unless it has [`Request::requires_upgrade`].
     ///
     /// Fails like [`Databases::execute`], with `DATABASE_NOT_FOUND`, and with `SQL_READ_ONLY` if a
     /// statement writes.
@@ -363,6 +363,7 @@ impl Databases {
             cpu_ms,
         };
         let evaluated = match self.evaluate(reads, before, request, access, now_ms) {
+            Err(failure) if request.requires_upgrade => return Err(failure),
             Err(upgrade_failure) if upgrade_failure.reason == Reason::SchemaUpgradeFailed => {
                 let without_schema = Request {
                     schema: None,

@@ -42,6 +42,9 @@ pub struct Request<'a> {
     pub killed: &'a AtomicBool,
     /// What the caller can run on a [`PrivateCopy`](crate::PrivateCopy) instead.
     pub staging: Staging,
+    /// Whether a query fails if its database cannot be upgraded. By default, it reads the old
+    /// version, whose rows may have another meaning.
+    pub requires_upgrade: bool,
 }
 
 /// Work that is too large for a shard's executor, or for one log entry. A request that has such
@@ -71,6 +74,7 @@ impl<'a> Request<'a> {
             distinct_columns: false,
             killed: &NEVER_KILLED,
             staging: Staging::Nothing,
+            requires_upgrade: false,
         }
     }
 

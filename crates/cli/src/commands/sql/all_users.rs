@@ -85,5 +85,6 @@ fn request(arguments: QueryArguments) -> Result<SqlQueryAllRequest, CommandError
         summary,
         consistency: ReadConsistency::from(arguments.consistency).into(),
         skip_failures: arguments.skip_failures,
+        mixed_versions: arguments.mixed_versions,
     })
 }

@@ -1,6 +1,7 @@
 //! `Sql.QueryAll`: asks several shards at once for pages of results, and passes the rows on or sums
 //! them up.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,18 +16,17 @@ use cirrus_proto::internal::v1::{
     query_result,
 };
 use cirrus_proto::v1::{
-    SlotRange, SqlCell, SqlColumn, SqlDatabase, SqlQueryAllRequest, SqlQueryAllResponse, SqlResult,
-    sql_cell,
+    SlotRange, SqlCell, SqlDatabase, SqlQueryAllRequest, SqlQueryAllResponse, SqlResult, sql_cell,
 };
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_routing::ClusterView;
 use cirrus_sql::{DatabaseId, Statement, Summary};
-use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::column_sample::{ColumnSample, are_alike};
+use super::shape_sample::{Shape, ShapeSample};
 use super::{Messages, Stopping, messages_of};
 use crate::context::RequestContext;
 use crate::metering::Meter;
@@ -67,7 +67,8 @@ pub(crate) fn start(
     cluster.check_feature_level(feature_level::TRANSACTIONS)?;
     check_consistency(request.consistency)?;
     // Any valid user will do to check the dbfile and the dbname.
-    DatabaseId::new(request.dbfile, "user", request.dbname.clone()).check(cluster.sql_limits())?;
+    let dbfile = request.dbfile.unwrap_or_default();
+    DatabaseId::new(dbfile, "user", request.dbname.clone()).check(cluster.sql_limits())?;
     cirrus_kv::statements(request.statement.as_slice(), &shards.limits())?;
     // The summary runs on this node, so the shards do not get it.
     let is_script = false;
@@ -84,7 +85,11 @@ pub(crate) fn start(
     };
     let stopping = stopping.clone();
     tokio::spawn(async move {
-        let outcome = stopping.or(query.run()).await;
+        // A stream that just ends counts as complete, so even a panic must end it with a failure.
+        let outcome = AssertUnwindSafe(stopping.or(query.run()))
+            .catch_unwind()
+            .await
+            .unwrap_or_else(|_| Err(Failure::internal("the query has panicked")));
         drop(permit);
         if let Err(failure) = outcome {
             // If this fails, the client has left and needs no answer.
@@ -103,9 +108,9 @@ impl FleetQuery {
         }];
         let mut pages = FuturesUnordered::new();
         let pages_max = PAGES_PER_NODE * self.cluster.members().len().max(1);
-        let mut sample = ColumnSample::default();
-        // Empty until the sample has decided.
-        let mut columns = Vec::new();
+        let mut sample = ShapeSample::default();
+        // `None` until the sample has decided.
+        let mut shape: Option<Shape> = None;
         let mut table = None;
         let mut databases = 0;
         let mut done_slots = 0;
@@ -150,17 +155,17 @@ impl FleetQuery {
                 ..Default::default()
             };
 
-            // The first pages are held back until there are enough to choose the columns.
+            // The first pages are held back until there are enough to choose the shape.
             let has_failure = page.results.iter().any(|result| result.failure.is_some());
             let will_fail = has_failure && !self.request.skip_failures;
             let is_last = will_fail || (unread.is_empty() && pages.is_empty());
             sample.push(page.results);
-            if columns.is_empty() && !sample.is_full() && !is_last {
+            if shape.is_none() && !sample.is_full() && !is_last {
                 self.send(progress).await?;
                 continue;
             }
 
-            self.pass_on(&mut sample, &mut columns, &mut table, &progress)
+            self.pass_on(&mut sample, &mut shape, &mut table, &progress)
                 .await?;
         }
 
@@ -187,31 +192,33 @@ impl FleetQuery {
         Ok(Some(range))
     }
 
-    /// Sends one message for each page in the sample, after choosing the columns if there are none
+    /// Sends one message for each page in the sample, after choosing the shape if there is none
     /// yet. With a summary, the rows go into its table instead of the messages.
     async fn pass_on(
         &self,
-        sample: &mut ColumnSample,
-        columns: &mut Vec<SqlColumn>,
+        sample: &mut ShapeSample,
+        shape: &mut Option<Shape>,
         table: &mut Option<Summary>,
         progress: &SqlQueryAllResponse,
     ) -> Result<(), Failure> {
         // Only the first message after the choice has the columns.
         let mut unsent_columns = Vec::new();
-        if columns.is_empty() {
-            *columns = sample.usual_columns();
-            unsent_columns.clone_from(columns);
+        if shape.is_none()
+            && let Some(usual) = sample.usual_shape()
+        {
+            unsent_columns = usual.columns_with_user();
+            *shape = Some(usual);
         }
 
         for page in sample.take_pages() {
             let mut message = progress.clone();
             message.columns.append(&mut unsent_columns);
             for result in page {
-                self.add(result, columns, &mut message)?;
+                self.add(result, shape.as_ref(), &mut message)?;
             }
 
             if let Some(summary) = &self.summary
-                && !columns.is_empty()
+                && shape.is_some()
             {
                 let collected = self.collect(table.take(), summary.clone(), &mut message);
                 *table = Some(collected.await?);
@@ -284,33 +291,34 @@ impl FleetQuery {
     }
 
     /// Adds one database's rows to a message, each with its user in front. If the database has
-    /// failed or has other columns, fails too, unless the request skips failures.
+    /// failed or has another shape, fails too, unless the request skips failures.
     fn add(
         &self,
         of_user: SqlUserResult,
-        columns: &[SqlColumn],
+        shape: Option<&Shape>,
         message: &mut SqlQueryAllResponse,
     ) -> Result<(), Failure> {
+        let failure = match (&of_user.failure, shape) {
+            (Some(failure), _) => Some(Failure::from(failure.clone())),
+            (None, Some(shape)) => shape.check(&of_user).err(),
+            (None, None) => Some(Failure::internal("a database has no result and no failure")),
+        };
         let user = of_user.user;
         let result = of_user.result.unwrap_or_default();
 
-        // The first of `columns` is the user, which the database does not return.
-        let expected_columns = columns.get(1..).unwrap_or_default();
-        let failure = match of_user.failure {
-            Some(failure) => Some(Failure::from(failure)),
-            None if are_alike(expected_columns, &result.columns) => None,
-            None => Some(Failure::new(
-                Reason::SqlInvalid,
-                "the columns differ from those in other databases",
-            )),
-        };
         if let Some(failure) = failure {
             let name = user.escape_ascii();
+            let dbfile = of_user.dbfile;
+            let message_for_people = match dbfile {
+                0 => format!("user {name}: {}", failure.message),
+                _ => format!("user {name}, dbfile {dbfile}: {}", failure.message),
+            };
             let failure = Failure {
-                message: format!("user {name}: {}", failure.message),
+                message: message_for_people,
                 ..failure
             }
-            .with("user", name);
+            .with("user", name)
+            .with("dbfile", dbfile);
             if !self.request.skip_failures {
                 return Err(failure);
             }

@@ -1,12 +1,12 @@
 //! Requests that are answered by a stream, or arrive as one.
 
 pub(crate) mod changes;
-mod column_sample;
 pub(crate) mod databases;
 pub(crate) mod fleet;
 pub(crate) mod import;
 pub(crate) mod logs;
 pub(crate) mod migration;
+mod shape_sample;
 pub(crate) mod verification;
 
 use cirrus_proto::Failure;

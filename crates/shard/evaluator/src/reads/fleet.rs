@@ -8,12 +8,12 @@ use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::{ShardHead, View, named_database};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
-    SqlShardQuery, SqlShardQueryResult, SqlTryUpgrade, SqlUserResult, StoredSchema,
+    SqlListRange, SqlShardQuery, SqlShardQueryResult, SqlTryUpgrade, SqlUserResult, StoredSchema,
 };
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::SqlUpgradeTrial;
+use cirrus_proto::v1::{SqlQueryAllRequest, SqlUpgradeTrial};
 use cirrus_replication::{OwnedSnapshot, Shard};
-use cirrus_sql::{Databases, ListFilter, PrivateCopy, Request, Schema};
+use cirrus_sql::{DatabaseInfo, Databases, ListFilter, PrivateCopy, Request, Schema};
 use cirrus_storage::ShardState;
 use prost::Message as _;
 use tokio::time::Instant;
@@ -27,7 +27,7 @@ const PAGE_TIME: Duration = Duration::from_millis(20);
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Runs a statement on the next databases of a dbname, until the page is full. A database's failure
-/// is part of the answer.
+/// is part of the answer. None is left out: one that is being imported or removed fails, too.
 pub(super) fn query_page(
     page: &SqlShardQuery,
     view: &dyn View,
@@ -39,11 +39,24 @@ pub(super) fn query_page(
     let (Some(request), Some(range)) = (&page.request, &page.range) else {
         return Err(Failure::invalid_field("request", "must be set"));
     };
-    let statements = statements(request.statement.as_slice(), false)?;
     let schema = catalog.schema(&request.dbname, head.catalog_index, CATALOG_WAIT, &limits)?;
+    let schema = schema.as_deref();
+    query_range(request, range, view, head.clock_ms, schema, limits, killed)
+}
 
+/// Does the work of [`query_page`], once the schema is known.
+fn query_range(
+    request: &SqlQueryAllRequest,
+    range: &SqlListRange,
+    view: &dyn View,
+    now_ms: u64,
+    schema: Option<&Schema>,
+    limits: SqlLimits,
+    killed: &AtomicBool,
+) -> Result<SqlShardQueryResult, Failure> {
+    let statements = statements(request.statement.as_slice(), false)?;
     let filter = ListFilter {
-        dbfile: Some(request.dbfile),
+        dbfile: request.dbfile,
         dbname: Some(request.dbname.clone()),
         slots: range.slots,
         ..Default::default()
@@ -69,25 +82,29 @@ pub(super) fn query_page(
     let began = Instant::now();
     let mut bytes = 0;
     for info in &listed.databases {
-        if info.busy {
-            continue;
-        }
-
         let id = &info.id;
         let query = Request {
-            schema: schema.as_deref(),
+            schema,
             killed,
+            requires_upgrade: !request.mixed_versions,
             ..Request::new(id, &statements)
         };
-        let (result, failure) = match databases.query(view, head.clock_ms, query) {
+        let (result, failure) = match databases.query(view, now_ms, query) {
             // There is only one statement, and so one result.
             Ok(result_sets) => (results(result_sets).pop(), None),
             Err(failure) => (None, Some(failure.into())),
         };
+        let schema_version = if request.mixed_versions {
+            0
+        } else {
+            version_after_upgrade(info, schema)
+        };
         let of_user = SqlUserResult {
             user: id.user.clone(),
+            dbfile: id.dbfile,
             result,
             failure,
+            schema_version,
         };
         bytes += of_user.encoded_len();
         answer.results.push(of_user);
@@ -98,6 +115,12 @@ pub(super) fn query_page(
         }
     }
     Ok(answer)
+}
+
+/// Returns the version at which a query reads a database whose upgrade succeeds. A database that a
+/// rollout has reached is ahead of the schema that requests use.
+fn version_after_upgrade(info: &DatabaseInfo, schema: Option<&Schema>) -> u64 {
+    info.schema_version.max(schema.map_or(0, Schema::version))
 }
 
 /// Fails a whole page if one of its databases has met a damaged block that another replica may
@@ -145,4 +168,54 @@ pub(super) fn try_upgrade(
         took_ms,
         failure,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use cirrus_kv::MemoryShard;
+    use cirrus_proto::Reason;
+    use cirrus_proto::v1::SqlStatement;
+    use cirrus_sql::{DatabaseId, ImportPart};
+
+    use super::*;
+
+    #[test]
+    fn a_database_that_is_being_imported_is_a_failure_and_no_gap() {
+        let limits = SqlLimits::DEFAULT;
+        let mut shard = MemoryShard::default();
+        let mut databases = Databases::new(limits).unwrap();
+        let id = DatabaseId::new(0, "ada", "notes");
+        let first_of_two_parts = ImportPart {
+            token: 1,
+            page_bytes: 1024,
+            page_count: 2,
+            first_page: 1,
+            pages: vec![1; 1024].into(),
+            schema_version: 0,
+            migration: 0,
+        };
+        shard
+            .try_run(|transaction| databases.import(transaction, &id, &first_of_two_parts))
+            .unwrap();
+
+        let statement = SqlStatement {
+            sql: "SELECT 1".to_owned(),
+            ..Default::default()
+        };
+        let request = SqlQueryAllRequest {
+            dbname: "notes".to_owned(),
+            statement: Some(statement),
+            ..Default::default()
+        };
+        let range = SqlListRange::default();
+        let killed = AtomicBool::new(false);
+        let page = query_range(&request, &range, &shard.view, 0, None, limits, &killed).unwrap();
+
+        let [of_ada] = &page.results[..] else {
+            panic!("{page:?}")
+        };
+        let failure = Failure::from(of_ada.failure.clone().unwrap());
+        assert_eq!(failure.reason, Reason::DatabaseBusy);
+    }
 }

@@ -206,6 +206,8 @@ async fn count_databases(client: &Client) -> Result<usize> {
     let request = SqlQueryAllRequest {
         dbname: DBNAME.to_owned(),
         statement: Some(statement),
+        // A rollout is nearly always under way.
+        mixed_versions: true,
         ..Default::default()
     };
 
