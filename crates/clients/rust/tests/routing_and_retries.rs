@@ -293,6 +293,25 @@ async fn an_unknown_outcome_is_not_forgotten_when_a_later_attempt_fails_plainly(
     assert!(error.outcome_unknown);
 }
 
+#[tokio::test]
+async fn a_change_without_a_request_id_is_retried_and_keeps_its_unknown_outcome() {
+    for dry_run in [false, true] {
+        let node = FakeNode::start();
+        form_cluster(&[&node], 0);
+        let client = Client::connect(config(&[&node])).await.unwrap();
+        refuse(&node, Reason::OutcomeUnknown, 1);
+        refuse(&node, Reason::ChangeRefused, 1);
+
+        let request = v1::DrainNodeRequest {
+            dry_run,
+            ..Default::default()
+        };
+        let error = client.admin().drain_node(request).await.unwrap_err();
+        assert_eq!(error.reason(), Some(Reason::ChangeRefused));
+        assert_eq!(error.outcome_unknown, !dry_run);
+    }
+}
+
 /// Makes a node refuse this many requests.
 fn refuse(node: &FakeNode, reason: Reason, count: usize) {
     for _ in 0..count {

@@ -24,7 +24,7 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::records::Records;
-use crate::rotation::KeyRings;
+use crate::rotation::{KeyRings, after_change};
 
 const USERS_MAX: usize = 1000;
 const DELETIONS_AT_ONCE: usize = 500;
@@ -67,7 +67,8 @@ impl Erasure {
     /// Destroys users' keys, and deletes their entries. This takes as long as reading their shards.
     ///
     /// # Errors
-    /// INVALID_FIELD; CHANGE_REFUSED if the cluster does not encrypt; those of commands.
+    /// INVALID_FIELD; CHANGE_REFUSED if the cluster does not encrypt; those of commands. Once the
+    /// keys may have been destroyed, only OUTCOME_UNKNOWN.
     pub async fn erase_users(
         &self,
         request: EraseUsersRequest,
@@ -95,15 +96,10 @@ impl Erasure {
             abandoned_keys: status.abandoned_keys,
             ..Default::default()
         };
+        let done = "the keys are destroyed, but not all names are deleted";
         self.remove_names(&users, &mut response)
             .await
-            .map_err(|failure| {
-                let message = format!(
-                    "the keys are destroyed, but not all names are deleted: repeat the command. {}",
-                    failure.message
-                );
-                Failure { message, ..failure }
-            })?;
+            .map_err(|failure| after_change(done, failure))?;
         Ok(response)
     }
 

@@ -35,6 +35,14 @@ pub(crate) fn add_erasures(
     }
 }
 
+/// Converts the failure of a step that follows a change. Its own reason would mostly tell the
+/// client that the request has had no effect, so that moves to the metadata `cause`. `done` says
+/// what has happened.
+pub(crate) fn after_change(done: &str, failure: Failure) -> Failure {
+    let message = format!("{done}: repeat the command. {}", failure.message);
+    Failure::new(Reason::OutcomeUnknown, message).with("cause", failure.reason.as_str())
+}
+
 /// Serves the requests that give all nodes a new version of the key ring.
 pub struct KeyRings {
     evaluators: Arc<Evaluators>,
@@ -59,7 +67,7 @@ impl KeyRings {
     }
 
     /// Stores a new version of the record, with the erasures that `erase` adds, and waits for the
-    /// nodes' files.
+    /// nodes' files. Once the catalog has the version, every failure is OUTCOME_UNKNOWN.
     pub(crate) async fn next_key_ring(
         &self,
         erase: impl Fn(&mut StoredEncryption),
@@ -92,6 +100,18 @@ impl KeyRings {
         };
         self.nodes.require_everywhere(fence, deadline).await?;
 
+        let done = "the old keys are being destroyed, but it is not known which nodes have done so";
+        self.await_key_rings(version, index)
+            .await
+            .map_err(|failure| after_change(done, failure))
+    }
+
+    /// Waits until the nodes have a version of the key ring, which the catalog has at `index`.
+    async fn await_key_rings(
+        &self,
+        version: u64,
+        index: u64,
+    ) -> Result<GetSecurityStatusResponse, Failure> {
         let deadline = Instant::now() + REQUEST_TIMEOUT / 2;
         let mut status = self
             .nodes
@@ -213,5 +233,21 @@ impl KeyRings {
         Ok(ForgetClusterKeyResponse {
             status: Some(self.nodes.status_when(index, deadline, |_| true).await?),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cirrus_proto::Advice;
+
+    use super::*;
+
+    #[test]
+    fn no_failure_after_a_change_says_that_nothing_has_happened() {
+        for reason in Reason::ALL {
+            let failure = after_change("the keys are destroyed", Failure::new(*reason, "no"));
+            assert_eq!(failure.advice(), Advice::OutcomeUnknown);
+            assert_eq!(failure.metadata["cause"], reason.as_str());
+        }
     }
 }

@@ -197,7 +197,9 @@ impl RawClient {
     ) -> Result<R::Response, ClientError> {
         // The ticket keeps a new id from being acknowledged until this function returns.
         let mut ticket = None;
+        let is_idempotent_write = request.is_idempotent_write();
         let kind = match request.request_id() {
+            None if is_idempotent_write => RequestKind::IdempotentWrite,
             None => RequestKind::Read,
             Some(Some(_callers_id)) => RequestKind::WriteWithId,
             Some(empty_field) => match &self.shared.request_ids {
@@ -324,7 +326,7 @@ impl RawClient {
         let decision = retry.decide(&cause);
         let pause = retry.backoff.pause(&cause);
         if decision == Decision::GiveUp || Instant::now() + pause + ATTEMPT_MIN >= retry.deadline {
-            return Err(retry.final_error(cause, node));
+            return Err(retry.final_error(cause, node.address()));
         }
 
         // No node may be ready, for example while another shard has no leader. A slow request must
@@ -356,7 +358,7 @@ impl RawClient {
             tokio::time::sleep(pause).await;
         }
         if !self.wait_for_budget(retry, &cause).await {
-            return Err(retry.final_error(cause, node));
+            return Err(retry.final_error(cause, node.address()));
         }
         Ok(match decision {
             Decision::Elsewhere => router.choose(route, Some(node)),
@@ -381,6 +383,7 @@ impl RawClient {
 #[derive(Clone, Copy)]
 enum RequestKind {
     Read,
+    IdempotentWrite,
     WriteWithId,
     WriteWithoutId,
 }
@@ -388,8 +391,8 @@ enum RequestKind {
 /// The state of one request's attempts.
 pub(crate) struct Retry {
     mutates: bool,
-    /// Whether the request can safely be sent twice. True for reads, and for writes with a request
-    /// id.
+    /// Whether the request can safely be sent twice. True for reads, and for writes that are
+    /// idempotent or have a request id.
     resendable: bool,
     pub(crate) deadline: Instant,
     /// How long the next attempt waits for a node that is not ready.
@@ -430,14 +433,49 @@ impl Retry {
         decide(cause, self.resendable)
     }
 
-    /// Returns the error for the caller, after the last attempt has failed on `node`.
-    fn final_error(&mut self, last_cause: AttemptError, node: &Node) -> ClientError {
-        let cause = match self.refusal.take() {
-            // The last attempt gets what is left of the time, which may be a few milliseconds. That
-            // it ran out says less than the refusal.
-            Some(refusal) if last_cause.is_timeout() && !self.outcome_unknown => refusal,
-            _ => last_cause,
+    /// Returns the error for the caller, after the last attempt has failed on a node.
+    fn final_error(&mut self, last_cause: AttemptError, address: &str) -> ClientError {
+        // The last attempt gets what is left of the time, which may be a few milliseconds. That it
+        // ran out says less than the refusal before it.
+        let refusal = self.refusal.take().filter(|_| last_cause.is_timeout());
+        let Some(refusal) = refusal else {
+            return last_cause.into_error(address, self.outcome_unknown);
         };
-        cause.into_error(node.address(), self.outcome_unknown)
+        let refused = refusal.into_error(address, self.outcome_unknown);
+        if !self.outcome_unknown {
+            return refused;
+        }
+
+        // The refusal's reason would say that nothing has happened, so only its text is passed on.
+        let mut error = last_cause.into_error(address, self.outcome_unknown);
+        error.message += &format!("; the attempt before was refused: {}", refused.message);
+        error
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cirrus_proto::Failure;
+
+    use super::*;
+
+    #[test]
+    fn a_write_whose_last_attempt_runs_out_of_time_still_says_why_it_was_refused() {
+        let refusal = Failure::new(Reason::ArchiveUnavailable, "check the mount");
+        let mut retry = Retry {
+            mutates: true,
+            resendable: true,
+            deadline: Instant::now(),
+            patience: Duration::ZERO,
+            backoff: Backoff::new(ATTEMPT_MIN, ATTEMPT_MIN),
+            outcome_unknown: true,
+            id_renewed: false,
+            refusal: Some(AttemptError::Failed(refusal)),
+        };
+
+        let error = retry.final_error(AttemptError::TimedOut(ATTEMPT_MIN), "node:1");
+
+        assert!(error.outcome_unknown && error.failure.is_none());
+        assert!(error.message.ends_with("check the mount"), "{error}");
     }
 }

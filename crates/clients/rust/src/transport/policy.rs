@@ -3,7 +3,7 @@
 //!
 //! "Elsewhere" means on another node. The advice comes from [`Failure::advice`].
 //!
-//! | attempt ended with | reads, and writes with a request id | writes without one |
+//! | attempt ended with | reads, idempotent writes, and those with a request id | other writes |
 //! | --- | --- | --- |
 //! | never sent (connect failed, stream refused) | elsewhere | elsewhere |
 //! | sent, but the node is silent or not ready, or the connection broke | elsewhere | give up, outcome unknown |

@@ -46,8 +46,37 @@ pub trait UnaryRequest: prost::Message + Clone + 'static {
     const IS_SLOW: bool = false;
     /// Returns where the request should go.
     fn route(&self) -> Route<'_>;
-    /// Returns the field for the request id, or `None` for reads.
+    /// Returns the field for the request id, or `None` if the request has none.
     fn request_id(&mut self) -> Option<&mut Option<RequestId>>;
+    /// Whether the request changes something, but needs no id, since it can safely be repeated. It
+    /// is retried like a read, but its error says if an attempt may have taken effect.
+    fn is_idempotent_write(&self) -> bool {
+        false
+    }
+}
+
+/// Declares a request that has no id. `writes` says whether a given one changes something.
+macro_rules! idempotent {
+    (
+        $request:ty => $response:ty, $path:literal,
+        route: $route:expr, is_slow: $is_slow:literal, writes: $writes:expr
+    ) => {
+        impl UnaryRequest for $request {
+            type Response = $response;
+            const PATH: &'static str = $path;
+            const IS_SLOW: bool = $is_slow;
+            fn route(&self) -> Route<'_> {
+                $route
+            }
+            fn request_id(&mut self) -> Option<&mut Option<RequestId>> {
+                None
+            }
+            fn is_idempotent_write(&self) -> bool {
+                let writes: fn(&$request) -> bool = $writes;
+                writes(self)
+            }
+        }
+    };
 }
 
 macro_rules! unary {
@@ -131,42 +160,49 @@ unary!(slow v1::TestLibraryRequest => v1::TestLibraryResponse, "/cirrus.v1.Proce
 unary!(read StatusRequest => StatusResponse, "/cirrus.v1.Cluster/Status", |_| Route::Any);
 unary!(read v1::GetMetricsRequest => v1::GetMetricsResponse,
     "/cirrus.v1.Cluster/GetMetrics", |_| Route::Any);
-// Changes to the cluster count as reads, since repeating one changes nothing more.
-unary!(read v1::AddNodeRequest => v1::AddNodeResponse,
-    "/cirrus.v1.Cluster/AddNode", |_| Route::Catalog);
-unary!(read v1::DrainNodeRequest => v1::DrainNodeResponse,
-    "/cirrus.v1.Cluster/DrainNode", |_| Route::Catalog);
-unary!(read v1::RemoveNodeRequest => v1::RemoveNodeResponse,
-    "/cirrus.v1.Cluster/RemoveNode", |_| Route::Catalog);
+idempotent!(v1::AddNodeRequest => v1::AddNodeResponse, "/cirrus.v1.Cluster/AddNode",
+    route: Route::Catalog, is_slow: false, writes: |request| !request.dry_run);
+idempotent!(v1::DrainNodeRequest => v1::DrainNodeResponse, "/cirrus.v1.Cluster/DrainNode",
+    route: Route::Catalog, is_slow: false, writes: |request| !request.dry_run);
+idempotent!(v1::RemoveNodeRequest => v1::RemoveNodeResponse, "/cirrus.v1.Cluster/RemoveNode",
+    route: Route::Catalog, is_slow: false, writes: |request| !request.dry_run);
 unary!(read v1::GetPlanRequest => v1::GetPlanResponse,
     "/cirrus.v1.Cluster/GetPlan", |_| Route::Catalog);
-unary!(read v1::SplitShardsRequest => v1::SplitShardsResponse,
-    "/cirrus.v1.Cluster/SplitShards", |_| Route::Catalog);
-unary!(read v1::PauseMovesRequest => v1::PauseMovesResponse,
-    "/cirrus.v1.Cluster/PauseMoves", |_| Route::Catalog);
+idempotent!(v1::SplitShardsRequest => v1::SplitShardsResponse, "/cirrus.v1.Cluster/SplitShards",
+    route: Route::Catalog, is_slow: false, writes: |request| !request.dry_run);
+idempotent!(v1::PauseMovesRequest => v1::PauseMovesResponse, "/cirrus.v1.Cluster/PauseMoves",
+    route: Route::Catalog, is_slow: false, writes: |_| true);
 unary!(read v1::ListEventsRequest => v1::ListEventsResponse,
     "/cirrus.v1.Cluster/ListEvents", |_| Route::Catalog);
 unary!(read v1::GetSettingsRequest => v1::GetSettingsResponse,
     "/cirrus.v1.Cluster/GetSettings", |_| Route::Catalog);
-unary!(read v1::ChangeSettingsRequest => v1::ChangeSettingsResponse,
-    "/cirrus.v1.Cluster/ChangeSettings", |_| Route::Catalog);
-unary!(read v1::LiftQuarantineRequest => v1::LiftQuarantineResponse,
-    "/cirrus.v1.Cluster/LiftQuarantine", |_| Route::Any);
-unary!(read v1::FinalizeUpgradeRequest => v1::FinalizeUpgradeResponse,
-    "/cirrus.v1.Cluster/FinalizeUpgrade", |_| Route::Catalog);
-unary!(slow v1::InitClusterRequest => v1::InitClusterResponse, "/cirrus.v1.Cluster/InitCluster");
-unary!(slow v1::RecoverRequest => v1::RecoverResponse, "/cirrus.v1.Cluster/Recover");
-unary!(slow v1::CreateBackupRequest => v1::CreateBackupResponse, "/cirrus.v1.Backups/CreateBackup");
+idempotent!(v1::ChangeSettingsRequest => v1::ChangeSettingsResponse,
+    "/cirrus.v1.Cluster/ChangeSettings",
+    route: Route::Catalog, is_slow: false, writes: |_| true);
+idempotent!(v1::LiftQuarantineRequest => v1::LiftQuarantineResponse,
+    "/cirrus.v1.Cluster/LiftQuarantine",
+    route: Route::Any, is_slow: false, writes: |_| true);
+idempotent!(v1::FinalizeUpgradeRequest => v1::FinalizeUpgradeResponse,
+    "/cirrus.v1.Cluster/FinalizeUpgrade",
+    route: Route::Catalog, is_slow: false, writes: |_| true);
+idempotent!(v1::InitClusterRequest => v1::InitClusterResponse, "/cirrus.v1.Cluster/InitCluster",
+    route: Route::Any, is_slow: true, writes: |_| true);
+idempotent!(v1::RecoverRequest => v1::RecoverResponse, "/cirrus.v1.Cluster/Recover",
+    route: Route::Any, is_slow: true, writes: |request| request.accept_data_loss);
+idempotent!(v1::CreateBackupRequest => v1::CreateBackupResponse, "/cirrus.v1.Backups/CreateBackup",
+    route: Route::Any, is_slow: true, writes: |_| true);
 unary!(slow v1::GetBackupStatusRequest => v1::GetBackupStatusResponse,
     "/cirrus.v1.Backups/GetBackupStatus");
-unary!(read v1::ScheduleBackupsRequest => v1::ScheduleBackupsResponse,
-    "/cirrus.v1.Backups/ScheduleBackups", |_| Route::Catalog);
-unary!(read v1::StopBackupsRequest => v1::StopBackupsResponse,
-    "/cirrus.v1.Backups/StopBackups", |_| Route::Catalog);
+idempotent!(v1::ScheduleBackupsRequest => v1::ScheduleBackupsResponse,
+    "/cirrus.v1.Backups/ScheduleBackups",
+    route: Route::Catalog, is_slow: false, writes: |_| true);
+idempotent!(v1::StopBackupsRequest => v1::StopBackupsResponse, "/cirrus.v1.Backups/StopBackups",
+    route: Route::Catalog, is_slow: false, writes: |_| true);
 unary!(slow v1::HistoryGetRequest => v1::HistoryGetResponse, "/cirrus.v1.History/Get");
 unary!(slow v1::HistoryQueryRequest => v1::HistoryQueryResponse, "/cirrus.v1.History/Query");
 unary!(slow v1::GetAccessRequest => v1::GetAccessResponse, "/cirrus.v1.Access/GetAccess");
-unary!(slow v1::ChangeAccessRequest => v1::ChangeAccessResponse, "/cirrus.v1.Access/ChangeAccess");
+idempotent!(v1::ChangeAccessRequest => v1::ChangeAccessResponse, "/cirrus.v1.Access/ChangeAccess",
+    route: Route::Any, is_slow: true, writes: |_| true);
 unary!(slow v1::CreateTokenRequest => v1::CreateTokenResponse, "/cirrus.v1.Access/CreateToken");
 unary!(slow v1::TestAccessRequest => v1::TestAccessResponse, "/cirrus.v1.Access/TestAccess");
 unary!(slow v1::GetUsageRequest => v1::GetUsageResponse, "/cirrus.v1.Access/GetUsage");
@@ -176,13 +212,17 @@ unary!(slow v1::InviteNodeRequest => v1::InviteNodeResponse, "/cirrus.v1.Securit
 unary!(slow v1::EnrollRequest => v1::EnrollResponse, "/cirrus.v1.Security/Enroll");
 unary!(slow v1::IssueCertificateRequest => v1::IssueCertificateResponse,
     "/cirrus.v1.Security/IssueCertificate");
-unary!(slow v1::RotateAuthorityRequest => v1::RotateAuthorityResponse,
-    "/cirrus.v1.Security/RotateAuthority");
-unary!(slow v1::RotateClusterKeysRequest => v1::RotateClusterKeysResponse,
-    "/cirrus.v1.Security/RotateClusterKeys");
-unary!(slow v1::ForgetClusterKeyRequest => v1::ForgetClusterKeyResponse,
-    "/cirrus.v1.Security/ForgetClusterKey");
-unary!(slow v1::EraseUsersRequest => v1::EraseUsersResponse, "/cirrus.v1.Security/EraseUsers");
+idempotent!(v1::RotateAuthorityRequest => v1::RotateAuthorityResponse,
+    "/cirrus.v1.Security/RotateAuthority",
+    route: Route::Any, is_slow: true, writes: |_| true);
+idempotent!(v1::RotateClusterKeysRequest => v1::RotateClusterKeysResponse,
+    "/cirrus.v1.Security/RotateClusterKeys",
+    route: Route::Any, is_slow: true, writes: |_| true);
+idempotent!(v1::ForgetClusterKeyRequest => v1::ForgetClusterKeyResponse,
+    "/cirrus.v1.Security/ForgetClusterKey",
+    route: Route::Any, is_slow: true, writes: |_| true);
+idempotent!(v1::EraseUsersRequest => v1::EraseUsersResponse, "/cirrus.v1.Security/EraseUsers",
+    route: Route::Any, is_slow: true, writes: |_| true);
 unary!(write SqlExecuteRequest => SqlExecuteResponse,
     "/cirrus.v1.Sql/Execute", |request| user(request.database.as_ref()));
 // A statement may wait for a lock, and an attempt that is given up would end its transaction.

@@ -330,7 +330,7 @@ impl Cluster for Service {
     }
 
     async fn drain_node(&self, _: Request<v1::DrainNodeRequest>) -> Answer<v1::DrainNodeResponse> {
-        Err(Status::unimplemented("not part of these tests"))
+        self.play(v1::DrainNodeResponse::default()).await
     }
 
     async fn remove_node(

@@ -102,8 +102,10 @@ async fn change_keys(client: &Client, ledger: &Ledger) {
     let request = EraseUsersRequest {
         users: vec![name_of(user).into()],
     };
-    if client.admin().erase_users(request).await.is_ok() {
-        ledger.acknowledge_erasure(user);
+    match client.admin().erase_users(request).await {
+        Ok(_) => ledger.acknowledge_erasure(user),
+        Err(error) if error.outcome_unknown => {}
+        Err(_) => ledger.refuse_erasure(user),
     }
 }
 

@@ -91,6 +91,11 @@ impl Ledger {
         metrics::counter!("operator_erasures").increment(1);
     }
 
+    /// Notes that an erasure has failed without an effect, so the user must still have all data.
+    pub(super) fn refuse_erasure(&self, user: usize) {
+        self.0.borrow_mut()[user].erasure = None;
+    }
+
     /// Writes until the faults have ended.
     pub(super) async fn run(self, client: Client, site: Site) -> Result<()> {
         while site.goes_on(1000).await {
