@@ -247,6 +247,11 @@ pub(crate) enum Command {
         /// Go on with the surviving replicas, although they may lack acknowledged writes.
         #[arg(long)]
         accept_data_loss: bool,
+        /// Change nothing, and list again the transactions of which a recovery has lost a part.
+        /// TIME is when the loss began. The exit status is 1 if the list may be incomplete.
+        #[arg(long, value_name = "TIME", value_parser = crate::moments::parse)]
+        #[arg(conflicts_with = "accept_data_loss")]
+        list_torn_since: Option<u64>,
     },
     /// Print a key's value; exit 1 if there is none.
     Get(GetArgs),

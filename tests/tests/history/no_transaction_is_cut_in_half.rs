@@ -644,5 +644,12 @@ async fn a_recovery_names_the_transactions_of_which_it_loses_one_side() -> TestR
         balances(&cluster.client(true).await?, &[ada, bob, amy, ben], None).await?,
         [-1, 11, 0, -100]
     );
+
+    // The operator has lost the list, and asks for it again.
+    let since = torn["lost_since_ms"].to_string();
+    let again = cirrus
+        .json(&["recover", "--list-torn-since", &since])
+        .await?;
+    assert_eq!(&again["torn"], torn);
     Ok(())
 }

@@ -48,8 +48,13 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::ForkUser(arguments) => on_one_thread(history::users::fork(&global, arguments)),
         Command::Doctor { directory } => doctor::run(global.output, &directory),
         Command::Recover {
+            list_torn_since: Some(since_ms),
+            ..
+        } => on_one_thread(recover::list_torn(&global, since_ms)),
+        Command::Recover {
             lost,
             accept_data_loss,
+            list_torn_since: None,
         } => on_one_thread(recover::run(&global, lost, accept_data_loss)),
         Command::Watch(arguments) => on_one_thread(history::watch::run(&global, arguments)),
         Command::Export => on_one_thread(export::run(&global)),

@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_client::v1::{
-    RecoverRequest, RecoverResponse, RequestId, ShardRecovery, TornTransaction, TornTransactions,
+    ListTornTransactions, RecoverRequest, RecoverResponse, RequestId, ShardRecovery, TornTransaction, TornTransactions,
 };
+use cirrus_client::Client;
 use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::counted;
 use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global};
-use crate::failure::Outcome;
-use crate::output::{self, cell, time_with_ms};
+use crate::failure::{CommandError, Outcome};
+use crate::output::{self, shell_cell, time_with_ms};
 
 /// A recovery waits for several elections.
 const TIMEOUT_MIN: Duration = Duration::from_secs(60);
@@ -30,16 +31,16 @@ pub(super) async fn run(
     lost_node_ids: Vec<u64>,
     accept_data_loss: bool,
 ) -> Outcome {
-    let client = global.client().await?;
+    let client = connect(global).await?;
     let request = RecoverRequest {
         lost_node_ids,
         accept_data_loss,
+        list_torn: None,
     };
-    let answer = client
-        .with_timeout(client.timeout().max(TIMEOUT_MIN))
-        .admin()
-        .recover_cluster(request)
-        .await?;
+    let mut answer = client.admin().recover_cluster(request).await?;
+    if let Some(torn) = &mut answer.torn {
+        add_later_pages(&client, torn).await;
+    }
 
     let mode = if accept_data_loss {
         Mode::Recovery
@@ -51,6 +52,63 @@ pub(super) async fn run(
         Format::Table => print(&answer, mode)?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Lists the torn transactions again. The exit status is 1 if there may be others.
+pub(super) async fn list_torn(global: &Global, lost_since_ms: u64) -> Outcome {
+    let client = connect(global).await?;
+    let first_page = ListTornTransactions {
+        lost_since_ms,
+        ..Default::default()
+    };
+    let mut torn = fetch_page(&client, first_page).await?;
+    add_later_pages(&client, &mut torn).await;
+
+    match global.output {
+        Format::Json => output::json(&json!({ "torn": torn_object(&torn) }))?,
+        Format::Table => output::line(torn_lines(&torn).join("\n"))?,
+    }
+    Ok(if torn.problem.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
+}
+
+async fn connect(global: &Global) -> Result<Client, CommandError> {
+    let client = global.client().await?;
+    Ok(client.with_timeout(client.timeout().max(TIMEOUT_MIN)))
+}
+
+async fn fetch_page(
+    client: &Client,
+    page: ListTornTransactions,
+) -> Result<TornTransactions, CommandError> {
+    let request = RecoverRequest {
+        list_torn: Some(page),
+        ..Default::default()
+    };
+    let answer = client.admin().recover_cluster(request).await?;
+    answer.torn.ok_or_else(|| {
+        CommandError::local("the node has not searched the logs: it runs an older version")
+    })
+}
+
+/// Completes a list from its first page. A failure becomes the list's problem, since the operator
+/// must still learn that the recovery is complete, and which users are known so far.
+async fn add_later_pages(client: &Client, torn: &mut TornTransactions) {
+    while let Some(page) = torn.next_page.take() {
+        match fetch_page(client, page).await {
+            Ok(later) => {
+                torn.transactions.extend(later.transactions);
+                torn.next_page = later.next_page;
+                if !later.problem.is_empty() {
+                    torn.problem = later.problem;
+                }
+            }
+            Err(error) => torn.problem = error.message().to_owned(),
+        }
+    }
 }
 
 fn print(answer: &RecoverResponse, mode: Mode) -> std::io::Result<()> {
@@ -206,6 +264,13 @@ fn advice_after_recovery(answer: &RecoverResponse) -> Vec<String> {
     ];
     if let Some(torn) = &answer.torn {
         lines.extend(torn_lines(torn));
+        if torn.count > 0 || !torn.problem.is_empty() {
+            lines.push(format!(
+                "Until the logs are purged, this searches them again: cirrus recover \
+                 --list-torn-since {}",
+                time_with_ms(torn.lost_since_ms)
+            ));
+        }
     }
 
     let node_list = if answer.lost_node_ids.is_empty() {
@@ -270,11 +335,15 @@ fn transaction_line(transaction: &TornTransaction) -> String {
     let kept = names(&transaction.kept_users).join(", ");
     let lost = names(&transaction.lost_users).join(", ");
 
-    format!("  {id}  {time}  {procedure}  {request}  kept for: {kept}  lost for: {lost}")
+    let line = format!("  {id}  {time}  {procedure}  {request}  kept for: {kept}  lost for: {lost}");
+    if transaction.is_commit_lost {
+        return format!("{line}  AND PERHAPS FOR THE REQUEST'S OTHER USERS, whose names are lost");
+    }
+    line
 }
 
 fn names(users: &[Bytes]) -> Vec<String> {
-    users.iter().map(|user| cell(user)).collect()
+    users.iter().map(|user| shell_cell(user)).collect()
 }
 
 fn torn_object(torn: &TornTransactions) -> Value {
@@ -283,6 +352,7 @@ fn torn_object(torn: &TornTransactions) -> Value {
         "count": torn.count,
         "transactions": transactions,
         "problem": null_if_empty(&torn.problem),
+        "lost_since_ms": torn.lost_since_ms,
     })
 }
 
@@ -294,6 +364,7 @@ fn transaction_object(transaction: &TornTransaction) -> Value {
         "request_id": transaction.request_id.as_ref().map(RequestId::to_text),
         "kept_users": names(&transaction.kept_users),
         "lost_users": names(&transaction.lost_users),
+        "is_commit_lost": transaction.is_commit_lost,
     })
 }
 

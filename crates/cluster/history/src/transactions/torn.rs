@@ -12,17 +12,21 @@ use bytes::Bytes;
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{Blank, LogCursor};
-use cirrus_proto::v1::{RecoverResponse, RequestId, SlotRange, TornTransaction, TornTransactions};
+use cirrus_proto::v1::{
+    ListTornTransactions, RecoverResponse, RequestId, SlotRange, TornTransaction, TornTransactions,
+};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, time_with_ms};
 use cirrus_routing::ReplicaReader;
+use prost::Message as _;
 use tokio::time::Instant;
 
 use super::ledger::{commit_stored_by, one_slot};
 use super::users_with_timers_of;
 use crate::past::Past;
 
-const TRANSACTIONS_SHOWN: usize = 1000;
-const USERS_SHOWN: usize = 10;
+/// A page takes no further transaction once it has this size. gRPC's clients accept twice as much
+/// by default.
+const PAGE_BYTES: usize = 2 << 20;
 /// For the transactions in all logs. Each part, and each of its users, counts as `ENTRY_BYTES` more
 /// than its names.
 const COMPARED_BYTES_MAX: usize = 256 << 20;
@@ -48,15 +52,24 @@ impl TornSearch {
         })
     }
 
-    /// Returns the transactions that a complete recovery has torn. If the search fails, or the logs
-    /// do not reach back far enough, the answer says so.
+    /// Returns the first page of the transactions that a complete recovery has torn.
     pub async fn find(&self, recovery: &RecoverResponse, deadline: Instant) -> TornTransactions {
         let Some(lost_since_ms) = first_loss_ms(recovery) else {
             return TornTransactions::default();
         };
+        let first_page = ListTornTransactions {
+            lost_since_ms,
+            ..ListTornTransactions::default()
+        };
+        self.list(&first_page, deadline).await
+    }
 
+    /// Returns a page of the torn transactions that the logs show now. Nothing is stored, so the
+    /// search can be repeated. If it fails, or the logs do not reach back far enough, the answer
+    /// says so.
+    pub async fn list(&self, page: &ListTornTransactions, deadline: Instant) -> TornTransactions {
         let search_deadline = deadline.checked_sub(ANSWER_TIME).unwrap_or(deadline);
-        let searching = self.search_with_retries(lost_since_ms);
+        let searching = self.search_with_retries(page);
         let problem = match tokio::time::timeout_at(search_deadline, searching).await {
             Ok(Ok(torn)) => return torn,
             Ok(Err(failure)) => failure.message,
@@ -64,23 +77,27 @@ impl TornSearch {
         };
         TornTransactions {
             problem,
+            lost_since_ms: page.lost_since_ms,
             ..TornTransactions::default()
         }
     }
 
     /// Begins the search again if a log was purged while it was read.
-    async fn search_with_retries(&self, lost_since_ms: u64) -> Result<TornTransactions, Failure> {
+    async fn search_with_retries(
+        &self,
+        page: &ListTornTransactions,
+    ) -> Result<TornTransactions, Failure> {
         for _ in 1..ATTEMPTS_MAX {
-            match self.search(lost_since_ms).await {
+            match self.search(page).await {
                 Err(failure) if failure.reason == Reason::HistoryPurged => {}
                 other => return other,
             }
         }
-        self.search(lost_since_ms).await
+        self.search(page).await
     }
 
     /// Reads all that the data shards' logs still have, and compares the parts of transactions.
-    async fn search(&self, lost_since_ms: u64) -> Result<TornTransactions, Failure> {
+    async fn search(&self, page: &ListTornTransactions) -> Result<TornTransactions, Failure> {
         // Clients write again. Only the transactions with a part before these ends are judged, and
         // they get time to finish.
         let ends = self.reader.log_ends(|_| true).await?;
@@ -110,7 +127,7 @@ impl TornSearch {
             .log_reader()
             .visit(starts.clone(), 0, |_| true, add)
             .await?;
-        Ok(comparison.torn(&starts, lost_since_ms))
+        Ok(comparison.torn(&starts, page))
     }
 }
 
@@ -143,7 +160,7 @@ struct Parts {
 }
 
 impl Parts {
-    /// Returns the first few users whose parts are lost. `starts` has the places at which the logs
+    /// Returns the users whose parts are lost. `starts` has the places at which the logs
     /// begin. A part that belongs before them was purged, and not lost.
     fn lost_users(&self, starts: &[LogCursor]) -> Vec<Bytes> {
         let committed_at_ms = self.described.committed_at_ms;
@@ -157,7 +174,6 @@ impl Parts {
             Some(promised) => promised
                 .difference(&self.written)
                 .filter(|user| log_reaches_back(SlotRange::of_key(user)))
-                .take(USERS_SHOWN)
                 .cloned()
                 .collect(),
             // The commit itself is lost. Of its users, the releases only name the first.
@@ -214,9 +230,9 @@ impl Comparison {
         Ok(())
     }
 
-    /// Returns the transactions that have both kept and lost a part, the oldest first. `starts` has
-    /// the places at which the logs begin.
-    fn torn(self, starts: &[LogCursor], lost_since_ms: u64) -> TornTransactions {
+    /// Returns a page of the transactions that have both kept and lost a part, the oldest first.
+    /// `starts` has the places at which the logs begin.
+    fn torn(self, starts: &[LogCursor], page: &ListTornTransactions) -> TornTransactions {
         let mut transactions = Vec::new();
         for parts in self.transactions.into_values() {
             if !parts.is_judged || parts.written.is_empty() {
@@ -225,22 +241,50 @@ impl Comparison {
             let lost_users = parts.lost_users(starts);
             if !lost_users.is_empty() {
                 transactions.push(TornTransaction {
-                    kept_users: parts.written.into_iter().take(USERS_SHOWN).collect(),
+                    kept_users: parts.written.into_iter().collect(),
                     lost_users,
+                    is_commit_lost: parts.promised.is_none(),
                     ..parts.described
                 });
             }
         }
 
-        let count = transactions.len() as u64;
-        transactions.sort_by_key(|transaction| transaction.committed_at_ms);
-        transactions.truncate(TRANSACTIONS_SHOWN);
+        transactions.sort_by_key(position);
         TornTransactions {
-            count,
-            transactions,
-            problem: describe_short_log(starts, lost_since_ms).unwrap_or_default(),
+            problem: describe_short_log(starts, page.lost_since_ms).unwrap_or_default(),
+            ..select_page(transactions, page)
         }
     }
+}
+
+/// Returns a transaction's place in the list: its time, and then its id.
+fn position(transaction: &TornTransaction) -> (u64, u64) {
+    (transaction.committed_at_ms, transaction.transaction_id)
+}
+
+/// Returns one page of a sorted list.
+fn select_page(all: Vec<TornTransaction>, page: &ListTornTransactions) -> TornTransactions {
+    let mut torn = TornTransactions {
+        count: all.len() as u64,
+        lost_since_ms: page.lost_since_ms,
+        ..TornTransactions::default()
+    };
+
+    let after = (page.after_committed_at_ms, page.after_transaction_id);
+    let mut bytes = 0;
+    for transaction in all.into_iter().filter(|one| position(one) > after) {
+        if bytes >= PAGE_BYTES {
+            torn.next_page = torn.transactions.last().map(|last| ListTornTransactions {
+                lost_since_ms: page.lost_since_ms,
+                after_committed_at_ms: last.committed_at_ms,
+                after_transaction_id: last.transaction_id,
+            });
+            break;
+        }
+        bytes += transaction.encoded_len();
+        torn.transactions.push(transaction);
+    }
+    torn
 }
 
 /// Describes the transaction of which a command is a part, without its users.
@@ -284,6 +328,13 @@ mod tests {
     use super::super::examples::{ADA, BOB, Logs, commit, cursor};
     use super::*;
 
+    fn first_page() -> ListTornTransactions {
+        ListTornTransactions {
+            lost_since_ms: 50,
+            ..ListTornTransactions::default()
+        }
+    }
+
     /// Transaction 7 moves something from ada in shard 1 to bob in shard 2. Each shard keeps this
     /// many of its commands.
     fn torn_after(kept: [usize; 2], starts_ms: [u64; 2]) -> TornTransactions {
@@ -300,7 +351,7 @@ mod tests {
             clock_ms: starts_ms[shard_id as usize - 1],
             ..cursor(shard_id)
         });
-        comparison.torn(&starts, 50)
+        comparison.torn(&starts, &first_page())
     }
 
     #[test]
@@ -343,7 +394,10 @@ mod tests {
             .try_for_each(|command| comparison.add(&command, true))
             .unwrap();
         assert_eq!(
-            comparison.torn(&[cursor(1), cursor(2)], 50).transactions[0].lost_users,
+            comparison
+                .torn(&[cursor(1), cursor(2)], &first_page())
+                .transactions[0]
+                .lost_users,
             [BOB]
         );
     }
@@ -355,6 +409,59 @@ mod tests {
             torn.count == 0 && torn.problem.contains("shard 1 only reaches back"),
             "{torn:?}"
         );
-        assert_eq!(torn_after([2, 2], [50, 40]), TornTransactions::default());
+        let whole = torn_after([2, 2], [50, 40]);
+        assert!(whole.count == 0 && whole.problem.is_empty(), "{whole:?}");
+    }
+
+    #[test]
+    fn a_lost_commit_is_marked_since_it_had_the_list_of_users() {
+        assert!(torn_after([0, 2], [0, 0]).transactions[0].is_commit_lost);
+        assert!(!torn_after([2, 1], [0, 0]).transactions[0].is_commit_lost);
+    }
+
+    #[test]
+    fn the_pages_together_name_every_user_of_every_transaction() {
+        let users = |prefix: &str| -> BTreeSet<Bytes> {
+            let name = |number: u32| Bytes::from(format!("{prefix}{number:050}"));
+            (0..25).map(name).collect()
+        };
+        let kept = users("kept");
+        let lost = users("lost");
+        let comparison = || {
+            let mut comparison = Comparison::default();
+            for transaction_id in 1..=2000 {
+                // Many transactions share a time, also where a page ends.
+                let described = TornTransaction {
+                    transaction_id,
+                    committed_at_ms: 100 + transaction_id % 3,
+                    ..TornTransaction::default()
+                };
+                let parts = Parts {
+                    described,
+                    is_judged: true,
+                    promised: Some(lost.clone()),
+                    written: kept.clone(),
+                    ..Parts::default()
+                };
+                comparison.transactions.insert(transaction_id, parts);
+            }
+            comparison
+        };
+
+        let mut ids = Vec::new();
+        let mut page_count = 0;
+        let mut next_page = Some(first_page());
+        while let Some(page) = next_page {
+            let torn = comparison().torn(&[cursor(1), cursor(2)], &page);
+            for transaction in torn.transactions {
+                assert!(transaction.kept_users.iter().eq(&kept));
+                assert!(transaction.lost_users.iter().eq(&lost));
+                ids.push(transaction.transaction_id);
+            }
+            page_count += 1;
+            next_page = torn.next_page;
+        }
+        ids.sort_unstable();
+        assert!(page_count > 1 && ids.into_iter().eq(1..=2000));
     }
 }

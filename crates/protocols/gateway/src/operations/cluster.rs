@@ -85,15 +85,34 @@ operations! {
         |gateway, _context, request| gateway.node.backstop().lift(request).await;
     "Cluster/Recover": v1::RecoverRequest => one v1::RecoverResponse,
         Need::LocalRight(Action::Cluster),
-        |gateway, context, request| {
-            let has_consent = request.accept_data_loss;
-            let mut response = gateway.node.recovery().recover(request, context.deadline).await?;
-            if has_consent && (response.was_interrupted || !response.shards.is_empty()) {
-                let torn = gateway.node.torn_search().find(&response, context.deadline).await;
-                response.torn = Some(torn);
-            }
-            Ok(response)
-        };
+        |gateway, context, request| recover(gateway, context, request).await;
+}
+
+/// Recovers the cluster or previews that, and lists the transactions that have lost a part.
+async fn recover(
+    gateway: &Gateway,
+    context: &RequestContext,
+    request: v1::RecoverRequest,
+) -> Result<v1::RecoverResponse, Failure> {
+    let torn_search = gateway.node.torn_search();
+    let deadline = context.deadline;
+    let has_consent = request.accept_data_loss;
+    if let Some(page) = &request.list_torn {
+        if has_consent {
+            let problem = "must not be set together with accept_data_loss";
+            return Err(Failure::invalid_field("list_torn", problem));
+        }
+        return Ok(v1::RecoverResponse {
+            torn: Some(torn_search.list(page, deadline).await),
+            ..Default::default()
+        });
+    }
+
+    let mut response = gateway.node.recovery().recover(request, deadline).await?;
+    if has_consent && (response.was_interrupted || !response.shards.is_empty()) {
+        response.torn = Some(torn_search.find(&response, deadline).await);
+    }
+    Ok(response)
 }
 
 /// Returns the status, without the parts that the caller may not see.

@@ -61,6 +61,7 @@ pub(super) async fn run(client: &Client, ledger: &Ledger, site: &Site) -> Result
         let request = RecoverRequest {
             lost_node_ids: lost_node_ids.clone(),
             accept_data_loss: true,
+            list_torn: None,
         };
         Ok(recovering.admin().recover_cluster(request).await?)
     };
