@@ -39,7 +39,10 @@ pub(crate) async fn run(global: &Global, arguments: RestoreArgs) -> Outcome {
     let origin = outcome.map_err(restore_error)?;
 
     let text = origin_text(&origin, arguments.pause_timers);
-    print_result(global, &text, &origin_object(&origin))?;
+    let mut object = origin_object(&origin);
+    object["torn_users"] = torn_user_names(&origin).into();
+    object["torn_users_problem"] = origin.torn_users_problem.as_str().into();
+    print_result(global, &text, &object)?;
 
     if arguments.at.is_some_and(|at_ms| origin.at_ms < at_ms) {
         output::explain(
@@ -100,4 +103,18 @@ fn explain_torn_transactions(origin: &Origin) {
         counted(origin.torn_transaction_count, "transaction"),
         ids.join(" ")
     ));
+
+    output::explain(format!(
+        "Keep this list, and check the data of these users: {}",
+        torn_user_names(origin).join(", ")
+    ));
+    if !origin.torn_users_problem.is_empty() {
+        let problem = on_one_line(&origin.torn_users_problem);
+        output::explain(format!("THERE MAY BE OTHERS: {problem}."));
+    }
+}
+
+fn torn_user_names(origin: &Origin) -> Vec<String> {
+    let users = origin.torn_users.iter();
+    users.map(|user| output::shell_cell(user)).collect()
 }

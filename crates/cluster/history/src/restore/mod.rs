@@ -14,6 +14,7 @@ mod loader;
 mod plan;
 mod survey;
 mod timers;
+mod torn_users;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,6 +45,7 @@ use self::erasures::latest_erasures;
 use self::loader::{ANY_REVISION, Loader};
 use self::plan::RestorePlan;
 use self::survey::{Needs, Survey};
+use self::torn_users::TornUsers;
 use crate::past::excerpt::apply_copy;
 use crate::token::new_token;
 use crate::transactions::ledger::Ledger;
@@ -184,8 +186,14 @@ impl ClusterRestore {
 
         match loaded {
             Ok(origin) => {
+                // An erasure would not find names in the catalog.
+                let stored = Origin {
+                    torn_users: Vec::new(),
+                    torn_users_problem: String::new(),
+                    ..origin.clone()
+                };
                 self.lock
-                    .change_token(token, NO_TOKEN, Some(origin.clone()))
+                    .change_token(token, NO_TOKEN, Some(stored))
                     .await?;
                 Ok(origin)
             }
@@ -394,10 +402,13 @@ impl ClusterRestore {
             .try_concat()
             .await?;
 
+        let torn_users = TornUsers::find(plan, &cut.torn).await;
         let origin = Origin {
             at_ms: plan.origin.at_ms.min(cut.complete_until_ms),
             torn_transaction_count: cut.torn.len() as u64,
             torn_transaction_ids: cut.torn.iter().copied().take(TORN_IDS_MAX).collect(),
+            torn_users_problem: torn_users.problem().unwrap_or_default(),
+            torn_users: torn_users.users.into_iter().collect(),
             ..plan.origin.clone()
         };
         Ok((old_shards, origin))
