@@ -38,6 +38,15 @@ const LOCAL: &str = "LOCAL";
 /// code 1.
 pub(crate) const EXIT_ERROR: u8 = 2;
 
+/// Returns the exit code of a command that has printed a list: 1 if a part of it is missing.
+pub(crate) fn exit_code_of_list(is_complete: bool) -> ExitCode {
+    if is_complete {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
+}
+
 impl CommandError {
     pub(crate) fn local(message: impl Into<String>) -> Self {
         CommandError {

@@ -388,7 +388,7 @@ async fn a_large_shard_and_a_busy_one_split_by_themselves_but_not_for_one_hash_t
     .await?;
     let events = cluster
         .command_line()
-        .succeeds(&["cluster", "events"])
+        .succeeds(&["cluster", "events", "--limit", "1000"])
         .await?;
     assert!(
         events.contains("shard 1: the split into shard 4 has begun: it is larger than 1 MiB"),

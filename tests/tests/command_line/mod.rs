@@ -1,5 +1,6 @@
 //! What the command line promises to people and programs.
 
+mod a_partial_list_is_no_success;
 mod a_slow_call_ends_within_its_timeout;
 mod commands_find_the_dev_cluster;
 mod every_workload_of_the_benchmark_runs;

@@ -4,16 +4,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_client::v1::{
-    ListTornTransactions, RecoverRequest, RecoverResponse, RequestId, ShardRecovery, TornTransaction, TornTransactions,
-};
 use cirrus_client::Client;
+use cirrus_client::v1::{
+    ListTornTransactions, RecoverRequest, RecoverResponse, RequestId, ShardRecovery,
+    TornTransaction, TornTransactions,
+};
 use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::counted;
 use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global};
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, exit_code_of_list};
 use crate::output::{self, shell_cell, time_with_ms};
 
 /// A recovery waits for several elections.
@@ -68,11 +69,7 @@ pub(super) async fn list_torn(global: &Global, lost_since_ms: u64) -> Outcome {
         Format::Json => output::json(&json!({ "torn": torn_object(&torn) }))?,
         Format::Table => output::line(torn_lines(&torn).join("\n"))?,
     }
-    Ok(if torn.problem.is_empty() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(exit_code_of_list(torn.problem.is_empty()))
 }
 
 async fn connect(global: &Global) -> Result<Client, CommandError> {
@@ -335,7 +332,8 @@ fn transaction_line(transaction: &TornTransaction) -> String {
     let kept = names(&transaction.kept_users).join(", ");
     let lost = names(&transaction.lost_users).join(", ");
 
-    let line = format!("  {id}  {time}  {procedure}  {request}  kept for: {kept}  lost for: {lost}");
+    let line =
+        format!("  {id}  {time}  {procedure}  {request}  kept for: {kept}  lost for: {lost}");
     if transaction.is_commit_lost {
         return format!("{line}  AND PERHAPS FOR THE REQUEST'S OTHER USERS, whose names are lost");
     }

@@ -18,7 +18,7 @@ pub(super) async fn list(global: &Global, url: &str) -> Outcome {
     let archive = Archive::open(url).await?;
     let cluster_id = archive.required_marker().await?.cluster_id;
     let (manifests, damaged_numbers) = archive.manifests().await?;
-    for number in damaged_numbers {
+    for number in &damaged_numbers {
         output::explain(format!(
             "Backup {number} is damaged: see `cirrus backup verify`."
         ));
@@ -44,7 +44,8 @@ pub(super) async fn list(global: &Global, url: &str) -> Outcome {
         text.push_str(&format!("\nNothing later can be restored: {reason}."));
     }
 
-    let object = list_object(&cluster_id, &backups, &restorable);
+    let mut object = list_object(&cluster_id, &backups, &restorable);
+    object["damaged_backups"] = json!(damaged_numbers);
     print_result(global, &text, &object)
 }
 

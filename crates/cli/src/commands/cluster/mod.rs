@@ -149,20 +149,25 @@ async fn locate(global: &Global, key: &[u8]) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints the latest `limit` events.
+/// Prints the latest `limit` events, and says how many earlier ones the cluster has.
 async fn events(global: &Global, limit: usize) -> Outcome {
     let events = global.client().await?.admin().list_events().await?.events;
-    let latest = &events[events.len().saturating_sub(limit)..];
+    let omitted = events.len().saturating_sub(limit);
+    let latest = &events[omitted..];
 
     if global.output == Format::Json {
         let objects: Value = latest.iter().map(event_object).collect();
-        output::json(&json!({ "events": objects }))?;
+        output::json(&json!({ "events": objects, "omitted": omitted }))?;
     } else {
         let mut table = output::table(["TIME", "EVENT"]);
         for event in latest {
             table.add_row([output::time(event.at_ms), output::on_one_line(&event.text)]);
         }
         output::print_table(&table)?;
+        if omitted > 0 {
+            let earlier = cirrus_proto::counted(omitted, "earlier event");
+            output::explain(format!("--limit {} also shows {earlier}", events.len()));
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,7 +1,6 @@
 //! `cirrus proc logs`: prints the log lines of procedures.
 
 use std::collections::BTreeSet;
-use std::process::ExitCode;
 
 use cirrus_client::admin::LogEvent;
 use cirrus_client::v1::{FollowLogsRequest, LogLevel, LogLine};
@@ -10,9 +9,10 @@ use futures::StreamExt as _;
 use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global, LogsArgs};
-use crate::failure::Outcome;
+use crate::failure::{Outcome, exit_code_of_list};
 use crate::output;
 
+/// Prints the lines. The exit status is 1 if those of a node are missing.
 pub(super) async fn run(global: &Global, arguments: LogsArgs) -> Outcome {
     let request = FollowLogsRequest {
         library: arguments.library.unwrap_or_default(),
@@ -25,14 +25,24 @@ pub(super) async fn run(global: &Global, arguments: LogsArgs) -> Outcome {
     };
     let mut events = global.client().await?.admin().follow_logs(request);
     let mut silent_nodes = BTreeSet::new();
+    let mut is_complete = true;
     while let Some(event) = events.next().await {
         let event = event?;
+        is_complete &= !reports_outage(&event);
         match global.output {
             Format::Json => output::json(&object(&event))?,
             Format::Table => print(event, &mut silent_nodes)?,
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(exit_code_of_list(is_complete))
+}
+
+fn reports_outage(event: &LogEvent) -> bool {
+    match event {
+        LogEvent::Line(_) | LogEvent::Dropped(_) => false,
+        LogEvent::Node(node) => !node.followed,
+        LogEvent::Interrupted(_) => true,
+    }
 }
 
 /// Prints log lines, and how many were dropped, to standard output; explanations go to standard

@@ -7,11 +7,13 @@ use comfy_table::Table;
 use serde_json::{Map, Value, json};
 
 use crate::arguments::{Format, Global};
-use crate::failure::Outcome;
+use crate::failure::{Outcome, exit_code_of_list};
 use crate::output::{self, cell, insert_bytes};
 
+/// Lists the running calls. The exit status is 1 if a node does not answer.
 pub(super) async fn list(global: &Global) -> Outcome {
     let answer = global.client().await?.admin().list_running_calls().await?;
+    let is_complete = answer.unreachable_node_ids.is_empty();
     match global.output {
         Format::Json => {
             let calls: Vec<Value> = answer.calls.iter().map(object).collect();
@@ -33,7 +35,7 @@ pub(super) async fn list(global: &Global) -> Outcome {
             }
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(exit_code_of_list(is_complete))
 }
 
 fn calls_table(calls: Vec<RunningCall>) -> Table {

@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 
 use super::call::{failure_object, typed};
 use crate::arguments::{Format, Global, ScheduleArguments};
-use crate::failure::{CommandError, Outcome};
+use crate::failure::{CommandError, Outcome, exit_code_of_list};
 use crate::output::{self, argument_bytes, cell, insert_bytes};
 
 pub(super) async fn create(global: &Global, arguments: ScheduleArguments) -> Outcome {
@@ -74,8 +74,10 @@ fn request(arguments: ScheduleArguments) -> Result<ScheduleProcedureRequest, Com
     Ok(request)
 }
 
+/// Lists the schedules. The exit status is 1 if a shard does not answer.
 pub(super) async fn list(global: &Global) -> Outcome {
     let answer = global.client().await?.admin().list_schedules().await?;
+    let is_complete = answer.unreachable_shard_ids.is_empty();
     match global.output {
         Format::Json => {
             let schedules: Vec<Value> = answer.schedules.iter().map(status_object).collect();
@@ -107,7 +109,7 @@ pub(super) async fn list(global: &Global) -> Outcome {
             }
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(exit_code_of_list(is_complete))
 }
 
 /// Deletes a schedule. The exit status is 1 if it did not exist.

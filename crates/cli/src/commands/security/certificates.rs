@@ -122,7 +122,14 @@ async fn rotate(global: &Global, request: RotateAuthorityRequest) -> Outcome {
         .rotate_authority(request)
         .await?;
 
-    renew_own(global).await?;
+    renew_own(global).await.map_err(|error| {
+        error.map_message(|message| {
+            format!(
+                "the authority is rotated, but your own certificate is not renewed: use `cirrus \
+                 cert issue`, and do not rotate again. {message}"
+            )
+        })
+    })?;
     print_status(global, &status)
 }
 

@@ -6,7 +6,7 @@ use cirrus_client::v1::change_access_request::Change;
 use cirrus_client::v1::{GetAccessRequest, GetUsageRequest, Quota, Usage};
 use serde_json::{Map, Value, json};
 
-use super::{change, conclude};
+use super::{change, conclude, conclude_with_verdict};
 use crate::arguments::{Global, QuotaCommand};
 use crate::failure::Outcome;
 use crate::output::{self, argument_bytes, cell, insert_bytes};
@@ -106,6 +106,7 @@ fn quota_row(quota: &Quota) -> [String; 4] {
     ]
 }
 
+/// Prints what users use. The exit status is 1 if a node does not answer.
 pub(super) async fn usage(global: &Global, user: Option<OsString>) -> Outcome {
     let request = GetUsageRequest {
         user: user.map(argument_bytes).unwrap_or_default(),
@@ -125,7 +126,8 @@ pub(super) async fn usage(global: &Global, user: Option<OsString>) -> Outcome {
 
     let users: Value = answer.users.iter().map(usage_object).collect();
     let object = json!({ "users": users, "unreachable_node_ids": answer.unreachable_node_ids });
-    conclude(global, &text, &object)
+    let is_complete = answer.unreachable_node_ids.is_empty();
+    conclude_with_verdict(global, &text, &object, is_complete)
 }
 
 fn usage_row(usage: &Usage) -> [String; 5] {

@@ -1,6 +1,8 @@
 //! Commands for whole databases: list, describe, remove, export and import.
 
+use std::fs::{File, Permissions};
 use std::io::{self, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -19,6 +21,8 @@ use crate::sqlite_file;
 /// Maximum size of a file to import, in bytes. The cluster has its own limit. SQLite cannot hold a
 /// much larger file in memory.
 const FILE_BYTES_MAX: u64 = 2_000_000_000;
+/// The permissions of any new file, before the umask applies.
+const NEW_FILE_MODE: u32 = 0o666;
 
 pub(super) async fn list(
     global: &Global,
@@ -226,11 +230,19 @@ pub(super) async fn export(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes a file durably. Never overwrites one, since it may be somebody's database.
+/// Writes a file durably. It gets its name only once it is complete, so a full disk leaves no half
+/// of a database. Never overwrites a file, since it may be somebody's database.
 fn write_new_file(path: &Path, contents: &[u8]) -> io::Result<()> {
-    let mut file = std::fs::File::create_new(path)?;
+    let path = std::path::absolute(path)?;
+    let directory = path.parent().unwrap_or(&path);
+    let mut file = tempfile::Builder::new()
+        .permissions(Permissions::from_mode(NEW_FILE_MODE))
+        .tempfile_in(directory)?;
     file.write_all(contents)?;
-    file.sync_all()
+    file.as_file().sync_all()?;
+
+    file.persist_noclobber(&path)?;
+    File::open(directory)?.sync_all()
 }
 
 pub(super) async fn import(

@@ -5,9 +5,10 @@ use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 
+use cirrus_client::ClientError;
 use cirrus_client::v1::{
-    SqlDatabaseInfo, SqlMigrateDatabasesRequest, SqlMigration, SqlPutSchemaRequest, SqlSchema,
-    SqlSchemaStatusResponse, SqlTrySchemaRequest,
+    SqlDatabaseInfo, SqlMigrateDatabasesRequest, SqlMigration, SqlPutSchemaRequest,
+    SqlPutSchemaResponse, SqlSchema, SqlSchemaStatusResponse, SqlTrySchemaRequest,
 };
 use cirrus_proto::counted;
 use cirrus_sql::SphivedbConfig;
@@ -229,7 +230,8 @@ async fn import(global: &Global, path: &Path) -> Outcome {
             ddl,
             ..Default::default()
         };
-        let answer = client.admin().put_schema(request).await?;
+        let outcome = client.admin().put_schema(request).await;
+        let answer = outcome.map_err(|error| import_stopped(error, &imported))?;
         imported.push((dbname, answer));
     }
 
@@ -240,7 +242,8 @@ async fn import(global: &Global, path: &Path) -> Outcome {
     client
         .admin()
         .put_sphivedb_settings(first_dbfile, last_dbfile)
-        .await?;
+        .await
+        .map_err(|error| import_stopped(error, &imported))?;
 
     match global.output {
         Format::Json => {
@@ -261,6 +264,17 @@ async fn import(global: &Global, path: &Path) -> Outcome {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Adds the schemas that an import has changed before it failed to its error.
+fn import_stopped(error: ClientError, imported: &[(String, SqlPutSchemaResponse)]) -> CommandError {
+    let mut details = String::new();
+    for (dbname, answer) in imported.iter().filter(|(_, answer)| answer.changed) {
+        details += &format!("\n  {}", set_line(dbname, answer.version, answer.changed));
+    }
+    CommandError::from(error).map_message(|message| {
+        format!("{message}. The import is incomplete, and can be repeated{details}")
+    })
 }
 
 async fn status(global: &Global, dbname: String) -> Outcome {
@@ -310,11 +324,17 @@ fn print_status(status: SqlSchemaStatusResponse) -> io::Result<()> {
     }
 
     if status.failed > 0 {
+        let listed = status.failures.len() as u64;
         let mut failures = output::table(["FAILED", "DBFILE", "STEP", "MESSAGE"]);
         failures.add_rows(status.failures.into_iter().map(failure_row));
         output::print_table(&failures)?;
         let databases = counted(status.failed, "database");
         output::explain(format!("{databases} could not be upgraded"));
+        if listed < status.failed {
+            output::explain(format!(
+                "these are the first {listed}; `cirrus sql list` has all"
+            ));
+        }
     }
     Ok(())
 }
