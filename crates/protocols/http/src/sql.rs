@@ -2,6 +2,7 @@
 
 use axum::response::Response;
 use cirrus_proto::Failure;
+use cirrus_proto::json::replace_lone_surrogates;
 use cirrus_proto::json::sql::results_to_json;
 use cirrus_proto::v1::write_result::Result as Written;
 use cirrus_proto::v1::{
@@ -87,7 +88,8 @@ pub(super) async fn batch(request: ApiRequest) -> Result<Response, Problem> {
 }
 
 fn parse_statements(body: &[u8]) -> Result<Vec<SqlStatement>, Failure> {
-    bodies::statements(bodies::parse_list(body)?)
+    let body = replace_lone_surrogates(body);
+    bodies::statements(bodies::parse_list(&body)?)
 }
 
 fn parse_writes(body: &[u8]) -> Result<Vec<WriteOperation>, Failure> {

@@ -1,12 +1,14 @@
 //! Converts keys and values to and from JSON, for the command line and HTTP.
 
 pub mod sql;
+mod surrogates;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde_json::{Map, Number, Value};
 
+pub use self::surrogates::replace_lone_surrogates;
 use crate::v1::lua_value::Kind;
 use crate::v1::{KeyValuePair, LuaMap, LuaValue};
 

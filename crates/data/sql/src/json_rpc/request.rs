@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use cirrus_proto::json::replace_lone_surrogates;
 use cirrus_proto::{Failure, Reason};
 use serde_json::Value;
 
@@ -57,7 +58,7 @@ pub(super) struct Identified {
 impl Incoming {
     /// Parses a body. Every body gets an answer, even an invalid one.
     pub fn parse(body: &[u8]) -> Incoming {
-        match serde_json::from_slice(body) {
+        match serde_json::from_slice(&replace_lone_surrogates(body)) {
             Ok(Value::Array(requests)) => Incoming::batch(requests),
             Ok(request) => Incoming::single(identified(request)),
             Err(error) => Incoming::refused(&error.to_string()),

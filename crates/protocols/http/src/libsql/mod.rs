@@ -11,7 +11,7 @@ use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderValue, Method};
 use axum::response::{IntoResponse as _, Response};
 use cirrus_gateway::LibsqlStatement;
-use cirrus_proto::json::count_values;
+use cirrus_proto::json::{count_values, replace_lone_surrogates};
 use cirrus_proto::v1::{SqlDatabase, SqlRunRequest};
 use cirrus_proto::{Failure, Reason};
 use serde::Serialize;
@@ -174,7 +174,8 @@ fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
         let problem = format!("{count} values, and must have fewer than {VALUES_MAX}");
         return Err(Failure::invalid_field("body", problem));
     }
-    serde_json::from_slice(body).map_err(|error| Failure::invalid_field("body", error))
+    let body = replace_lone_surrogates(body);
+    serde_json::from_slice(&body).map_err(|error| Failure::invalid_field("body", error))
 }
 
 fn json_line(message: &impl Serialize) -> String {
