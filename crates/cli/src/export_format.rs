@@ -38,6 +38,9 @@ pub(crate) enum Line {
         migrations: Vec<Migration>,
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         foreign_keys: bool,
+        /// Whether double quotes only stand for names. The exports of version 0.2 lack this.
+        #[serde(default)]
+        strict_quotes: bool,
     },
     Sphivedb {
         first_dbfile: u32,

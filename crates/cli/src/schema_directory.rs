@@ -165,6 +165,7 @@ pub(crate) fn declare(definition: SqlSchema) -> Result<Arc<Schema>, Failure> {
         ddl: definition.ddl,
         migrations: definition.migrations,
         foreign_keys: Some(definition.foreign_keys),
+        double_quoted_strings: definition.double_quoted_strings,
         ..Default::default()
     };
     let stored = cirrus_sql::next_version(None, &request, FIRST_VERSION, &SqlLimits::DEFAULT)?;

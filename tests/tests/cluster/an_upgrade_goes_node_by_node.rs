@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Batch;
 use cirrus_proto::Reason;
 use cirrus_proto::feature_level::MAX as NEW_LEVEL;
@@ -17,6 +17,9 @@ use cirrus_tests::steady_load::SteadyLoad;
 use cirrus_tests::wait::eventually;
 
 use crate::replication::a_stop_loses_nothing::pinned;
+use crate::sql::double_quotes_name_columns::{
+    SPHIVEDB_INI, WITH_STRINGS, check_maintenance, check_reads_and_writes, check_sphivedb_example,
+};
 
 const OLD_LEVEL: u32 = NEW_LEVEL - 1;
 
@@ -273,6 +276,88 @@ async fn either_version_refills_the_other_until_the_upgrade_is_final() -> TestRe
         Ok(())
     })
     .await?;
+    Ok(())
+}
+
+/// Has the last release store double-quoted strings: in the database `ada/tasks`, in the schema of
+/// the dbname `planned`, and in the library `old`. Also configures SPHiveDB's protocol.
+async fn store_double_quoted_strings(cluster: &TestCluster, old: &Path) -> Result<()> {
+    let write = |name: &str, text: &str| -> Result<String> {
+        let path = cluster.directory()?.join(name);
+        std::fs::write(&path, text)?;
+        Ok(path.to_str().context("a path that is text")?.to_owned())
+    };
+    let ini = write("sphivedbsvr.ini", SPHIVEDB_INI)?;
+    let seed = write("1-seed.sql", r#"INSERT INTO log VALUES ("seed")"#)?;
+    let library = write(
+        "old.lua",
+        r#"function f() return sql.query('tasks', 'SELECT "text" AS v')[1].v end"#,
+    )?;
+    let ddl = WITH_STRINGS.join(";");
+
+    let endpoints = cluster.command_line().endpoints;
+    for arguments in [
+        vec!["sql", "schema", "import", &ini],
+        vec![
+            "sql",
+            "schema",
+            "set",
+            "planned",
+            &ddl,
+            "--migration-on-new",
+            &seed,
+        ],
+        [&["sql", "exec", "ada/tasks"][..], &WITH_STRINGS[..]].concat(),
+        vec!["proc", "upload", &library],
+    ] {
+        let mut old_client = tokio::process::Command::new(old);
+        old_client
+            .args(&arguments)
+            .env("CIRRUS_ENDPOINTS", &endpoints);
+        let run = finish(old_client, "").await?;
+        ensure!(run.code == 0, "{arguments:?}: {run:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: builds the previous release"]
+async fn double_quoted_strings_that_the_last_release_has_stored_keep_working() -> TestResult {
+    let (mut cluster, old) = old_cluster("").await?;
+    let new = cirrus_binary()?;
+    let cirrus = cluster.command_line();
+    store_double_quoted_strings(&cluster, &old).await?;
+
+    for node_id in cluster.node_ids() {
+        cluster.stop(node_id).await?;
+        cluster.set_program(node_id, &new, &[])?;
+        cluster.restart(node_id).await?;
+        eventually("the cluster has recovered", async || {
+            let run = cirrus.run(&["upgrade", "check"]).await?;
+            ensure!(run.code == 0, "{run:?}");
+            Ok(())
+        })
+        .await?;
+
+        check_sphivedb_example(&cluster).await?;
+        check_reads_and_writes(&cluster, "ada/tasks").await?;
+        // A new user's database is created from the stored DDL and migration.
+        check_reads_and_writes(&cluster, &format!("user-{node_id}/planned")).await?;
+        let result = cirrus
+            .succeeds(&["proc", "call", "old.f", "--key", "ada"])
+            .await?;
+        assert_eq!(result.trim(), "text");
+    }
+
+    wait_for_level(&cluster, NEW_LEVEL).await?;
+    check_maintenance(&cluster, "ada/tasks", "ada/copy").await?;
+    check_maintenance(&cluster, "user-1/planned", "user-1/copy").await?;
+
+    let misspelt = r#"SELECT "missing" FROM tasks"#;
+    let error = cirrus
+        .fails(&["sql", "exec", "ada/tasks", misspelt])
+        .await?;
+    assert!(error.contains("no such column"), "{error}");
     Ok(())
 }
 

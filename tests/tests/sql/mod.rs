@@ -8,6 +8,7 @@ mod changes_have_any_size;
 mod databases_are_measured;
 mod databases_come_and_go_unchanged;
 mod databases_survive_their_leaders;
+pub(crate) mod double_quotes_name_columns;
 mod every_user_has_databases;
 mod large_results_stream;
 mod moving_in_takes_one_command;

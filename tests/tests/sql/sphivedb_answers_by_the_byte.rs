@@ -178,7 +178,8 @@ async fn requests_that_are_none() -> TestResult {
         ),
         (
             r#"{"method":"\ud800"}"#.to_owned(),
-            malformed("unexpected end of hex escape at line 1 column 18"),
+            // Half of a surrogate pair is read as U+FFFD.
+            no(-32600, "params", "null"),
         ),
         ("{\"id\":\"a\u{1}\"}".to_owned(), {
             let problem = "control character (\\\\u0000-\\\\u001F) found while parsing a string \
@@ -553,10 +554,11 @@ async fn statements() -> TestResult {
             failed(20, "datatype mismatch"),
         ),
         (
-            vec!["select zeroblob(2000000)"],
+            vec!["select zeroblob(5000000)"],
             failed(
                 18,
-                "string or blob too big: above the limit of 1048576 bytes",
+                "string or blob too big: above the limit of 1048576 bytes for a stored row, or of \
+                 4194304 within a statement",
             ),
         ),
         (

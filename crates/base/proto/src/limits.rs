@@ -200,7 +200,8 @@ pub struct SqlLimits {
     pub statements: usize,
     /// Maximum length of one statement's text, in bytes.
     pub sql_bytes: usize,
-    /// Maximum length of a string, blob or row, in bytes.
+    /// Maximum length of a stored row, in bytes. A string or a blob within a statement may have
+    /// this length or `reply_bytes`, whichever is larger.
     pub value_bytes: usize,
     /// Maximum CPU time of one request's statements, in milliseconds.
     pub cpu_ms: u64,
@@ -280,6 +281,12 @@ impl SqlLimits {
 
     /// The highest value of `database_bytes`.
     pub const DATABASE_BYTES_MAX: usize = 1 << 30;
+
+    /// Returns the maximum length of a string or a blob within a statement, in bytes. A query may
+    /// gather its whole result into one value.
+    pub fn computed_value_bytes(&self) -> usize {
+        self.value_bytes.max(self.reply_bytes)
+    }
 
     /// Returns the limits for work that may rewrite a whole database of this size: the time once
     /// more for each 4 MiB, and memory for a journal, a sorter and a copy.

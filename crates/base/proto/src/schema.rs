@@ -4,9 +4,34 @@ use crate::internal::v1::StoredSchema;
 use crate::v1::SqlSchema;
 
 /// Leaves out the plan, which only nodes need.
+impl StoredSchema {
+    /// Returns `None` if double quotes only stand for names in this schema. Otherwise they may also
+    /// stand for strings in its DDL, and in its migrations up to the returned number.
+    pub fn double_quoted_strings_up_to(&self) -> Option<u64> {
+        if let Some(plan) = &self.plan {
+            return plan.double_quoted_strings_up_to;
+        }
+        // Version 0.2 stored no plan, and allowed such strings everywhere.
+        let last_migration = self.migrations.last();
+        Some(last_migration.map_or(0, |migration| migration.number))
+    }
+
+    /// Whether the DDL may have double-quoted strings.
+    pub fn ddl_may_have_strings(&self) -> bool {
+        self.double_quoted_strings_up_to().is_some()
+    }
+
+    /// Whether the migration with this number may have double-quoted strings.
+    pub fn migration_may_have_strings(&self, number: u64) -> bool {
+        self.double_quoted_strings_up_to()
+            .is_some_and(|last_number| number <= last_number)
+    }
+}
+
 impl From<StoredSchema> for SqlSchema {
     fn from(stored: StoredSchema) -> Self {
         SqlSchema {
+            double_quoted_strings: stored.ddl_may_have_strings(),
             dbname: stored.dbname,
             version: stored.version,
             ddl: stored.ddl,

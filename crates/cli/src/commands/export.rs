@@ -192,6 +192,7 @@ fn schema_line(schema: SqlSchema) -> Line {
         ddl: schema.ddl,
         migrations,
         foreign_keys: schema.foreign_keys,
+        strict_quotes: !schema.double_quoted_strings,
     }
 }
 

@@ -498,7 +498,14 @@ impl Databases {
         if matches!(&result, Err(failure) if failure.reason == Reason::SchemaUpgradeFailed) {
             self.counted.failed_upgrades += 1;
         }
-        let Output { results, written } = result?;
+        let Output {
+            results,
+            written,
+            may_store_strings,
+        } = result?;
+        if may_store_strings {
+            entry.strict_quotes = false;
+        }
         if let Some(schema) = schema {
             schema.stamp(&mut entry);
         }
@@ -595,11 +602,18 @@ impl Databases {
             }
         };
 
+        let has_allowed_strings = running.authorizer.facts().double_quoted_strings;
         let File::Pages(pages) = running.file.into_inner() else {
             return Err(Failure::internal("a request's file became an image"));
         };
         let written = pages.into_written();
-        Ok((Output { results, written }, open))
+        let may_store_strings = has_allowed_strings && !written.pages.is_empty();
+        let output = Output {
+            results,
+            written,
+            may_store_strings,
+        };
+        Ok((output, open))
     }
 
     /// Starts a request's budget, with the CPU time and the slice that it has left.

@@ -12,6 +12,7 @@ use crate::schema::Schema;
 use crate::sqlite::authorizer::Mode;
 use crate::sqlite::connection::{self, OwnedConnection, Purpose};
 use crate::sqlite::errors;
+use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::running::Running;
 use crate::sqlite::session::Session;
 use crate::statement::{ResultSet, TakeParts};
@@ -47,6 +48,10 @@ pub(crate) fn run_statements(
         Err(error) => return (Err(errors::failure(&error, running, limits)), None),
     };
 
+    if let Err(error) = DoubleQuotes::of_database(entry).apply_to_stored_sql(&connection) {
+        return (Err(errors::failure(&error, running, limits)), None);
+    }
+
     let (read_only, parts) = match access {
         Access::Execute => (false, None),
         Access::Query { parts, .. } => (true, parts),
@@ -66,7 +71,10 @@ pub(crate) fn run_statements(
         let Some(schema) = schema else { return Ok(()) };
         let limit = Duration::from_millis(limits.upgrade_cpu_ms);
         let time_left = limit.saturating_sub(request.spent.upgrade);
-        upgrade_within(time_left, schema, session, running, entry)
+        // The connection's last request may have allowed double-quoted strings.
+        session.with_double_quotes(DoubleQuotes::Names, || {
+            upgrade_within(time_left, schema, session, running, entry)
+        })
     });
 
     let reply = session.reply();

@@ -87,6 +87,7 @@ pub use request::{Request, Staging};
 pub use schema::failure::blame_upgrade;
 pub use schema::{LARGE_FROM_BYTES, Schema, in_stored_order, next_version};
 pub use sphivedb_config::SphivedbConfig;
+pub use sqlite::quotes::DoubleQuotes;
 pub use sqlite::setup::initialize;
 pub use statement::{Cell, Column, Parameters, Part, ResultSet, Statement, TakeParts};
 pub use statistics::Statistics;

@@ -65,6 +65,8 @@ impl Basis {
 pub(crate) struct Output {
     pub(crate) results: Vec<ResultSet>,
     pub(crate) written: Written,
+    /// Whether the written pages may have SQL with double-quoted strings.
+    pub(crate) may_store_strings: bool,
 }
 
 pub(crate) struct Outcome {

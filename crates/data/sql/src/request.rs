@@ -10,6 +10,7 @@ use cirrus_proto::{Failure, Reason};
 use crate::DatabaseId;
 use crate::limits::spent::Spent;
 use crate::schema::Schema;
+use crate::sqlite::quotes::DoubleQuotes;
 use crate::statement::{Parameters, Statement};
 use crate::text::StatementKind;
 
@@ -29,6 +30,8 @@ pub struct Request<'a> {
     /// types `int`, `integer`, `text`, `blob`, `real` and `any` in capitals, but SPHiveDB's clients
     /// expect the original spelling.
     pub types_as_written: bool,
+    /// What double quotes may stand for in the statements. It does not apply to an upgrade.
+    pub double_quotes: DoubleQuotes,
     /// Maximum CPU time for the statements, if it is below the general limit. If a procedure makes
     /// the request, this is the remaining time of the procedure's call.
     pub cpu: Option<Duration>,
@@ -69,6 +72,7 @@ impl<'a> Request<'a> {
             statements,
             schema: None,
             types_as_written: false,
+            double_quotes: DoubleQuotes::Names,
             cpu: None,
             spent: Spent::default(),
             distinct_columns: false,

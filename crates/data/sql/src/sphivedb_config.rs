@@ -18,8 +18,9 @@ use std::ops::RangeInclusive;
 
 use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::v1::SqlPutSchemaRequest;
 
-use crate::schema::Schema;
+use crate::schema::{Schema, next_version};
 
 /// The relevant parts of a `sphivedbsvr.ini`. The file's other settings concern the files, threads
 /// and sockets of SPHiveDB's server.
@@ -45,16 +46,28 @@ impl SphivedbConfig {
         parser.finish()
     }
 
-    /// Returns the schemas of all dbnames, each in its first version. Fails like
-    /// [`Schema::declare`], and names the section.
+    /// Returns the requests that store the schemas of all dbnames.
+    pub fn schema_requests(&self) -> Vec<SqlPutSchemaRequest> {
+        let request = |(dbname, ddl): (&String, &String)| SqlPutSchemaRequest {
+            dbname: dbname.clone(),
+            ddl: ddl.clone(),
+            double_quoted_strings: true,
+            ..Default::default()
+        };
+        self.ddl.iter().map(request).collect()
+    }
+
+    /// Returns the schemas of all dbnames, each in its first version. Fails like [`next_version`],
+    /// and names the section.
     pub fn schemas(&self, limits: &SqlLimits) -> Result<BTreeMap<String, Schema>, Failure> {
         let mut schemas = BTreeMap::new();
-        for (dbname, ddl) in &self.ddl {
-            let schema = Schema::declare(1, ddl, Vec::new(), limits).map_err(|failure| {
+        for request in self.schema_requests() {
+            let dbname = &request.dbname;
+            let stored = next_version(None, &request, 1, limits).map_err(|failure| {
                 let message = format!("[ddl.{dbname}]: {}", failure.message);
                 Failure { message, ..failure }.with("dbname", dbname)
             })?;
-            schemas.insert(dbname.clone(), schema);
+            schemas.insert(dbname.clone(), Schema::load(stored, limits)?);
         }
         Ok(schemas)
     }

@@ -59,7 +59,7 @@ pub enum Parameters {
     /// For `?` and `?1`: one cell for each parameter, in order.
     Positional(Vec<Cell>),
     /// For `:name`, `@name` and `$name`: each name with its cell. The name may lack its leading
-    /// `:`, `@` or `$`.
+    /// `:`, `@` or `$`. Names that the statement does not have are ignored.
     Named(Vec<(String, Cell)>),
 }
 

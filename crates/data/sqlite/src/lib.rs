@@ -12,3 +12,12 @@
 /// The compile-time option that only a patched SQLite has. Ask for it with
 /// `sqlite_compileoption_used`.
 pub const PATCHES_OPTION: &str = "CIRRUS_PATCHES";
+
+/// The option of `sqlite3_db_config` that allows double-quoted strings in the SQL that a database
+/// has stored: 1 or 0, or -1 to leave it unchanged. Like the next one, it takes an `int`, and an
+/// `int*` for the value that is then in effect.
+pub const STORED_STRINGS_OPTION: i32 = 1900;
+
+/// The option of `sqlite3_db_config` that limits the records which are written to the main
+/// database, in bytes. 0 means no limit.
+pub const ROW_BYTES_OPTION: i32 = 1901;

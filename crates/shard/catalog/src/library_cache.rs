@@ -11,6 +11,7 @@ use cirrus_lua::LibrarySource;
 use cirrus_proto::Failure;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{LibraryActivation, ProcedureDeclaration};
+use cirrus_sql::DoubleQuotes;
 use parking_lot::Mutex;
 
 use super::libraries::{self, Versioned};
@@ -30,6 +31,8 @@ pub struct Runnable {
     pub source: LibrarySource,
     /// The libraries that this version requires, each after its own requirements.
     pub required: Vec<LibrarySource>,
+    /// What double quotes may stand for in the SQL of its calls.
+    pub double_quotes: DoubleQuotes,
     /// Sorted by name.
     declarations: Vec<ProcedureDeclaration>,
     /// Names of the exported functions, sorted.
@@ -40,11 +43,13 @@ impl Runnable {
     fn new(reads: &dyn Reads, versioned: Versioned) -> Result<Arc<Self>, Failure> {
         let declarations = versioned.header.declarations.clone();
         let functions = versioned.header.functions.clone();
+        let double_quotes = DoubleQuotes::with_strings_if(!versioned.header.strict_quotes);
         let source = versioned.into_source();
         let required = libraries::required(reads, &source)?;
         Ok(Arc::new(Runnable {
             source,
             required,
+            double_quotes,
             declarations,
             functions,
         }))

@@ -68,14 +68,16 @@ pub fn all(reads: &dyn Reads) -> Result<Vec<SqlSchema>, Failure> {
     Ok(schemas)
 }
 
-/// Whether a request has the same DDL, migrations and foreign key setting as the current version,
-/// so that no new version is needed.
+/// Whether a request has the same DDL, migrations and settings as the current version, so that no
+/// new version is needed.
 pub fn is_unchanged(current: &StoredSchema, request: &SqlPutSchemaRequest) -> bool {
     let migrations = cirrus_sql::in_stored_order(current, &request.migrations);
     let keeps_foreign_keys = request
         .foreign_keys
         .is_none_or(|enabled| enabled == current.foreign_keys);
-    current.ddl == request.ddl && current.migrations == migrations && keeps_foreign_keys
+    let keeps_quotes = !request.double_quoted_strings || current.ddl_may_have_strings();
+    let keeps_settings = keeps_foreign_keys && keeps_quotes;
+    current.ddl == request.ddl && current.migrations == migrations && keeps_settings
 }
 
 /// Refuses a schema that nodes of version 0.2 would not apply in the same way. They ignore the

@@ -1,5 +1,6 @@
 //! Runs the statements of SQL logic tests on plain SQLite, in memory.
 
+use rusqlite::config::DbConfig;
 use rusqlite::fallible_iterator::FallibleIterator as _;
 use rusqlite::types::{Value, ValueRef};
 use rusqlite::{Batch, Connection, Error};
@@ -17,6 +18,9 @@ impl Plain {
         let connection = Connection::open_in_memory()?;
         // Foreign keys are off by default in SQLite, but on in the bundled build.
         connection.execute_batch("PRAGMA foreign_keys = OFF")?;
+        // As in SQLite's shell, double quotes only stand for names.
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, false)?;
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DDL, false)?;
         Ok(Plain { connection })
     }
 

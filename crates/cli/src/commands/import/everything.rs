@@ -300,12 +300,14 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
             ddl,
             migrations,
             foreign_keys,
+            strict_quotes,
         } => {
             let request = SqlPutSchemaRequest {
                 dbname,
                 ddl,
                 migrations: migrations.into_iter().map(sql_migration).collect(),
                 foreign_keys: Some(foreign_keys),
+                double_quoted_strings: !strict_quotes,
                 ..Default::default()
             };
             put_schema(client, request).await

@@ -224,12 +224,8 @@ async fn import(global: &Global, path: &Path) -> Outcome {
     let client = global.client().await?;
 
     let mut imported = Vec::new();
-    for (dbname, ddl) in config.ddl {
-        let request = SqlPutSchemaRequest {
-            dbname: dbname.clone(),
-            ddl,
-            ..Default::default()
-        };
+    for request in config.schema_requests() {
+        let dbname = request.dbname.clone();
         let outcome = client.admin().put_schema(request).await;
         let answer = outcome.map_err(|error| import_stopped(error, &imported))?;
         imported.push((dbname, answer));

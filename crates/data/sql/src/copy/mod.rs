@@ -9,6 +9,7 @@
 mod change;
 mod plan;
 mod state;
+mod table_drop;
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -36,6 +37,7 @@ use crate::sqlite::authorizer::{Authorizer, Mode};
 use crate::sqlite::connection::{self, OwnedConnection, Purpose};
 use crate::sqlite::errors;
 use crate::sqlite::file::File;
+use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::running::{Committed, Running, run};
 use crate::sqlite::session::Session;
 use crate::statement::{Column, ResultSet, Statement};
@@ -50,7 +52,8 @@ pub struct PrivateCopy {
     limits: SqlLimits,
     /// The database's entry in the snapshot. `None` if the database is missing.
     stored_entry: Option<StoredDatabase>,
-    /// That entry or a new one, as an upgrade has left it. Statements do not change it.
+    /// That entry or a new one, as an upgrade has left it. Statements only change its
+    /// `strict_quotes`.
     entry: StoredDatabase,
     file: File,
     /// Opened by the first statement.
@@ -245,7 +248,7 @@ impl PrivateCopy {
             let plan = if read_only {
                 Plan::for_reader(&statement.sql, kind)
             } else {
-                Plan::for_writer(&statement.sql, kind)
+                Plan::for_writer(&statement.sql, kind, &state.remembered)
             };
             let outcome = plan.run(&session, statement)?;
 
@@ -373,11 +376,17 @@ impl PrivateCopy {
                     .map_err(|error| errors::failure(&error, &running, limits))?,
             };
             let connection = self.connection.insert(connection);
+            DoubleQuotes::of_database(&self.entry)
+                .apply_to_stored_sql(connection)
+                .map_err(|error| errors::failure(&error, &running, limits))?;
             work(connection, &running, &mut self.state)
         };
         let caught = catch_unwind(AssertUnwindSafe(|| run(&running, connect_and_work)));
         let outcome = caught.unwrap_or_else(|_| Err(errors::panicked()));
 
+        if running.authorizer.facts().double_quoted_strings {
+            self.entry.strict_quotes = false;
+        }
         self.held_bytes += allowance.held();
         self.file = running.file.into_inner();
         if outcome.as_ref().is_err_and(errors::spoils_connection) {

@@ -1,7 +1,9 @@
 //! How one statement of a client's connection runs. Most go to SQLite as they are.
 
+use cirrus_proto::v1::SqlConnection;
 use cirrus_proto::{Failure, Reason};
 
+use super::table_drop;
 use crate::schema::alteration;
 use crate::sqlite::session::Session;
 use crate::statement::{ResultSet, Statement};
@@ -20,6 +22,8 @@ pub(super) enum Plan {
     RefuseAlteration,
     Read,
     Vacuum,
+    /// A DROP on a connection whose client has not said whether it wants foreign keys.
+    GuardedDrop,
     Write,
 }
 
@@ -40,13 +44,14 @@ impl Plan {
     }
 
     /// Returns the plan in a transaction that may write.
-    pub(super) fn for_writer(sql: &str, kind: StatementKind) -> Plan {
+    pub(super) fn for_writer(sql: &str, kind: StatementKind, connection: &SqlConnection) -> Plan {
         if is_blank(sql) {
             return Plan::Skip;
         }
         match kind {
             StatementKind::BeginReadOnly => Plan::BeginReadOnly,
             StatementKind::Vacuum => Plan::Vacuum,
+            _ if connection.assumes_foreign_keys && table_drop::is_drop(sql) => Plan::GuardedDrop,
             _ => Plan::Write,
         }
     }
@@ -66,6 +71,7 @@ impl Plan {
             Plan::RefuseAlteration => Err(Failure::new(Reason::SqlReadOnly, "ALTER TABLE writes")),
             Plan::Read => session.run_alone(statement, true),
             Plan::Vacuum => session.vacuum().map(no_rows),
+            Plan::GuardedDrop => table_drop::run(session, statement),
             Plan::Write => {
                 let has_run = alteration::run(session, &statement.sql)?;
                 if has_run {

@@ -100,6 +100,11 @@ impl ConnectionState {
         self.remembered.changes = changes(connection, &self.earlier_changes);
         self.remembered.total_changes = total_changes(connection, self.earlier_total_changes);
 
+        // Within a transaction, SQLite ignores the pragma.
+        if facts.switches_foreign_keys && connection.is_autocommit() {
+            self.remembered.assumes_foreign_keys = false;
+        }
+
         // SQLite resets `defer_foreign_keys` when a transaction ends.
         if facts.pragma || self.remembered.pragmas.get("defer_foreign_keys") == Some(&1) {
             self.update_pragmas(session)?;

@@ -15,7 +15,7 @@ pub(super) enum Bound {
     /// answers for long texts.
     Pattern,
     /// Follows JSON paths, in linear time for each, unless the path has escaped line breaks. The
-    /// guard limits those.
+    /// guard limits both.
     Path,
     /// Each conversion may format a megabyte and return little of it. The guard limits their
     /// number.

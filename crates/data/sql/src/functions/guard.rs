@@ -23,6 +23,9 @@ const CONVERSIONS_MAX: usize = 256;
 /// Maximum number of escaped line breaks in the paths of one call. SQLite skips them again for each
 /// key that it compares.
 const LINE_BREAKS_MAX: usize = 64;
+/// Maximum number of bytes that one call may search for JSON paths. The whole document counts once
+/// for each path, and for each escaped line break. A stored value never reaches this by default.
+const SEARCHED_BYTES_MAX: usize = 192 << 20;
 
 /// The arguments of a call that SQLite is about to run.
 struct Arguments<'a>(&'a [*mut ffi::sqlite3_value]);
@@ -140,7 +143,7 @@ fn check_format(arguments: &Arguments<'_>) -> c_int {
     at_most(conversions, CONVERSIONS_MAX, "conversions in a format")
 }
 
-/// Refuses JSON paths with too many escaped line breaks. The paths follow the first argument.
+/// Refuses JSON paths that take too long to follow. The paths come after the first argument.
 fn check_paths(name: &str, arguments: &Arguments<'_>) -> c_int {
     // In the functions that change JSON, each path is followed by a value.
     let has_values = ["_insert", "_replace", "_set"]
@@ -150,15 +153,28 @@ fn check_paths(name: &str, arguments: &Arguments<'_>) -> c_int {
 
     // 0xe2 begins Unicode's line and paragraph separators.
     let is_escaped_break = |pair: &&[u8]| matches!(pair, [b'\\', b'\n' | b'\r' | 0xe2]);
+    let mut paths = 0;
     let mut line_breaks = 0;
     for index in (1..arguments.count()).step_by(stride) {
         let path = arguments.bytes(index).unwrap_or_default();
+        paths += 1;
         line_breaks += path.windows(2).filter(is_escaped_break).count();
     }
-    at_most(
+
+    let verdict = at_most(
         line_breaks,
         LINE_BREAKS_MAX,
         "escaped line breaks in JSON paths",
+    );
+    if verdict != PROCEED {
+        return verdict;
+    }
+
+    let document_bytes = arguments.bytes(0).unwrap_or_default().len();
+    at_most(
+        document_bytes * (paths + line_breaks),
+        SEARCHED_BYTES_MAX,
+        "bytes to search for JSON paths",
     )
 }
 

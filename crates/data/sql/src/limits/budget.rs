@@ -14,8 +14,8 @@ use cirrus_platform::cpu_clock;
 
 use super::depth;
 
-/// Number of operations between two callbacks from SQLite. Each may process a megabyte, in a few
-/// milliseconds.
+/// Number of operations between two callbacks from SQLite. Each may process a few megabytes, in a
+/// few milliseconds.
 pub(crate) const OPERATIONS_BETWEEN_CHECKS: i32 = 50;
 
 /// Until a request has used one tenth of its budget, it is charged for the elapsed time.

@@ -1,19 +1,19 @@
-//! The two ways in which ORMs alter a column, and for which SQLite needs help.
+//! libSQL's ALTER COLUMN, which SQLite lacks.
 
 use cirrus_proto::{Failure, Reason};
 
 use crate::sqlite::authorizer::Mode;
 use crate::sqlite::introspection::{self, TableColumn};
+use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::session::Session;
-use crate::text::ddl::{is_ordinary_table, quoted, table_body};
-use crate::text::{Token, Tokens, statements, tokens};
+use crate::text::ddl::{is_ordinary_table, quoted, table_body, unquoted};
+use crate::text::{Token, Tokens, behind_comments, tokens};
 
-/// The name of a table while it is rebuilt.
-const OLD: &str = "cirrus_before_alter_column";
+/// The table that holds the rows of another one while that is rebuilt.
+const HOLDING_TABLE: &str = "cirrus_before_alter_column";
 
-/// Alembic names its copy of a table with this prefix, and cuts the name to this many characters.
-const ALEMBIC_PREFIX: &str = "_alembic_tmp_";
-const ALEMBIC_NAME_CHARACTERS: usize = 50;
+/// SQLite's names for the rowid. A column can take any of them for itself.
+const ROWID_NAMES: [&str; 3] = ["_rowid_", "rowid", "oid"];
 
 /// A row of `sqlite_schema`.
 struct StoredObject {
@@ -24,8 +24,8 @@ struct StoredObject {
 /// libSQL's `ALTER TABLE table ALTER COLUMN column TO definition`, which Drizzle Kit generates for
 /// the dialect `turso`.
 struct AlterColumn<'s> {
-    table: &'s str,
-    column: &'s str,
+    table: String,
+    column: String,
     definition: &'s str,
 }
 
@@ -33,46 +33,23 @@ pub(crate) fn alters_column(sql: &str) -> bool {
     AlterColumn::parse(sql).is_some()
 }
 
-/// Runs the two statements of ORMs that need special handling: libSQL's ALTER COLUMN, and the DROP
-/// TABLE of a table that Alembic has copied. Returns false, and runs nothing, for any other.
+/// Runs libSQL's ALTER COLUMN. Returns false, and runs nothing, for any other statement.
 pub(crate) fn run(session: &Session<'_>, sql: &str) -> Result<bool, Failure> {
-    if let Some(alteration) = AlterColumn::parse(sql) {
-        without_foreign_keys(session, || alteration.run(session))?;
-        return Ok(true);
-    }
-
-    // Alembic copies a table and drops the original, which must not delete the rows that refer to
-    // it. Its users switch foreign keys off for that, but libSQL's driver for Python takes a new
-    // connection after the pragma.
-    if drops_table_copied_by_alembic(session, sql)? {
-        without_foreign_keys(session, || session.batch(sql, Mode::Connection))?;
-        return Ok(true);
-    }
-    Ok(false)
-}
-
-/// Whether the text is a single `DROP TABLE`, of whose table Alembic has made a copy.
-fn drops_table_copied_by_alembic(session: &Session<'_>, sql: &str) -> Result<bool, Failure> {
-    let mut words = tokens(sql);
-    let is_drop = words.next().is_some_and(|word| word.is("drop"));
-    if !is_drop {
-        return Ok(false);
-    }
-    // The name follows the word TABLE.
-    let Some(table) = words.nth(1).and_then(Token::name) else {
+    let Some(alteration) = AlterColumn::parse(sql) else {
         return Ok(false);
     };
-    if statements(sql).len() != 1 {
-        return Ok(false);
-    }
 
-    let full_name = ALEMBIC_PREFIX.chars().chain(table.chars());
-    let copy: String = full_name.take(ALEMBIC_NAME_CHARACTERS).collect();
-    introspection::has_table(session, &copy)
+    // The table, its indexes and its triggers are created again from their stored texts.
+    let double_quotes = DoubleQuotes::in_stored_sql(session.connection())
+        .map_err(|error| session.failure(&error))?;
+    without_foreign_keys(session, || {
+        session.with_double_quotes(double_quotes, || alteration.run(session))
+    })?;
+    Ok(true)
 }
 
 /// Runs `work` with foreign keys off. The setting is restored even if `work` fails.
-pub(super) fn without_foreign_keys(
+pub(crate) fn without_foreign_keys(
     session: &Session<'_>,
     work: impl FnOnce() -> Result<(), Failure>,
 ) -> Result<(), Failure> {
@@ -86,7 +63,12 @@ impl<'s> AlterColumn<'s> {
     /// Returns `None` unless the text is exactly one such statement.
     fn parse(sql: &'s str) -> Option<Self> {
         let mut words = tokens(sql);
-        let table = altered_name(&mut words, "table")?;
+        let mut table = altered_name(&mut words, "table")?;
+        let is_qualified = tokens(words.rest).next() == Some(Token::Symbol(b'.'));
+        if is_qualified && table.eq_ignore_ascii_case("main") {
+            words.next();
+            table = next_name(&mut words)?;
+        }
         let column = altered_name(&mut words, "column")?;
         if !words.next()?.is("to") {
             return None;
@@ -114,31 +96,28 @@ impl<'s> AlterColumn<'s> {
     /// Rebuilds the table, or leaves it as it was. libSQL only changes the table's text, and leaves
     /// rows and indexes that contradict it.
     fn run(&self, session: &Session<'_>) -> Result<(), Failure> {
-        let script = self.script(session)?;
-        let mut values: Vec<i64> =
-            session.rows("PRAGMA legacy_alter_table", [], |row| row.get(0))?;
-        let legacy_before = values.pop().unwrap_or(0);
+        let scripts = self.scripts(session)?;
 
-        // With this pragma, views and other tables go on referring to the table's own name.
-        session.internal(&format!("SAVEPOINT {OLD}; PRAGMA legacy_alter_table = 1"))?;
-        let outcome = session.batch(&script, Mode::Connection);
+        session.internal(&format!("SAVEPOINT {HOLDING_TABLE}"))?;
+        let outcome = scripts
+            .iter()
+            .try_for_each(|script| session.batch(script, Mode::Connection));
 
         let undo = if outcome.is_err() {
-            format!("ROLLBACK TO {OLD};")
+            format!("ROLLBACK TO {HOLDING_TABLE};")
         } else {
             String::new()
         };
-        let cleanup = session.internal(&format!(
-            "PRAGMA legacy_alter_table = {legacy_before}; {undo} RELEASE {OLD}"
-        ));
+        let cleanup = session.internal(&format!("{undo} RELEASE {HOLDING_TABLE}"));
         outcome.and(cleanup)
     }
 
-    /// Returns the statements that rename the table, create it anew, copy its rows, drop the old
-    /// one, and create its indexes and triggers again.
-    fn script(&self, session: &Session<'_>) -> Result<String, Failure> {
+    /// Returns the statements that move the rows aside, drop the table, create it anew, move the
+    /// rows back, and create its indexes and triggers again. The table is never renamed, since its
+    /// name may appear in its own checks and indexes, and anywhere else in the schema.
+    fn scripts(&self, session: &Session<'_>) -> Result<Vec<String>, Failure> {
         let no_such_table = || invalid(format!("no such table: {}", self.table));
-        let objects = objects_of_table(session, self.table)?;
+        let objects = objects_of_table(session, &self.table)?;
         let (stored_table, dependents) = objects.split_first().ok_or_else(no_such_table)?;
         if !is_ordinary_table(&stored_table.sql) {
             return Err(no_such_table());
@@ -151,29 +130,37 @@ impl<'s> AlterColumn<'s> {
         let table = quoted(&stored_table.name);
         let definitions = body.definitions.join(",");
         let options = body.options;
-        let copied = copied_columns(&columns, options);
+        let CopiedColumns {
+            in_table,
+            in_holding_table,
+            declared,
+        } = CopiedColumns::of(&columns, options);
         let mut script = format!(
-            "ALTER TABLE main.{table} RENAME TO {OLD}; \
+            "CREATE TABLE {HOLDING_TABLE} ({declared});
+             INSERT INTO main.{HOLDING_TABLE} ({in_holding_table})
+                 SELECT {in_table} FROM main.{table};
+             DROP TABLE main.{table};
              CREATE TABLE {table} ({definitions}){options};
-             INSERT OR ABORT INTO main.{table} ({copied}) SELECT {copied} FROM main.{OLD};"
+             INSERT OR ABORT INTO main.{table} ({in_table})
+                 SELECT {in_holding_table} FROM main.{HOLDING_TABLE};
+             DROP TABLE main.{HOLDING_TABLE};"
         );
 
         // The new table takes over the old one's counter, which may be above all remaining rows.
-        if has_keyword(&definitions, "autoincrement") {
-            let is_table = format!("name = '{}'", stored_table.name.replace('\'', "''"));
+        if has_keyword(&definitions, "autoincrement")
+            && let Some(counter) = autoincrement_counter(session, stored_table)?
+        {
+            let name = stored_table.name.replace('\'', "''");
             script += &format!(
-                "DELETE FROM sqlite_sequence WHERE {is_table}; UPDATE sqlite_sequence SET \
-                 {is_table} WHERE name = '{OLD}';"
+                "DELETE FROM main.sqlite_sequence WHERE name = '{name}';
+                 INSERT INTO main.sqlite_sequence VALUES ('{name}', {counter});"
             );
         }
 
-        script += &format!(" DROP TABLE main.{OLD};");
-        for dependent in dependents {
-            // The line break ends a comment with which the text may end.
-            script += &dependent.sql;
-            script += "\n;";
-        }
-        Ok(script)
+        // A stored text may end with a comment, so nothing can follow it in the same script.
+        let mut scripts = vec![script];
+        scripts.extend(dependents.iter().map(|dependent| dependent.sql.clone()));
+        Ok(scripts)
     }
 
     /// Replaces the column's text among a table's definitions, which begin with its `columns`.
@@ -184,13 +171,13 @@ impl<'s> AlterColumn<'s> {
     ) -> Result<(), Failure> {
         let index = columns
             .iter()
-            .position(|column| column.name.eq_ignore_ascii_case(self.column));
+            .position(|column| column.name.eq_ignore_ascii_case(&self.column));
         let Some(definition) = index.and_then(|index| definitions.get_mut(index)) else {
             return Err(invalid(format!("no such column: {}", self.column)));
         };
 
-        let new_name = tokens(self.definition).next();
-        let keeps_name = new_name.is_some_and(|name| name.names(self.column));
+        let new_name = next_name(&mut tokens(self.definition));
+        let keeps_name = new_name.is_some_and(|name| name.eq_ignore_ascii_case(&self.column));
         let keeps_primary_key =
             has_keyword(definition, "primary") == has_keyword(self.definition, "primary");
         if !keeps_name || !keeps_primary_key {
@@ -205,14 +192,22 @@ impl<'s> AlterColumn<'s> {
 }
 
 /// Reads `ALTER keyword name`, and returns the name.
-fn altered_name<'s>(words: &mut Tokens<'s>, keyword: &str) -> Option<&'s str> {
+fn altered_name(words: &mut Tokens<'_>, keyword: &str) -> Option<String> {
     if !words.next()?.is("alter") {
         return None;
     }
     if !words.next()?.is(keyword) {
         return None;
     }
-    words.next()?.name()
+    next_name(words)
+}
+
+/// Reads a name, and returns it as SQLite does: without its quotes, and with doubled ones single.
+fn next_name(words: &mut Tokens<'_>) -> Option<String> {
+    let from_name = behind_comments(words.rest);
+    words.next()?.name()?;
+    let written_bytes = from_name.len() - words.rest.len();
+    Some(unquoted(&from_name[..written_bytes]))
 }
 
 /// Returns a table, and then its indexes and triggers, except for those without a text.
@@ -227,19 +222,57 @@ fn objects_of_table(session: &Session<'_>, table: &str) -> Result<Vec<StoredObje
     })
 }
 
-/// Returns the list of the columns whose values a rebuilt table takes over, including the rowid.
-fn copied_columns(columns: &[TableColumn], table_options: &str) -> String {
-    let mut names: Vec<String> = columns
-        .iter()
-        .filter(|column| !column.is_hidden)
-        .map(|column| quoted(&column.name))
-        .collect();
-
-    let is_without_rowid = has_keyword(table_options, "rowid");
-    if !is_without_rowid {
-        names.push("_rowid_".to_owned());
+/// Returns the largest rowid that a table with AUTOINCREMENT has ever had. `None` for any other
+/// table, and before its first row.
+fn autoincrement_counter(
+    session: &Session<'_>,
+    table: &StoredObject,
+) -> Result<Option<i64>, Failure> {
+    if !has_keyword(&table.sql, "autoincrement") {
+        return Ok(None);
     }
-    names.join(", ")
+    let sql = "SELECT max(CAST(seq AS INTEGER)) FROM main.sqlite_sequence WHERE name = ?1";
+    let mut counters: Vec<Option<i64>> = session.rows(sql, [&table.name], |row| row.get(0))?;
+    Ok(counters.pop().flatten())
+}
+
+/// The columns whose values a rebuilt table takes over, as lists with commas.
+struct CopiedColumns {
+    /// Their names in the table, after that of the rowid.
+    in_table: String,
+    /// The same in the holding table.
+    in_holding_table: String,
+    /// The holding table's columns. They have no types, so that they leave all values as they are.
+    declared: String,
+}
+
+impl CopiedColumns {
+    fn of(columns: &[TableColumn], table_options: &str) -> CopiedColumns {
+        let mut in_table = Vec::new();
+        let mut declared = Vec::new();
+        for column in columns.iter().filter(|column| !column.is_hidden) {
+            in_table.push(quoted(&column.name));
+            declared.push(format!("c{}", declared.len()));
+        }
+        let mut in_holding_table = declared.clone();
+
+        // The rowid comes first, so that a column that becomes its alias keeps its own values.
+        let is_free = |name: &&str| {
+            let is_column = |column: &TableColumn| column.name.eq_ignore_ascii_case(name);
+            !columns.iter().any(is_column)
+        };
+        let is_without_rowid = has_keyword(table_options, "rowid");
+        if !is_without_rowid && let Some(rowid) = ROWID_NAMES.into_iter().find(is_free) {
+            in_table.insert(0, rowid.to_owned());
+            in_holding_table.insert(0, rowid.to_owned());
+        }
+
+        CopiedColumns {
+            in_table: in_table.join(", "),
+            in_holding_table: in_holding_table.join(", "),
+            declared: declared.join(", "),
+        }
+    }
 }
 
 fn has_keyword(text: &str, keyword: &str) -> bool {

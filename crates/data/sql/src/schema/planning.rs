@@ -8,13 +8,13 @@ use cirrus_proto::internal::v1::{SqlUpgradePlan, SqlUpgradeStep, StoredSchema};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest, SqlSchemaObject};
 use cirrus_proto::{Failure, Reason};
-use rusqlite::config::DbConfig;
 
 use super::upgrade::{Upgrade, declared_objects, last_migration};
 use crate::limits::budget::Budget;
 use crate::limits::memory::Allowance;
 use crate::sqlite::authorizer::Mode;
 use crate::sqlite::connection::open_empty;
+use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::running::{Running, run};
 use crate::sqlite::session::Session;
 use crate::sqlite::{errors, introspection};
@@ -37,7 +37,13 @@ pub fn next_version(
     limits: &SqlLimits,
 ) -> Result<StoredSchema, Failure> {
     check_fields(request, version, limits)?;
-    let mut next = with_plan(requested_schema(before, request, version), limits)?;
+    let requested = requested_schema(before, request, version);
+    let strings_up_to = if request.double_quoted_strings {
+        Some(last_migration(&requested))
+    } else {
+        before.and_then(StoredSchema::double_quoted_strings_up_to)
+    };
+    let mut next = with_first_plan(requested, strings_up_to, limits)?;
 
     // This also checks that a new database can be created at all.
     let new_database = on_empty_database(limits, |session| {
@@ -135,17 +141,26 @@ pub fn in_stored_order(before: &StoredSchema, given: &[SqlMigration]) -> Vec<Sql
     ordered
 }
 
-/// If a schema has no plan, gives it that of a first version: one step that creates the whole DDL.
-pub(super) fn with_plan(
-    mut schema: StoredSchema,
-    limits: &SqlLimits,
-) -> Result<StoredSchema, Failure> {
+/// If Cirrus 0.2 has stored a schema, and it therefore has no plan, gives it one.
+pub(super) fn with_plan(schema: StoredSchema, limits: &SqlLimits) -> Result<StoredSchema, Failure> {
     if schema.plan.is_some() {
         return Ok(schema);
     }
+    let strings_up_to = schema.double_quoted_strings_up_to();
+    with_first_plan(schema, strings_up_to, limits)
+}
 
+/// Gives a schema the plan of a first version: one step that creates the whole DDL.
+fn with_first_plan(
+    mut schema: StoredSchema,
+    double_quoted_strings_up_to: Option<u64>,
+    limits: &SqlLimits,
+) -> Result<StoredSchema, Failure> {
+    let double_quotes = DoubleQuotes::with_strings_if(double_quoted_strings_up_to.is_some());
     let objects = on_empty_database(limits, |session| {
-        session.transaction(|| session.batch(&schema.ddl, Mode::Ddl))?;
+        session.with_double_quotes(double_quotes, || {
+            session.transaction(|| session.batch(&schema.ddl, Mode::Ddl))
+        })?;
         objects(session)
     })?;
     let steps = vec![SqlUpgradeStep {
@@ -154,7 +169,11 @@ pub(super) fn with_plan(
         objects: objects.clone(),
         tables_first: false,
     }];
-    schema.plan = Some(SqlUpgradePlan { objects, steps });
+    schema.plan = Some(SqlUpgradePlan {
+        objects,
+        steps,
+        double_quoted_strings_up_to,
+    });
     Ok(schema)
 }
 
@@ -164,15 +183,6 @@ enum Order {
     MigrationsFirst,
     /// The DDL's new tables and columns.
     TablesFirst,
-}
-
-/// How SQLite reads a `"name"` that is no column.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Quotes {
-    /// As an error.
-    Strict,
-    /// As a string.
-    Lenient,
 }
 
 /// A step that has worked on an empty database.
@@ -194,18 +204,11 @@ struct Planner<'p> {
 impl Planner<'_> {
     /// Returns a step after which an upgraded database equals a new one.
     fn find_step(&self) -> Result<TriedStep, Failure> {
-        // With lenient quotes, a migration that needs a new `"column"` would seem to work without
-        // it.
-        self.try_both_orders(Quotes::Strict)
-            .or_else(|_| self.try_both_orders(Quotes::Lenient))
-    }
-
-    fn try_both_orders(&self, quotes: Quotes) -> Result<TriedStep, Failure> {
-        let first_failure = match self.try_step(Order::MigrationsFirst, quotes) {
+        let first_failure = match self.try_step(Order::MigrationsFirst) {
             Ok(tried) => return Ok(tried),
             Err(failure) => failure,
         };
-        let second_failure = match self.try_step(Order::TablesFirst, quotes) {
+        let second_failure = match self.try_step(Order::TablesFirst) {
             Ok(tried) => return Ok(tried),
             Err(failure) => failure,
         };
@@ -219,7 +222,7 @@ impl Planner<'_> {
     }
 
     /// Upgrades an empty database of the version before. Fails unless it then equals a new one.
-    fn try_step(&self, order: Order, quotes: Quotes) -> Result<TriedStep, Failure> {
+    fn try_step(&self, order: Order) -> Result<TriedStep, Failure> {
         let mut step = SqlUpgradeStep {
             version: self.next.version,
             last_migration: last_migration(self.next),
@@ -229,10 +232,6 @@ impl Planner<'_> {
 
         on_empty_database(self.limits, |session| {
             Upgrade::new(session, self.before).create()?;
-            session
-                .connection()
-                .set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, quotes == Quotes::Lenient)
-                .map_err(|error| session.failure(&error))?;
 
             // The step keeps only the objects that it has had to change.
             let upgrade = Upgrade::new(session, self.next);

@@ -9,6 +9,7 @@ use cirrus_proto::{Failure, Reason};
 use super::{failure, journal, migration};
 use crate::sqlite::authorizer::Mode;
 use crate::sqlite::introspection;
+use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::session::Session;
 use crate::text::ddl::{column_definitions, is_ordinary_table, normalized, quoted};
 
@@ -252,8 +253,7 @@ impl<'u, 's> Upgrade<'u, 's> {
                 column.text
             );
             let step = format!("column {}.{}", table.name, column.name);
-            self.session
-                .batch(&sql, Mode::Connection)
+            self.run_ddl(&sql)
                 .map_err(|cause| self.failed(&step, cause))?;
         }
         Ok(())
@@ -262,7 +262,14 @@ impl<'u, 's> Upgrade<'u, 's> {
     /// Runs statements that define an object. A failure names the object as its step.
     fn define(&self, object: &SqlSchemaObject, sql: &str) -> Result<(), Failure> {
         let failed = |cause| self.failed(&format!("{} {}", object.kind, object.name), cause);
-        self.session.batch(sql, Mode::Connection).map_err(failed)
+        self.run_ddl(sql).map_err(failed)
+    }
+
+    /// Runs statements that are derived from the schema's DDL.
+    fn run_ddl(&self, sql: &str) -> Result<(), Failure> {
+        let double_quotes = DoubleQuotes::with_strings_if(self.schema.ddl_may_have_strings());
+        self.session
+            .with_double_quotes(double_quotes, || self.session.batch(sql, Mode::Connection))
     }
 
     /// Runs the selected migrations in order, except for those that an ORM has run.
@@ -280,7 +287,11 @@ impl<'u, 's> Upgrade<'u, 's> {
             } else {
                 format!("migration {name}")
             };
-            migration::run(self.session, sql).map_err(|cause| self.failed(&step, cause))?;
+            let may_have_strings = self.schema.migration_may_have_strings(*number);
+            let double_quotes = DoubleQuotes::with_strings_if(may_have_strings);
+            self.session
+                .with_double_quotes(double_quotes, || migration::run(self.session, sql))
+                .map_err(|cause| self.failed(&step, cause))?;
         }
         Ok(())
     }

@@ -63,17 +63,23 @@ pub(crate) const CONNECTION_PRAGMAS: &[&str] = &[
 const TUNING_PRAGMAS: &[&str] = &[
     "analysis_limit",
     "auto_vacuum",
+    "automatic_index",
     "cache_size",
     "cache_spill",
+    "cell_size_check",
     "checkpoint_fullfsync",
     "encoding",
     "fullfsync",
+    "hard_heap_limit",
+    "incremental_vacuum",
     "journal_mode",
     "journal_size_limit",
     "locking_mode",
     "mmap_size",
     "page_size",
     "secure_delete",
+    "shrink_memory",
+    "soft_heap_limit",
     "synchronous",
     "temp_store",
     "threads",
@@ -125,6 +131,8 @@ pub(crate) struct Authorizer {
     /// a virtual table.
     is_running: Cell<bool>,
     facts: Cell<StatementFacts>,
+    /// The table of the main database that the last statement drops.
+    dropped_table: RefCell<Option<String>>,
 }
 
 /// Facts about the statements that have been compiled so far.
@@ -142,6 +150,8 @@ pub(crate) struct StatementFacts {
     pub(crate) virtual_table: bool,
     /// Whether a temporary object was created, which the connection would keep.
     pub(crate) temporary: bool,
+    /// Whether statements were allowed double-quoted strings, which they may have stored.
+    pub(crate) double_quoted_strings: bool,
 }
 
 impl Authorizer {
@@ -152,6 +162,7 @@ impl Authorizer {
             before_transaction: Cell::new(true),
             is_running: Cell::new(false),
             facts: Cell::default(),
+            dropped_table: RefCell::new(None),
         }
     }
 
@@ -171,9 +182,11 @@ impl Authorizer {
     /// Resets the state that belongs to a single statement. Must be called before each statement.
     pub(crate) fn next_statement(&self) {
         self.refused.take();
+        self.dropped_table.take();
         self.is_running.set(false);
         self.facts.set(StatementFacts {
             temporary: self.facts.get().temporary,
+            double_quoted_strings: self.facts.get().double_quoted_strings,
             ..StatementFacts::default()
         });
     }
@@ -185,6 +198,19 @@ impl Authorizer {
 
     pub(crate) fn facts(&self) -> StatementFacts {
         self.facts.get()
+    }
+
+    /// Records that the next statements may have double-quoted strings.
+    pub(crate) fn note_double_quoted_strings(&self) {
+        self.facts.set(StatementFacts {
+            double_quoted_strings: true,
+            ..self.facts.get()
+        });
+    }
+
+    /// Returns the table of the main database that the last statement drops, if there is one.
+    pub(crate) fn take_dropped_table(&self) -> Option<String> {
+        self.dropped_table.take()
     }
 
     /// Records why a running statement is refused.
@@ -247,9 +273,12 @@ impl Authorizer {
         if tuning.is_none() && find_name(CONNECTION_PRAGMAS, pragma_name).is_none() {
             return None;
         }
+        let switches_foreign_keys =
+            pragma_name.eq_ignore_ascii_case("foreign_keys") && pragma_value.is_some();
         self.facts.set(StatementFacts {
             pragma: true,
             tuning,
+            switches_foreign_keys,
             ..self.facts.get()
         });
 
@@ -291,6 +320,13 @@ impl Authorizer {
                 let is_unknown = find_name(MODULES, module_name).is_none();
                 is_unknown
                     .then(|| format!("virtual tables of the module {module_name} are refused"))
+            }
+            AuthAction::DropTable { table_name } => {
+                // A virtual table drops the tables behind it while its own statement runs.
+                if !self.is_running.get() {
+                    self.dropped_table.replace(Some(table_name.to_owned()));
+                }
+                None
             }
             AuthAction::Function { function_name } => {
                 let is_refused = find_name(REFUSED_FUNCTIONS, function_name).is_some();

@@ -7,10 +7,11 @@ use cirrus_proto::limits::SqlLimits;
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::{AuthContext, Authorization};
 use rusqlite::limits::Limit;
-use rusqlite::{Connection, OpenFlags, Result, ffi};
+use rusqlite::{Connection, Error, OpenFlags, Result, ffi};
 
 use crate::functions;
 use crate::limits::budget::OPERATIONS_BETWEEN_CHECKS;
+use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::running::{ask, must_stop};
 use crate::sqlite::vfs;
 
@@ -116,18 +117,30 @@ fn configure(
 ) -> Result<Connection> {
     configure_storage(&connection, page_bytes, limits)?;
 
+    // Views and triggers may use the functions and virtual tables that statements may use. The
+    // authorizer and the guard see them there, too. An import's statements are this crate's own,
+    // and may do anything, so a file must not add to them.
+    let trusts_schema = purpose == Purpose::Requests;
+
     for (setting, value) in [
         // Foreign keys are off, as in most builds of SQLite. In this build, they would be on by
         // default.
         (DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false),
-        (DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false),
+        (DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, trusts_schema),
         (DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true),
     ] {
         connection.set_db_config(setting, value)?;
     }
     set_limits(&connection, purpose, limits)?;
 
-    functions::define(&connection, limits.value_bytes)?;
+    let double_quotes = match purpose {
+        Purpose::Requests => DoubleQuotes::Names,
+        // An import runs the CREATE statements of a file, which any SQLite may have written.
+        Purpose::Import => DoubleQuotes::NamesOrStrings,
+    };
+    double_quotes.apply_to_statements(&connection)?;
+
+    functions::define(&connection, limits.computed_value_bytes())?;
     connection.set_prepared_statement_cache_capacity(STATEMENTS_KEPT);
     connection.progress_handler(OPERATIONS_BETWEEN_CHECKS, Some(must_stop))?;
     connection.authorizer(Some(decide))?;
@@ -167,9 +180,36 @@ fn set_limits(connection: &Connection, purpose: Purpose, limits: &SqlLimits) -> 
         Purpose::Import => 1,
     };
     connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, attached_max)?;
-    connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, as_limit(limits.value_bytes))?;
     connection.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, as_limit(limits.sql_bytes))?;
+
+    let computed_bytes = as_limit(limits.computed_value_bytes());
+    let row_bytes = as_limit(limits.value_bytes);
+    connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, computed_bytes)?;
+    patched_option(connection, cirrus_sqlite::ROW_BYTES_OPTION, row_bytes)?;
     Ok(())
+}
+
+/// Sets one of the options that our patches add to SQLite. Returns the value that is in effect.
+#[allow(unsafe_code)]
+pub(super) fn patched_option(connection: &Connection, option: i32, value: i32) -> Result<i32> {
+    debug_assert!(
+        [
+            cirrus_sqlite::STORED_STRINGS_OPTION,
+            cirrus_sqlite::ROW_BYTES_OPTION
+        ]
+        .contains(&option),
+        "other options take other arguments"
+    );
+
+    let mut in_effect: c_int = 0;
+    // SAFETY: the handle belongs to an open connection, which nobody else uses. Both options take
+    // an integer, and a pointer to one that SQLite only uses during the call.
+    let code =
+        unsafe { ffi::sqlite3_db_config(connection.handle(), option, value, &raw mut in_effect) };
+    match code {
+        ffi::SQLITE_OK => Ok(in_effect),
+        code => Err(Error::SqliteFailure(ffi::Error::new(code), None)),
+    }
 }
 
 fn as_limit(bytes: usize) -> i32 {

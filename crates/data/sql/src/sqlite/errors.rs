@@ -84,11 +84,7 @@ fn of_code(extended_code: i32, message: &str, limits: &SqlLimits) -> Failure {
             let problem = format!("the statements used more than {limit} bytes of memory");
             Failure::new(Reason::SqlMemory, problem).with("limit", limit)
         }
-        ffi::SQLITE_TOOBIG => {
-            let limit = limits.value_bytes;
-            let problem = format!("{message}: above the limit of {limit} bytes");
-            Failure::new(Reason::SqlTooLarge, problem).with("limit", limit)
-        }
+        ffi::SQLITE_TOOBIG => too_big(message, limits),
         ffi::SQLITE_FULL => {
             let limit = limits.database_bytes;
             let problem = format!("the database would be larger than the limit of {limit} bytes");
@@ -100,6 +96,18 @@ fn of_code(extended_code: i32, message: &str, limits: &SqlLimits) -> Failure {
         }
         _ => Failure::new(Reason::SqlInvalid, message),
     }
+}
+
+/// Returns the failure for a value or a row above its limit. SQLite does not say which it was.
+fn too_big(message: &str, limits: &SqlLimits) -> Failure {
+    let row_limit = limits.value_bytes;
+    let computed_limit = limits.computed_value_bytes();
+
+    let mut problem = format!("{message}: above the limit of {row_limit} bytes");
+    if computed_limit > row_limit {
+        problem += &format!(" for a stored row, or of {computed_limit} within a statement");
+    }
+    Failure::new(Reason::SqlTooLarge, problem).with("limit", row_limit)
 }
 
 /// Returns the failure of a request during which this crate's code has panicked.

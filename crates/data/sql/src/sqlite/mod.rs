@@ -6,6 +6,7 @@ pub(crate) mod connection;
 pub(crate) mod errors;
 pub(crate) mod file;
 pub(crate) mod introspection;
+pub(crate) mod quotes;
 pub(crate) mod running;
 pub(crate) mod session;
 pub(crate) mod setup;

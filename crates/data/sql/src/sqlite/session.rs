@@ -10,17 +10,21 @@ use cirrus_proto::{Failure, Reason, counted};
 use rusqlite::config::DbConfig;
 use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::limits::Limit;
-use rusqlite::{Batch, Connection, Error, Params, Row};
+use rusqlite::{Batch, CachedStatement, Connection, Error, Params, Row};
 
 use crate::request::Request;
 use crate::sqlite::authorizer::Mode;
 use crate::sqlite::errors;
+use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::running::Running;
 use crate::statement::{Cell, Column, Parameters, Part, ResultSet, Statement, TakeParts};
 use crate::text::ddl::{first_word, type_as_written};
 
 /// The declared types that SQLite stores as a code, not as text, and therefore returns in capitals.
 const STANDARD_TYPES: &[&str] = &["ANY", "BLOB", "INT", "INTEGER", "REAL", "TEXT"];
+
+/// The characters with which the name of a parameter can begin.
+const PARAMETER_SIGNS: [char; 3] = [':', '@', '$'];
 
 /// Maximum length of CREATE VIRTUAL TABLE. Tokenizers take quadratic time to read their options,
 /// and cannot be stopped while they do.
@@ -49,6 +53,8 @@ pub(crate) struct Session<'s> {
     changes: StdCell<u64>,
     /// Whether to return declared types as they are spelled in CREATE TABLE.
     types_as_written: bool,
+    /// What double quotes may stand for in the client's statements.
+    double_quotes: DoubleQuotes,
     /// If set, results are streamed to this callback instead of being collected.
     parts: Option<RefCell<&'s mut TakeParts<'s>>>,
     /// Whether to refuse statements that return two columns with the same name.
@@ -70,6 +76,7 @@ impl<'s> Session<'s> {
             column_bytes: StdCell::default(),
             changes: StdCell::default(),
             types_as_written: false,
+            double_quotes: DoubleQuotes::Names,
             distinct_columns: false,
             parts: None,
         }
@@ -79,6 +86,7 @@ impl<'s> Session<'s> {
     pub(crate) fn with_options_of(self, request: &Request<'_>) -> Self {
         Session {
             types_as_written: request.types_as_written,
+            double_quotes: request.double_quotes,
             distinct_columns: request.distinct_columns,
             reply_before: ReplySize {
                 rows: request.spent.rows,
@@ -116,6 +124,51 @@ impl<'s> Session<'s> {
         Ok(were_enforced)
     }
 
+    /// Runs `work`, in whose statements double quotes have this meaning. The earlier meaning is
+    /// restored even if `work` fails.
+    pub(crate) fn with_double_quotes<R>(
+        &self,
+        double_quotes: DoubleQuotes,
+        work: impl FnOnce() -> Result<R, Failure>,
+    ) -> Result<R, Failure> {
+        let failed = |error: Error| self.failure(&error);
+
+        let before = DoubleQuotes::in_statements(self.connection).map_err(failed)?;
+        self.set_double_quotes(double_quotes)?;
+        let outcome = work();
+        before
+            .apply_to_statements(self.connection)
+            .map_err(failed)?;
+        outcome
+    }
+
+    /// Sets what double quotes mean in the next statements. Strings that these store, in a view for
+    /// example, must go on working for all later statements.
+    fn set_double_quotes(&self, double_quotes: DoubleQuotes) -> Result<(), Failure> {
+        let failed = |error: Error| self.failure(&error);
+
+        if double_quotes == DoubleQuotes::NamesOrStrings {
+            self.running.authorizer.note_double_quoted_strings();
+            double_quotes
+                .apply_to_stored_sql(self.connection)
+                .map_err(failed)?;
+        }
+        double_quotes
+            .apply_to_statements(self.connection)
+            .map_err(failed)
+    }
+
+    /// Returns the table of the main database that a statement would drop, without running it.
+    /// Fails if the statement is invalid.
+    pub(crate) fn table_dropped_by(&self, sql: &str) -> Result<Option<String>, Failure> {
+        // SQLite only asks the authorizer about a statement that does not come from the cache.
+        self.connection.flush_prepared_statement_cache();
+
+        self.running.authorizer.enter(Mode::Connection);
+        self.compile_single(sql)?.discard();
+        Ok(self.running.authorizer.take_dropped_table())
+    }
+
     /// Runs a statement of a client's connection, without a transaction around it.
     pub(crate) fn run_alone(
         &self,
@@ -151,9 +204,21 @@ impl<'s> Session<'s> {
                 .map_err(|error| self.failure(&error))
         };
 
+        let failed = |error: Error| self.failure(&error);
+
+        // VACUUM runs the stored CREATE statements again, and stores nothing that is new.
+        let quotes_before = DoubleQuotes::in_statements(self.connection).map_err(failed)?;
+        DoubleQuotes::NamesOrStrings
+            .apply_to_statements(self.connection)
+            .map_err(failed)?;
         allow_attached(1)?;
+
         let outcome = self.internal("VACUUM");
+
         allow_attached(0)?;
+        quotes_before
+            .apply_to_statements(self.connection)
+            .map_err(failed)?;
         outcome
     }
 
@@ -183,6 +248,7 @@ impl<'s> Session<'s> {
         let leading_pragmas = results.len();
 
         prepare(self)?;
+        self.set_double_quotes(self.double_quotes)?;
 
         self.transaction(|| {
             for (index, statement) in statements.iter().enumerate().skip(leading_pragmas) {
@@ -306,18 +372,23 @@ impl<'s> Session<'s> {
         }
     }
 
-    /// Runs a text that must be exactly one statement, with its parameters.
-    fn run_single(&self, statement: &Statement, read_only: bool) -> Result<ResultSet, Failure> {
+    /// Compiles a text that must be exactly one statement, or takes it from the cache.
+    fn compile_single(&self, sql: &str) -> Result<CachedStatement<'s>, Failure> {
         self.running.authorizer.next_statement();
-        let compiled = self.connection.prepare_cached(&statement.sql);
-        let mut compiled = compiled.map_err(|error| match error {
+        let compiled = self.connection.prepare_cached(sql);
+        compiled.map_err(|error| match error {
             Error::MultipleStatement => Failure::new(
                 Reason::SqlInvalid,
                 "one statement is expected, and there are several",
             ),
             Error::Empty => Failure::new(Reason::SqlInvalid, "there is no statement"),
             error => self.failure(&error),
-        })?;
+        })
+    }
+
+    /// Runs a text that must be exactly one statement, with its parameters.
+    fn run_single(&self, statement: &Statement, read_only: bool) -> Result<ResultSet, Failure> {
+        let mut compiled = self.compile_single(&statement.sql)?;
 
         let outcome = self
             .bind(&mut compiled, &statement.parameters)
@@ -372,7 +443,8 @@ impl<'s> Session<'s> {
         }
     }
 
-    /// Gives each of the statement's parameters its value. Fails if one is missing, or left over.
+    /// Gives each of the statement's parameters its value. Fails if one is missing, or if a value
+    /// without a name is left over.
     fn bind(
         &self,
         statement: &mut rusqlite::Statement<'_>,
@@ -414,17 +486,22 @@ impl<'s> Session<'s> {
         cells: &[(String, Cell)],
     ) -> Result<(), Failure> {
         let mut is_bound = vec![false; statement.parameter_count()];
-        for (name, cell) in cells {
+
+        // A name with its sign is more exact than one without, so it is bound later, and wins.
+        let has_sign = |name: &str| name.starts_with(PARAMETER_SIGNS);
+        let without_sign = cells.iter().filter(|(name, _)| !has_sign(name));
+        let with_sign = cells.iter().filter(|(name, _)| has_sign(name));
+        for (name, cell) in without_sign.chain(with_sign) {
             // Looking up a name is linear in the number of parameters, so this loop can take long.
             self.check_time()?;
-            let Some(number) = parameter_number(statement, name) else {
-                let problem = format!("the statement has no parameter {name:?}");
-                return Err(Failure::new(Reason::SqlInvalid, problem));
-            };
-            statement
-                .raw_bind_parameter(number, cell)
-                .map_err(|error| self.failure(&error))?;
-            is_bound[number - 1] = true;
+
+            // Programs pass whole objects, of whose fields a statement uses only some.
+            for number in parameter_numbers(statement, name) {
+                statement
+                    .raw_bind_parameter(number, cell)
+                    .map_err(|error| self.failure(&error))?;
+                is_bound[number - 1] = true;
+            }
         }
 
         if let Some(index) = is_bound.iter().position(|is_bound| !is_bound) {
@@ -657,17 +734,20 @@ fn reply_too_large(unit: &str, limit: usize) -> Failure {
         .with("limit", limit)
 }
 
-/// Returns the number of a named parameter, counted from 1. The name may lack its leading sign.
-fn parameter_number(statement: &rusqlite::Statement<'_>, name: &str) -> Option<usize> {
+/// Returns the numbers of the parameters with this name, counted from 1. A name without a leading
+/// sign stands for those with any sign.
+fn parameter_numbers(statement: &rusqlite::Statement<'_>, name: &str) -> Vec<usize> {
     if let Ok(Some(number)) = statement.parameter_index(name) {
-        return Some(number);
+        return vec![number];
     }
-    for sign in [':', '@', '$'] {
+
+    let mut numbers = Vec::new();
+    for sign in PARAMETER_SIGNS {
         if let Ok(Some(number)) = statement.parameter_index(&format!("{sign}{name}")) {
-            return Some(number);
+            numbers.push(number);
         }
     }
-    None
+    numbers
 }
 
 /// Refuses a CREATE VIRTUAL TABLE whose text is longer than [`VIRTUAL_TABLE_BYTES_MAX`].

@@ -65,6 +65,7 @@ pub(crate) fn live_entry(
 pub(crate) fn new_entry(limits: &SqlLimits) -> StoredDatabase {
     StoredDatabase {
         page_bytes: limits.page_bytes as u32,
+        strict_quotes: true,
         ..StoredDatabase::default()
     }
 }
@@ -176,6 +177,7 @@ fn is_unchanged(entry: &StoredDatabase, before: Option<&StoredDatabase>) -> bool
     }
     let missing = StoredDatabase {
         page_bytes: entry.page_bytes,
+        strict_quotes: entry.strict_quotes,
         ..StoredDatabase::default()
     };
     *entry == missing

@@ -150,7 +150,7 @@ fn parse_column(text: &str) -> Option<ColumnDefinition> {
 }
 
 /// Removes the quotes around a name.
-fn unquoted(name: &str) -> String {
+pub(crate) fn unquoted(name: &str) -> String {
     let inside = || &name[1..name.len() - 1];
     // Between quotes, a doubled quote stands for one.
     match name.as_bytes() {

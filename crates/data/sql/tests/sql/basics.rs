@@ -183,7 +183,7 @@ fn parameters_are_all_given_and_none_too_many() {
         (
             "SELECT :a",
             named(&["b"]),
-            "the statement has no parameter \"b\"",
+            "no cell is given for parameter 1 (:a)",
         ),
         (
             "SELECT ?, :a",

@@ -115,6 +115,10 @@ fn what_could_not_be_stopped_is_refused() {
         format!("SELECT * FROM json_each('{{}}', {path})"),
         "SELECT printf(replace(hex(zeroblob(1000)), '0', '%.999999g'))".to_owned(),
         format!(
+            "SELECT json_extract(json_quote(hex(zeroblob(2000000))){})",
+            ", '$.a'".repeat(100)
+        ),
+        format!(
             "CREATE VIRTUAL TABLE w USING fts5(t, tokenize = \"unicode61 tokenchars '{}'\")",
             "é".repeat(20_000)
         ),

@@ -39,6 +39,7 @@ fn post(shard: &mut Shard, body: &str) -> String {
                                 Request {
                                     schema,
                                     types_as_written: true,
+                                    double_quotes: cirrus_sql::DoubleQuotes::NamesOrStrings,
                                     ..Request::new(database, statements)
                                 },
                             )
@@ -462,10 +463,11 @@ fn statements_and_their_answers() {
             ),
         ),
         (
-            vec!["select zeroblob(2000000)"],
+            vec!["select zeroblob(5000000)"],
             failed(
                 18,
-                "string or blob too big: above the limit of 1048576 bytes",
+                "string or blob too big: above the limit of 1048576 bytes for a stored row, or of \
+                 4194304 within a statement",
             ),
         ),
         (

@@ -4,6 +4,7 @@
 
 mod basics;
 mod bounded;
+mod connections;
 mod copies;
 mod functions;
 mod generated;
@@ -14,6 +15,7 @@ mod migrations;
 mod model;
 mod parts;
 mod prepared;
+mod quotes;
 mod schemas;
 mod shard;
 mod streams;

@@ -6,6 +6,7 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_sql::{Cell, DatabaseId, Databases, Parameters, Request, Statement};
 use proptest::prelude::*;
 use rusqlite::Connection;
+use rusqlite::config::DbConfig;
 use rusqlite::types::ValueRef;
 
 use crate::shard::{AMPLE, Shard};
@@ -82,7 +83,73 @@ fn any_statement() -> impl Strategy<Value = Statement> {
         1 => Just(plain("SAVEPOINT s".to_owned())),
         1 => Just(plain("ROLLBACK TO s".to_owned())),
         1 => Just(plain("RELEASE s".to_owned())),
+        5 => any_statement_with_double_quotes(),
+        5 => any_statement_with_virtual_tables(),
+        1 => any_statement_with_a_large_value(),
+        1 => any_statement_with_unused_names(),
     ]
+}
+
+/// Uses a name in double quotes that may be a column, wherever SQLite could take it for a string.
+fn any_statement_with_double_quotes() -> impl Strategy<Value = Statement> {
+    let templates = vec![
+        "SELECT @ FROM # ORDER BY id",
+        "UPDATE # SET a = @",
+        "DELETE FROM # WHERE @ = 'c0'",
+        "CREATE INDEX IF NOT EXISTS partial_# ON #(a) WHERE @ IS NULL",
+        "CREATE TABLE IF NOT EXISTS checked(a CHECK (@ <> 1))",
+        "CREATE VIEW IF NOT EXISTS quoted AS SELECT id, @ FROM #",
+        "SELECT * FROM quoted ORDER BY id",
+        "DROP VIEW IF EXISTS quoted",
+        "CREATE TRIGGER IF NOT EXISTS quoted_# AFTER UPDATE ON # BEGIN SELECT @ FROM #; END",
+        "ALTER TABLE # DROP COLUMN @",
+    ];
+    let template = proptest::sample::select(templates);
+    let name = proptest::sample::select(vec![r#""a""#, r#""c0""#, r#""missing""#]);
+    (template, name, 0usize..3).prop_map(|(template, name, table)| {
+        let sql = template.replace('#', &format!("t{table}"));
+        Statement::new(sql.replace('@', name))
+    })
+}
+
+/// Uses virtual tables and their functions in views and triggers.
+fn any_statement_with_virtual_tables() -> impl Strategy<Value = Statement> {
+    let statements = vec![
+        "CREATE VIRTUAL TABLE IF NOT EXISTS f USING fts5(body)",
+        "CREATE VIRTUAL TABLE IF NOT EXISTS f USING fts4(body)",
+        "INSERT INTO f VALUES ('red fox'), ('grey fox')",
+        "CREATE VIEW IF NOT EXISTS found AS SELECT body FROM f WHERE body MATCH 'red'",
+        "CREATE VIEW IF NOT EXISTS found AS SELECT name FROM pragma_table_info('t0')",
+        "CREATE VIEW IF NOT EXISTS found AS SELECT highlight(f, 0, '[', ']') FROM f('fox')",
+        "SELECT * FROM found ORDER BY 1",
+        "DROP VIEW IF EXISTS found",
+        "CREATE TRIGGER IF NOT EXISTS forget AFTER INSERT ON t0 BEGIN DELETE FROM f WHERE body \
+         MATCH 'grey'; END",
+    ];
+    proptest::sample::select(statements).prop_map(Statement::new)
+}
+
+/// Computes, sorts and returns a value that may be larger than any stored row.
+fn any_statement_with_a_large_value() -> impl Strategy<Value = Statement> {
+    let half_bytes = prop_oneof![20 => 0i64..1000, 1 => 500_000i64..1_500_000];
+    half_bytes.prop_map(|half_bytes| {
+        Statement::with_parameters(
+            "SELECT length(v) FROM (SELECT json_group_array(hex(zeroblob(?))) v UNION SELECT 1) \
+             ORDER BY v",
+            [Cell::Integer(half_bytes)],
+        )
+    })
+}
+
+fn any_statement_with_unused_names() -> impl Strategy<Value = Statement> {
+    let unused_name = proptest::sample::select(vec![":b", "@a", "$other"]);
+    (any_cell(), unused_name).prop_map(|(cell, unused_name)| Statement {
+        parameters: Parameters::Named(vec![
+            (":a".to_owned(), cell),
+            (unused_name.to_owned(), Cell::Null),
+        ]),
+        ..Statement::new("SELECT :a")
+    })
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
@@ -140,8 +207,9 @@ fn plain_statement(connection: &Connection, statement: &Statement) -> Result<Ans
         }
         Parameters::Named(cells) => {
             for (name, cell) in cells {
-                let index = compiled.parameter_index(name).unwrap().unwrap();
-                compiled.raw_bind_parameter(index, cell).unwrap();
+                if let Some(index) = compiled.parameter_index(name).unwrap() {
+                    compiled.raw_bind_parameter(index, cell).unwrap();
+                }
             }
         }
     }
@@ -171,12 +239,18 @@ fn cell(value: ValueRef<'_>) -> Cell {
 }
 
 /// Creates a plain database with SQLite's original settings, some of which have other defaults in
-/// this build.
+/// this build. As in libSQL, double quotes only stand for names.
 fn plain() -> Connection {
     let connection = Connection::open_in_memory().unwrap();
     connection
         .execute_batch("PRAGMA foreign_keys = OFF; PRAGMA page_size = 1024")
         .unwrap();
+    for strings in [
+        DbConfig::SQLITE_DBCONFIG_DQS_DML,
+        DbConfig::SQLITE_DBCONFIG_DQS_DDL,
+    ] {
+        connection.set_db_config(strings, false).unwrap();
+    }
     connection
 }
 
@@ -252,7 +326,9 @@ fn run(steps: &[Step]) -> Result<(), TestCaseError> {
         ];
         let tables = plain_statement(
             plain,
-            &Statement::new("SELECT name FROM sqlite_schema WHERE type = 'table'"),
+            &Statement::new(
+                "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'f_*'",
+            ),
         )
         .unwrap()
         .0;

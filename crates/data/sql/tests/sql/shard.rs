@@ -1,10 +1,16 @@
 //! A shard in memory, with its databases. The tests do what its executor would do.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
 use cirrus_kv::{MemoryShard, Transaction};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Table;
 use cirrus_proto::limits::SqlLimits;
-use cirrus_sql::{Cell, DatabaseId, Databases, Executed, Request, ResultSet, Statement};
+use cirrus_proto::v1::SqlConnection;
+use cirrus_sql::{
+    Cell, DatabaseId, Databases, Executed, PrivateCopy, Request, ResultSet, Statement,
+};
 
 pub(crate) struct Shard {
     pub(crate) memory: MemoryShard,
@@ -65,6 +71,30 @@ impl Shard {
                 Request::new(id, &statements),
             )?
             .remove(0))
+    }
+
+    /// Runs a statement of a client's connection, outside a transaction, and commits it.
+    pub(crate) fn on_connection(
+        &mut self,
+        id: &DatabaseId,
+        connection: &mut SqlConnection,
+        statement: &Statement,
+    ) -> Result<ResultSet, Failure> {
+        let snapshot = Arc::new(self.memory.view.clone());
+        let mut copy = PrivateCopy::open(snapshot, id.clone(), *self.databases.limits(), 0)?;
+        copy.resume(connection, None, None)?;
+
+        let read_only = false;
+        let result = copy.run(statement, read_only, &AtomicBool::new(false))?;
+        *connection = copy.state();
+
+        let (change, _temporary_tables) = copy.finish();
+        if let Some(change) = change {
+            let unused_page_set = 0;
+            let message = change.into_message(unused_page_set);
+            self.commit(|databases, transaction| databases.commit(transaction, id, &message))?;
+        }
+        Ok(result)
     }
 
     pub(crate) fn stored_keys(&self) -> usize {

@@ -10,7 +10,7 @@ use rusqlite::Connection;
 
 use crate::shard::{AMPLE, Shard, book, text};
 
-fn exported(shard: &Shard, id: &DatabaseId) -> Vec<u8> {
+pub(crate) fn exported(shard: &Shard, id: &DatabaseId) -> Vec<u8> {
     let mut file = Vec::new();
     export(&shard.memory.view, id, &SqlLimits::DEFAULT, &mut |page| {
         file.extend_from_slice(page);
@@ -41,14 +41,14 @@ fn strings(connection: &Connection, sql: &str) -> Vec<String> {
 }
 
 /// Returns a file that plain SQLite has created.
-fn made(sql: &str) -> Vec<u8> {
+pub(crate) fn made(sql: &str) -> Vec<u8> {
     let (folder, connection) = opened(b"");
     connection.execute_batch(sql).unwrap();
     connection.close().unwrap();
     std::fs::read(folder.path().join("exported.db")).unwrap()
 }
 
-fn imported(shard: &mut Shard, id: &DatabaseId, file: &[u8], part_bytes: usize) {
+pub(crate) fn imported(shard: &mut Shard, id: &DatabaseId, file: &[u8], part_bytes: usize) {
     let import = Import::prepare(file, shard.databases.limits()).unwrap();
     for part in import.parts(part_bytes) {
         shard

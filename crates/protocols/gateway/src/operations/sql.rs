@@ -151,7 +151,8 @@ fn shard_of(
 #[derive(Clone, Copy)]
 enum Dialect {
     Native,
-    /// Each statement may be a script, and the types of columns are reported as they were written.
+    /// Each statement may be a script, and may have strings in double quotes. The types of columns
+    /// are reported as they were written.
     Sphivedb,
 }
 

@@ -57,6 +57,7 @@ impl State {
         // libSQL has foreign keys on by default, and its clients rely on that.
         let connection = SqlConnection {
             pragmas: [("foreign_keys".to_owned(), 1)].into(),
+            assumes_foreign_keys: true,
             ..Default::default()
         };
         State {

@@ -390,7 +390,7 @@ impl CallRunner {
         let function = callee.procedure.function;
         let called = callee.found.called(function, callee.principal, callee.user);
         let permit = self.governor.begin(called, began)?;
-        let mut databases = CallDatabases::new(sql);
+        let mut databases = CallDatabases::new(sql, callee.found.runnable.double_quotes);
         let outcome = self
             .runtime
             .call(invocation, transaction, scope, Some(&mut databases));

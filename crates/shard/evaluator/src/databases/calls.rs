@@ -6,7 +6,7 @@ use cirrus_kv::Transaction;
 use cirrus_lua::{SqlDatabases, SqlOutcome, SqlRequest};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
-use cirrus_sql::Spent;
+use cirrus_sql::{DoubleQuotes, Spent};
 
 use super::SqlCommands;
 use super::commands::{RunOptions, Schemas, SchemasByDbname};
@@ -15,6 +15,7 @@ use super::metrics::{Owner, RequestKind};
 /// Gives one call access to its shard's databases.
 pub(crate) struct CallDatabases<'a> {
     sql: &'a mut SqlCommands,
+    double_quotes: DoubleQuotes,
     /// Resources that the call's earlier requests used. Only the time for schema upgrades is set:
     /// it is not charged to the call, but has its own limit.
     spent: Spent,
@@ -22,9 +23,10 @@ pub(crate) struct CallDatabases<'a> {
 }
 
 impl<'a> CallDatabases<'a> {
-    pub(crate) fn new(sql: &'a mut SqlCommands) -> Self {
+    pub(crate) fn new(sql: &'a mut SqlCommands, double_quotes: DoubleQuotes) -> Self {
         CallDatabases {
             sql,
+            double_quotes,
             spent: Spent::default(),
             was_used: false,
         }
@@ -42,6 +44,7 @@ impl SqlDatabases for CallDatabases<'_> {
         let options = RunOptions {
             kind: RequestKind::Call,
             distinct_columns: true,
+            double_quotes: self.double_quotes,
             read_only: request.read_only,
             cpu: Some(request.cpu),
             spent: self.spent,
@@ -82,7 +85,7 @@ pub fn databases_in_memory(schemas: SchemasByDbname) -> Box<dyn SqlDatabases> {
             transaction: &mut Transaction<'_>,
             request: SqlRequest<'_>,
         ) -> SqlOutcome {
-            CallDatabases::new(&mut self.0).run(transaction, request)
+            CallDatabases::new(&mut self.0, DoubleQuotes::Names).run(transaction, request)
         }
     }
     Box::new(InMemory(SqlCommands::new(

@@ -15,8 +15,8 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Leak;
 use cirrus_replication::WaitLimit;
 use cirrus_sql::{
-    DatabaseId, Databases, Prepared, Removal, Request, ResultSet, Schema, Spent, Staging,
-    blame_upgrade,
+    DatabaseId, Databases, DoubleQuotes, Prepared, Removal, Request, ResultSet, Schema, Spent,
+    Staging, blame_upgrade,
 };
 use prost::Message as _;
 use tokio::time::Instant;
@@ -291,6 +291,7 @@ impl SqlCommands {
         let options = RunOptions {
             scripts: command.scripts,
             types_as_written: command.types_as_written,
+            double_quotes: DoubleQuotes::with_strings_if(command.scripts),
             ..RunOptions::default()
         };
         let results = self.run(
@@ -363,6 +364,7 @@ impl SqlCommands {
         let request = Request {
             schema: schema.as_deref(),
             types_as_written: options.types_as_written,
+            double_quotes: options.double_quotes,
             cpu: options.cpu,
             spent: options.spent,
             distinct_columns: options.distinct_columns,
@@ -605,6 +607,8 @@ pub(super) struct RunOptions<'a> {
     pub(super) scripts: bool,
     /// See [`Request::types_as_written`].
     pub(super) types_as_written: bool,
+    /// See [`Request::double_quotes`].
+    pub(super) double_quotes: DoubleQuotes,
     /// See [`Request::distinct_columns`].
     pub(super) distinct_columns: bool,
     /// Whether to refuse statements that write.

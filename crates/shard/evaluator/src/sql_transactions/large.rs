@@ -12,7 +12,7 @@ use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{Command, Done, Reply, SqlExecute, reply};
 use cirrus_proto::v1::SqlExecuteResponse;
 use cirrus_proto::{Advice, Failure, Principal, Reason};
-use cirrus_sql::{DatabaseId, LARGE_FROM_BYTES, PendingChange, Request};
+use cirrus_sql::{DatabaseId, DoubleQuotes, LARGE_FROM_BYTES, PendingChange, Request};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
@@ -291,6 +291,7 @@ fn execute_on_copy(target: &Target, execute: SqlExecute) -> Result<PendingExecut
     let request = Request {
         schema: schema.as_deref(),
         types_as_written: execute.types_as_written,
+        double_quotes: DoubleQuotes::with_strings_if(execute.scripts),
         ..Request::new(&target.id, &statements)
     };
     let result_sets = copy.execute(request)?;

@@ -24,6 +24,7 @@ struct Shard {
     sql: SqlCommands,
     version: u64,
     read_only: bool,
+    double_quotes: DoubleQuotes,
 }
 
 /// Limits for calls that must not run out of time.
@@ -50,6 +51,7 @@ impl Shard {
             sql: SqlCommands::new(Owner::Queries, sql, Schemas::Fixed(Default::default())),
             version: 0,
             read_only: false,
+            double_quotes: DoubleQuotes::Names,
         }
     }
 
@@ -97,6 +99,7 @@ impl Shard {
             ..ProcedureDeclaration::default()
         };
         let key = Bytes::from_static(b"{ada}");
+        let double_quotes = self.double_quotes;
         let answered = self.commit(|runtime, sql, transaction| {
             let invocation = Invocation {
                 library: &library,
@@ -117,7 +120,7 @@ impl Shard {
                 invocation,
                 transaction,
                 &scope,
-                Some(&mut CallDatabases::new(sql)),
+                Some(&mut CallDatabases::new(sql, double_quotes)),
             )
         });
         match answered?.result {
@@ -722,4 +725,17 @@ fn a_batchs_sql_shares_the_limits_of_one_request() {
     batch(&mut shard, vec![sql("d", &[busy])]).unwrap();
     let failure = batch(&mut shard, (0..3000).map(|_| sql("d", &[busy])).collect()).unwrap_err();
     assert_eq!(failure.reason, Reason::SqlTimeout);
+}
+
+#[test]
+fn only_a_library_from_version_0_2_may_have_strings_in_double_quotes() {
+    let body = r#"return sql.query('bank', 'SELECT "text" AS v')[1].v"#;
+    let mut shard = Shard::with_accounts();
+
+    shard.double_quotes = DoubleQuotes::NamesOrStrings;
+    assert_eq!(shard.run(body).unwrap(), "text");
+
+    shard.double_quotes = DoubleQuotes::Names;
+    let failure = shard.run(body).unwrap_err();
+    assert!(failure.message.contains("no such column"), "{failure}");
 }

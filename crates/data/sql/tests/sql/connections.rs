@@ -1,0 +1,275 @@
+//! What works on a file with libSQL works on a client's connection, or fails without harm.
+
+use cirrus_proto::v1::SqlConnection;
+use cirrus_proto::{Failure, Reason};
+use cirrus_sql::text::statements;
+use cirrus_sql::{Cell, Parameters, Statement};
+use proptest::prelude::*;
+
+use crate::shard::{AMPLE, Shard, book, text};
+
+/// A stream of libSQL's protocol, on a database of its own.
+struct Stream {
+    shard: Shard,
+    connection: SqlConnection,
+}
+
+impl Stream {
+    fn new(script: &str) -> Stream {
+        let mut stream = Stream {
+            shard: Shard::new(),
+            connection: SqlConnection::default(),
+        };
+        stream.reconnect();
+        for sql in statements(script) {
+            stream.rows(sql);
+        }
+        stream
+    }
+
+    /// Takes a new stream, as libSQL's native driver does after a write.
+    fn reconnect(&mut self) {
+        self.connection = SqlConnection {
+            pragmas: [("foreign_keys".to_owned(), 1)].into(),
+            assumes_foreign_keys: true,
+            ..Default::default()
+        };
+    }
+
+    fn run(&mut self, sql: &str) -> Result<Vec<Vec<Cell>>, Failure> {
+        let statement = Statement::new(sql);
+        let result = self
+            .shard
+            .on_connection(&book(), &mut self.connection, &statement)?;
+        Ok(result.rows)
+    }
+
+    #[track_caller]
+    fn rows(&mut self, sql: &str) -> Vec<Vec<Cell>> {
+        match self.run(sql) {
+            Ok(rows) => rows,
+            Err(failure) => panic!("{sql}: {failure}"),
+        }
+    }
+}
+
+/// Returns a stream whose table `child` has one row, with a foreign key that has this action.
+fn with_child(action: &str, parent_id: &str) -> Stream {
+    Stream::new(&format!(
+        r#"CREATE TABLE "the""parent" (id INTEGER PRIMARY KEY);
+           CREATE TABLE child (id REFERENCES "THE""PARENT" ON DELETE {action});
+           INSERT INTO "the""parent" VALUES (1);
+           INSERT INTO child VALUES ({parent_id})"#
+    ))
+}
+
+#[test]
+fn a_drop_changes_no_other_table_if_a_pragma_may_have_been_lost() {
+    let actions = ["CASCADE", "SET NULL", "SET DEFAULT", "NO ACTION"];
+    let drops = [
+        r#"DROP TABLE "the""parent""#,
+        r#"; /* rebuild */ drop table if exists main.[The"Parent];"#,
+    ];
+    for action in actions {
+        for drop in drops {
+            let mut stream = with_child(action, "1");
+            stream.rows("PRAGMA foreign_keys = OFF");
+            stream.reconnect();
+
+            let failure = stream.run(drop).unwrap_err();
+            assert_eq!(failure.reason, Reason::SqlConstraint, "{action}: {failure}");
+            assert_eq!(stream.rows("SELECT * FROM child"), [[Cell::Integer(1)]]);
+
+            // Nothing is at stake if no row refers to the table.
+            with_child(action, "NULL").rows(drop);
+        }
+    }
+}
+
+#[test]
+fn a_drop_follows_a_pragma_on_its_own_stream() {
+    for (setting, children) in [("ON", 0), ("OFF", 1)] {
+        let mut stream = with_child("CASCADE", "1");
+        stream.rows(&format!("PRAGMA foreign_keys = {setting}"));
+        stream.rows(r#"DROP TABLE "the""parent""#);
+        assert_eq!(stream.rows("SELECT * FROM child").len(), children);
+    }
+}
+
+#[test]
+fn the_rebuilds_of_known_orms_keep_the_rows_that_refer_to_their_table() {
+    for copy in [
+        r#"[_alembic_tmp_the"parent]"#,
+        r#"[the"parent__temp_alter]"#,
+    ] {
+        let mut stream = with_child("CASCADE", "1");
+        stream.rows(&format!("CREATE TABLE {copy} (id INTEGER PRIMARY KEY)"));
+        stream.rows(r#"DROP TABLE "the""parent""#);
+        assert_eq!(stream.rows("SELECT * FROM child"), [[Cell::Integer(1)]]);
+        assert_eq!(stream.rows("PRAGMA foreign_keys"), [[Cell::Integer(1)]]);
+    }
+}
+
+/// Objects that name the table `t`, or depend on it.
+const DEPENDENTS: &[&str] = &[
+    r#"CREATE UNIQUE INDEX partial ON t (mail) WHERE "t"."age" > 20"#,
+    "CREATE INDEX on_expression ON t (lower(mail))",
+    "CREATE VIEW adults AS SELECT t.mail FROM t",
+    "CREATE TRIGGER kept BEFORE DELETE ON t BEGIN SELECT RAISE(ABORT, 'kept'); END",
+    "CREATE TRIGGER once BEFORE INSERT ON t BEGIN SELECT RAISE(ABORT, 'once'); END",
+    "CREATE TABLE child (id REFERENCES t ON DELETE CASCADE); INSERT INTO child VALUES (7)",
+];
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(40))]
+
+    #[test]
+    fn alter_column_changes_nothing_but_its_column(
+        key in proptest::sample::select(vec![
+            "INTEGER PRIMARY KEY",
+            "INTEGER PRIMARY KEY AUTOINCREMENT",
+            "INT PRIMARY KEY",
+        ]),
+        checked in proptest::sample::select(vec!["age", r#""t"."age""#, "main.t.age"]),
+        dependents in proptest::sample::subsequence(DEPENDENTS, 0..=DEPENDENTS.len()),
+    ) {
+        let mut stream = Stream::new(&format!(
+            "CREATE TABLE t (id {key}, mail TEXT NOT NULL, age, rowid, CHECK ({checked} > 17));
+             INSERT INTO t VALUES (9, 'gone', 18, 0), (7, '007', 30.0, '1'), (3, 'b', '40', x'00');
+             DELETE FROM t WHERE id = 9;
+             {}",
+            dependents.join(";")
+        ));
+        let contents = |stream: &mut Stream| {
+            let mut rows = stream.rows("SELECT name, sql FROM sqlite_schema WHERE name <> 't' ORDER BY 1");
+            for table in stream.rows("SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY 1") {
+                let Cell::Text(name) = &table[0] else { panic!("{table:?}") };
+                let rowid = if name == "sqlite_sequence" { "0" } else { "_rowid_" };
+                rows.extend(stream.rows(&format!("SELECT {rowid}, * FROM {name} ORDER BY 1")));
+            }
+            rows
+        };
+        let before = contents(&mut stream);
+
+        stream.rows(r#"ALTER TABLE `t` ALTER COLUMN "mail" TO "mail" text"#);
+
+        prop_assert_eq!(contents(&mut stream), before);
+        stream.rows("UPDATE t SET mail = NULL");
+        let unchecked = stream.run("UPDATE t SET age = 3").unwrap_err();
+        prop_assert_eq!(unchecked.reason, Reason::SqlConstraint);
+    }
+}
+
+#[test]
+fn alter_column_reads_names_as_sqlite_does() {
+    let mut stream = Stream::new(r#"CREATE TABLE [a"b] ([c`d] NOT NULL)"#);
+    stream.rows(r#"ALTER TABLE main."a""b" ALTER COLUMN `c``d` TO "c`d" TEXT"#);
+    stream.rows(r#"INSERT INTO [a"b] VALUES (NULL)"#);
+}
+
+#[test]
+fn views_and_triggers_may_do_what_statements_may_do() {
+    let mut stream = Stream::new(
+        "CREATE VIRTUAL TABLE f5 USING fts5(body); INSERT INTO f5 VALUES ('red fox');
+         CREATE VIRTUAL TABLE f4 USING fts4(body); INSERT INTO f4 VALUES ('red fox');
+         CREATE VIRTUAL TABLE terms5 USING fts5vocab(f5, row);
+         CREATE VIRTUAL TABLE terms4 USING fts4aux(f4);
+         CREATE TABLE events (a); CREATE TABLE seen (value)",
+    );
+    for query in [
+        "SELECT snippet(f5, 0, '[', ']', '', 3) FROM f5 WHERE body MATCH 'fox'",
+        "SELECT bm25(f5) FROM f5('fox')",
+        "SELECT offsets(f4) || hex(matchinfo(f4)) FROM f4 WHERE f4 MATCH 'fox'",
+        "SELECT term FROM terms5",
+        "SELECT term FROM terms4",
+        "SELECT name FROM pragma_table_info('events')",
+    ] {
+        let expected = stream.rows(query);
+        assert!(!expected.is_empty(), "{query}");
+
+        stream.rows(&format!("CREATE VIEW v AS {query}"));
+        stream.rows(&format!(
+            "CREATE TRIGGER g AFTER INSERT ON events BEGIN INSERT INTO seen {query}; END"
+        ));
+        stream.rows("INSERT INTO events VALUES (1)");
+        assert_eq!(stream.rows("SELECT * FROM v"), expected);
+        assert_eq!(stream.rows("SELECT * FROM seen"), expected);
+
+        for cleanup in ["DROP VIEW v", "DROP TRIGGER g", "DELETE FROM seen"] {
+            stream.rows(cleanup);
+        }
+    }
+}
+
+#[test]
+fn a_view_may_not_do_what_statements_may_not_do() {
+    for (query, problem) in [
+        (
+            "SELECT * FROM pragma_optimize",
+            "pragma_optimize is refused",
+        ),
+        ("SELECT * FROM pragma_writable_schema", "is refused"),
+        ("SELECT load_extension('library')", "load_extension"),
+        ("SELECT fts3_tokenizer('simple')", "fts3_tokenizer"),
+    ] {
+        let mut stream = Stream::new(&format!("CREATE VIEW v AS {query}"));
+        let failure = stream.run("SELECT * FROM v").unwrap_err();
+        assert!(failure.message.contains(problem), "{query}: {failure}");
+    }
+}
+
+#[test]
+fn a_value_may_be_as_large_as_a_result_but_no_stored_row_may() {
+    let mut stream =
+        Stream::new("CREATE TABLE t (v); CREATE TABLE k (v PRIMARY KEY) WITHOUT ROWID");
+    let large = format!("hex(zeroblob({}))", AMPLE.value_bytes);
+
+    let rows = stream.rows(&format!(
+        "SELECT DISTINCT replace({large}, '0', 'x') ORDER BY 1"
+    ));
+    assert!(rows == [[text(&"x".repeat(2 * AMPLE.value_bytes))]]);
+
+    for sql in [
+        format!("INSERT INTO t VALUES ({large})"),
+        format!("INSERT INTO t VALUES (zeroblob({}))", AMPLE.value_bytes),
+        format!("INSERT INTO k VALUES ({large})"),
+        format!("CREATE TABLE copy AS SELECT {large}"),
+        format!("SELECT length(zeroblob({}))", AMPLE.reply_bytes + 1),
+    ] {
+        let failure = stream.run(&sql).unwrap_err();
+        assert_eq!(failure.reason, Reason::SqlTooLarge, "{sql}: {failure}");
+    }
+}
+
+#[test]
+fn a_name_without_a_sign_gives_its_value_to_each_parameter_that_has_none_of_its_own() {
+    let cells = [("$a", "exact"), ("a", "any"), ("unused", "")];
+    let named = cells.map(|(name, value)| (name.to_owned(), text(value)));
+    let statement = Statement {
+        parameters: Parameters::Named(named.into()),
+        ..Statement::new("SELECT :a, @a, $a")
+    };
+    let executed = Shard::new().execute(&book(), &[statement]).unwrap();
+    assert_eq!(
+        executed.results[0].rows,
+        [["any", "any", "exact"].map(text)]
+    );
+}
+
+#[test]
+fn pragmas_that_tune_a_file_are_accepted_and_change_nothing() {
+    let mut stream = Stream::new("CREATE TABLE t (v)");
+    for name in [
+        "automatic_index",
+        "cell_size_check",
+        "hard_heap_limit",
+        "incremental_vacuum",
+        "shrink_memory",
+        "soft_heap_limit",
+    ] {
+        let before = stream.rows(&format!("PRAGMA {name}"));
+        for value in [0, 1] {
+            assert_eq!(stream.rows(&format!("PRAGMA {name} = {value}")), before);
+        }
+    }
+}
