@@ -3,6 +3,7 @@
 mod a_procedure_changes_databases_and_keys_together;
 mod a_query_ends_with_its_client;
 mod a_small_insert_replicates_little;
+mod a_version_can_be_withdrawn;
 mod all_databases_are_reached;
 mod changes_have_any_size;
 mod databases_are_measured;

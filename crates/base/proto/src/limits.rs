@@ -188,7 +188,7 @@ impl From<Limits> for CurrentLimits {
     serde(deny_unknown_fields, default)
 )]
 pub struct SqlLimits {
-    /// Maximum total size of a database's pages, in bytes. At most 1 GiB.
+    /// Maximum total size of the pages that a database uses, in bytes. At most 1 GiB.
     pub database_bytes: usize,
     /// Page size of a new database, in bytes: a power of two from 512 to 65,536.
     pub page_bytes: usize,
@@ -286,6 +286,12 @@ impl SqlLimits {
     /// gather its whole result into one value.
     pub fn computed_value_bytes(&self) -> usize {
         self.value_bytes.max(self.reply_bytes)
+    }
+
+    /// Returns the maximum size of a database's file, with its free pages. A transaction may use
+    /// this much while it rebuilds a table.
+    pub fn file_bytes(&self) -> usize {
+        2 * self.database_bytes
     }
 
     /// Returns the limits for work that may rewrite a whole database of this size: the time once

@@ -1,10 +1,15 @@
 //! Converts between a stored schema and what clients see of it.
 
 use crate::internal::v1::StoredSchema;
-use crate::v1::SqlSchema;
+use crate::v1::{SqlSchema, SqlWithdrawnVersion};
 
-/// Leaves out the plan, which only nodes need.
 impl StoredSchema {
+    /// Returns the dbname's withdrawn versions, the oldest first.
+    pub fn withdrawn_versions(&self) -> Vec<SqlWithdrawnVersion> {
+        let withdrawn = self.plan.iter().flat_map(|plan| &plan.withdrawn);
+        withdrawn.filter_map(|record| record.summary).collect()
+    }
+
     /// Returns `None` if double quotes only stand for names in this schema. Otherwise they may also
     /// stand for strings in its DDL, and in its migrations up to the returned number.
     pub fn double_quoted_strings_up_to(&self) -> Option<u64> {
@@ -28,10 +33,12 @@ impl StoredSchema {
     }
 }
 
+/// Leaves out the plan, which only nodes need.
 impl From<StoredSchema> for SqlSchema {
     fn from(stored: StoredSchema) -> Self {
         SqlSchema {
             double_quoted_strings: stored.ddl_may_have_strings(),
+            withdrawn_versions: stored.withdrawn_versions(),
             dbname: stored.dbname,
             version: stored.version,
             ddl: stored.ddl,

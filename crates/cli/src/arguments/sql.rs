@@ -140,6 +140,16 @@ pub(crate) enum SchemaCommand {
         #[command(flatten)]
         options: RolloutArguments,
     },
+    /// Take back a version and all later ones, so that no further database runs them.
+    Withdraw {
+        dbname: String,
+        #[arg(id = "number", value_name = "VERSION")]
+        version: u64,
+        /// A file with statements that take the databases which have run this version back to the
+        /// version before it. Each runs them when it is next used.
+        #[arg(long, value_name = "FILE")]
+        undo: Option<PathBuf>,
+    },
     /// Print a dbname's DDL and migrations.
     Show { dbname: String },
     /// List the dbnames that have a schema.
@@ -150,7 +160,8 @@ pub(crate) enum SchemaCommand {
         #[arg(value_name = "INI")]
         file: PathBuf,
     },
-    /// Count databases by schema version, and list those that could not be upgraded.
+    /// Count databases by schema version, and list those that could not be upgraded, or have a
+    /// withdrawn version.
     Status { dbname: String },
     /// Upgrade the databases that have an older schema version, at a limited rate.
     Migrate {
@@ -182,7 +193,8 @@ pub(crate) struct SetSchemaArguments {
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
     pub(crate) foreign_keys: Option<bool>,
-    /// Allow changes to earlier migrations, for the databases on which they have failed.
+    /// Allow changes to earlier migrations, for the databases on which they have failed. Those of
+    /// an unfinished rollout may change in any way, which withdraws their versions.
     #[arg(long)]
     pub(crate) amend: bool,
     /// Store nothing, but try the upgrade on copies of real databases. The exit status is 1 if one

@@ -1,5 +1,6 @@
 //! `cirrus export`: prints everything as JSON lines, in the order in which an import needs it.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write as _};
 use std::process::ExitCode;
 
@@ -9,7 +10,7 @@ use bytes::Bytes;
 use cirrus_client::json::{pair_to_json, to_json};
 use cirrus_client::v1::{
     KeyValuePair, Library, MissedTicks, ScanRequest, Schedule, SqlDatabase, SqlDatabaseInfo,
-    SqlExportRequest, SqlListRequest, SqlSchema, ValueType,
+    SqlExportRequest, SqlListRequest, SqlSchema, SqlWithdrawnVersion, ValueType,
 };
 use cirrus_client::{Client, ClientError, Reason};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -31,6 +32,8 @@ struct Export {
     client: Client,
     out: BufWriter<io::Stdout>,
     lines: u64,
+    /// The withdrawn versions of each dbname's schema.
+    withdrawn: BTreeMap<String, Vec<SqlWithdrawnVersion>>,
     spinner: ProgressBar,
 }
 
@@ -46,6 +49,7 @@ pub(super) async fn run(global: &Global) -> Outcome {
         client: global.client().await?,
         out: BufWriter::new(io::stdout()),
         lines: 0,
+        withdrawn: BTreeMap::new(),
         spinner,
     };
 
@@ -81,6 +85,8 @@ impl Export {
         let listing = self.client.admin().list_schemas_with_dbfiles().await?;
         for summary in listing.schemas {
             let schema = self.client.admin().get_schema(summary.dbname).await?;
+            self.withdrawn
+                .insert(schema.dbname.clone(), schema.withdrawn_versions.clone());
             self.write(&schema_line(schema))?;
         }
 
@@ -147,6 +153,10 @@ impl Export {
         let mut request = SqlListRequest::default();
         loop {
             let page = client.admin().list_databases(request.clone()).await?;
+            for info in &page.databases {
+                self.warn_if_withdrawn(info);
+            }
+
             let mut lines = stream::iter(page.databases)
                 .map(|info| database_line(&client, info))
                 .buffered(DATABASES_AT_ONCE);
@@ -160,6 +170,24 @@ impl Export {
             if request.page_token.is_empty() {
                 return Ok(());
             }
+        }
+    }
+
+    /// Names a database that has a withdrawn version of its schema, of which an export has no
+    /// record.
+    fn warn_if_withdrawn(&self, info: &SqlDatabaseInfo) {
+        let Some(database) = &info.database else {
+            return;
+        };
+        let mut withdrawn = self.withdrawn.get(&database.dbname).into_iter().flatten();
+        if withdrawn.any(|summary| summary.version == info.schema_version) {
+            output::explain(format!(
+                "{} has the withdrawn version {} of its schema. An import takes it to have run the \
+                 current migrations up to number {}, so restore or upgrade it first.",
+                output::database_name(database),
+                info.schema_version,
+                info.migration
+            ));
         }
     }
 

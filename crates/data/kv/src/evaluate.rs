@@ -84,6 +84,7 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
             | Kind::SqlRemove(_)
             | Kind::SqlImport(_)
             | Kind::SqlPutSchema(_)
+            | Kind::SqlWithdrawSchema(_)
             | Kind::SqlPutSphivedbSettings(_)
             | Kind::SqlUpgrade(_)
             | Kind::SqlRun(_)

@@ -336,8 +336,8 @@ impl Databases {
         }
 
         if request.staging >= Staging::Upgrade
-            && let (Some(schema), Some(entry)) = (request.schema, &before)
-            && schema.needs_stored_upgrade(entry, now_ms)
+            && let Some(schema) = request.schema
+            && schema.needs_stored_upgrade(before.as_ref(), now_ms)
         {
             return Err(self.defer(Staging::Upgrade));
         }

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::StoredDatabase;
 use cirrus_proto::limits::SqlLimits;
+use cirrus_proto::{Failure, Reason};
 
+use crate::DatabaseId;
 use crate::limits::spent::Spent;
 use crate::request::Request;
 use crate::schema::Schema;
@@ -73,7 +74,7 @@ pub(crate) fn run_statements(
         let time_left = limit.saturating_sub(request.spent.upgrade);
         // The connection's last request may have allowed double-quoted strings.
         session.with_double_quotes(DoubleQuotes::Names, || {
-            upgrade_within(time_left, schema, session, running, entry)
+            upgrade_within(time_left, schema, session, running, request.database, entry)
         })
     });
 
@@ -91,9 +92,10 @@ pub(crate) fn run_statements(
     let is_clean = connection.is_autocommit() && !running.authorizer.facts().temporary;
 
     // If a statement fails after SQLite has committed the upgrade, the connection contains pages
-    // that were never stored.
+    // that were never stored. So it does if SQLite has committed more than the database may have.
     let is_spoiled = match &results {
         Ok(_) => false,
+        Err(failure) if failure.reason == Reason::DatabaseTooLarge => true,
         Err(failure) => schema.is_some() || errors::spoils_connection(failure),
     };
     let is_reusable = is_clean && !is_spoiled;
@@ -106,12 +108,13 @@ fn upgrade_within(
     schema: &Schema,
     session: &Session<'_>,
     running: &Running<'_>,
+    id: &DatabaseId,
     entry: &StoredDatabase,
 ) -> Result<(), Failure> {
     let statements_limit = running.budget.limit();
     running.budget.restart(time_left);
 
-    let outcome = schema.upgrade(session, entry);
+    let outcome = schema.upgrade(session, id, entry);
     running.spent.set(Spent {
         upgrade: running.budget.used(),
         ..running.spent.get()

@@ -80,7 +80,7 @@ pub(super) fn all() -> HashMap<String, Method> {
             SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlDescribeRequest,
             SqlListRequest, SqlPutSchemaRequest, SqlGetSchemaRequest, SqlListSchemasRequest,
             SqlSchemaStatusRequest, SqlPutSphivedbSettingsRequest, SqlRunRequest,
-            SqlTrySchemaRequest, SqlChangeRolloutRequest,
+            SqlTrySchemaRequest, SqlChangeRolloutRequest, SqlWithdrawSchemaRequest,
             // Cluster
             StatusRequest, AddNodeRequest, DrainNodeRequest, RemoveNodeRequest, SplitShardsRequest,
             GetPlanRequest, PauseMovesRequest, ListEventsRequest, GetSettingsRequest,

@@ -70,7 +70,7 @@ pub fn running_rollouts(view: &dyn View) -> Result<Vec<(String, StoredRollout)>,
 /// Begins the rollout of the schema version `next`, if `options` ask for one, or if the rollout of
 /// the previous version, `before`, is unfinished. Otherwise requests use `next` at once.
 pub(super) fn begin(
-    before: Option<StoredSchema>,
+    before: &StoredSchema,
     next: &StoredSchema,
     options: Option<SqlRolloutOptions>,
     transaction: &mut Transaction<'_>,
@@ -92,7 +92,7 @@ pub(super) fn begin(
 
     // An unfinished rollout has already stored the version for requests, which stays.
     if unfinished_options.is_none() {
-        let stable = before.unwrap_or_default().encode_to_vec();
+        let stable = before.encode_to_vec();
         transaction.write(Table::Catalog, key(STABLE_PREFIX, dbname), stable.into())?;
     }
 
@@ -101,6 +101,33 @@ pub(super) fn begin(
         version: next.version,
         state: State::Running.into(),
         options: Some(merged(inherited_options, options.unwrap_or_default())?),
+        ..Default::default()
+    };
+    store(dbname, new_progress(), &rollout, transaction)
+}
+
+/// Ends a dbname's rollout if all its versions are withdrawn. Otherwise pauses it, so that it can
+/// go on with `current_version`. That differs from `last_remaining`, the newest version that was
+/// not withdrawn, if an undo was stored after it.
+pub(super) fn follow_withdrawal(
+    dbname: &str,
+    last_remaining: u64,
+    current_version: u64,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    let stable_version = stable(transaction, dbname)?.map(|stable| stable.version);
+    let has_versions_left = stable_version.is_some_and(|stable| stable < last_remaining);
+    if !has_versions_left {
+        transaction.remove(Table::Catalog, key(STABLE_PREFIX, dbname))?;
+        return transaction.remove(Table::Catalog, key(ROLLOUT_PREFIX, dbname));
+    }
+
+    let earlier = stored(transaction, dbname)?.rollout;
+    let rollout = SqlRollout {
+        version: current_version,
+        state: State::Paused.into(),
+        options: earlier.and_then(|rollout| rollout.options),
+        note: "a version was withdrawn".to_owned(),
         ..Default::default()
     };
     store(dbname, new_progress(), &rollout, transaction)

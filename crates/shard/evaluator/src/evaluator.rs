@@ -34,7 +34,9 @@ use cirrus_lua::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Command, RedisExecute, Reply, reply};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::{CallRequest, RedisExecuteResponse, SqlPutSchemaRequest};
+use cirrus_proto::v1::{
+    CallRequest, RedisExecuteResponse, SqlPutSchemaRequest, SqlWithdrawSchemaRequest,
+};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Leak, Quarantine, Suspect};
 use cirrus_redis_commands::RunMode;
@@ -301,6 +303,7 @@ impl ShardEvaluator {
             Kind::ScheduleProcedure(request) => schedules::create(request, transaction)?,
             Kind::DeleteSchedule(request) => schedules::delete(request, transaction)?,
             Kind::SqlPutSchema(request) => self.put_schema(request, transaction)?,
+            Kind::SqlWithdrawSchema(request) => self.withdraw_schema(request, transaction)?,
             Kind::SqlChangeRollout(request) => rollouts::change(request, transaction)?,
             Kind::SqlAdvanceRollout(page) => rollouts::advance(page, transaction)?,
             Kind::SqlPutSphivedbSettings(request) => {
@@ -466,6 +469,19 @@ impl ShardEvaluator {
         self.quarantine.run(&suspect, || {
             let level = self.catalog.feature_level();
             schemas::put(request, transaction, self.sql.limits(), level)
+        })?
+    }
+
+    /// Withdraws a version of a schema. That tries its undo, which is users' code, too.
+    fn withdraw_schema(
+        &self,
+        request: &SqlWithdrawSchemaRequest,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<reply::Kind, Failure> {
+        let definition = request.encode_to_vec();
+        let suspect = Suspect::definition(&definition);
+        self.quarantine.run(&suspect, || {
+            schemas::withdraw(request, transaction, self.sql.limits())
         })?
     }
 }

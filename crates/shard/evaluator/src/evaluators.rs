@@ -11,7 +11,7 @@ use cirrus_catalog::{ANY_INDEX, CATALOG_SHARD, CatalogHandle, offers_dbfile, sch
 use cirrus_kv::Transaction;
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, FollowLocalLogsResponse, Query, RedisExecute};
+use cirrus_proto::internal::v1::{Caller, Command, FollowLocalLogsResponse, Query, RedisExecute};
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{CallCount, SqlDatabase};
@@ -264,6 +264,7 @@ impl Evaluators {
     pub fn stream_query(
         &self,
         shard: &Shard,
+        caller: &Caller,
         request: &SqlQueryStreamRequest,
         killed: &AtomicBool,
         visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
@@ -273,6 +274,7 @@ impl Evaluators {
             limits: &self.settings.sql,
             large_changes: &self.large_changes,
             shard,
+            caller,
             request,
             killed,
         };
@@ -347,6 +349,19 @@ impl Evaluators {
             let has_dbname = schemas::current(reads, dbname)?.is_some();
             Ok((has_dbfile, has_dbname))
         })
+    }
+
+    /// Begins a change to a dbname's schema on this node's catalog, for a dry run. Blocks.
+    ///
+    /// # Errors
+    /// NOT_READY before the node has the catalog; INTERNAL if the stored data is unreadable.
+    pub fn begin_schema_change(
+        &self,
+        dbname: &str,
+        now_ms: u64,
+    ) -> Result<schemas::SchemaChange, Failure> {
+        let catalog = &self.context.catalog;
+        catalog.read(|reads| schemas::SchemaChange::begin(reads, dbname, now_ms))
     }
 
     /// Returns how many calls each version of each library has run since this was last called.

@@ -12,6 +12,7 @@ mod results;
 mod rollouts;
 mod schemas;
 mod shell;
+mod withdrawals;
 
 use std::process::ExitCode;
 

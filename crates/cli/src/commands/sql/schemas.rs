@@ -14,7 +14,7 @@ use cirrus_proto::counted;
 use cirrus_sql::SphivedbConfig;
 use serde_json::{Value, json};
 
-use super::{databases, input, rollouts};
+use super::{databases, input, rollouts, withdrawals};
 use crate::arguments::{Format, Global, RolloutArguments, SchemaCommand, SetSchemaArguments};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, cell, time};
@@ -28,6 +28,11 @@ pub(super) async fn run(global: &Global, command: SchemaCommand) -> Outcome {
             dbname,
             options,
         } => rollouts::run(global, action, dbname, options).await,
+        SchemaCommand::Withdraw {
+            dbname,
+            version,
+            undo,
+        } => withdrawals::withdraw(global, dbname, version, undo).await,
         SchemaCommand::Show { dbname } => show(global, dbname).await,
         SchemaCommand::List => list(global).await,
         SchemaCommand::Import { file } => import(global, &file).await,
@@ -51,10 +56,16 @@ async fn set(global: &Global, arguments: SetSchemaArguments) -> Outcome {
     let answer = client.admin().put_schema(request).await?;
     // People see the new version at once, since its rollout may take long.
     if global.output == Format::Table {
+        if answer.withdrawn_version > 0 {
+            withdrawals::print_withdrawn(dbname, &[answer.withdrawn_version])?;
+        }
         output::line(set_line(dbname, answer.version, answer.changed))?;
     }
 
     let mut object = json!({ "version": answer.version, "changed": answer.changed });
+    if answer.withdrawn_version > 0 {
+        object["withdrawn_version"] = answer.withdrawn_version.into();
+    }
     let mut exit_code = ExitCode::SUCCESS;
     if let Some(rollout) = rollouts::watch(&client, dbname, arguments.options.no_wait).await? {
         exit_code = rollouts::exit_code(&rollout);
@@ -274,10 +285,15 @@ fn import_stopped(error: ClientError, imported: &[(String, SqlPutSchemaResponse)
 }
 
 async fn status(global: &Global, dbname: String) -> Outcome {
-    let status = global.client().await?.admin().schema_status(dbname).await?;
+    let status = global
+        .client()
+        .await?
+        .admin()
+        .schema_status(&dbname)
+        .await?;
     match global.output {
         Format::Json => output::json(&status_object(&status))?,
-        Format::Table => print_status(status)?,
+        Format::Table => print_status(&dbname, status)?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -289,6 +305,8 @@ fn status_object(status: &SqlSchemaStatusResponse) -> Value {
         .map(|count| json!({ "version": count.version, "databases": count.databases }))
         .collect();
     let failures: Vec<_> = status.failures.iter().map(databases::object).collect();
+    let withdrawn_versions = status.withdrawn_versions.iter();
+    let withdrawn_databases = status.withdrawn_databases.iter();
 
     json!({
         "current_version": status.current_version,
@@ -296,14 +314,19 @@ fn status_object(status: &SqlSchemaStatusResponse) -> Value {
         "failed": status.failed,
         "rollout": status.rollout.as_ref().map(rollouts::object),
         "failures": failures,
+        "withdrawn_versions": withdrawn_versions.map(withdrawals::object).collect::<Value>(),
+        "withdrawn_databases": withdrawn_databases.map(databases::object).collect::<Value>(),
     })
 }
 
-fn print_status(status: SqlSchemaStatusResponse) -> io::Result<()> {
+fn print_status(dbname: &str, status: SqlSchemaStatusResponse) -> io::Result<()> {
     let mut versions = output::table(["VERSION", "DATABASES", ""]);
     for count in &status.versions {
+        let mut withdrawn = status.withdrawn_versions.iter();
         let note = if count.version == status.current_version {
             "current"
+        } else if withdrawn.any(|summary| summary.version == count.version) {
+            "withdrawn"
         } else {
             "behind"
         };
@@ -318,6 +341,8 @@ fn print_status(status: SqlSchemaStatusResponse) -> io::Result<()> {
     if let Some(rollout) = &status.rollout {
         output::line(rollouts::line(rollout))?;
     }
+
+    withdrawals::print_databases(dbname, &status)?;
 
     if status.failed > 0 {
         let listed = status.failures.len() as u64;

@@ -57,7 +57,7 @@ function Schema({ schema: { dbname, version, rollout }, onChange }: { schema: Sq
     <>
       {rollout && <Rollout dbname={dbname} rollout={rollout} total={total} onChange={onChange} />}
       <Loaded query={status}>
-        {({ versions, failed, failures }) => (
+        {({ versions, failed, failures, withdrawnVersions }) => (
           <>
             <Card title="Databases">
               <Table
@@ -70,6 +70,9 @@ function Schema({ schema: { dbname, version, rollout }, onChange }: { schema: Sq
                     (one) => (
                       <>
                         {String(one.version)} {one.version === version && <Badge tone="good">newest</Badge>}
+                        {withdrawnVersions.some((withdrawn) => withdrawn.version === one.version) && (
+                          <Badge tone="warning">withdrawn</Badge>
+                        )}
                       </>
                     ),
                   ],

@@ -9,7 +9,8 @@ use cirrus_proto::v1::{
     SqlListSchemasRequest, SqlListSchemasResponse, SqlMigrateDatabasesRequest,
     SqlMigrateDatabasesResponse, SqlPutSchemaRequest, SqlPutSchemaResponse,
     SqlPutSphivedbSettingsRequest, SqlQueryAllRequest, SqlQueryAllResponse, SqlSchema,
-    SqlSchemaStatusRequest, SqlSchemaStatusResponse,
+    SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlWithdrawSchemaRequest,
+    SqlWithdrawSchemaResponse,
 };
 use futures::stream::{BoxStream, StreamExt as _};
 use http::uri::PathAndQuery;
@@ -60,6 +61,15 @@ impl Admin<'_> {
         self,
         request: SqlPutSchemaRequest,
     ) -> Result<SqlPutSchemaResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Takes back a version of a dbname's schema, and all later ones. Once this has returned, no
+    /// further database runs them. A repetition changes nothing.
+    pub async fn withdraw_schema(
+        self,
+        request: SqlWithdrawSchemaRequest,
+    ) -> Result<SqlWithdrawSchemaResponse, ClientError> {
         self.raw.send(request).await
     }
 

@@ -232,6 +232,8 @@ unary!(@ v1::SqlRunRequest, v1::SqlRunResponse,
 unary!(slow v1::SqlTrySchemaRequest => v1::SqlTrySchemaResponse, "/cirrus.v1.Sql/TrySchema");
 unary!(write v1::SqlChangeRolloutRequest => v1::SqlChangeRolloutResponse,
     "/cirrus.v1.Sql/ChangeRollout", |_| Route::Catalog);
+unary!(write v1::SqlWithdrawSchemaRequest => v1::SqlWithdrawSchemaResponse,
+    "/cirrus.v1.Sql/WithdrawSchema", |_| Route::Catalog);
 unary!(read SqlQueryRequest => SqlQueryResponse,
     "/cirrus.v1.Sql/Query", |request| user(request.database.as_ref()));
 unary!(write SqlRemoveRequest => SqlRemoveResponse,

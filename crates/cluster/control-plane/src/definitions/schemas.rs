@@ -2,18 +2,21 @@
 //! the upload of a library (`libraries.rs`), a change is acknowledged once every shard requires a
 //! catalog that contains it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_catalog::offers_dbfile;
+use cirrus_catalog::schemas::{SchemaChange, not_found};
+use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, StoredSchema, query, query_result, reply};
 use cirrus_proto::v1::{
-    SqlDatabase, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest, SqlListSchemasRequest,
-    SqlListSchemasResponse, SqlPutSchemaRequest, SqlPutSchemaResponse,
+    SqlDatabase, SqlDatabaseInfo, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest,
+    SqlListSchemasRequest, SqlListSchemasResponse, SqlPutSchemaRequest, SqlPutSchemaResponse,
     SqlPutSphivedbSettingsRequest, SqlPutSphivedbSettingsResponse, SqlRollout, SqlRolloutState,
-    SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlVersionCount,
+    SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlVersionCount, SqlWithdrawSchemaRequest,
+    SqlWithdrawSchemaResponse,
 };
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_routing::unexpected;
@@ -22,8 +25,8 @@ use tokio::time::Instant;
 
 use super::Definitions;
 
-/// Maximum number of failures that a schema's status lists.
-const LISTED_FAILURES_MAX: usize = 100;
+/// Maximum number of databases in each list of a schema's status.
+const LISTED_DATABASES_MAX: usize = 100;
 
 /// Time limit for listing a page of databases.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -71,6 +74,56 @@ impl Definitions {
         }
     }
 
+    /// Withdraws a version of a dbname's schema, and all later ones. Returns once every shard
+    /// requires a catalog without them, even if they were withdrawn before.
+    ///
+    /// # Errors
+    /// CHANGE_REFUSED, SCHEMA_NOT_FOUND, SCHEMA_INVALID, and those of
+    /// [`Router::command`](cirrus_routing::Router::command).
+    pub async fn withdraw_schema(
+        &self,
+        request: SqlWithdrawSchemaRequest,
+        deadline: Instant,
+    ) -> Result<SqlWithdrawSchemaResponse, Failure> {
+        self.cluster
+            .check_feature_level(cirrus_proto::feature_level::TRANSACTIONS)?;
+        match self
+            .router
+            .change_and_fence(Kind::SqlWithdrawSchema(request), deadline)
+            .await?
+        {
+            Some(reply::Kind::SqlWithdrawSchema(response)) => Ok(response),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Begins a change to a dbname's schema that is never stored, for a dry run. Fails with
+    /// NOT_READY if this node's catalog lacks the schema's latest change.
+    pub(crate) async fn begin_schema_change(
+        &self,
+        dbname: String,
+        deadline: Instant,
+    ) -> Result<SchemaChange, Failure> {
+        let latest = match self.schema_record(dbname.clone(), deadline).await {
+            Ok(latest) => latest,
+            Err(failure) if failure.reason == Reason::SchemaNotFound => StoredSchema::default(),
+            Err(failure) => return Err(failure),
+        };
+
+        // The earlier versions may be large, so they are not fetched from the leader.
+        let evaluators = self.evaluators.clone();
+        let now_ms = self.cluster.now_ms();
+        let change =
+            threads::spawn_blocking(move || evaluators.begin_schema_change(&dbname, now_ms))
+                .await
+                .map_err(Failure::internal)??;
+        if *change.current() != latest {
+            let problem = "this node's catalog does not have the schema's latest version yet";
+            return Err(Failure::new(Reason::NotReady, problem));
+        }
+        Ok(change)
+    }
+
     /// Returns the schema of a dbname.
     ///
     /// # Errors
@@ -88,6 +141,19 @@ impl Definitions {
 
     /// Like [`Self::get_schema`], but with the plan for upgrades.
     pub(crate) async fn stored_schema(
+        &self,
+        dbname: String,
+        deadline: Instant,
+    ) -> Result<StoredSchema, Failure> {
+        let record = self.schema_record(dbname, deadline).await?;
+        if record.version == 0 {
+            return Err(not_found(&record.dbname));
+        }
+        Ok(record)
+    }
+
+    /// Like [`Self::stored_schema`], but returns version 0 if all versions are withdrawn.
+    async fn schema_record(
         &self,
         dbname: String,
         deadline: Instant,
@@ -135,10 +201,16 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<SqlSchemaStatusResponse, Failure> {
         let dbname = request.dbname;
-        let schema = self.stored_schema(dbname.clone(), deadline).await?;
+        let schema = self.schema_record(dbname.clone(), deadline).await?;
+        let withdrawn_versions = schema.withdrawn_versions();
+        let withdrawn: BTreeSet<u64> = withdrawn_versions
+            .iter()
+            .map(|summary| summary.version)
+            .collect();
         let mut status = SqlSchemaStatusResponse {
             current_version: schema.version,
             rollout: self.rollout(&dbname, deadline).await?,
+            withdrawn_versions,
             ..Default::default()
         };
 
@@ -152,12 +224,7 @@ impl Definitions {
                 .await?;
             for info in page.databases {
                 *counts_by_version.entry(info.schema_version).or_default() += 1;
-                if info.upgrade_failure.is_some() {
-                    status.failed += 1;
-                    if status.failures.len() < LISTED_FAILURES_MAX {
-                        status.failures.push(info);
-                    }
-                }
+                name_in_status(info, &withdrawn, &mut status);
             }
 
             page_token = page.next_page_token;
@@ -325,6 +392,29 @@ impl Definitions {
             Err(failure) => return Err(failure),
         };
         Ok((offers_dbfile(&settings, dbfile), offers_dbname))
+    }
+}
+
+/// Adds a database to the lists of a status, if it has a withdrawn version or its upgrade has
+/// failed.
+fn name_in_status(
+    info: SqlDatabaseInfo,
+    withdrawn: &BTreeSet<u64>,
+    status: &mut SqlSchemaStatusResponse,
+) {
+    if withdrawn.contains(&info.schema_version)
+        && status.withdrawn_databases.len() < LISTED_DATABASES_MAX
+    {
+        status.withdrawn_databases.push(info.clone());
+    }
+
+    // An upgrade to a withdrawn version is not wanted any more.
+    let failure = info.upgrade_failure.as_ref();
+    if failure.is_some_and(|failure| !withdrawn.contains(&failure.schema_version)) {
+        status.failed += 1;
+        if status.failures.len() < LISTED_DATABASES_MAX {
+            status.failures.push(info);
+        }
     }
 }
 

@@ -6,7 +6,6 @@ pub(crate) mod runner;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_catalog::is_unchanged;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Query, SqlTryUpgrade, StoredSchema, query, query_result, reply};
@@ -15,7 +14,7 @@ use cirrus_proto::v1::{
     SqlDatabaseInfo, SqlPutSchemaRequest, SqlTrySchemaRequest, SqlTrySchemaResponse,
     SqlUpgradeTrial,
 };
-use cirrus_proto::{Failure, Principal, Reason, feature_level};
+use cirrus_proto::{Failure, Principal, feature_level};
 use cirrus_quarantine::Suspect;
 use cirrus_routing::{ClusterView, Databases, Router, unexpected};
 use prost::Message as _;
@@ -146,21 +145,16 @@ impl Rollouts {
         deadline: Instant,
     ) -> Result<StoredSchema, Failure> {
         let dbname = request.dbname.clone();
-        let current = match self.definitions.stored_schema(dbname, deadline).await {
-            Ok(current) => Some(current),
-            Err(failure) if failure.reason == Reason::SchemaNotFound => None,
-            Err(failure) => return Err(failure),
-        };
+        let mut change = self
+            .definitions
+            .begin_schema_change(dbname, deadline)
+            .await?;
 
         let limits = *self.cluster.sql_limits();
-        // After a recovery, versions go on above those that may have been lost.
-        let floor = self.cluster.layout().number_floor();
-        let current_version = current.as_ref().map_or(0, |current| current.version);
-        let version = current_version.max(floor) + 1;
         let source = request.encode_to_vec();
-        let plan = move || match current {
-            Some(current) if is_unchanged(&current, &request) => Ok(current),
-            current => cirrus_sql::next_version(current.as_ref(), &request, version, &limits),
+        let plan = move || -> Result<StoredSchema, Failure> {
+            change.put(&request, &limits)?;
+            Ok(change.current().clone())
         };
 
         let quarantine = self.definitions.quarantine();

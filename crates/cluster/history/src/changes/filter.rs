@@ -245,16 +245,19 @@ impl Filter {
 
         let opened = ring.open_effect(effect)?;
         let stored_entry = effect::value_after(&opened);
+        let mut schema_version = 0;
         if let Some(stored) = stored_entry {
             // An import or a removal in several steps counts once, when it is complete.
             let entry = cirrus_sql::decode_entry(stored)?;
             if !cirrus_sql::is_live(&entry) {
                 return Ok(None);
             }
+            schema_version = entry.schema_version;
         }
         Ok(Some(ChangedDatabase {
             database: Some(database_message(&id)),
             removed: stored_entry.is_none(),
+            schema_version,
         }))
     }
 }

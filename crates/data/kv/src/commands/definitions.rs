@@ -14,7 +14,7 @@ use cirrus_proto::v1::{
     ActivateLibraryRequest, Cause, DeleteLibraryRequest, DeleteScheduleRequest, LibraryPin,
     MissedTicks, RollbackLibraryRequest, ScheduleProcedureRequest, SetLibraryLimitsRequest,
     SqlChangeRolloutRequest, SqlPutSchemaRequest, SqlPutSphivedbSettingsRequest,
-    UploadLibraryRequest,
+    SqlWithdrawSchemaRequest, UploadLibraryRequest,
 };
 use prost::Message;
 
@@ -95,6 +95,8 @@ definitions! {
         Cost::Small, Space::NotNeeded, |_, _| Ok(());
     SqlPutSchema(SqlPutSchemaRequest):
         Cost::Long, Space::Needed, check_schema;
+    SqlWithdrawSchema(SqlWithdrawSchemaRequest):
+        Cost::Long, Space::NotNeeded, |_, _| Ok(());
     SqlPutSphivedbSettings(SqlPutSphivedbSettingsRequest):
         Cost::Small, Space::Needed, |request, _| check_sphivedb_settings(request);
 }

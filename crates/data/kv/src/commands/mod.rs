@@ -67,6 +67,7 @@ pub fn describe(command: &Command) -> &dyn Description {
         Some(Kind::SqlRemove(command)) => command,
         Some(Kind::SqlImport(command)) => command,
         Some(Kind::SqlPutSchema(command)) => command,
+        Some(Kind::SqlWithdrawSchema(command)) => command,
         Some(Kind::SqlPutSphivedbSettings(command)) => command,
         Some(Kind::SqlUpgrade(command)) => command,
         Some(Kind::SqlRun(command)) => &**command,

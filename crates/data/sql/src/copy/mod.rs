@@ -31,6 +31,7 @@ pub use self::state::TemporaryTables;
 use crate::DatabaseId;
 use crate::limits::budget::Budget;
 use crate::limits::memory::Allowance;
+use crate::limits::size::{Intent, SizeLimit};
 use crate::request::{NEVER_KILLED, Request};
 use crate::schema::{Schema, failure};
 use crate::sqlite::authorizer::{Authorizer, Mode};
@@ -61,6 +62,10 @@ pub struct PrivateCopy {
     /// Memory that SQLite holds, in bytes.
     held_bytes: i64,
     state: ConnectionState,
+    /// The limit for the transaction that is open, if it may write.
+    size_limit: Option<SizeLimit>,
+    /// What the statements of that transaction have asked for so far.
+    intent: Intent,
     is_broken: bool,
     /// The time that `datetime('now')` returns, in Unix milliseconds.
     pub now_ms: u64,
@@ -102,6 +107,8 @@ impl PrivateCopy {
             connection: None,
             held_bytes: 0,
             state: ConnectionState::default(),
+            size_limit: None,
+            intent: Intent::default(),
             is_broken: false,
             now_ms,
         })
@@ -147,6 +154,7 @@ impl PrivateCopy {
             "an upgrade comes before any statement"
         );
 
+        let id = self.id.clone();
         let entry = self.entry.clone();
         let version = schema.version();
         if entry.schema_version >= version {
@@ -160,7 +168,7 @@ impl PrivateCopy {
         limits.cpu_ms = limits.upgrade_cpu_ms;
         let outcome = self.with_connection(&limits, &NEVER_KILLED, |connection, running, _| {
             let session = Session::new(connection, running, &limits);
-            schema.upgrade(&session, &entry)
+            schema.upgrade(&session, &id, &entry)
         });
 
         if let Err(cause) = outcome {
@@ -243,8 +251,15 @@ impl PrivateCopy {
             scaled
         };
 
+        let mut size_limit = self.size_limit.take();
+        let intent = std::mem::take(&mut self.intent).after(&statement.sql);
+        let mut is_oversized = false;
         let outcome = self.with_connection(&limits, killed, |connection, running, state| {
             let session = Session::new(connection, running, &limits);
+            if !read_only && size_limit.is_none() {
+                size_limit = Some(SizeLimit::for_transaction(&session)?);
+            }
+
             let plan = if read_only {
                 Plan::for_reader(&statement.sql, kind)
             } else {
@@ -260,8 +275,23 @@ impl PrivateCopy {
 
             let result = outcome?;
             updated?;
+
+            if session.connection().is_autocommit()
+                && let Some(size_limit) = size_limit
+            {
+                let checked = size_limit.check(&session, || intent);
+                is_oversized = checked.is_err();
+                checked?;
+            }
             Ok(result)
         });
+
+        if self.in_transaction() {
+            self.size_limit = size_limit;
+            self.intent = intent;
+        }
+        // SQLite has committed pages that must not be stored.
+        self.is_broken |= is_oversized;
 
         // Only a statement's own OR ROLLBACK may end a transaction quietly.
         if was_in_transaction && !self.in_transaction() && is_non_constraint_failure(&outcome) {

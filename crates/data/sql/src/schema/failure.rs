@@ -32,6 +32,18 @@ pub(crate) fn of_step(version: u64, step: &str, cause: Failure) -> Failure {
         .with("cause", reason.as_str())
 }
 
+/// Returns the failure of an upgrade to `version`, for a database whose own version is withdrawn
+/// and has no way back.
+pub(crate) fn of_withdrawn(version: u64, dbname: &str, withdrawn: u64) -> Failure {
+    let message = format!(
+        "the database has run the withdrawn version {withdrawn}, from which no step leads to \
+         version {version}: `cirrus sql schema status {dbname}` says what to do"
+    );
+    Failure::new(Reason::SchemaUpgradeFailed, message)
+        .with("schema_version", version)
+        .with("step", format!("withdrawn version {withdrawn}"))
+}
+
 /// Converts a failure from [`of_step`] to the record for the database's entry.
 pub(crate) fn record(failure: &Failure, generation: u64, now_ms: u64) -> StoredSchemaFailure {
     let metadata = |name: &str| failure.metadata.get(name).cloned().unwrap_or_default();

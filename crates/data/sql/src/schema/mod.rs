@@ -3,7 +3,7 @@
 //!
 //! A schema consists of DDL, numbered migrations, or both. When a version is stored, `planning`
 //! derives the step that leads to it, and checks that the result equals a new database. `upgrade`
-//! runs the steps.
+//! runs the steps. `versions` keeps the latest versions, so that one can be withdrawn.
 //!
 //! ```text
 //! a new database:       the DDL, and the migrations for new databases; or without DDL, all migrations
@@ -15,7 +15,10 @@ pub(crate) mod failure;
 mod journal;
 mod migration;
 mod planning;
+mod search;
+mod seeds;
 mod upgrade;
+mod versions;
 
 use std::sync::Arc;
 
@@ -25,7 +28,11 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest};
 
 pub use self::planning::{in_stored_order, next_version};
+pub use self::search::fills_search_index;
 use self::upgrade::Upgrade;
+pub use self::versions::{NewVersion, SchemaVersions};
+use crate::DatabaseId;
+use crate::limits::size::{Intent, SizeLimit};
 use crate::sqlite::session::Session;
 use crate::storage::stored::size_bytes;
 
@@ -85,6 +92,19 @@ impl Schema {
         self.stored.version
     }
 
+    /// Whether this version, or the one that is being rolled out, is `version` or builds on it.
+    /// That is not so if `version` is withdrawn.
+    pub fn includes_version(&self, version: u64) -> bool {
+        let newest = self.rolling_out.as_deref().unwrap_or(self);
+        let mut steps = newest.stored.plan.iter().flat_map(|plan| &plan.steps);
+        steps.any(|step| step.version == version)
+    }
+
+    /// Whether a database has a version that is withdrawn.
+    fn is_on_side_branch(&self, entry: &StoredDatabase) -> bool {
+        versions::find_withdrawn(&self.stored, entry.schema_version).is_some()
+    }
+
     /// Returns the names of the DDL's tables.
     pub fn tables(&self) -> impl Iterator<Item = &str> {
         let objects = upgrade::declared_objects(&self.stored).iter();
@@ -99,12 +119,23 @@ impl Schema {
     }
 
     /// Whether a reader must have the upgrade stored first, instead of running it for itself. A
-    /// migration may give other rows each time.
-    pub fn needs_stored_upgrade(&self, entry: &StoredDatabase, now_ms: u64) -> bool {
-        let runs_migrations =
-            entry.page_count > 0 && entry.migration < upgrade::last_migration(&self.stored);
+    /// migration that uses the time gives other rows each time. `None` is a database that does not
+    /// exist yet.
+    pub fn needs_stored_upgrade(&self, entry: Option<&StoredDatabase>, now_ms: u64) -> bool {
+        let plan = self.stored.plan.as_ref();
+        let creation_varies = plan.is_some_and(|plan| plan.creation_varies);
+        let Some(entry) = entry else {
+            return creation_varies;
+        };
+
+        let lacks_migrations = entry.migration < upgrade::last_migration(&self.stored);
+        let may_vary = if entry.page_count == 0 {
+            creation_varies
+        } else {
+            lacks_migrations || self.is_on_side_branch(entry)
+        };
         let is_large = size_bytes(entry) >= LARGE_FROM_BYTES;
-        (runs_migrations || is_large) && self.should_try_upgrade(entry, now_ms)
+        (may_vary || is_large) && self.should_try_upgrade(entry, now_ms)
     }
 
     /// Whether a database is outdated, and its upgrade has not failed recently.
@@ -129,13 +160,24 @@ impl Schema {
     pub(crate) fn upgrade(
         &self,
         session: &Session<'_>,
+        id: &DatabaseId,
         entry: &StoredDatabase,
     ) -> Result<(), Failure> {
-        Upgrade::new(session, &self.stored).run(entry.schema_version, entry.migration)
+        let size_limit = SizeLimit::for_upgrade(session)?;
+        Upgrade::new(session, &self.stored)
+            .of_database(id)
+            .run(entry.schema_version, entry.migration)?;
+        size_limit
+            .check(session, || Intent::MayAdd)
+            .map_err(|cause| failure::of_step(self.version(), "the upgrade", cause))
     }
 
     /// Notes in an entry that its database has this version.
     pub(crate) fn stamp(&self, entry: &mut StoredDatabase) {
+        // The numbers of withdrawn migrations may stand for other ones by now.
+        if self.is_on_side_branch(entry) {
+            entry.migration = 0;
+        }
         entry.schema_version = self.version();
         entry.migration = entry.migration.max(upgrade::last_migration(&self.stored));
         entry.schema_failure = None;

@@ -10,6 +10,7 @@ use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest, SqlSchemaObject};
 use cirrus_proto::{Failure, Reason};
 
 use super::upgrade::{Upgrade, declared_objects, last_migration};
+use super::{search, seeds};
 use crate::limits::budget::Budget;
 use crate::limits::memory::Allowance;
 use crate::sqlite::authorizer::Mode;
@@ -44,12 +45,12 @@ pub fn next_version(
         before.and_then(StoredSchema::double_quoted_strings_up_to)
     };
     let mut next = with_first_plan(requested, strings_up_to, limits)?;
+    next.plan.get_or_insert_default().random_salt = seeds::salt_after(before);
 
     // This also checks that a new database can be created at all.
-    let new_database = on_empty_database(limits, |session| {
-        Upgrade::new(session, &next).create()?;
-        objects(session)
-    })?;
+    let new_database = objects_of_new_database(&next, limits)?;
+    let creation_varies = seeds::creation_varies(&next, limits).map_err(as_invalid)?;
+    next.plan.get_or_insert_default().creation_varies = creation_varies;
     let Some(before) = before else {
         return Ok(next);
     };
@@ -65,12 +66,91 @@ pub fn next_version(
     };
     let TriedStep { step, upgraded } = planner.find_step()?;
     planner.check_with_rows(&step)?;
+    search::check_old_rows_are_indexed(&before, &next, &step)?;
 
     let plan = next.plan.get_or_insert_default();
     adopt_column_order(&mut plan.objects, &upgraded);
     plan.steps = before.plan.unwrap_or_default().steps;
     plan.steps.push(step);
     Ok(next)
+}
+
+/// Returns the step that takes a database from a withdrawn version to `next`. Fails with
+/// `SCHEMA_INVALID` if there is none.
+pub(super) fn step_from_withdrawn(
+    withdrawn: &StoredSchema,
+    next: &StoredSchema,
+    limits: &SqlLimits,
+) -> Result<SqlUpgradeStep, Failure> {
+    let new_database = objects_of_new_database(next, limits)?;
+    let planner = Planner {
+        before: withdrawn,
+        next,
+        new: &new_database,
+        limits,
+    };
+    let TriedStep { step, upgraded } = planner.find_step()?;
+    planner.check_with_rows(&step)?;
+    search::check_old_rows_are_indexed(withdrawn, next, &step)?;
+
+    match column_order_difference(&upgraded, &new_database) {
+        Some(problem) => Err(invalid("ddl", problem)),
+        None => Ok(step),
+    }
+}
+
+/// Checks that a database of a withdrawn version equals a new one after its upgrade to `next`,
+/// which has an undo for it.
+pub(super) fn check_undo(
+    withdrawn: &StoredSchema,
+    next: &StoredSchema,
+    limits: &SqlLimits,
+) -> Result<(), Failure> {
+    let new_database = objects_of_new_database(next, limits)?;
+    let undone = on_empty_database(limits, |session| {
+        Upgrade::new(session, withdrawn).create()?;
+        Upgrade::new(session, next).run(withdrawn.version, last_migration(withdrawn))?;
+        objects(session)
+    })?;
+
+    let after_undo = Labeled::new("a database after the undo", &undone);
+    let new = Labeled::new("a new database", &new_database);
+    let problem =
+        difference(after_undo, new).or_else(|| column_order_difference(&undone, &new_database));
+    match problem {
+        Some(problem) => Err(invalid("undo", problem)),
+        None => Ok(()),
+    }
+}
+
+fn objects_of_new_database(schema: &StoredSchema, limits: &SqlLimits) -> Result<Objects, Failure> {
+    on_empty_database(limits, |session| {
+        Upgrade::new(session, schema).create()?;
+        objects(session)
+    })
+}
+
+/// Describes the first table whose columns have another order than in a new database. Statements
+/// without a list of columns would mean something else there.
+fn column_order_difference(upgraded: &Objects, new: &Objects) -> Option<String> {
+    let column_list = |table: &SqlSchemaObject| {
+        let columns = column_definitions(&table.sql).unwrap_or_default();
+        let names: Vec<String> = columns.into_iter().map(|column| column.name).collect();
+        names.join(", ").to_ascii_lowercase()
+    };
+
+    for table in new.iter().filter(|object| is_ordinary_table(&object.sql)) {
+        let wanted = column_list(table);
+        let actual = find(upgraded, table).map(column_list).unwrap_or_default();
+        if actual != wanted {
+            return Some(format!(
+                "table {} would have its columns in the order ({actual}), and a new database has \
+                 ({wanted})",
+                table.name
+            ));
+        }
+    }
+    None
 }
 
 /// Returns the schema that a request describes, still without a plan.
@@ -169,10 +249,14 @@ fn with_first_plan(
         objects: objects.clone(),
         tables_first: false,
     }];
+    // Without a secret, even the random values in initial rows differ each time.
+    let creation_varies = schema.migrations.iter().any(|migration| migration.on_new);
     schema.plan = Some(SqlUpgradePlan {
         objects,
         steps,
+        creation_varies,
         double_quoted_strings_up_to,
+        ..Default::default()
     });
     Ok(schema)
 }
@@ -246,11 +330,12 @@ impl Planner<'_> {
     }
 
     /// Returns all that the step may have to change: what the next version no longer has, except
-    /// for tables, and then the whole DDL.
+    /// for tables with rows of their own, and then the whole DDL.
     fn candidate_objects(&self) -> Objects {
         let mut candidates = Vec::new();
         for old in declared_objects(self.before) {
-            if old.kind != "table" && find(self.new, old).is_none() {
+            let has_own_rows = old.kind == "table" && search::content_of(&old.sql).is_none();
+            if !has_own_rows && find(self.new, old).is_none() {
                 // An object without a text is dropped.
                 candidates.push(SqlSchemaObject {
                     sql: String::new(),
@@ -351,7 +436,7 @@ fn check_fields(
     check_size("ddl", &request.ddl, limits)
 }
 
-fn check_size(field: &str, sql: &str, limits: &SqlLimits) -> Result<(), Failure> {
+pub(super) fn check_size(field: &str, sql: &str, limits: &SqlLimits) -> Result<(), Failure> {
     if sql.len() > limits.sql_bytes {
         return Err(Failure::too_large(
             Reason::SqlTooLarge,
@@ -386,7 +471,12 @@ fn check_earlier_migrations(
                     last_migration(before)
                 ));
             }
-            _ => return refuse(format!("number {number} of the version before is missing")),
+            _ => {
+                return refuse(format!(
+                    "number {number} of the version before is missing; to take it back, withdraw \
+                     its version"
+                ));
+            }
         };
 
         // Line endings, and white space around the text, may differ.
@@ -502,7 +592,7 @@ fn first_surplus(one: Labeled<'_>, other: Labeled<'_>) -> Option<String> {
     None
 }
 
-fn invalid(step: &str, problem: String) -> Failure {
+pub(super) fn invalid(step: &str, problem: String) -> Failure {
     Failure::new(Reason::SchemaInvalid, format!("{step}: {problem}")).with("step", step)
 }
 

@@ -2,16 +2,22 @@
 
 use std::cell::RefCell;
 
+use cirrus_proto::internal::v1::withdrawn_version::WayBack;
 use cirrus_proto::internal::v1::{SqlUpgradeStep, StoredSchema};
 use cirrus_proto::v1::{SqlMigration, SqlSchemaObject};
 use cirrus_proto::{Failure, Reason};
 
-use super::{failure, journal, migration};
+use super::versions::{Position, branch_point, find_withdrawn};
+use super::{failure, journal, migration, search, seeds};
+use crate::DatabaseId;
 use crate::sqlite::authorizer::Mode;
 use crate::sqlite::introspection;
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::session::Session;
 use crate::text::ddl::{column_definitions, is_ordinary_table, normalized, quoted};
+
+/// An undo runs like a migration with this number, which is newer than all others.
+const UNDO_NUMBER: u64 = u64::MAX;
 
 /// Returns the number of the last migration; 0 if there is none.
 pub(super) fn last_migration(schema: &StoredSchema) -> u64 {
@@ -34,12 +40,16 @@ pub(super) fn declared_objects(schema: &StoredSchema) -> &[SqlSchemaObject] {
 pub(super) struct Upgrade<'u, 's> {
     session: &'u Session<'s>,
     schema: &'u StoredSchema,
+    /// `None` in a trial on an empty database.
+    database: Option<&'u DatabaseId>,
     objects: &'u [SqlSchemaObject],
     pub(super) steps: &'u [SqlUpgradeStep],
     /// The names of the steps' objects that the database did not have as they are.
     pub(super) changed: RefCell<Vec<String>>,
     /// The numbers of the migrations that an ORM has run.
     skipped: RefCell<Vec<u64>>,
+    /// The full-text tables with external content that do not match this content yet.
+    unfilled: RefCell<Vec<String>>,
 }
 
 impl<'u, 's> Upgrade<'u, 's> {
@@ -52,10 +62,20 @@ impl<'u, 's> Upgrade<'u, 's> {
         Upgrade {
             session,
             schema,
+            database: None,
             objects,
             steps,
             changed: RefCell::default(),
             skipped: RefCell::default(),
+            unfilled: RefCell::default(),
+        }
+    }
+
+    /// Names the database, on which the random values in its migrations depend.
+    pub(super) fn of_database(self, id: &'u DatabaseId) -> Self {
+        Upgrade {
+            database: Some(id),
+            ..self
         }
     }
 
@@ -63,19 +83,64 @@ impl<'u, 's> Upgrade<'u, 's> {
     /// SQLite recommends for schema changes.
     pub(super) fn run(&self, version: u64, migrated: u64) -> Result<(), Failure> {
         let were_enforced = self.session.enforce_foreign_keys(false)?;
+        let start = self.return_to_line(Position {
+            version,
+            last_migration: migrated,
+        })?;
+
         let any_object = "SELECT 1 FROM sqlite_schema LIMIT 1";
         let is_empty = self.session.rows(any_object, [], |_| Ok(()))?.is_empty();
 
         // Without DDL, creating a database runs all migrations. One that has a version has had some
         // of them, even if it is empty.
-        let never_had_schema = version == 0;
+        let never_had_schema = start.version == 0;
         if is_empty && (never_had_schema || self.has_ddl()) {
             self.create()?;
         } else {
-            self.catch_up(version, migrated)?;
+            self.catch_up(start.version, start.last_migration)?;
         }
 
         self.session.enforce_foreign_keys(were_enforced)?;
+        Ok(())
+    }
+
+    /// If the database's version is withdrawn, takes its way back. Returns where the database is
+    /// then.
+    fn return_to_line(&self, position: Position) -> Result<Position, Failure> {
+        let version = position.version;
+        let Some(withdrawn) = find_withdrawn(self.schema, version) else {
+            return Ok(position);
+        };
+
+        match &withdrawn.way_back {
+            Some(WayBack::Step(step)) => {
+                self.read_journal()?;
+                self.take(step, position.last_migration)?;
+                Ok(Position::after(step))
+            }
+            Some(WayBack::Undo(sql)) => {
+                self.run_migration(&SqlMigration {
+                    number: UNDO_NUMBER,
+                    name: format!("to undo version {version}"),
+                    sql: sql.clone(),
+                    ..Default::default()
+                })?;
+                Ok(branch_point(self.schema, version))
+            }
+            None => {
+                let dbname = &self.schema.dbname;
+                Err(failure::of_withdrawn(self.schema.version, dbname, version))
+            }
+        }
+    }
+
+    /// Notes the migrations that an ORM has run in this database.
+    fn read_journal(&self) -> Result<(), Failure> {
+        if !self.has_ddl() {
+            let run_by_orm = journal::run_by_orm(self.session, &self.schema.migrations)
+                .map_err(|cause| self.failed("the ORM's journal", cause))?;
+            self.skipped.replace(run_by_orm);
+        }
         Ok(())
     }
 
@@ -98,11 +163,7 @@ impl<'u, 's> Upgrade<'u, 's> {
     /// Upgrades an existing database by running the steps of all schema versions after `version`.
     /// `migrated` is the number of the database's last migration.
     fn catch_up(&self, version: u64, mut migrated: u64) -> Result<(), Failure> {
-        if !self.has_ddl() {
-            let run_by_orm = journal::run_by_orm(self.session, &self.schema.migrations)
-                .map_err(|cause| self.failed("the ORM's journal", cause))?;
-            self.skipped.replace(run_by_orm);
-        }
+        self.read_journal()?;
 
         for (index, step) in self.steps.iter().enumerate() {
             // An imported database may have had later migrations than its version says.
@@ -123,7 +184,7 @@ impl<'u, 's> Upgrade<'u, 's> {
         for object in self.objects {
             self.ensure(object)?;
         }
-        Ok(())
+        self.fill_search_indexes()
     }
 
     /// Takes the first version's step. Nothing is known about a database from before that version,
@@ -145,6 +206,9 @@ impl<'u, 's> Upgrade<'u, 's> {
         let Err(first_failure) = first_try else {
             return Ok(());
         };
+
+        // What the first try has created is rolled back.
+        self.unfilled.borrow_mut().clear();
         self.take(step, migrated).map_err(|_| first_failure)
     }
 
@@ -166,7 +230,7 @@ impl<'u, 's> Upgrade<'u, 's> {
                 return Err(failure);
             }
         }
-        Ok(())
+        self.fill_search_indexes()
     }
 
     /// Runs the step's migrations after the number `migrated`. Those at the end that also run on
@@ -182,6 +246,7 @@ impl<'u, 's> Upgrade<'u, 's> {
             .rfind(|migration| is_pending(migration) && !migration.on_new)
             .map_or(migrated, |migration| migration.number);
 
+        self.leave_search_indexes_to(is_pending);
         self.migrate(|migration| is_pending(migration) && migration.number <= last_change)?;
         if last_change >= step.last_migration {
             return Ok(());
@@ -192,7 +257,68 @@ impl<'u, 's> Upgrade<'u, 's> {
         for object in step.objects.iter().filter(|object| object.kind != "index") {
             self.ensure(object)?;
         }
-        self.migrate(|migration| is_pending(migration) && migration.number > last_change)
+        let adds_initial_rows =
+            |migration: &SqlMigration| is_pending(migration) && migration.number > last_change;
+        self.leave_search_indexes_to(adds_initial_rows);
+        self.fill_search_indexes()?;
+        self.migrate(adds_initial_rows)
+    }
+
+    /// Forgets the unfilled search indexes that one of the selected migrations is about to fill.
+    /// Their author may want only some rows in them.
+    fn leave_search_indexes_to(&self, is_selected: impl Fn(&SqlMigration) -> bool) {
+        let migrations = &self.schema.migrations;
+        self.unfilled.borrow_mut().retain(|index| {
+            !migrations.iter().any(|migration| {
+                is_selected(migration) && search::inserts_into(&migration.sql, index)
+            })
+        });
+    }
+
+    /// Notes the search indexes that must be filled because an object is new or has changed: the
+    /// object itself, or those whose content is this view.
+    fn note_unfilled(&self, changed: &SqlSchemaObject) -> Result<(), Failure> {
+        if search::content_of(&changed.sql).is_some() {
+            self.unfilled.borrow_mut().push(changed.name.clone());
+        }
+        if changed.kind != "view" {
+            return Ok(());
+        }
+
+        let all_tables = "SELECT name, sql FROM sqlite_schema WHERE type = 'table'";
+        let tables: Vec<(String, String)> = self
+            .session
+            .rows(all_tables, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        for (name, sql) in tables {
+            let content = search::content_of(&sql);
+            let reads_view = content.is_some_and(|view| view.eq_ignore_ascii_case(&changed.name));
+            if reads_view && !self.unfilled.borrow().contains(&name) {
+                self.unfilled.borrow_mut().push(name);
+            }
+        }
+        Ok(())
+    }
+
+    /// Fills the unfilled search indexes from their contents.
+    fn fill_search_indexes(&self) -> Result<(), Failure> {
+        for name in self.unfilled.take() {
+            // The step may have dropped the index since, or its content.
+            let find = "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ?1";
+            let texts: Vec<String> = self.session.rows(find, [&name], |row| row.get(0))?;
+            let Some(content) = texts.first().and_then(|sql| search::content_of(sql)) else {
+                continue;
+            };
+            if !introspection::has_table(self.session, &content)? {
+                continue;
+            }
+
+            let index = quoted(&name);
+            let rebuild = format!("INSERT INTO {index} ({index}) VALUES ('rebuild')");
+            self.session
+                .batch(&rebuild, Mode::Connection)
+                .map_err(|cause| self.failed(&format!("table {name}"), cause))?;
+        }
+        Ok(())
     }
 
     /// Whether the failure to create an object may be ignored for now: it is a unique index that
@@ -225,11 +351,15 @@ impl<'u, 's> Upgrade<'u, 's> {
             None if sql.is_empty() => return Ok(()),
             None => self.define(object, sql)?,
             Some(present_sql) if is_defined_as(object, &present_sql) => return Ok(()),
-            Some(_) if kind == "table" => self.add_columns(object)?,
+            Some(present_sql) if kind == "table" && !is_replaceable(&present_sql, sql) => {
+                self.add_columns(object)?;
+                self.changed.borrow_mut().push(name.clone());
+                return Ok(());
+            }
             Some(_) => self.define(object, &format!("DROP {kind} {}; {sql}", quoted(name)))?,
         }
         self.changed.borrow_mut().push(name.clone());
-        Ok(())
+        self.note_unfilled(object)
     }
 
     /// Adds the columns that the database's table lacks. A virtual table is left as it is.
@@ -275,25 +405,34 @@ impl<'u, 's> Upgrade<'u, 's> {
     /// Runs the selected migrations in order, except for those that an ORM has run.
     fn migrate(&self, is_selected: impl Fn(&SqlMigration) -> bool) -> Result<(), Failure> {
         for candidate in &self.schema.migrations {
-            let SqlMigration {
-                number, sql, name, ..
-            } = candidate;
-            if !is_selected(candidate) || self.skipped.borrow().contains(number) {
-                continue;
+            if is_selected(candidate) && !self.skipped.borrow().contains(&candidate.number) {
+                self.run_migration(candidate)?;
             }
-
-            let step = if name.is_empty() {
-                format!("migration {number}")
-            } else {
-                format!("migration {name}")
-            };
-            let may_have_strings = self.schema.migration_may_have_strings(*number);
-            let double_quotes = DoubleQuotes::with_strings_if(may_have_strings);
-            self.session
-                .with_double_quotes(double_quotes, || migration::run(self.session, sql))
-                .map_err(|cause| self.failed(&step, cause))?;
         }
         Ok(())
+    }
+
+    fn run_migration(&self, candidate: &SqlMigration) -> Result<(), Failure> {
+        let SqlMigration {
+            number, sql, name, ..
+        } = candidate;
+        let step = if name.is_empty() {
+            format!("migration {number}")
+        } else {
+            format!("migration {name}")
+        };
+        let may_have_strings = self.schema.migration_may_have_strings(*number);
+        let double_quotes = DoubleQuotes::with_strings_if(may_have_strings);
+        let run = || {
+            self.session
+                .with_double_quotes(double_quotes, || migration::run(self.session, sql))
+        };
+
+        let outcome = match seeds::seed(self.schema, self.database, *number) {
+            Some(seed) => self.session.with_random_seed(seed, run),
+            None => run(),
+        };
+        outcome.map_err(|cause| self.failed(&step, cause))
     }
 
     fn failed(&self, step: &str, cause: Failure) -> Failure {
@@ -308,4 +447,11 @@ fn is_defined_as(object: &SqlSchemaObject, sql: &str) -> bool {
     }
     // In a view, the spelling gives the columns their names.
     object.kind != "view" && normalized(sql) == normalized(&object.sql)
+}
+
+/// Whether a table may be dropped in favour of a declared one, or of none if that text is empty.
+/// That is only so for a search index with external content, which has no rows of its own.
+fn is_replaceable(present_sql: &str, declared_sql: &str) -> bool {
+    let can_be_derived = |sql: &str| search::content_of(sql).is_some();
+    can_be_derived(present_sql) && (declared_sql.is_empty() || can_be_derived(declared_sql))
 }

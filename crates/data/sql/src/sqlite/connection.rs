@@ -92,7 +92,8 @@ pub(crate) fn open(
         | OpenFlags::SQLITE_OPEN_CREATE
         | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags_and_vfs("database", flags, vfs::NAME)?;
-    configure(connection, page_bytes, purpose, limits).map(OwnedConnection::from)
+    configure_storage(&connection, page_bytes, limits.file_bytes())?;
+    configure(connection, purpose, limits).map(OwnedConnection::from)
 }
 
 /// Opens an empty database in memory, with the same limits.
@@ -100,23 +101,17 @@ pub(crate) fn open_empty(limits: &SqlLimits) -> Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
         | OpenFlags::SQLITE_OPEN_CREATE
         | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    configure(
-        Connection::open_in_memory_with_flags(flags)?,
-        limits.page_bytes,
-        Purpose::Requests,
-        limits,
-    )
+    let connection = Connection::open_in_memory_with_flags(flags)?;
+    configure_storage(&connection, limits.page_bytes, limits.database_bytes)?;
+    configure(connection, Purpose::Requests, limits)
 }
 
 /// Gives a new connection our settings, limits, functions and callbacks.
 fn configure(
     mut connection: Connection,
-    page_bytes: usize,
     purpose: Purpose,
     limits: &SqlLimits,
 ) -> Result<Connection> {
-    configure_storage(&connection, page_bytes, limits)?;
-
     // Views and triggers may use the functions and virtual tables that statements may use. The
     // authorizer and the guard see them there, too. An import's statements are this crate's own,
     // and may do anything, so a file must not add to them.
@@ -148,9 +143,9 @@ fn configure(
 }
 
 /// Sets how SQLite uses its file.
-fn configure_storage(connection: &Connection, page_bytes: usize, limits: &SqlLimits) -> Result<()> {
+fn configure_storage(connection: &Connection, page_bytes: usize, bytes_max: usize) -> Result<()> {
     // SQLite ignores a maximum of 0.
-    let pages_max = (limits.database_bytes / page_bytes).max(1);
+    let pages_max = (bytes_max / page_bytes).max(1);
 
     // - `locking_mode`: only one connection uses the file at a time, so SQLite need not check
     //   whether another one has changed it, nor count changes in its first page.

@@ -85,11 +85,7 @@ fn of_code(extended_code: i32, message: &str, limits: &SqlLimits) -> Failure {
             Failure::new(Reason::SqlMemory, problem).with("limit", limit)
         }
         ffi::SQLITE_TOOBIG => too_big(message, limits),
-        ffi::SQLITE_FULL => {
-            let limit = limits.database_bytes;
-            let problem = format!("the database would be larger than the limit of {limit} bytes");
-            Failure::new(Reason::DatabaseTooLarge, problem).with("limit", limit)
-        }
+        ffi::SQLITE_FULL => database_too_large(limits),
         ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB => Failure::new(Reason::DatabaseDamaged, message),
         ffi::SQLITE_IOERR | ffi::SQLITE_CANTOPEN | ffi::SQLITE_INTERNAL | ffi::SQLITE_MISUSE => {
             Failure::internal(format!("SQLite failed: {message} ({extended_code})"))
@@ -108,6 +104,15 @@ fn too_big(message: &str, limits: &SqlLimits) -> Failure {
         problem += &format!(" for a stored row, or of {computed_limit} within a statement");
     }
     Failure::new(Reason::SqlTooLarge, problem).with("limit", row_limit)
+}
+
+/// Returns the failure of a request after which its database would be too large.
+pub(crate) fn database_too_large(limits: &SqlLimits) -> Failure {
+    let limit = limits.database_bytes;
+    let problem = format!("the database would be larger than the limit of {limit} bytes");
+    Failure::new(Reason::DatabaseTooLarge, problem)
+        .with("limit", limit)
+        .with(SQLITE_CODE, ffi::SQLITE_FULL)
 }
 
 /// Returns the failure of a request during which this crate's code has panicked.

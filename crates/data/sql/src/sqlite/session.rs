@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::time::Instant;
 
+use cirrus_platform::chance::{Generator, Seed, Source};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason, counted};
 use rusqlite::config::DbConfig;
@@ -12,6 +13,7 @@ use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::limits::Limit;
 use rusqlite::{Batch, CachedStatement, Connection, Error, Params, Row};
 
+use crate::limits::size::{Intent, SizeLimit};
 use crate::request::Request;
 use crate::sqlite::authorizer::Mode;
 use crate::sqlite::errors;
@@ -110,6 +112,25 @@ impl<'s> Session<'s> {
 
     pub(crate) fn connection(&self) -> &Connection {
         self.connection
+    }
+
+    pub(crate) fn limits(&self) -> &SqlLimits {
+        self.limits
+    }
+
+    /// Returns the size of the database's file, without what an open transaction has not written
+    /// to it yet.
+    pub(crate) fn file_bytes(&self) -> usize {
+        self.running.file.borrow().bytes()
+    }
+
+    /// Runs `work` with the random numbers of this seed. The request's own ones go on afterwards.
+    pub(crate) fn with_random_seed<R>(&self, seed: Seed, work: impl FnOnce() -> R) -> R {
+        let seeded = Generator::new(Some(seed), Source::Sql, 0);
+        let of_request = self.running.generator.replace(seeded);
+        let outcome = work();
+        self.running.generator.replace(of_request);
+        outcome
     }
 
     /// Switches foreign keys on or off, even within a transaction. Returns whether they were on.
@@ -250,7 +271,8 @@ impl<'s> Session<'s> {
         prepare(self)?;
         self.set_double_quotes(self.double_quotes)?;
 
-        self.transaction(|| {
+        let size_limit = SizeLimit::for_transaction(self)?;
+        let results = self.transaction(|| {
             for (index, statement) in statements.iter().enumerate().skip(leading_pragmas) {
                 self.running.authorizer.enter(mode);
                 let outcome = if statement.script {
@@ -264,7 +286,13 @@ impl<'s> Session<'s> {
                 }
             }
             Ok(results)
-        })
+        })?;
+
+        size_limit.check(self, || {
+            let texts = statements.iter().map(|statement| statement.sql.as_str());
+            texts.fold(Intent::default(), Intent::after)
+        })?;
+        Ok(results)
     }
 
     /// Runs `work` as a transaction, which is rolled back if it fails.

@@ -144,7 +144,8 @@ impl Import {
     pub fn prepare(file: &[u8], limits: &SqlLimits) -> Result<Import, Failure> {
         crate::initialize()?;
         let actual = file.len();
-        let limit = limits.database_bytes;
+        // The conversion drops the free pages, and checks the size of the rest.
+        let limit = limits.file_bytes();
         if actual > limit {
             return Err(Failure::too_large(
                 Reason::DatabaseTooLarge,

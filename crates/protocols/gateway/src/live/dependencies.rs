@@ -353,7 +353,7 @@ mod tests {
         let of_database = |user, dbname| {
             let databases = vec![ChangedDatabase {
                 database: Some(database(user, dbname)),
-                removed: false,
+                ..ChangedDatabase::default()
             }];
             concerns(
                 &Change {

@@ -105,6 +105,11 @@ operations! {
     "Sql/ChangeRollout": v1::SqlChangeRolloutRequest => one v1::SqlChangeRolloutResponse,
         Need::Right(Action::Schema),
         |gateway, context, request| gateway.node.rollouts().change(request, context.deadline).await;
+    "Sql/WithdrawSchema": v1::SqlWithdrawSchemaRequest => one v1::SqlWithdrawSchemaResponse,
+        Need::Right(Action::Schema),
+        |gateway, context, request| {
+            gateway.node.definitions().withdraw_schema(request, context.deadline).await
+        };
     "Sql/GetSchema": v1::SqlGetSchemaRequest => one v1::SqlGetSchemaResponse,
         Need::RightToLook(Action::Schema),
         |gateway, context, request| {

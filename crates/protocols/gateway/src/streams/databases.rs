@@ -198,6 +198,7 @@ pub(crate) trait Streamed: Send + Sized + 'static {
         evaluators: &Evaluators,
         limits: &SqlLimits,
         shard: &Shard,
+        caller: &Caller,
         sender: &mut StreamSender<Self::Message>,
     ) -> Result<(), Failure>;
 
@@ -273,8 +274,10 @@ impl DatabaseStreams {
                 let limits = self.limits;
                 let meter = Meter::new(&evaluators, caller, user);
                 let running = meter.enter(deadline).await?;
+                let caller = caller.clone();
                 threads::spawn_blocking(move || {
-                    let produce = || request.produce(&evaluators, &limits, &shard, &mut sender);
+                    let produce =
+                        || request.produce(&evaluators, &limits, &shard, &caller, &mut sender);
                     let outcome = if R::RUNS_SQL {
                         meter.run_sql(produce)
                     } else {
@@ -335,6 +338,7 @@ impl Streamed for SqlExportRequest {
         _: &Evaluators,
         limits: &SqlLimits,
         shard: &Shard,
+        _: &Caller,
         sender: &mut StreamSender<Self::Message>,
     ) -> Result<(), Failure> {
         let mut chunk = BytesMut::new();
@@ -399,10 +403,13 @@ impl Streamed for SqlQueryStreamRequest {
         evaluators: &Evaluators,
         _: &SqlLimits,
         shard: &Shard,
+        caller: &Caller,
         sender: &mut StreamSender<Self::Message>,
     ) -> Result<(), Failure> {
         let killed = Arc::clone(&sender.killed);
-        evaluators.stream_query(shard, &self, &killed, &mut |message| sender.send(message))
+        evaluators.stream_query(shard, caller, &self, &killed, &mut |message| {
+            sender.send(message)
+        })
     }
 
     fn forward(

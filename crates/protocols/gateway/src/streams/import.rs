@@ -55,7 +55,7 @@ pub(crate) async fn run(
     let meter = Meter::new(shards.evaluators(), &context.caller, &database.user);
     meter.enter(deadline).await?.refund();
     let permit = imports.try_acquire(context.tenant)?;
-    let file = receive_file(chunk, &mut messages, limits.database_bytes, deadline).await?;
+    let file = receive_file(chunk, &mut messages, limits.file_bytes(), deadline).await?;
 
     // If the client disconnects, this future is dropped. A separate task therefore stores the
     // database, so that it is stored completely or not at all.

@@ -556,6 +556,7 @@ impl SqlCommands {
                 &part.pages,
             )?,
             Step::Change(change) => {
+                self.check_not_withdrawn(&id, change, transaction)?;
                 let sizes = Sizes {
                     dbname: &id.dbname,
                     ..Sizes::default()
@@ -581,6 +582,32 @@ impl SqlCommands {
         // request id, where a retry finds it.
         let reply = pb::Reply::decode(command.reply.clone()).map_err(Failure::internal)?;
         Ok(reply.kind.unwrap_or(reply::Kind::Done(pb::Done {})))
+    }
+
+    /// Refuses the change of a private copy that was upgraded to a version which has been withdrawn
+    /// since. The copy may be older than the fence of that withdrawal.
+    fn check_not_withdrawn(
+        &self,
+        id: &DatabaseId,
+        change: &pb::SqlChange,
+        transaction: &Transaction<'_>,
+    ) -> Result<(), Failure> {
+        let version_of = |entry: &Option<pb::StoredDatabase>| {
+            entry.as_ref().map_or(0, |entry| entry.schema_version)
+        };
+        let version = version_of(&change.after);
+        if version == version_of(&change.before) {
+            return Ok(());
+        }
+
+        let schema = self.schema(&id.dbname, transaction)?;
+        if schema.is_some_and(|schema| schema.includes_version(version)) {
+            return Ok(());
+        }
+        let problem = format!(
+            "schema version {version} was withdrawn during the transaction; nothing of it is written"
+        );
+        Err(Failure::new(Reason::TransactionAborted, problem))
     }
 
     /// If a command ended with a failed upgrade, records the failure in the database's entry; see

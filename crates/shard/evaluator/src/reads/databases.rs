@@ -145,7 +145,9 @@ impl SqlReads {
         };
         let id = database_id(named_database(request.database.as_ref())?);
 
-        let upgrade = self.large.upgrade_for_reader(shard.id(), &id);
+        let upgrade = self
+            .large
+            .upgrade_for_reader(shard.id(), &id, query.principal());
         tokio::time::timeout_at(deadline, upgrade)
             .await
             .map_err(|_| Failure::new(Reason::DatabaseBusy, "the database is being upgraded"))?

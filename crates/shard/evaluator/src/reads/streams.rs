@@ -6,9 +6,10 @@ use std::sync::atomic::AtomicBool;
 
 use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::named_database;
-use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlQueryStreamRequest, SqlQueryStreamResponse, SqlRow};
+use cirrus_proto::{Failure, Principal};
 use cirrus_replication::{Shard, SnapshotView};
 use cirrus_sql::{DatabaseId, Databases, Part, Request, Staging};
 use prost::Message as _;
@@ -29,6 +30,7 @@ pub(crate) struct QueryStream<'a> {
     pub(crate) limits: &'a SqlLimits,
     pub(crate) large_changes: &'a Arc<LargeChanges>,
     pub(crate) shard: &'a Shard,
+    pub(crate) caller: &'a Caller,
     pub(crate) request: &'a SqlQueryStreamRequest,
     /// Another thread can stop the query by setting this.
     pub(crate) killed: &'a AtomicBool,
@@ -54,7 +56,12 @@ impl QueryStream<'_> {
         // must not block.
         if !cirrus_platform::threads::are_simulated() {
             let runtime = tokio::runtime::Handle::current();
-            runtime.block_on(self.large_changes.upgrade_for_reader(self.shard.id(), &id))?;
+            let reader = Principal::Client(self.caller);
+            runtime.block_on(self.large_changes.upgrade_for_reader(
+                self.shard.id(),
+                &id,
+                reader,
+            ))?;
         }
 
         // This attempt does not ask for a stored upgrade again, whether or not there is one now.

@@ -85,13 +85,24 @@ impl LargeChanges {
         running
     }
 
-    /// Waits for a database's upgrade. Returns false if it cannot be stored: a full disk must not
-    /// stop reads.
+    /// Waits until a database is upgraded, or created if it does not exist. Returns false if that
+    /// cannot be stored: a full disk must not stop reads.
     pub(crate) async fn upgrade_for_reader(
         self: &Arc<Self>,
         shard_id: u32,
         id: &DatabaseId,
+        reader: Principal<'_>,
     ) -> Result<bool, Failure> {
+        let target = self.target(shard_id, id.clone(), reader)?;
+        let exists = target
+            .blocking(|target| Ok(target.copy()?.copy.stored().is_some()))
+            .await?;
+        if !exists {
+            return create_for_reader(&target)
+                .await
+                .map_err(failure_for_waiters);
+        }
+
         let upgrade = Upgrade {
             database: id.clone(),
             is_rollout: false,
@@ -185,6 +196,36 @@ impl LargeChanges {
         let shard = self.context.catalog.replica(shard_id)?;
         let deadline = Instant::now() + TIMEOUT;
         Target::new(&self.context, &shard, id, principal, deadline)
+    }
+}
+
+/// Creates a database on behalf of its reader, and returns whether it exists now. Unlike an
+/// upgrade, this needs the reader's right to write, and room in the user's quota. Otherwise reads
+/// of made-up names could fill the disks.
+async fn create_for_reader(target: &Target) -> Result<bool, Failure> {
+    if !target.may_write() {
+        return Ok(false);
+    }
+    let _locked = target.lock(&CommitId::default()).await?;
+
+    let upgrade = Upgrade {
+        database: target.id.clone(),
+        is_rollout: false,
+    };
+    let attempt = target
+        .blocking(move |target| upgrade_copy(target, &upgrade))
+        .await?;
+    let change = match attempt.outcome {
+        Ok(Some(change)) => change,
+        Ok(None) => return Ok(attempt.database_exists),
+        // The reader runs the migrations again, and reports their failure.
+        Err(_) => return Ok(false),
+    };
+
+    match target.commit(change, &CommitId::default(), None).await {
+        Ok(_) => Ok(true),
+        Err(failure) if failure.is_rejection() => Ok(false),
+        Err(failure) => Err(failure),
     }
 }
 

@@ -215,7 +215,7 @@ impl ConnectionRequest<'_> {
         let keeps_lock = has_lock && self.kind != StatementKind::Rollback;
         // `may_write` comes first, so that only a denial reaches the audit log.
         if keeps_lock
-            && !self.may_write()
+            && !self.target.may_write()
             && let Err(denial) = self.check_may_write()
         {
             connection.clear();
@@ -244,13 +244,6 @@ impl ConnectionRequest<'_> {
         rights.check(&self.caller, |check| check(Access::Write, self.resource()))
     }
 
-    /// Unlike [`Self::check_may_write`], this leaves nothing in the audit log.
-    fn may_write(&self) -> bool {
-        let policy = self.target.context.rights.policy();
-        let decision = policy.decide(&self.caller, Access::Write, &self.resource());
-        decision.allowed
-    }
-
     fn resource(&self) -> Resource<'_> {
         Resource::Database(&self.target.id.user, &self.target.id.dbname)
     }
@@ -268,7 +261,7 @@ impl ConnectionRequest<'_> {
             StatementKind::Modification | StatementKind::Vacuum => true,
             // Even a deferred BEGIN takes the lock. SQLite would take it at the first write, and
             // fail if somebody has written since.
-            StatementKind::Begin => self.may_write(),
+            StatementKind::Begin => self.target.may_write(),
             _ => false,
         };
         let options = BeginOptions {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_auth::{Action, Resource};
 use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::transactions::Footprint;
 use cirrus_limiter::{Limiter, Permit, Tenant};
@@ -77,7 +78,7 @@ impl CopyContext {
 /// needed, so that other users keep three quarters of it while one user has the largest change.
 fn memory_capacity_bytes(limits: &SqlLimits) -> usize {
     let largest_copy_bytes =
-        limits.database_bytes + limits.scaled_to(limits.database_bytes).memory_bytes;
+        limits.file_bytes() + limits.scaled_to(limits.database_bytes).memory_bytes;
     let bytes_for_others = limits.transaction_bytes / 4 * 3;
     limits
         .transaction_bytes
@@ -166,6 +167,21 @@ impl Target {
 
     fn is_upgrade(&self) -> bool {
         matches!(self.principal, OwnedPrincipal::Cluster)
+    }
+
+    pub(super) fn principal(&self) -> Principal<'_> {
+        self.principal.as_principal()
+    }
+
+    /// Whether the database may be changed. A denial leaves nothing in the audit log.
+    pub(super) fn may_write(&self) -> bool {
+        let Principal::Client(caller) = self.principal() else {
+            return true;
+        };
+        let resource = Resource::Database(&self.id.user, &self.id.dbname);
+        let policy = self.context.rights.policy();
+        let decision = policy.decide(caller, Action::Write, &resource);
+        decision.allowed
     }
 
     pub(super) fn claim(&self) -> Claim<'_> {

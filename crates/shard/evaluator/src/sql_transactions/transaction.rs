@@ -110,7 +110,8 @@ impl SqlTransaction {
 
             // The upgrade needs the lock.
             drop(lock);
-            let upgrade = large_changes.upgrade_for_reader(target.shard.id(), &target.id);
+            let upgrade =
+                large_changes.upgrade_for_reader(target.shard.id(), &target.id, target.principal());
             let is_stored = target.wait_for(upgrade).await??;
             upgrade_mode = if is_stored {
                 UpgradeMode::StoreFirst
@@ -133,8 +134,7 @@ impl SqlTransaction {
         let mut failed_upgrade = None;
         if let Some(schema) = &schema {
             if upgrade_mode == UpgradeMode::StoreFirst
-                && let Some(entry) = copy.stored()
-                && schema.needs_stored_upgrade(entry, copy.now_ms)
+                && schema.needs_stored_upgrade(copy.stored(), copy.now_ms)
             {
                 return Ok(None);
             }
