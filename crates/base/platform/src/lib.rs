@@ -1,9 +1,10 @@
-//! What a process gets from its machine: a disk, connections to other processes, a clock, and
-//! threads for blocking work.
+//! What a process gets from its machine: a disk, connections to other processes, a clock,
+//! threads for blocking work, and the seeds of requests.
 //!
 //! All other crates use these through [`Machine`] and [`threads`], so that the simulator can
 //! replace them. A real node uses [`Machine::system`].
 
+pub mod chance;
 mod channels;
 mod clock;
 mod connections;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_kv::transactions::{Contested, Needs, RemoteData, Replay};
+use cirrus_kv::transactions::{Clocks, Contested, Needs, RemoteData, Settling};
 use cirrus_kv::{Cost, Space, describe};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Lock, LockReceipt, Locked, StoredCommit, reply};
@@ -81,6 +81,7 @@ pub(crate) struct Attempt<'a> {
     contested: &'a Contested,
     transaction: OpenTransaction,
     remote: Arc<RemoteData>,
+    settling: Settling,
     /// The home shard, and all others that it has needed.
     shards: BTreeSet<u32>,
     /// Where the transaction may have locks.
@@ -94,14 +95,11 @@ impl<'a> Attempt<'a> {
         home: &'a Shard,
         handover: &'a Handover,
         contested: &'a Contested,
+        settling: Settling,
         limits: Limits,
     ) -> Result<Self, Failure> {
         let transaction_id = rand::random::<u64>().max(1);
         let transaction = OpenTransaction::new(home, transaction_id)?;
-        let replay = Replay {
-            seed: rand::random(),
-            now_ms: None,
-        };
 
         Ok(Attempt {
             router,
@@ -110,7 +108,8 @@ impl<'a> Attempt<'a> {
             limits,
             contested,
             transaction,
-            remote: Arc::new(RemoteData::new(replay)),
+            remote: Arc::new(RemoteData::new(transaction_id)),
+            settling,
             shards: BTreeSet::from([home.id()]),
             receipts: Vec::new(),
             decision: Decision::Aborted,
@@ -142,7 +141,7 @@ impl<'a> Attempt<'a> {
             if let Err(ending) = self.lock(locks, progress).await {
                 return ending;
             }
-            let needs = match self.run_once().await {
+            let mut needs = match self.run_once().await {
                 Ok(needs) => needs,
                 Err(ending) => return ending,
             };
@@ -151,7 +150,7 @@ impl<'a> Attempt<'a> {
             progress.step("run", || {
                 format!("run {run_number} with locks is discarded, since it needs more")
             });
-            self.freeze_time(needs.now_ms);
+            self.settling.note_discarded_run(&mut needs);
             locks = match self.router.shard_map() {
                 Ok(map) => needs.by_shard(&map),
                 Err(failure) => return Ending::Unavailable(failure),
@@ -167,6 +166,7 @@ impl<'a> Attempt<'a> {
     /// says what else must be locked. Every other outcome ends the attempt, so even a commit is
     /// returned as `Err`.
     async fn run_once(&mut self) -> Result<Needs, Ending> {
+        self.set_times();
         let remote = self.remote.clone();
         let deadline = self.round_deadline();
         let outcome = self
@@ -188,14 +188,21 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Makes all later runs see the same time as the first run that held a lock. Otherwise, a
-    /// procedure that builds keys from the time would need new locks in every run.
-    fn freeze_time(&mut self, now_ms: u64) {
-        if self.receipts.is_empty() {
-            return;
+    /// Decides which time the next run sees, and by which clocks other shards' values expire.
+    fn set_times(&mut self) {
+        let clock = self.home.clock();
+        let mut latest_ms = clock.now().now_ms;
+        for receipt in &self.receipts {
+            latest_ms = latest_ms.max(receipt.locked_at_ms);
         }
-        let replay = &mut Arc::make_mut(&mut self.remote).replay;
-        replay.now_ms.get_or_insert(now_ms);
+
+        let remote = Arc::make_mut(&mut self.remote);
+        remote.fixed_time_ms = self.settling.fixed_time_ms();
+        remote.clocks = if clock.is_followed_everywhere(latest_ms) {
+            Clocks::Shared
+        } else {
+            Clocks::Separate
+        };
     }
 
     /// Checks whether the run with this number may begin, after the earlier ones have taken this
@@ -341,6 +348,7 @@ impl<'a> Attempt<'a> {
             lock.home_slot = self.handover.home_slot;
             lock.may_wait = may_wait;
             lock.needs_space = needs_space;
+            lock.has_fixed_time = self.settling.fixed_time_ms().is_some();
             lock.read_bytes_max = read_bytes_max as u64;
             self.contested.add_to(lock);
         }
@@ -405,7 +413,13 @@ impl<'a> Attempt<'a> {
     fn accept_lock(&mut self, lock: Lock, locked: Locked) {
         // The commit must not have an earlier time than any of its locks.
         self.home.clock().catch_up(locked.clock_ms);
-        self.receipts.extend(locked.receipt);
+
+        // A Lock without a receipt only reads more of what has been locked, and checked, before.
+        if let Some(receipt) = locked.receipt {
+            let now_ms = self.home.clock().now().now_ms;
+            self.settling.note_lock(locked.written_at_ms, now_ms);
+            self.receipts.push(receipt);
+        }
         Arc::make_mut(&mut self.remote).add(lock.users, locked);
     }
 

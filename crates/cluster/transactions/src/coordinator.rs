@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::describe;
-use cirrus_kv::transactions::Contested;
+use cirrus_kv::transactions::{Contested, Settling};
 use cirrus_platform::retry::{Retries, RetryPolicy};
 use cirrus_platform::tasks::Tasks;
 use cirrus_proto::{Failure, Reason};
@@ -159,10 +159,12 @@ impl Coordinator {
     ) -> CommandResult {
         let mut first_locks = handover.needs.by_shard(&*self.router.shard_map()?);
         let mut contested = Contested::default();
+        let mut settling = Settling::after_run(&handover.needs);
         let mut retries = RETRY.start_until(handover.deadline());
         loop {
             let limits = self.cluster.limits();
-            let mut attempt = Attempt::open(&self.router, home, handover, &contested, limits)?;
+            let mut attempt =
+                Attempt::open(&self.router, home, handover, &contested, settling, limits)?;
             let ending = attempt.run(first_locks.clone(), progress).await;
             let mut closed = attempt.close();
 
@@ -184,6 +186,7 @@ impl Coordinator {
                 Ending::Unavailable(failure) => RestartCause::Unavailable(failure),
             };
             progress.restart(&cause);
+            settling = Settling::default();
 
             let release_deadline = Instant::now() + RELEASE_WAIT;
             let is_released = self

@@ -14,8 +14,8 @@
 //!
 //! Invariants:
 //! - The crate is pure: no clock, no randomness, no async, and no I/O except reads through
-//!   [`View`]. The time is a parameter, and a shard's clock never goes backwards
-//!   ([`ShardHead::advance_to`]).
+//!   [`View`]. The time and a request's seed are parameters, and a shard's clock never goes
+//!   backwards ([`ShardHead::advance_to`]).
 //! - A command that fails leaves its transaction as it found it.
 //! - An expired value is treated as missing everywhere: in reads, conditions, comparisons and
 //!   increments.

@@ -75,7 +75,7 @@ impl Cluster {
         shard_id: u32,
         remote: &RemoteData,
         body: impl Fn(&mut Transaction<'_>) -> T,
-    ) -> Result<(T, Vec<Effect>), Interruption> {
+    ) -> Result<(T, Vec<Effect>), Box<Interruption>> {
         let boundary = Boundary {
             slots: self.map.slots_of(shard_id).unwrap(),
             is_open: true,
@@ -89,7 +89,9 @@ impl Cluster {
         };
         let mut tx = Transaction::isolated(&isolation, raised, &shard.limits);
         let result = body(&mut tx);
-        isolation.take_interruption().map_or(Ok(()), Err)?;
+        if let Some(interruption) = isolation.take_interruption() {
+            return Err(Box::new(interruption));
+        }
         let (mut effects, head) = tx.finish();
         let writes = isolation.take_remote_effects(&mut effects);
         drop(isolation);
@@ -114,12 +116,14 @@ impl Cluster {
                         },
                     );
                 }
-                Err(Interruption::Incomplete(needs)) => {
+                Err(interruption) => {
+                    let Interruption::Incomplete(needs) = *interruption else {
+                        panic!("{interruption:?}");
+                    };
                     for (shard_id, lock) in needs.by_shard(&self.map) {
                         remote.add(lock.users.clone(), self.lock(shard_id, lock));
                     }
                 }
-                Err(blocked) => panic!("{blocked:?}"),
             }
         }
         panic!("the transaction does not settle");
@@ -139,10 +143,8 @@ impl Cluster {
     }
 
     fn is_blocked(&mut self, shard_id: u32, body: impl Fn(&mut Transaction<'_>)) -> bool {
-        matches!(
-            self.run(shard_id, &RemoteData::default(), body),
-            Err(Interruption::Blocked(_))
-        )
+        self.run(shard_id, &RemoteData::default(), body)
+            .is_err_and(|interruption| matches!(*interruption, Interruption::Blocked(_)))
     }
 }
 
@@ -362,4 +364,28 @@ fn a_scan_of_one_user_locks_only_that_user() {
             .collect::<Vec<_>>(),
         [(vec![bob], vec![])]
     );
+}
+
+#[test]
+fn a_run_with_a_fixed_time_locks_what_it_uses_at_home_and_passes_its_own_locks() {
+    let mut cluster = Cluster::new(2);
+    let ada = cluster.user_in(HOME);
+    let body = |tx: &mut Transaction<'_>| {
+        put(tx, &ada, "paid");
+        scan(tx, Reach::Shard(&[]), b"a", Some(b"b"), 10);
+    };
+    let mut remote = RemoteData::new(ID);
+    remote.fixed_time_ms = Some(1);
+
+    let Interruption::Incomplete(needs) = *cluster.run(HOME, &remote, body).unwrap_err() else {
+        panic!("nobody holds a lock");
+    };
+    let lock = needs.by_shard(&cluster.map).remove(&HOME).unwrap();
+    assert_eq!(lock.users, std::slice::from_ref(&ada));
+    assert_eq!(lock.ranges.len(), 1);
+
+    let users = lock.users.clone();
+    remote.add(users, cluster.lock(HOME, lock));
+    assert!(cluster.is_blocked(HOME, body));
+    cluster.run(HOME, &remote, body).unwrap();
 }

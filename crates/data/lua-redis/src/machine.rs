@@ -225,8 +225,8 @@ impl Machine {
         self.compiled.keys().map(Vec::len).sum()
     }
 
-    /// Starts to enforce the limits for one command. The scripts of a transaction share one CPU
-    /// time limit, so this one gets what the earlier ones have left.
+    /// Starts to enforce the limits for one command, and gives it its random numbers. The scripts
+    /// of a transaction share one CPU time limit, so this one gets what the earlier ones have left.
     pub(crate) fn begin(&self, context: &Context<'_, '_>) -> Result<()> {
         let limits = context.transaction().limits();
         let allowed_ms = limits.call_cpu_ms * SCRIPT_CPU_FACTOR;
@@ -236,6 +236,7 @@ impl Machine {
             call_cpu_ms: allowed_ms.saturating_sub(used_ms),
             ..*limits
         };
+        self.vm.take_inputs_from(context.transaction());
         self.vm.begin(&remaining, None).map_err(failure)
     }
 

@@ -34,8 +34,7 @@ const SLEEP_SLICE: Duration = Duration::from_millis(5);
 fn time(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
     // Keys that are made from the time must be the same in the next run of a transaction across
     // shards.
-    let replayed_ms = access.transaction.replay().and_then(|replay| replay.now_ms);
-    let now = match replayed_ms {
+    let now = match access.transaction.fixed_time_ms() {
         Some(now_ms) => Duration::from_millis(now_ms),
         None => access.platform.now(),
     };

@@ -1,11 +1,12 @@
-//! The clock and the random numbers for scripts: real ones on a node, simulated ones in a test.
+//! The clock for scripts, and the seeds of those that run in a test instead of on a node.
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The clock and random numbers of the operating system or, for repeatable tests, simulated ones.
+use cirrus_platform::chance::Seed;
+
+/// The operating system's clock or, for repeatable tests, a simulated clock and simulated seeds.
 /// Clones share the same simulation.
 #[derive(Clone, Debug, Default)]
 pub struct Platform {
@@ -32,11 +33,6 @@ impl Platform {
         }
     }
 
-    /// Whether the time and randomness are simulated for a test.
-    pub(crate) fn is_simulated(&self) -> bool {
-        self.simulated.is_some()
-    }
-
     /// Returns the time since 1970.
     pub fn now(&self) -> Duration {
         match &self.simulated {
@@ -54,14 +50,15 @@ impl Platform {
         }
     }
 
-    /// Returns a random number. Scripts cannot predict it, except in tests.
-    pub(crate) fn random(&self) -> u64 {
-        match &self.simulated {
-            // The standard library hashes with random keys, so the result is unpredictable enough
-            // for this.
-            None => RandomState::new().hash_one(()),
-            Some(simulated) => split_mix_64(&simulated.random),
+    /// Returns the seed for a test's next request; `None` on a node, whose requests bring theirs.
+    #[inline]
+    pub fn simulated_seed(&self) -> Option<Seed> {
+        let simulated = self.simulated.as_ref()?;
+        let mut bytes = [0; 32];
+        for part in bytes.chunks_exact_mut(size_of::<u64>()) {
+            part.copy_from_slice(&split_mix_64(&simulated.random).to_le_bytes());
         }
+        Some(Seed::from_bytes(bytes))
     }
 }
 
@@ -84,24 +81,17 @@ mod tests {
 
     #[test]
     fn what_is_staged_repeats_and_stands_still() {
-        let numbers = |seed| {
+        let seeds = |seed| {
             let simulated = Platform::simulated(0, seed);
             [
-                simulated.random(),
-                simulated.random(),
-                simulated.clone().random(),
+                simulated.simulated_seed(),
+                simulated.clone().simulated_seed(),
             ]
         };
-        // The first outputs of the reference implementation for the seed 0.
-        assert_eq!(
-            numbers(0),
-            [
-                0xe220_a839_7b1d_cdaf,
-                0x6e78_9e6a_a1b9_65f4,
-                0x06c4_5d18_8009_454f
-            ]
-        );
-        assert_ne!(numbers(1), numbers(2));
+        assert_eq!(seeds(1), seeds(1));
+        assert_ne!(seeds(1), seeds(2));
+        assert_ne!(seeds(1)[0], seeds(1)[1]);
+
         let simulated = Platform::simulated(1500, 0);
         assert_eq!(simulated.now(), Duration::from_millis(1500));
         simulated.set_now_ms(2000);
@@ -113,9 +103,6 @@ mod tests {
         let real = Platform::default();
         real.set_now_ms(0);
         assert!(real.now() > Duration::from_secs(1_600_000_000));
-        assert_ne!(
-            [real.random(), real.random()],
-            [real.random(), real.random()]
-        );
+        assert_eq!(real.simulated_seed(), None);
     }
 }

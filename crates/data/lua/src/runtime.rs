@@ -92,7 +92,8 @@ impl Runtime {
         Runtime::on_platform(Platform::default(), limits, extension, sequence)
     }
 
-    /// Creates a runtime that takes its time and randomness from `platform`.
+    /// Creates a runtime that takes its time from `platform` and, if that is simulated, the seeds
+    /// of its calls.
     pub fn on_platform(
         platform: Platform,
         limits: Limits,
@@ -239,6 +240,10 @@ impl Runtime {
             return Err(Failure::internal("the runtime has no machine"));
         };
 
+        if let Some(seed) = self.platform.simulated_seed() {
+            transaction.set_seed(Some(seed));
+        }
+
         // The log holds its lines back, since this run may be repeated.
         let sink = self.log.as_deref();
         let log = CallLog::new((&library.name, library.version), function, sink, true);
@@ -271,9 +276,7 @@ impl Runtime {
         machine
             .begin(&limits, invocation.patience)
             .map_err(Failure::internal)?;
-        if let Some(replay) = access.transaction.replay() {
-            machine.seed_with(replay.seed).map_err(Failure::internal)?;
-        }
+        machine.take_inputs_from(access.transaction);
         let libraries = &mut self.libraries;
         let result = run_script(machine, libraries, invocation, &limits, &mut access);
         self.cpu = budget.used();

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_kv::{KeyScope, Transaction, Value, check_key};
+use cirrus_platform::chance::{Generator, Source};
 use cirrus_proto::v1::{RedisWait, ValueType};
 use cirrus_proto::{Failure, Reason};
 
@@ -80,9 +81,20 @@ impl<'a, 'v> Context<'a, 'v> {
         self.transaction
     }
 
-    /// Returns the shard's time, in Unix milliseconds.
+    /// Returns the shard's time, by which values expire, in Unix milliseconds.
     pub(crate) fn now_ms(&self) -> u64 {
         self.transaction.now_ms()
+    }
+
+    /// Returns the time for TIME and for streams, in Unix milliseconds. A script may make keys from
+    /// it, so it can be that of an earlier run.
+    pub(crate) fn request_time_ms(&self) -> u64 {
+        self.transaction.request_time_ms()
+    }
+
+    /// Returns the generator for one command's random choices.
+    pub(crate) fn next_generator(&self) -> Generator {
+        self.transaction.next_generator(Source::Redis)
     }
 
     /// Runs a command, whose row [`find`](crate::table::find) has returned. A blocking one answers

@@ -50,7 +50,7 @@ impl MissingKeys {
         self.now_ms = transaction.now_ms();
 
         // A transaction across shards raises the revision by itself.
-        if transaction.replay().is_some() {
+        if transaction.is_across_shards() {
             return;
         }
 

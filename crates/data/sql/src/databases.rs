@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use cirrus_kv::{Transaction, View};
+use cirrus_platform::chance::Generator;
 use cirrus_proto::internal::v1::{StoredDatabase, Table};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
@@ -231,7 +232,7 @@ impl Databases {
         request: Request<'_>,
     ) -> Result<Executed, Failure> {
         let id = request.database;
-        let now_ms = transaction.now_ms();
+        let now_ms = transaction.request_time_ms();
         let evaluated = self.evaluate(transaction, before, request, Access::Execute, now_ms)?;
 
         // Pages that may not fit into one write set are left to the caller, if it can stage them.
@@ -313,7 +314,7 @@ impl Databases {
         self.read(
             transaction,
             before.as_ref(),
-            transaction.now_ms(),
+            transaction.request_time_ms(),
             request,
             None,
             self.limits.cpu_ms,
@@ -466,6 +467,9 @@ impl Databases {
             self.check_upgrade(schema, &entry, request.staging, now_ms)?;
         }
 
+        // A replayed request takes its generator, too, so that the next one does not get the same.
+        let generator = reads.next_generator();
+
         let basis = || Basis::new(request.database, before, schema.map(Schema::version));
         let mut generation = None;
         let mut open = None;
@@ -474,7 +478,7 @@ impl Databases {
             generation = Some(outcome.generation);
             outcome.result
         } else {
-            match self.run(reads, &entry, request, access, now_ms) {
+            match self.run(reads, &entry, request, access, now_ms, generator) {
                 Ok((output, still_open)) => {
                     open = still_open;
                     Ok(output)
@@ -545,6 +549,7 @@ impl Databases {
         request: Request<'_>,
         access: Access<'_, '_>,
         now_ms: u64,
+        generator: Generator,
     ) -> Result<(Output, Option<Open>), Failure> {
         let id = request.database;
         let schema = request.newer_schema(entry);
@@ -561,6 +566,7 @@ impl Databases {
             budget: self.start_budget(&request, &access, entry),
             authorizer: Authorizer::new(),
             now_ms,
+            generator: generator.into(),
             spent: Cell::default(),
         };
         let (cached, held_before) = self.take_connection(id, entry.generation);

@@ -40,8 +40,8 @@
 //! - No statement, file or body can make this crate panic. If the code around SQLite panicked all
 //!   the same, only the request would fail, and its connection would be closed.
 //!
-//! SQL's current time comes from the caller (`Transaction::now_ms`). `random()` is allowed, since
-//! only the leader evaluates requests.
+//! SQL's current time and its random numbers come from the caller (`Transaction::request_time_ms`
+//! and `Transaction::next_generator`). They are allowed, since only the leader evaluates requests.
 //!
 //! Read in this order: [`DatabaseId`], `storage/`, [`Databases::execute`],
 //! `sqlite/session.rs`, [`Schema`]. For users: docs/sql.md.

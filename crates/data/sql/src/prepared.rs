@@ -3,7 +3,7 @@
 //!
 //! A request depends only on its statements, its schema, and the pages of its database, which the
 //! generation identifies. If these are still the same, the outcome is what the request would give
-//! now, except for the current time and random numbers.
+//! now, except for the current time.
 
 use std::collections::VecDeque;
 

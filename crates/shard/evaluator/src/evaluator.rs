@@ -509,7 +509,7 @@ impl Evaluator for ShardEvaluator {
 
         // A procedure may have caught the error with which the gate has ended its request.
         if let Some(gate) = &mut self.sql.gate
-            && let Some(deferral) = gate.take_deferral(command)
+            && let Some(deferral) = gate.take_deferral(command, transaction)
         {
             return Err(deferral.into());
         }

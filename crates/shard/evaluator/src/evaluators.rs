@@ -10,6 +10,7 @@ use std::time::Duration;
 use cirrus_catalog::{ANY_INDEX, CATALOG_SHARD, CatalogHandle, offers_dbfile, schemas};
 use cirrus_kv::Transaction;
 use cirrus_kv::sessions::{self, Admission};
+use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Caller, Command, FollowLocalLogsResponse, Query, RedisExecute};
 use cirrus_proto::limits::{Limits, SqlLimits};
@@ -245,13 +246,22 @@ impl Evaluators {
         &'a self,
         shard: &'a Shard,
         request: (&'a Command, &'a RedisExecute),
+        seed: Seed,
         limits: Limits,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Option<RedisExecuteResponse>, Failure>> {
         Box::pin(async move {
             let (command, request) = request;
-            crate::reads::redis::read(&self.context, shard, command, request, &limits, deadline)
-                .await
+            crate::reads::redis::read(
+                &self.context,
+                shard,
+                command,
+                request,
+                seed,
+                &limits,
+                deadline,
+            )
+            .await
         })
     }
 

@@ -56,6 +56,12 @@ impl TokenBucket {
         Duration::from_secs_f64(-self.level / self.per_second) + Duration::from_millis(1)
     }
 
+    /// Returns how far the bucket is below zero.
+    pub(crate) fn debt(&mut self, now: Instant) -> f64 {
+        self.grow(now);
+        if self.level < 0.0 { -self.level } else { 0.0 }
+    }
+
     /// Takes `amount` if the bucket has that much. Returns whether it did.
     pub(crate) fn try_take(&mut self, amount: f64, now: Instant) -> bool {
         self.grow(now);

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use cirrus_evaluator::{Claim, Evaluators, ReadOutcome, Running};
 use cirrus_kv::{sessions, slots_of_command, slots_of_query};
+use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::{
     Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, ReadCall, Reply, command,
     execute_request, execute_response, query, query_result, reply,
@@ -309,18 +310,23 @@ impl Router {
         };
 
         // If Redis's commands are brief reads, they need not pass the shard's executor.
+        let mut seed_of_read = None;
         if let Some(command::Kind::Redis(request)) = &command.kind
             && request.request_id.is_none()
-            && let Some(response) = self
-                .evaluators
-                .read_for_redis(shard, (&command, request), self.cluster.limits(), deadline)
-                .await?
         {
-            return Ok(without_log_entry(reply::Kind::Redis(response)));
+            let seed = Seed::draw();
+            let limits = self.cluster.limits();
+            let read =
+                self.evaluators
+                    .read_for_redis(shard, (&command, request), seed, limits, deadline);
+            if let Some(response) = read.await? {
+                return Ok(without_log_entry(reply::Kind::Redis(response)));
+            }
+            seed_of_read = Some(seed);
         }
 
         shard
-            .execute_holding(command, deadline, running)
+            .execute_holding(command, seed_of_read, deadline, running)
             .await
             .map(Routed::anywhere)
     }
@@ -409,12 +415,12 @@ impl Router {
 
         let consistency = query.consistency();
         let is_here = |shard: &Shard| may_read(shard, consistency);
-        loop {
+        let seed = loop {
             let route = self.route(shard_id, deadline, may_forward, is_here).await?;
             let attempt = match route {
                 Route::Here(shard) => match self.evaluators.answer(&shard, query, deadline).await {
                     Ok(ReadOutcome::Done(value)) => Ok(Routed::anywhere(value)),
-                    Ok(ReadOutcome::Deferred) => break,
+                    Ok(ReadOutcome::Deferred(seed)) => break seed,
                     Err(failure) => Err(shard.retryable_if_damaged(failure)),
                 },
                 Route::Leader(leader) => {
@@ -439,11 +445,11 @@ impl Router {
                         .await?;
                 }
             }
-        }
+        };
 
         // The replica has deferred the query, since it cannot answer it alone.
         let outcome = self
-            .read_in_transaction(shard_id, query, deadline, may_forward)
+            .read_in_transaction(shard_id, query, seed, deadline, may_forward)
             .await;
         if let Some(under_way) = &mut under_way {
             under_way.note_outcome(&outcome);
@@ -452,16 +458,17 @@ impl Router {
     }
 
     /// Runs a read-only call as a transaction on the leader of its home shard. That is necessary if
-    /// the call has met a lock, or needs data from other shards.
+    /// the call has met a lock, or needs data from other shards. `seed` is that of its first run.
     fn read_in_transaction<'a>(
         &'a self,
         shard_id: u32,
         query: &'a Query,
+        seed: Seed,
         deadline: Instant,
         may_forward: bool,
     ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
         Box::pin(async move {
-            let command = self.read_call_of(query)?;
+            let command = self.read_call_of(query, seed)?;
             let routed = self
                 .command(shard_id, command, deadline, may_forward)
                 .await
@@ -483,7 +490,7 @@ impl Router {
 
     /// Turns a deferred query into the command that runs it in a transaction. That is only possible
     /// for a call, and only in a cluster that has transactions across shards.
-    fn read_call_of(&self, query: &Query) -> Result<Command, Failure> {
+    fn read_call_of(&self, query: &Query, seed: Seed) -> Result<Command, Failure> {
         let level = self.replication.feature_level();
         let request = match &query.kind {
             Some(query::Kind::Call(request)) if level >= feature_level::TRANSACTIONS => request,
@@ -495,6 +502,7 @@ impl Router {
         let read_call = ReadCall {
             request: Some(request.clone()),
             reports_reads: query.reports_reads,
+            seed: seed.to_bytes().to_vec().into(),
         };
         let kind = command::Kind::ReadCall(read_call);
         Ok(Command::new(query.principal(), kind))

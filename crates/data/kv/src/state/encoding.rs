@@ -87,6 +87,27 @@ pub(crate) fn is_expired(expires_at_ms: u64, now_ms: u64) -> bool {
     expires_at_ms != 0 && expires_at_ms <= now_ms
 }
 
+/// Converts a stored value's expiry from a clock that shows `from_ms` to one that shows `to_ms` at
+/// the same moment, so that the value has as much time left. Returns `None` if it never expires, or
+/// is damaged, which its reader then finds out.
+pub(crate) fn convert_expiry(stored: &[u8], from_ms: u64, to_ms: u64) -> Option<Bytes> {
+    let expires_at_ms = decode_header(stored).ok()?.expires_at_ms;
+    if expires_at_ms == 0 {
+        return None;
+    }
+
+    let converted_ms = if to_ms >= from_ms {
+        expires_at_ms.saturating_add(to_ms - from_ms)
+    } else {
+        // 0 would mean never.
+        expires_at_ms.saturating_sub(from_ms - to_ms).max(1)
+    };
+    Some(encode_value(Value {
+        expires_at_ms: converted_ms,
+        ..decode_value(stored).ok()?
+    }))
+}
+
 pub(crate) fn expiry_key(expires_at_ms: u64, key: &[u8]) -> Bytes {
     let mut encoded = BytesMut::with_capacity(8 + key.len());
     encoded.put_u64(expires_at_ms);

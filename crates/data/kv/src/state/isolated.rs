@@ -18,24 +18,16 @@ pub enum Reach<'r> {
     Cluster,
 }
 
-/// The time and the random numbers that a procedure sees in each run of a transaction across
-/// shards. If they differed, keys that are made from them would differ too, and each run would miss
-/// new ones.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Replay {
-    /// The seed of its random numbers.
-    pub seed: [u8; 32],
-    /// The time that it sees, in Unix milliseconds. `None`: the shard's.
-    pub now_ms: Option<u64>,
-}
-
 /// The view of one run of a command.
 pub trait IsolatedView: View {
     /// Whether the run has met a lock, or missed data.
     fn is_discarded(&self) -> bool;
 
-    /// Returns what a procedure must see in each run of a transaction across shards.
-    fn replay(&self) -> Option<Replay>;
+    /// Whether the run belongs to a transaction across shards.
+    fn is_across_shards(&self) -> bool;
+
+    /// Returns the time that users' code must see instead of the shard's, in Unix milliseconds.
+    fn fixed_time_ms(&self) -> Option<u64>;
 
     /// Returns the limit that the transaction has exceeded, if any.
     fn refusal(&self) -> Option<&Failure>;

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use cirrus_platform::chance::{Generator, Seed, Source};
 use cirrus_proto::internal::v1::{Effect, StoredSession, Table};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason, routing};
@@ -11,7 +12,7 @@ use cirrus_proto::{Failure, Reason, routing};
 use super::value::Value;
 use crate::state::bounds::{check_key, check_value};
 use crate::state::encoding::{decode_header, decode_value, encode_value, expiry_key};
-use crate::state::isolated::{IsolatedView, Reach, Replay, Within};
+use crate::state::isolated::{IsolatedView, Reach, Within};
 use crate::state::scheduling::{Scheduling, Unscheduled, deferred};
 use crate::state::view::WithErased;
 use crate::state::write_set::{TooLarge, WriteSet};
@@ -46,6 +47,10 @@ pub struct Transaction<'v> {
     writes: WriteSet,
     read_only: bool,
     is_discarded: bool,
+    is_repeated: bool,
+    seed: Option<Seed>,
+    /// How many generators each source of chance has taken. A rollback does not lower them.
+    generator_counts: [Cell<u32>; Source::COUNT],
     /// The total size of the values that were looked up.
     read_bytes: Cell<usize>,
     scheduling: &'v dyn Scheduling,
@@ -83,6 +88,9 @@ impl<'v> Transaction<'v> {
             writes: WriteSet::default(),
             read_only: false,
             is_discarded: false,
+            is_repeated: false,
+            seed: None,
+            generator_counts: Default::default(),
             read_bytes: Cell::new(0),
             scheduling: &Unscheduled,
             admitted: None,
@@ -111,11 +119,58 @@ impl<'v> Transaction<'v> {
         self.is_discarded = true;
     }
 
-    /// Returns the time and the random seed that a procedure must see in each run, if this is a
-    /// transaction across shards.
+    /// Notes that the request has run before, and that this run only continues it.
+    pub fn mark_repeated(&mut self) {
+        self.is_repeated = true;
+    }
+
+    /// Whether the request has run before, and so may overdraw its library's budget.
     #[inline]
-    pub fn replay(&self) -> Option<Replay> {
-        self.isolation?.replay()
+    pub fn is_repeated(&self) -> bool {
+        self.is_repeated
+    }
+
+    /// Whether this run belongs to a transaction across shards. A request's first run never does.
+    #[inline]
+    pub fn is_across_shards(&self) -> bool {
+        self.isolation.is_some_and(IsolatedView::is_across_shards)
+    }
+
+    /// Sets the seed of the request's random numbers. All its runs must get the same one, before
+    /// they draw any.
+    #[inline]
+    pub fn set_seed(&mut self, seed: Option<Seed>) {
+        self.seed = seed;
+    }
+
+    /// Returns the request's seed. Without one, each run draws other numbers.
+    #[inline]
+    pub fn seed(&self) -> Option<Seed> {
+        self.seed
+    }
+
+    /// Returns a generator whose numbers this run has not drawn yet. Each run of the request gets
+    /// the same generators, in the same order.
+    #[inline]
+    pub fn next_generator(&self, source: Source) -> Generator {
+        let count = &self.generator_counts[source as usize];
+        let index = count.get();
+        count.set(index + 1);
+        Generator::new(self.seed, source, index)
+    }
+
+    /// Returns the time of an earlier run, in Unix milliseconds, if users' code must see that one
+    /// again: see [`Settling`](crate::transactions::Settling).
+    #[inline]
+    pub fn fixed_time_ms(&self) -> Option<u64> {
+        self.isolation?.fixed_time_ms()
+    }
+
+    /// Returns the time that users' code sees, in Unix milliseconds. Expiry never uses it, since it
+    /// may be earlier than [`now_ms`](Self::now_ms).
+    #[inline]
+    pub fn request_time_ms(&self) -> u64 {
+        self.fixed_time_ms().unwrap_or(self.head.clock_ms)
     }
 
     /// Returns the failure with which a procedure must end instead of running, since its

@@ -14,11 +14,12 @@ use cirrus_proto::v1::SlotRange;
 
 use super::footprint::{is_within, lock_name, only_user};
 use super::remote_data::RemoteValue;
-use super::{Footprint, Needs, RemoteData, lock_name_of_user, locks, read_ahead};
-use crate::state::isolated::{IsolatedView, Reach, Replay};
+use super::{Clocks, Footprint, Needs, RemoteData, lock_name_of_user, locks, read_ahead};
+use crate::state::encoding::convert_expiry;
+use crate::state::isolated::{IsolatedView, Reach};
 use crate::state::per_table::is_empty_range;
 use crate::tables::{DatabaseId, database_keys, stash_keys};
-use crate::{Scope, ShardHead, View, ViewError, Visit};
+use crate::{Scope, ShardHead, View, ViewError, Visit, effect};
 
 /// A run that has met locks on this many users notes no further ones.
 const BLOCKED_USERS_MAX: usize = 1024;
@@ -89,13 +90,15 @@ pub struct Isolation<'v> {
     home_user: &'v [u8],
     remote: Option<&'v RemoteData>,
     is_discarded: Cell<bool>,
+    /// See [`Needs::progress`].
+    progress: Cell<u64>,
     notes: RefCell<Notes>,
 }
 
 /// What a run has come across so far.
 #[derive(Default)]
 struct Notes {
-    /// The buckets of locks that it has loaded.
+    /// The buckets that it has loaded, without its own transaction's locks.
     buckets: BTreeMap<u8, Vec<StoredLock>>,
     blocked: Blocked,
     needs: Needs,
@@ -156,6 +159,7 @@ impl<'v> Isolation<'v> {
             home_user,
             remote: None,
             is_discarded: Cell::new(false),
+            progress: Cell::new(0),
             notes: RefCell::default(),
         }
     }
@@ -183,6 +187,7 @@ impl<'v> Isolation<'v> {
         self.miss_named_entries();
 
         let mut needs = self.notes.take().needs;
+        needs.progress = self.progress.get();
         needs.now_ms = self.now_ms;
         Some(Interruption::Incomplete(needs))
     }
@@ -221,11 +226,62 @@ impl<'v> Isolation<'v> {
         }
     }
 
-    /// Takes the effects that belong to other shards out of a list.
+    /// Takes the effects that belong to other shards out of a list. Their expiries then refer to
+    /// those shards' clocks.
     pub fn take_remote_effects(&self, effects: &mut Vec<Effect>) -> Vec<Effect> {
         effects
-            .extract_if(.., |effect| self.is_remote(effect.table(), &effect.key))
+            .extract_if(.., |write| self.is_remote(write.table(), &write.key))
+            .map(|write| self.on_owners_clock(&write).unwrap_or(write))
             .collect()
+    }
+
+    /// Returns the time of the shard that has a key, if its values do not expire by this shard's.
+    fn separate_clock_ms(&self, table: Table, key: &[u8]) -> Option<u64> {
+        let remote = self.remote?;
+        if remote.clocks == Clocks::Shared || table != Table::Data {
+            return None;
+        }
+
+        let user = routing_key(key);
+        if !self.is_remote_user(user) {
+            return None;
+        }
+        remote.locked_at_ms(user)
+    }
+
+    /// Converts the expiry of another shard's value to this shard's clock, so that the command need
+    /// only know that one. Returns `None` if there is nothing to convert.
+    fn on_home_clock(&self, table: Table, key: &[u8], stored: &[u8]) -> Option<Bytes> {
+        let owners_ms = self.separate_clock_ms(table, key)?;
+        convert_expiry(stored, owners_ms, self.now_ms)
+    }
+
+    /// The inverse of [`Self::on_home_clock`], for a write.
+    fn on_owners_clock(&self, write: &Effect) -> Option<Effect> {
+        let owners_ms = self.separate_clock_ms(write.table(), &write.key)?;
+        let converted = convert_expiry(effect::value_after(write)?, self.now_ms, owners_ms)?;
+        Some(effect::put(write.table(), write.key.clone(), converted))
+    }
+
+    /// Counts a use of other shards' data, unless the run has missed some before.
+    fn note_progress(&self) {
+        if !self.is_discarded.get() {
+            self.progress.set(self.progress.get() + 1);
+        }
+    }
+
+    /// Notes that a run of a transaction uses a user of its home shard. With a fixed time, it must
+    /// lock that user first: see [`Settling`](super::Settling).
+    fn note_home_user(&self, remote: &RemoteData, user: &[u8]) {
+        if remote.has_locked(user) || self.is_remote_user(user) {
+            return;
+        }
+
+        if remote.fixed_time_ms.is_some() {
+            self.miss_user(user);
+        } else {
+            self.notes.borrow_mut().needs.note_home_user(user);
+        }
     }
 
     #[inline]
@@ -248,7 +304,7 @@ impl<'v> Isolation<'v> {
         self.remote.map_or(0, |remote| remote.stored_bytes(user))
     }
 
-    /// Discards the run, and asks for a lock on a user of another shard, unless it is held already.
+    /// Discards the run, and asks for a lock on a user, unless it is held already.
     fn miss_user(&self, user: &[u8]) {
         self.is_discarded.set(true);
         if !self.has_locked(user) {
@@ -295,8 +351,11 @@ impl<'v> Isolation<'v> {
         let locks = match notes.buckets.entry(bucket) {
             Entry::Occupied(loaded) => loaded.into_mut(),
             Entry::Vacant(absent) => {
-                let loaded = locks::load(self.local, bucket)
+                let mut loaded = locks::load(self.local, bucket)
                     .map_err(|failure| ViewError(failure.message))?;
+                if let Some(remote) = self.remote {
+                    loaded.retain(|lock| lock.transaction_id != remote.transaction_id());
+                }
                 absent.insert(loaded)
             }
         };
@@ -311,9 +370,12 @@ impl<'v> Isolation<'v> {
         Ok(())
     }
 
-    /// Discards the run if this user is locked.
+    /// Discards the run if another transaction has locked this user.
     #[inline]
     fn check_user(&self, user: &[u8]) -> Result<(), ViewError> {
+        if let Some(remote) = self.remote {
+            self.note_home_user(remote, user);
+        }
         if self.lock_buckets == 0 {
             return Ok(());
         }
@@ -357,6 +419,7 @@ impl<'v> Isolation<'v> {
         if needs_old_value && !self.remote_value(table, key, user).is_known() {
             self.miss_key(table, key, user);
         }
+        self.note_progress();
     }
 
     /// Checks this shard's locks for a scan, and returns what it needs of other shards. `only_user`
@@ -377,6 +440,11 @@ impl<'v> Isolation<'v> {
         let mut parts = Vec::new();
         if matches!(reach, Reach::Cluster) && only_user.is_none() {
             parts = self.all_other_slots();
+        }
+        // A run with a fixed time must lock its range in this shard like that in any other.
+        if sees_whole_shard && only_user.is_none() && self.fixed_time_ms().is_some() {
+            let own_slots = self.boundary.slots;
+            parts.push(RemotePart::of_slots(own_slots.first, own_slots.last));
         }
 
         let named_users = match reach {
@@ -447,7 +515,11 @@ impl<'v> Isolation<'v> {
             };
             let remote_values = remote.values(table, start, known_end);
             scan_merged(scan_local, remote_values, &mut |key, stored| {
-                let flow = visit(key, stored);
+                if !parts.is_empty() {
+                    self.note_progress();
+                }
+                let converted = self.on_home_clock(table, key, stored);
+                let flow = visit(key, converted.as_deref().unwrap_or(stored));
                 has_stopped = flow == ControlFlow::Break(());
                 flow
             })?;
@@ -458,6 +530,9 @@ impl<'v> Isolation<'v> {
             for gap in gaps {
                 self.miss_range(table, gap, end);
             }
+        }
+        if !parts.is_empty() {
+            self.note_progress();
         }
         Ok(())
     }
@@ -532,8 +607,15 @@ impl View for Isolation<'_> {
         }
 
         match self.remote_value(table, key, &user) {
-            RemoteValue::Present(value) => return Ok(Some(value)),
-            RemoteValue::Absent => return Ok(None),
+            RemoteValue::Present(stored) => {
+                self.note_progress();
+                let converted = self.on_home_clock(table, key, &stored);
+                return Ok(Some(converted.unwrap_or(stored)));
+            }
+            RemoteValue::Absent => {
+                self.note_progress();
+                return Ok(None);
+            }
             RemoteValue::Unknown => self.miss_key(table, key, &user),
         }
 
@@ -567,8 +649,12 @@ impl IsolatedView for Isolation<'_> {
         self.is_discarded.get()
     }
 
-    fn replay(&self) -> Option<Replay> {
-        self.remote.map(|remote| remote.replay)
+    fn is_across_shards(&self) -> bool {
+        self.remote.is_some()
+    }
+
+    fn fixed_time_ms(&self) -> Option<u64> {
+        self.remote?.fixed_time_ms
     }
 
     fn refusal(&self) -> Option<&Failure> {
@@ -597,7 +683,7 @@ impl IsolatedView for Isolation<'_> {
 
         if self.is_remote_user(&user) {
             self.check_remote_write(table, key, &user);
-        } else if self.lock_buckets != 0 {
+        } else if self.lock_buckets != 0 || self.remote.is_some() {
             self.check_local_write(table, key, &user)?;
         }
         Ok(())

@@ -24,11 +24,15 @@ pub mod locks;
 mod needs;
 pub mod participant;
 mod read_ahead;
+mod recent_writes;
 mod remote_data;
+mod settling;
 
 pub use self::contested::Contested;
 pub use self::footprint::{Footprint, lock_name_of_user};
 pub use self::isolation::{Blocked, Boundary, Interruption, Isolation};
 pub use self::needs::Needs;
-pub use self::remote_data::RemoteData;
-pub use crate::state::isolated::{IsolatedView, Reach, Replay};
+pub use self::recent_writes::RecentWrites;
+pub use self::remote_data::{Clocks, RemoteData};
+pub use self::settling::Settling;
+pub use crate::state::isolated::{IsolatedView, Reach};

@@ -15,6 +15,8 @@ use super::footprint::lock_name;
 const BYTES_MAX: usize = 1 << 20;
 /// The bytes that each name, key or range counts towards that limit, in addition to its length.
 const OVERHEAD_BYTES: usize = 32;
+/// A run notes at most this many unlocked users of its home shard. The next run finds the others.
+const HOME_USERS_MAX: usize = 1024;
 
 /// A single key that a run has missed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,8 +34,13 @@ pub struct Needs {
     ranges: Vec<RemoteRead>,
     /// The size of all that was missed, including what there was no room for.
     bytes: usize,
-    /// The time that the run saw, in Unix milliseconds.
-    pub now_ms: u64,
+    /// The unlocked users of the home shard that a run with locks has used. They are only locked
+    /// after [`Needs::add_home_users`].
+    home_users: BTreeSet<Bytes>,
+    /// How often the run has used other shards' data before it first missed some.
+    pub(super) progress: u64,
+    /// The shard's time during the run, in Unix milliseconds.
+    pub(super) now_ms: u64,
     /// The processor time that the run took, if it had locks.
     pub cpu: Duration,
 }
@@ -65,6 +72,23 @@ impl Needs {
         self.count(user.len());
         if self.is_within_limit() {
             self.users.insert(Bytes::copy_from_slice(user));
+        }
+    }
+
+    pub(super) fn note_home_user(&mut self, user: &[u8]) {
+        if self.home_users.len() < HOME_USERS_MAX && !self.home_users.contains(user) {
+            self.home_users.insert(Bytes::copy_from_slice(user));
+        }
+    }
+
+    pub(super) fn has_home_users(&self) -> bool {
+        !self.home_users.is_empty()
+    }
+
+    /// Adds the home shard's users that were noted to those to lock.
+    pub(super) fn add_home_users(&mut self) {
+        for user in std::mem::take(&mut self.home_users) {
+            self.add_user(&user);
         }
     }
 

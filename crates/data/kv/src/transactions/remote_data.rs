@@ -10,7 +10,6 @@ use prost::Message as _;
 
 use super::footprint::is_within;
 use crate::effect;
-use crate::state::isolated::Replay;
 use crate::state::per_table::{PerTable, range};
 
 /// What a transaction knows about an entry of another shard.
@@ -36,12 +35,28 @@ struct Coverage<'d> {
     last_slot: u32,
 }
 
+/// By which clock the values of other shards expire.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Clocks {
+    /// By that of the home shard. It has followed the other shards' clocks, and they will follow it
+    /// when their locks are released.
+    #[default]
+    Shared,
+    /// By the time at which their own shard was locked, since one of the clocks is so far ahead
+    /// that the others do not follow it.
+    Separate,
+}
+
 /// The answers to a transaction's Locks. Nobody else can change this data until the locks are
 /// released.
 #[derive(Clone, Debug, Default)]
 pub struct RemoteData {
-    /// What each run gets.
-    pub replay: Replay,
+    transaction_id: u64,
+    /// The time that the next run sees instead of its shard's, in Unix milliseconds. Such a run may
+    /// only use what is locked, even in its home shard.
+    pub fixed_time_ms: Option<u64>,
+    /// By which clock the next run judges and sets expiries.
+    pub clocks: Clocks,
     /// Set once the transaction has exceeded a limit. Its procedure then fails with this, so that
     /// the command can record the failure.
     pub refusal: Option<Failure>,
@@ -60,9 +75,9 @@ pub struct RemoteData {
 
 impl RemoteData {
     /// Creates it for a transaction without locks.
-    pub fn new(replay: Replay) -> RemoteData {
+    pub fn new(transaction_id: u64) -> RemoteData {
         RemoteData {
-            replay,
+            transaction_id,
             ..RemoteData::default()
         }
     }
@@ -116,6 +131,20 @@ impl RemoteData {
     /// Returns the size of all answers, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub(super) fn transaction_id(&self) -> u64 {
+        self.transaction_id
+    }
+
+    /// Returns the time of the latest lock in a user's shard. It is in that shard's log, so a value
+    /// that has expired by then never comes back.
+    pub(super) fn locked_at_ms(&self, user: &[u8]) -> Option<u64> {
+        self.receipts
+            .iter()
+            .filter(|receipt| receipt.slots.is_some_and(|slots| slots.has_key(user)))
+            .map(|receipt| receipt.locked_at_ms)
+            .max()
     }
 
     pub(super) fn has_locked(&self, user: &[u8]) -> bool {

@@ -7,7 +7,7 @@
 //! | `crypto.crc32(s)` | the CRC-32 that zip and PNG use, as a number |
 //! | `crypto.base64_encode(s)`, `base64_decode(text)` | in the standard alphabet, with padding |
 //! | `crypto.hex_encode(s)`, `hex_decode(text)` | encoded in lowercase; decoded from either case |
-//! | `uuid()` | a random UUID, version 4, from the operating system's generator; in tests, from the test's seed |
+//! | `uuid()` | a random UUID, version 4, from the request's seed |
 //!
 //! All functions accept strings and numbers. Decoding accepts only text that encoding could have
 //! produced, except that hex may also be uppercase. Use SHA-1 and MD5 only for compatibility, since
@@ -200,29 +200,10 @@ fn append_decoded_hex(piece: &[u8], bytes: &mut Vec<u8>) -> Result<(), Raised> {
 
 /// `uuid()`: returns a random UUID, as text.
 fn uuid(context: &Context, lua: &Lua, _: &[Value]) -> Result<Returned, Raised> {
+    let uuid = Builder::from_random_bytes(context.inputs().next_uuid_bytes()).into_uuid();
     let mut buffer = Uuid::encode_buffer();
-    let text = next_uuid(context).hyphenated().encode_lower(&mut buffer);
+    let text = uuid.hyphenated().encode_lower(&mut buffer);
     string_result(lua, text.as_bytes())
-}
-
-/// Creates a UUID from the call's seed if it has one, and otherwise from the platform's generator.
-fn next_uuid(context: &Context) -> Uuid {
-    let mut call_seed = context.uuid_seed().lock();
-    if let Some(seed) = &mut *call_seed {
-        // A UUID shows only half of the next seed, so nobody can predict the following ones.
-        *seed = <Sha256 as Digest>::digest(*seed).into();
-        let first_half = std::array::from_fn(|index| seed[index]);
-        return Builder::from_random_bytes(first_half).into_uuid();
-    }
-
-    let platform = context.platform();
-    if platform.is_simulated() {
-        let high = u128::from(platform.random());
-        let low = u128::from(platform.random());
-        let bytes = (high << 64 | low).to_be_bytes();
-        return Builder::from_random_bytes(bytes).into_uuid();
-    }
-    Uuid::new_v4()
 }
 
 fn string_result(lua: &Lua, bytes: &[u8]) -> Result<Returned, Raised> {

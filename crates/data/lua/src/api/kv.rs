@@ -335,12 +335,9 @@ fn push_pair(lua: &Lua, pairs: &Table, key: &[u8], value: &[u8]) -> mlua::Result
     pairs.raw_push(pair)
 }
 
-/// `now()`: returns the shard's time, in Unix milliseconds.
+/// `now()`: returns the request's time, in Unix milliseconds.
 fn now(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
-    // All runs of a transaction across shards must see the same time.
-    let replayed_ms = access.transaction.replay().and_then(|replay| replay.now_ms);
-    let now_ms = replayed_ms.unwrap_or(access.transaction.now_ms());
-    one(Value::Number(now_ms as f64))
+    one(Value::Number(access.transaction.request_time_ms() as f64))
 }
 
 /// A stored value's metadata, as set by a call's options.

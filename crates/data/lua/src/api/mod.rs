@@ -57,7 +57,7 @@ pub struct Access<'a, 'v> {
     state: &'a mut dyn ExtensionState,
     /// The call's global variables, once its library has been loaded.
     pub environment: Option<Table>,
-    /// The clock and the random numbers: the node's, or simulated ones in a test.
+    /// The node's clock, or a simulated one in a test.
     pub platform: Platform,
     /// The last failure that an operation raised. If the call's final error message ends with its
     /// text, the call fails with this failure's reason.

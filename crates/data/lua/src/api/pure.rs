@@ -9,25 +9,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use mlua::{Function, IntoLua, Lua, MultiValue, Table, Value};
-use parking_lot::Mutex;
 
 use super::{Raised, check_argument_count, check_budget, define};
 use crate::errors::OUT_OF_MEMORY;
-use crate::platform::Platform;
 use crate::text::EXACT_INTEGER_MAX;
 use crate::vm::budget::CpuBudget;
+use crate::vm::inputs::Inputs;
 
 /// The name of [`Context::array`] in the virtual machine's registry.
 const ARRAY: &str = "json.array";
 
 /// The resources of the running call: its CPU time, the limit on its memory outside the heap (equal
-/// to the heap's limit), and the source of random numbers.
+/// to the heap's limit), and its random numbers and time.
 pub(crate) struct Bounds {
     pub(crate) budget: Arc<CpuBudget>,
     pub(crate) memory_bytes: AtomicUsize,
-    pub(crate) platform: Platform,
-    /// If set, UUIDs are derived from it.
-    pub(crate) uuid_seed: Mutex<Option<[u8; 32]>>,
+    pub(crate) inputs: Inputs,
 }
 
 /// The data that all these functions share within one virtual machine.
@@ -45,12 +42,8 @@ impl Context {
         &self.bounds.budget
     }
 
-    pub(super) fn uuid_seed(&self) -> &Mutex<Option<[u8; 32]>> {
-        &self.bounds.uuid_seed
-    }
-
-    pub(super) fn platform(&self) -> &Platform {
-        &self.bounds.platform
+    pub(super) fn inputs(&self) -> &Inputs {
+        &self.bounds.inputs
     }
 
     pub(crate) fn check_budget(&self) -> mlua::Result<()> {

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_kv::Transaction;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use mlua::chunk::{ChunkMode, Compiler};
@@ -35,6 +36,7 @@ use crate::text::{text, type_name};
 use crate::values;
 use crate::vm::budget::CpuBudget;
 use crate::vm::heap::Heap;
+use crate::vm::inputs::Inputs;
 use crate::vm::modules::Modules;
 use crate::vm::unprotected::unprotected;
 
@@ -72,15 +74,10 @@ pub struct VirtualMachine {
     unavailable: Function,
     /// The metatable of every call's environment, which forwards reads to the shared globals.
     environment_metatable: Table,
-    /// Luau's `math.randomseed`.
-    seed: Function,
     /// Creates a library's `require` from its pinned libraries.
     require_from: Function,
     /// The `require` for libraries that require no others. It always fails.
     requires_nothing: Function,
-    /// Whether a call has chosen the seed of the random number generator. If so, the next call
-    /// needs a new seed.
-    seeded: Arc<AtomicBool>,
     names: Names,
     heap: Arc<Heap>,
     budget: Arc<CpuBudget>,
@@ -117,7 +114,6 @@ impl Names {
 /// The functions that `prelude.luau` returns. That file explains each of them.
 struct Prelude {
     bind: Function,
-    seed: Function,
     unavailable: Function,
     require_from: Function,
     wrap: Function,
@@ -127,23 +123,13 @@ struct Prelude {
 }
 
 impl Prelude {
-    /// Runs `prelude.luau`. Its `math.randomseed` sets `seeded`.
-    fn run(
-        lua: &Lua,
-        globals: &Table,
-        gate: &Table,
-        seeded: Arc<AtomicBool>,
-    ) -> mlua::Result<Self> {
-        let mark_seeded = lua.create_function(move |_, ()| {
-            seeded.store(true, Relaxed);
-            Ok(())
-        })?;
-        let arguments = (gate, globals, lua.create_function(search)?, mark_seeded);
+    /// Runs `prelude.luau`.
+    fn run(lua: &Lua, globals: &Table, gate: &Table) -> mlua::Result<Self> {
+        let arguments = (gate, globals, lua.create_function(search)?);
         let functions: Table = run_prelude(lua, include_str!("prelude.luau"), arguments)?;
 
         Ok(Prelude {
             bind: functions.raw_get("bind")?,
-            seed: functions.raw_get("seed")?,
             unavailable: functions.raw_get("unavailable")?,
             require_from: functions.raw_get("require_from")?,
             wrap: functions.raw_get("wrap")?,
@@ -225,9 +211,8 @@ impl VirtualMachine {
             globals.raw_set(name, Value::Nil)?;
         }
 
-        let seeded = Arc::new(AtomicBool::new(false));
         let gate = lua.create_table()?;
-        let prelude = Prelude::run(&lua, &globals, &gate, Arc::clone(&seeded))?;
+        let prelude = Prelude::run(&lua, &globals, &gate)?;
         let internal = prelude.bind_operations(&lua, &globals, extension)?;
         let requires_nothing = prelude.require_nothing(&lua)?;
 
@@ -235,8 +220,7 @@ impl VirtualMachine {
         let bounds = Arc::new(Bounds {
             budget: Arc::clone(&budget),
             memory_bytes: AtomicUsize::new(0),
-            platform: platform.clone(),
-            uuid_seed: Default::default(),
+            inputs: Inputs::install(&lua, &globals, platform)?,
         });
         let context = pure::install(
             &lua,
@@ -249,9 +233,6 @@ impl VirtualMachine {
 
         prelude.finish.call::<()>(&internal)?;
         (extension.install)(&lua, &globals, internal)?;
-        if platform.is_simulated() {
-            install_simulated_clock(&lua, &globals, platform.clone())?;
-        }
 
         // This makes the globals read-only, so all of them must be defined by now.
         lua.sandbox(true)?;
@@ -259,9 +240,6 @@ impl VirtualMachine {
 
         let heap = Arc::new(Heap::new());
         install_interrupt(&lua, Arc::clone(&budget), Arc::clone(&heap));
-        if platform.is_simulated() {
-            prelude.seed.call::<()>(platform.random() as i32)?;
-        }
 
         // The collector stays off until a call has allocated enough for `Heap` to start it.
         lua.gc_collect()?;
@@ -273,10 +251,8 @@ impl VirtualMachine {
             gate,
             unavailable: prelude.unavailable,
             environment_metatable,
-            seed: prelude.seed,
             require_from: prelude.require_from,
             requires_nothing,
-            seeded,
             budget,
             bounds,
             context,
@@ -346,24 +322,13 @@ impl VirtualMachine {
         self.bounds.memory_bytes.store(call_bytes, Relaxed);
         let used_bytes = self.heap.begin(&self.lua, call_bytes);
         self.lua.set_memory_limit(used_bytes + call_bytes)?;
-
-        // A seed that an earlier call chose must not determine this call's random numbers.
-        let was_seeded = self.seeded.swap(false, Relaxed);
-        if was_seeded {
-            *self.bounds.uuid_seed.lock() = None;
-            self.seed.call::<()>(self.bounds.platform.random() as i32)?;
-        }
         Ok(())
     }
 
-    /// Makes the random numbers and UUIDs of the call that has begun depend only on this seed.
-    pub(crate) fn seed_with(&self, seed: [u8; 32]) -> mlua::Result<()> {
-        self.seeded.store(true, Relaxed);
-        *self.bounds.uuid_seed.lock() = Some(seed);
-
-        // Luau's generator takes a seed of only 32 bits.
-        let short_seed = i32::from_le_bytes([seed[0], seed[1], seed[2], seed[3]]);
-        self.seed.call(short_seed)
+    /// Makes the code that runs from now on take its random numbers and its time from a request.
+    /// Call this for each request, since it also drops what the last one has left.
+    pub fn take_inputs_from(&self, transaction: &Transaction<'_>) {
+        self.bounds.inputs.take_from(transaction);
     }
 
     /// Loads bytecode from [`compile`](crate::library::compile). The returned function belongs to
@@ -624,12 +589,6 @@ impl Require {
     pub(crate) fn missing(&self) -> mlua::Result<Option<String>> {
         self.note.raw_get("missing")
     }
-}
-
-/// Makes Luau's own functions take the time from `platform`.
-fn install_simulated_clock(lua: &Lua, globals: &Table, platform: Platform) -> mlua::Result<()> {
-    let now = lua.create_function(move |_, ()| Ok(platform.now().as_secs()))?;
-    run_prelude(lua, include_str!("clock.luau"), (globals, now))
 }
 
 /// Creates a metatable that forwards reads to `globals`. Scripts can neither get nor change it.

@@ -2,6 +2,7 @@
 
 pub(crate) mod budget;
 mod heap;
+pub(crate) mod inputs;
 pub(crate) mod machine;
 pub(crate) mod modules;
 pub(crate) mod unprotected;

@@ -4,13 +4,12 @@
 -- This file is compiled without line numbers, so that the errors of built-in functions that it calls do not point to this file.
 -- Its own functions pass a level to `error`, so that their errors point to the line of the script that called them.
 
-local gate, globals, search, mark_seeded = ...
+local gate, globals, search = ...
 
 local error, type, tonumber, gcinfo = error, type, tonumber, gcinfo
 local find, match, gmatch, gsub, split, sub =
     string.find, string.match, string.gmatch, string.gsub, string.split, string.sub
 local sort, move, insert, unpack = table.sort, table.move, table.insert, table.unpack
-local randomseed = math.randomseed
 
 -- Maximum number of steps that a function may take between two interrupts. This many steps take about a tenth of a second.
 local STEPS = 2 ^ 26
@@ -93,13 +92,6 @@ function table.move(from, first, last, at, to)
         error("too many elements to move", 2)
     end
     return move(from, first, last, at, to)
-end
-
--- All calls share the virtual machine's random number generator. Record that this call has chosen the seed, so that the generator
--- gets a new one before the next call.
-function math.randomseed(seed)
-    mark_seeded()
-    return randomseed(seed)
 end
 
 -- Luau's own function returns nil for an `integer`, so that `tonumber(id) or 0` would be 0. One that a double might not hold exactly
@@ -223,7 +215,6 @@ end
 
 return {
     bind = bind,
-    seed = randomseed,
     unavailable = unavailable,
     require_from = require_from,
     wrap = wrap,

@@ -156,3 +156,47 @@ fn the_garbage_of_many_calls_does_not_gather() {
         assert!(used < 4, "the heap has {used} MiB");
     }
 }
+
+#[test]
+fn math_random_keeps_luaus_ranges_and_errors() {
+    let mut shard = Shard::new();
+    let seen = |arguments: &str| {
+        format!(
+            "local seen, sorted = {{}}, {{}}
+             for _ = 1, 1000 do seen[math.random({arguments})] = true end
+             for number in seen do table.insert(sorted, number) end
+             table.sort(sorted)
+             return table.concat(sorted, ' ')"
+        )
+    };
+    for (arguments, expected) in [
+        ("3", "1 2 3"),
+        ("-1, 1", "-1 0 1"),
+        ("'2', 3.9", "2 3"),
+        ("2147483646, 2147483647", "2147483646 2147483647"),
+    ] {
+        assert_eq!(shard.run(&seen(arguments)).unwrap(), expected);
+    }
+
+    for (arguments, expected) in [
+        ("0", "interval is empty"),
+        ("2, 1", "interval is empty"),
+        ("nil", "number expected"),
+        ("1, 2, 3", "wrong number of arguments"),
+    ] {
+        let message = shard.run(&seen(arguments)).unwrap_err().message;
+        assert!(message.contains(expected), "{arguments}: {message}");
+    }
+}
+
+#[test]
+fn the_numbers_that_a_call_has_left_cost_the_next_one_no_time() {
+    let mut shard = Shard::new();
+    shard.run("return math.random()").unwrap();
+
+    // On a busy machine, a call's patience can end before its first instruction. It must then be
+    // repeated like any slow call, and not fail as a fault of the node.
+    shard.patience = Some(std::time::Duration::ZERO);
+    let failure = shard.run("return math.random()").unwrap_err();
+    assert_eq!(failure.reason, Reason::CallTimeout);
+}

@@ -29,6 +29,7 @@ use std::ops::{ControlFlow, Range};
 use bytes::Bytes;
 use cirrus_proto::v1::ValueType;
 use prost::encoding::encode_varint;
+use rand::Rng as _;
 
 use crate::arguments::{Words, integer_between, parse_integer};
 use crate::context::KEY_WORK;
@@ -394,12 +395,13 @@ impl Members {
         // The work is counted first, since a negative count may be too large to allocate.
         let sample_size = count.unsigned_abs() as usize;
         context.spend(sample_size.saturating_mul(KEY_WORK))?;
+        let mut generator = context.next_generator();
         let ranks: Vec<usize> = if count < 0 {
             (0..sample_size)
-                .map(|_| rand::random_range(0..length))
+                .map(|_| generator.random_range(0..length))
                 .collect()
         } else {
-            rand::seq::index::sample(&mut rand::rng(), length, sample_size).into_vec()
+            rand::seq::index::sample(&mut generator, length, sample_size).into_vec()
         };
 
         let mut members = Vec::new();

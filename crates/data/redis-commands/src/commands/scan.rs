@@ -9,6 +9,7 @@ use cirrus_kv::tables::database_keys::past;
 use cirrus_limiter::Tenant;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::ValueType;
+use rand::Rng as _;
 
 use super::members::{Member, Members, value_reply};
 use crate::arguments::{Words, flush_mode, integer, is, shown};
@@ -278,7 +279,8 @@ pub(crate) fn dbsize(context: &mut Context<'_, '_>, _: &[Bytes]) -> Result<Reply
 
 /// `RANDOMKEY`
 pub(crate) fn randomkey(context: &mut Context<'_, '_>, _: &[Bytes]) -> Result<Reply> {
-    let first_byte: u8 = rand::random();
+    let mut generator = context.next_generator();
+    let first_byte: u8 = generator.random();
     let mut sample = matching_keys(context, ANY, &[first_byte], SAMPLED_KEYS)?;
 
     // Few keys may follow that byte, or none, so the sample is filled up from the beginning.
@@ -286,7 +288,7 @@ pub(crate) fn randomkey(context: &mut Context<'_, '_>, _: &[Bytes]) -> Result<Re
     sample.extend(matching_keys(context, ANY, b"", missing_count)?);
 
     // The range must not be empty, even if the database is.
-    let index = rand::random_range(0..sample.len().max(1));
+    let index = generator.random_range(0..sample.len().max(1));
     Ok(sample.get(index).into())
 }
 

@@ -24,10 +24,7 @@ pub(crate) fn select(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Resu
 
 /// `TIME`
 pub(crate) fn time(context: &mut Context<'_, '_>, _: &[Bytes]) -> Result<Reply> {
-    // In a transaction across shards, a procedure must see the same time in each of its runs.
-    let replay = context.transaction.replay();
-    let replayed_ms = replay.and_then(|replay| replay.now_ms);
-    Ok(Reply::time(replayed_ms.unwrap_or(context.now_ms())))
+    Ok(Reply::time(context.request_time_ms()))
 }
 
 /// `PUBLISH channel message` and `SPUBLISH channel message`

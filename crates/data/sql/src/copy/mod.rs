@@ -18,6 +18,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cirrus_kv::View;
+use cirrus_platform::chance::Generator;
 use cirrus_proto::internal::v1::StoredDatabase;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::SqlConnection;
@@ -69,6 +70,8 @@ pub struct PrivateCopy {
     is_broken: bool,
     /// The time that `datetime('now')` returns, in Unix milliseconds.
     pub now_ms: u64,
+    /// What `random()` draws from. Set it if the copy repeats a request that has run before.
+    pub generator: Generator,
 }
 
 /// What is known about a statement before it runs.
@@ -111,6 +114,7 @@ impl PrivateCopy {
             intent: Intent::default(),
             is_broken: false,
             now_ms,
+            generator: Generator::default(),
         })
     }
 
@@ -393,6 +397,7 @@ impl PrivateCopy {
             budget: Budget::new(Duration::from_millis(limits.cpu_ms), killed),
             authorizer: Authorizer::new(),
             now_ms: self.now_ms,
+            generator: std::mem::take(&mut self.generator).into(),
             spent: Cell::default(),
         };
         // What SQLite still holds from earlier statements counts towards the limit.
@@ -419,6 +424,7 @@ impl PrivateCopy {
         }
         self.held_bytes += allowance.held();
         self.file = running.file.into_inner();
+        self.generator = running.generator.into_inner();
         if outcome.as_ref().is_err_and(errors::spoils_connection) {
             self.is_broken = true;
         }

@@ -9,6 +9,7 @@ mod catalog;
 mod guard;
 mod pattern;
 mod percentile;
+mod randomness;
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -62,6 +63,7 @@ pub(crate) fn define(connection: &Connection, value_bytes: usize) -> Result<()> 
     connection.create_scalar_function(c"unhex", 2, flags, unhex)?;
     guard::install(connection)?;
     percentile::define(connection, flags)?;
+    randomness::install(connection)?;
     define_json_patch(connection, flags)
 }
 

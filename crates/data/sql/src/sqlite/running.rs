@@ -1,15 +1,16 @@
 //! Gives SQLite's callbacks access to the request that is running on this thread.
 //!
 //! SQLite calls back to read pages, to ask whether to continue and whether an action is allowed,
-//! and to get the current time. The answers depend on the request, but a connection is used for
-//! many requests. The callbacks therefore have no state: they find the request here, for exactly as
-//! long as it runs.
+//! and to get the current time and random numbers. The answers depend on the request, but a
+//! connection is used for many requests. The callbacks therefore have no state: they find the
+//! request here, for exactly as long as it runs.
 
 use std::cell::{Cell, RefCell};
 use std::ptr;
 
 use bytes::Bytes;
 use cirrus_kv::{Transaction, View, Visit};
+use cirrus_platform::chance::{Generator, Source};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Table;
 
@@ -24,6 +25,11 @@ pub(crate) trait Reads {
 
     /// Visits pairs with `start <= key < end` in byte order, until `visit` returns `Break`.
     fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure>;
+
+    /// Returns the generator for the next request. Only one that may run again needs a seed.
+    fn next_generator(&self) -> Generator {
+        Generator::default()
+    }
 }
 
 impl Reads for Transaction<'_> {
@@ -33,6 +39,10 @@ impl Reads for Transaction<'_> {
 
     fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure> {
         self.scan_table(Table::Objects, start, Some(end), visit)
+    }
+
+    fn next_generator(&self) -> Generator {
+        Transaction::next_generator(self, Source::Sql)
     }
 }
 
@@ -57,6 +67,8 @@ pub(crate) struct Running<'a> {
     pub(crate) authorizer: Authorizer,
     /// The time that `datetime('now')` returns, in Unix milliseconds.
     pub(crate) now_ms: u64,
+    /// What `random()`, `randomblob()` and random rowids draw from.
+    pub(crate) generator: RefCell<Generator>,
     /// Resources used so far. They count even if the request fails.
     pub(crate) spent: Cell<Spent>,
 }
@@ -70,6 +82,7 @@ impl<'a> Running<'a> {
             budget,
             authorizer: Authorizer::new(),
             now_ms: 0,
+            generator: RefCell::default(),
             spent: Cell::default(),
         }
     }

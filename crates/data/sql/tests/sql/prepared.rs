@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use cirrus_kv::Transaction;
+use cirrus_platform::chance::Seed;
 use cirrus_proto::Failure;
 use cirrus_sql::{Cell, Databases, Prepared, Request, Statement};
 
@@ -47,4 +48,25 @@ fn a_prepared_outcome_is_used_only_if_the_database_is_unchanged() {
         shard.sql(&book(), "SELECT n FROM t").unwrap().rows,
         [[Cell::Integer(0)], [Cell::Integer(1)]]
     );
+}
+
+#[test]
+fn a_request_that_runs_again_draws_the_same_numbers_and_the_next_request_others() {
+    let mut shard = Shard::new();
+    let statements = [Statement::new("SELECT random(), randomblob(16)")];
+    let seed = Seed::draw();
+    let mut run_two_requests = || {
+        let mut transaction = shard.memory.begin();
+        transaction.set_seed(Some(seed));
+        [(); 2].map(|()| {
+            let executed = shard
+                .databases
+                .execute(&mut transaction, Request::new(&book(), &statements));
+            executed.unwrap().results.remove(0).rows
+        })
+    };
+
+    let first_run = run_two_requests();
+    assert_eq!(run_two_requests(), first_run);
+    assert_ne!(first_run[0], first_run[1]);
 }

@@ -2,6 +2,7 @@
 //! that are quick.
 
 mod controls;
+mod handler_seeds;
 mod handlers;
 mod library_scope;
 mod log_book;

@@ -25,8 +25,10 @@ use cirrus_proto::{Advice, Failure, Principal, Reason};
 use cirrus_quarantine::{Leak, Quarantine};
 use cirrus_replication::{Deferral, Stopped, ThreadKind};
 use cirrus_sql::changed_databases;
+use prost::Message as _;
 use tokio::time::Instant;
 
+use super::handler_seeds::HandlerSeeds;
 use super::handlers::CatalogHandlers;
 use super::library_scope::LibraryScope;
 use super::log_book::{LogBook, RunnerLines};
@@ -42,6 +44,11 @@ use crate::rights::Rights;
 /// A call that was expected to be quick, and therefore runs on a shared thread, is stopped after
 /// this time.
 const SHARED_THREAD_TIME_MAX: Duration = Duration::from_millis(2);
+
+/// A call that has begun may finish although its library's budget is used up, until the library
+/// owes this many times a call's limit on processor time. That is more than all runs of one call
+/// may take, so they alone never get it refused.
+const OVERDRAFT_CPU_LIMITS: u64 = 25;
 
 /// The settings and state that all [`CallRunner`]s of a node share.
 #[derive(Clone)]
@@ -69,6 +76,7 @@ pub(crate) struct CallRunner {
     metrics: CallMetrics,
     versions: Arc<VersionCounts>,
     quick: QuickProcedures,
+    handler_seeds: HandlerSeeds,
 }
 
 impl CallRunner {
@@ -88,6 +96,7 @@ impl CallRunner {
             metrics: CallMetrics::new(context.procedures.clone()),
             versions: context.versions.clone(),
             quick: QuickProcedures::default(),
+            handler_seeds: HandlerSeeds::default(),
         }
     }
 
@@ -166,7 +175,11 @@ impl CallRunner {
         let callee = self.resolve(Principal::Cluster, &lookup, transaction, ThreadKind::Own)?;
         let request = call_at(schedule, tick, callee.declaration());
 
-        let outcome = match self.answer(&request, &callee, transaction, ThreadKind::Own, sql) {
+        let loan = self.handler_seeds.lend(&schedule.name, transaction);
+        let answer = self.answer(&request, &callee, transaction, ThreadKind::Own, sql);
+        self.handler_seeds.end_run(loan, callee.user, transaction);
+
+        let outcome = match answer {
             Ok(response) => Ok(response),
             // A lagging catalog or a damaged block is this node's problem, and not the tick's.
             Err(Stopped::Failed(failure)) if !failure.is_node_fault() => Err(failure),
@@ -198,7 +211,13 @@ impl CallRunner {
         let mut request = lookup.clone();
         fit_arguments(&mut request, callee.declaration());
 
-        self.answer(&request, &callee, transaction, ThreadKind::Own, sql)?;
+        let loan = self
+            .handler_seeds
+            .lend(timer.id.encode_to_vec(), transaction);
+        let answer = self.answer(&request, &callee, transaction, ThreadKind::Own, sql);
+        self.handler_seeds.end_run(loan, callee.user, transaction);
+
+        answer?;
         Ok(callee.library_version())
     }
 
@@ -389,7 +408,12 @@ impl CallRunner {
         let began = Instant::now();
         let function = callee.procedure.function;
         let called = callee.found.called(function, callee.principal, callee.user);
-        let permit = self.governor.begin(called, began)?;
+        let permit = if transaction.is_repeated() {
+            self.governor
+                .begin_with_overdraft(called, overdraft(transaction.limits()), began)?
+        } else {
+            self.governor.begin(called, began)?
+        };
         let mut databases = CallDatabases::new(sql, callee.found.runnable.double_quotes);
         let outcome = self
             .runtime
@@ -519,6 +543,11 @@ impl Callee<'_> {
             patience,
         }
     }
+}
+
+/// Returns how much processor time a library may owe before a repeated run is refused, too.
+fn overdraft(limits: &Limits) -> Duration {
+    Duration::from_millis(limits.call_cpu_ms.saturating_mul(OVERDRAFT_CPU_LIMITS))
 }
 
 /// Returns the users of a call's keys.

@@ -93,20 +93,26 @@ impl ShardEvaluator {
         transaction: &mut Transaction<'_>,
         attempt: Attempt,
     ) -> Outcome {
-        // Only a command's first run is checked for debt. If a later run were refused for the debt
-        // of the earlier ones, the call would start over, and never finish.
-        let has_run = attempt.is_prepared
-            || transaction.replay().is_some()
-            || matches!(command.kind, Some(Kind::ReadCall(_)));
-        if !has_run {
+        if !is_exempt_from_debt(command, transaction, attempt) {
             self.shares.check_debt(claim)?;
         }
 
+        let thread = attempt.thread;
         let shares = self.shares.clone();
-        shares.measure(claim, || {
-            self.run_unguarded(command, transaction, attempt.thread)
-        })
+        shares.measure(claim, || self.run_unguarded(command, transaction, thread))
     }
+}
+
+/// Whether a command may run although its caller is in debt. That holds for a run that continues
+/// earlier ones: if it were refused for their debt, the call would start over, and never finish.
+///
+/// It does not hold for a command that has merely waited for a lock. Otherwise a user could line up
+/// slow commands behind its own SQL transaction, and have all of them run.
+#[inline]
+fn is_exempt_from_debt(command: &Command, transaction: &Transaction<'_>, attempt: Attempt) -> bool {
+    attempt.is_prepared
+        || transaction.is_across_shards()
+        || matches!(command.kind, Some(Kind::ReadCall(_)))
 }
 
 /// Whether a command is charged its processor time. The others are so brief that measuring would
@@ -116,5 +122,34 @@ fn is_measured(command: &Command, thread: ThreadKind) -> bool {
         Cost::Procedure | Cost::Sql => true,
         Cost::Values(_) => thread == ThreadKind::Own,
         Cost::Small | Cost::Long => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cirrus_kv::MemoryShard;
+    use cirrus_proto::v1::CallRequest;
+
+    use super::*;
+
+    #[test]
+    fn a_call_that_has_only_waited_is_still_checked_for_debt() {
+        let shard = MemoryShard::default();
+        let mut transaction = shard.begin();
+        transaction.mark_repeated();
+        let call = Command::own(Kind::Call(CallRequest::default()));
+
+        let after_wait = Attempt {
+            thread: ThreadKind::Own,
+            is_prepared: false,
+            may_yield: true,
+        };
+        assert!(!is_exempt_from_debt(&call, &transaction, after_wait));
+
+        let after_preparation = Attempt {
+            is_prepared: true,
+            ..after_wait
+        };
+        assert!(is_exempt_from_debt(&call, &transaction, after_preparation));
     }
 }

@@ -47,7 +47,7 @@ pub(super) fn run(
 
     // Only the first run of a transaction waits for its turn, since the later ones would wait for
     // the debt of the earlier ones.
-    let is_first_run = transaction.replay().is_none();
+    let is_first_run = !transaction.is_across_shards();
     let _running = if is_first_run {
         match admit(evaluator, claim) {
             Ok(running) => Some(running),

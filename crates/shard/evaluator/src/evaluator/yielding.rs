@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use cirrus_catalog::CatalogHandle;
 use cirrus_kv::{Transaction, has_sql};
+use cirrus_platform::chance::Seed;
 use cirrus_platform::threads;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
@@ -49,6 +50,8 @@ struct PreparedSql {
 /// Runs a command's statements, and charges their time.
 struct SqlPreparation {
     command: Arc<Command>,
+    /// The command's seed. `None` for a call, of which only an upgrade is prepared.
+    seed: Option<Seed>,
     limits: SqlLimits,
     catalog: Arc<CatalogHandle>,
     shares: Arc<Shares>,
@@ -118,7 +121,7 @@ impl ShardEvaluator {
         databases.begin_command(None, None);
 
         if has_yielded {
-            return Err(self.preparation(command, None).into());
+            return Err(self.preparation(command, transaction.seed(), None).into());
         }
         outcome
     }
@@ -142,16 +145,22 @@ impl ShardEvaluator {
 
         let upgrades = self.sql.call_upgrades.take();
         if let Some(slow_database) = upgrades.and_then(|upgrades| upgrades.slow) {
-            return Err(self.preparation(command, Some(slow_database)).into());
+            return Err(self.preparation(command, None, Some(slow_database)).into());
         }
         outcome
     }
 
     /// Defers a command until its SQL has run on another thread. For a call, that is only the
     /// upgrade of the database `upgraded`.
-    fn preparation(&self, command: &Arc<Command>, upgraded: Option<DatabaseId>) -> Deferral {
+    fn preparation(
+        &self,
+        command: &Arc<Command>,
+        seed: Option<Seed>,
+        upgraded: Option<DatabaseId>,
+    ) -> Deferral {
         Deferral::Preparation(Box::new(SqlPreparation {
             command: command.clone(),
+            seed,
             limits: *self.sql.limits(),
             catalog: self.catalog.clone(),
             shares: self.shares.clone(),
@@ -195,6 +204,8 @@ impl SqlPreparation {
 
 impl Preparation for SqlPreparation {
     fn run(&mut self, transaction: &mut Transaction<'_>) {
+        transaction.set_seed(self.seed);
+
         let claim = Claim::of_command(&self.command);
         let suspect =
             suspects::of_command(&self.command).expect("only commands with users' code yield");

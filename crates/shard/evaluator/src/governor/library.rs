@@ -101,13 +101,20 @@ impl Library {
     }
 
     /// Whether a call may begin. If so, call [`Library::end`] afterwards.
-    pub(super) fn begin(&mut self, called: &Called<'_>, now: Instant) -> Result<Passes, Refusal> {
+    pub(super) fn begin(
+        &mut self,
+        called: &Called<'_>,
+        overdraft: Duration,
+        now: Instant,
+    ) -> Result<Passes, Refusal> {
         let limit = self.terms.concurrency;
         let has_limit = limit > 0;
         if has_limit && self.running >= limit {
             return Err(Refusal::Busy { limit });
         }
-        self.check_cpu(now)?;
+        if self.cpu_debt(now) >= overdraft {
+            self.check_cpu(now)?;
+        }
 
         // The breakers come last, since they may make the call their probe, which must then run.
         let passes = match self.breakers_of(called) {
@@ -116,6 +123,14 @@ impl Library {
         };
         self.running += 1;
         Ok(passes)
+    }
+
+    /// Returns how much more CPU time the calls have used than the library had.
+    fn cpu_debt(&mut self, now: Instant) -> Duration {
+        match &mut self.cpu {
+            Some(bucket) => Duration::from_secs_f64(bucket.debt(now)),
+            None => Duration::ZERO,
+        }
     }
 
     /// Fails if the library has used up its CPU time.

@@ -102,7 +102,21 @@ impl Governor {
         called: Called<'a>,
         now: Instant,
     ) -> Result<Permit<'a>, Failure> {
-        let passes = self.ask(&called, now, |library| library.begin(&called, now))?;
+        self.begin_with_overdraft(called, Duration::ZERO, now)
+    }
+
+    /// Like [`Governor::begin`], with the same errors, for a call whose earlier runs may have used
+    /// up the budget. It may run as long as the library owes less CPU time than `overdraft`.
+    #[inline]
+    pub(crate) fn begin_with_overdraft<'a>(
+        &'a self,
+        called: Called<'a>,
+        overdraft: Duration,
+        now: Instant,
+    ) -> Result<Permit<'a>, Failure> {
+        let passes = self.ask(&called, now, |library| {
+            library.begin(&called, overdraft, now)
+        })?;
         Ok(Permit {
             governor: self,
             called,
@@ -299,7 +313,7 @@ fn forget_idle(libraries: &mut HashMap<String, Library>, now: Instant) {
 }
 
 impl Permit<'_> {
-    /// Ends the permit of a call that was stopped here and will run again on another thread.
+    /// Ends the permit of a run that is discarded. Its CPU time counts like any other.
     pub(crate) fn give_up(mut self, cpu: Duration, now: Instant) {
         self.ended = true;
         self.governor

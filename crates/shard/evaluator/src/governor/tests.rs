@@ -464,3 +464,30 @@ fn what_is_kept_in_mind_is_bounded() {
     governor.evict_idle(later + Duration::from_secs(600));
     assert_eq!(sizes(&governor), (0, 0));
 }
+
+#[test]
+fn a_discarded_run_is_charged_but_does_not_keep_its_call_from_finishing() {
+    let governor = governor();
+    let now = Instant::now();
+    let limited = Called {
+        terms: limits(0, 1, 1),
+        ..called("lib", 1, "f")
+    };
+    let run_cpu = Duration::from_millis(400);
+    let overdraft = Duration::from_secs(1);
+    governor.begin(limited, now).unwrap().give_up(run_cpu, now);
+
+    let new_call = governor.begin(limited, now).err().unwrap();
+    assert_eq!(new_call.reason, Reason::LibraryBudgetExceeded);
+
+    // The budget had 10 ms. So the library owes 390 ms, then 790 ms, and then too much.
+    for _ in 0..2 {
+        let permit = governor.begin_with_overdraft(limited, overdraft, now);
+        permit.unwrap().give_up(run_cpu, now);
+    }
+    let overdrawn = governor.begin_with_overdraft(limited, overdraft, now);
+    assert_eq!(
+        overdrawn.err().unwrap().reason,
+        Reason::LibraryBudgetExceeded
+    );
+}

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use cirrus_catalog::CatalogHandle;
 use cirrus_kv::transactions::Isolation;
 use cirrus_kv::{Scope, ShardHead, Transaction};
+use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::{CallWithReads, Query, ReadSet, query_result};
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::routing::routing_key;
@@ -76,14 +77,18 @@ impl ReadCalls {
         request: CallRequest,
         query: &Query,
         time: ReadTime,
+        seed: Seed,
         deadline: Instant,
     ) -> Result<Timed<Result<ReadOutcome, Failure>>, Failure> {
-        self.context.governor.admit_arriving(
-            &self.context.catalog,
-            shard,
-            query.principal(),
-            &request,
-        )?;
+        // With the stored time, the call runs for the second time, and has been admitted before.
+        if time == ReadTime::Now {
+            self.context.governor.admit_arriving(
+                &self.context.catalog,
+                shard,
+                query.principal(),
+                &request,
+            )?;
+        }
 
         let key = request.key.clone();
         let call = ReadCall {
@@ -92,6 +97,7 @@ impl ReadCalls {
             principal: query.principal().into_owned(),
             reports_reads: query.reports_reads,
             time,
+            seed,
             limits: self.context.limits,
             clock: shard.clock().clone(),
             catalog: self.context.catalog.clone(),
@@ -130,6 +136,7 @@ struct ReadCall {
     principal: OwnedPrincipal,
     reports_reads: bool,
     time: ReadTime,
+    seed: Seed,
     limits: Limits,
     clock: Arc<ShardClock>,
     catalog: Arc<CatalogHandle>,
@@ -163,10 +170,14 @@ impl ReadCall {
         let scope = Scope::Keys(&request.key, &request.more_keys);
         let isolation = Isolation::new(view, &head_for_locks, boundary, scope);
         let mut transaction = Transaction::isolated(&isolation, head, &self.limits);
+        transaction.set_seed(Some(self.seed));
 
         let principal = self.principal.as_principal();
         let claim = Claim::new(principal, routing_key(&request.key));
-        self.shares.check_debt(claim)?;
+        match self.time {
+            ReadTime::Now => self.shares.check_debt(claim)?,
+            ReadTime::Stored => transaction.mark_repeated(),
+        }
 
         let reports_reads = self.reports_reads;
         let call = |Reader { runner, sql }: &mut Reader| {
@@ -177,7 +188,7 @@ impl ReadCall {
         let outcome = self.shares.measure(claim, supervised)?;
 
         let answer = query_answer(outcome);
-        Ok(conclude(answer, &transaction, stored_clock_ms))
+        Ok(conclude(answer, &transaction, self.seed, stored_clock_ms))
     }
 }
 
@@ -203,6 +214,7 @@ fn query_answer(
 fn conclude(
     answer: Result<query_result::Kind, Failure>,
     transaction: &Transaction<'_>,
+    seed: Seed,
     stored_clock_ms: u64,
 ) -> Timed<Result<ReadOutcome, Failure>> {
     let reason = answer.as_ref().err().map(|failure| failure.reason);
@@ -210,7 +222,7 @@ fn conclude(
     // A call that was killed must not run again.
     if transaction.is_discarded() && reason != Some(Reason::CallKilled) {
         return Timed {
-            answer: Ok(ReadOutcome::Deferred),
+            answer: Ok(ReadOutcome::Deferred(seed)),
             relies_on_clock: false,
         };
     }

@@ -1,5 +1,6 @@
 //! How reads end that have not failed.
 
+use cirrus_platform::chance::Seed;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{QueryResult, query_result};
 use cirrus_sql::{Databases, Staging};
@@ -13,8 +14,8 @@ pub enum ReadOutcome {
     /// It has its result.
     Done(QueryResult),
     /// It is a read-only call that has met a lock, or needs other shards. The scheduler of its
-    /// shard's leader must run it.
-    Deferred,
+    /// shard's leader must run it, with this seed.
+    Deferred(Seed),
 }
 
 impl From<query_result::Kind> for ReadOutcome {

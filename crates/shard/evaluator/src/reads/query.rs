@@ -7,6 +7,7 @@ use cirrus_catalog::{CATALOG_SHARD, Committed, libraries, schedules, schemas};
 use cirrus_kv::{
     ExpiryCheck, Source, View, describe_query, footprint_of_query, get, shard_scan, slots_of_query,
 };
+use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::query::Kind;
 use cirrus_proto::internal::v1::{
     Query, QueryResult, ScheduleList, ScheduleProgressResult, SqlGetSchemaResult, query_result,
@@ -105,10 +106,13 @@ impl Reader {
         query: &Query,
         deadline: Instant,
     ) -> Result<ReadOutcome, Failure> {
+        let mut seed = None;
         let Timed {
             answer,
             relies_on_clock,
-        } = self.read(shard, query, ReadTime::Now, deadline).await?;
+        } = self
+            .read(shard, query, ReadTime::Now, &mut seed, deadline)
+            .await?;
         // A stale read need not agree with the leader's answers.
         if !relies_on_clock || query.consistency() == ReadConsistency::Stale {
             return answer;
@@ -117,26 +121,29 @@ impl Reader {
         // Store the clock, and repeat the read with the stored clock. In the meantime, a command
         // may have renewed a value that the first read treated as expired.
         shard.store_clock(deadline).await?;
-        self.read(shard, query, ReadTime::Stored, deadline)
+        self.read(shard, query, ReadTime::Stored, &mut seed, deadline)
             .await?
             .answer
     }
 
     /// Passes a query to the code for its source: a procedure, databases, or the state itself.
+    /// The first run of a call sets `seed`, for the next one.
     async fn read(
         &self,
         shard: &Shard,
         query: &Query,
         time: ReadTime,
+        seed: &mut Option<Seed>,
         deadline: Instant,
     ) -> Result<Timed<Result<ReadOutcome, Failure>>, Failure> {
         // Whatever waits for another thread is boxed, since the future of every get would otherwise
         // be as large as its future.
         match describe_query(query).source {
             Source::Procedure(request) if shard.id() != CATALOG_SHARD => {
+                let seed = *seed.get_or_insert_with(Seed::draw);
                 Box::pin(
                     self.calls
-                        .run(shard, request.clone(), query, time, deadline),
+                        .run(shard, request.clone(), query, time, seed, deadline),
                 )
                 .await
             }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use cirrus_auth::needs;
 use cirrus_kv::transactions::Isolation;
 use cirrus_kv::{Transaction, View, ViewError, Visit, describe, split};
+use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::{Command, RedisExecute, Table};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{ReadConsistency, RedisExecuteResponse};
@@ -23,6 +24,7 @@ pub(crate) async fn read(
     shard: &Shard,
     command: &Command,
     request: &RedisExecute,
+    seed: Seed,
     limits: &Limits,
     deadline: Instant,
 ) -> Result<Option<RedisExecuteResponse>, Failure> {
@@ -61,6 +63,7 @@ pub(crate) async fn read(
     );
     let mut transaction = Transaction::isolated(&isolation, head, limits);
     transaction.set_read_only(true);
+    transaction.set_seed(Some(seed));
     let response = shares.measure(Claim::of_command(command), || {
         run(
             &mut Runner::default(),

@@ -148,7 +148,11 @@ impl Gate {
 
     /// Returns why the command that has just run is deferred, if a check has failed.
     #[inline]
-    pub(crate) fn take_deferral(&mut self, command: &Arc<Command>) -> Option<Deferral> {
+    pub(crate) fn take_deferral(
+        &mut self,
+        command: &Arc<Command>,
+        transaction: &Transaction<'_>,
+    ) -> Option<Deferral> {
         let need = self.need.take()?;
         let shard_id = self.shard_id;
         let large_changes = self.large_changes.clone();
@@ -163,7 +167,7 @@ impl Gate {
                 Deferral::Task(Box::pin(task))
             }
             Need::PrivateCopy => {
-                let task = large_changes.execute(shard_id, command.clone());
+                let task = large_changes.execute(shard_id, command.clone(), transaction.seed());
                 Deferral::Offload(Box::pin(task))
             }
         };

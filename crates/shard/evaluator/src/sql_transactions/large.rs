@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::named_database;
+use cirrus_platform::chance::{Generator, Seed, Source};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::sql_commit::Step;
 use cirrus_proto::internal::v1::{Command, Done, Reply, SqlExecute, reply};
@@ -170,10 +171,12 @@ impl LargeChanges {
     }
 
     /// Runs an `Execute` that the executor has found too large. This node must lead the shard.
+    /// `seed` is that of the executor's run.
     pub(super) async fn execute(
         self: Arc<Self>,
         shard_id: u32,
         command: Arc<Command>,
+        seed: Option<Seed>,
     ) -> Result<Reply, Failure> {
         let Some(Kind::SqlExecute(execute)) = &command.kind else {
             return Err(Failure::internal("only Execute is staged"));
@@ -181,7 +184,7 @@ impl LargeChanges {
         let id = database_id(named_database(cirrus_kv::databases(&command).next())?);
         let target = self.target(shard_id, id, command.principal())?;
 
-        match execute_once(target, execute.clone(), CommitId::of(&command)).await? {
+        match execute_once(target, execute.clone(), seed, CommitId::of(&command)).await? {
             Some(kind) => Ok(Reply { kind: Some(kind) }),
             None => Err(Failure::internal("a large change has no reply")),
         }
@@ -277,6 +280,7 @@ fn upgrade_copy(target: &Target, upgrade: &Upgrade) -> Result<UpgradeAttempt, Fa
 async fn execute_once(
     target: Target,
     execute: SqlExecute,
+    seed: Option<Seed>,
     commit_id: CommitId,
 ) -> Result<Option<reply::Kind>, Failure> {
     let mut permit = target.permit()?;
@@ -285,7 +289,7 @@ async fn execute_once(
         return Ok(locked.earlier_reply);
     }
 
-    match execute_and_commit(&target, execute, &commit_id, &mut permit).await {
+    match execute_and_commit(&target, execute, seed, &commit_id, &mut permit).await {
         // Store the failure as the request's reply. A client's attempt times out before a large
         // change ends, so without a stored reply each retry would run the statements again, and
         // none would see the failure.
@@ -302,11 +306,12 @@ async fn execute_once(
 async fn execute_and_commit(
     target: &Target,
     execute: SqlExecute,
+    seed: Option<Seed>,
     commit_id: &CommitId,
     permit: &mut CopyPermit,
 ) -> Result<Option<reply::Kind>, Failure> {
     let pending = target
-        .blocking(move |target| execute_on_copy(target, execute))
+        .blocking(move |target| execute_on_copy(target, execute, seed))
         .await?;
     permit.memory.try_resize(pending.memory_bytes)?;
 
@@ -319,8 +324,14 @@ async fn execute_and_commit(
 }
 
 /// Makes a copy, upgrades it, and runs the statements on it. Blocks.
-fn execute_on_copy(target: &Target, execute: SqlExecute) -> Result<PendingExecute, Failure> {
+fn execute_on_copy(
+    target: &Target,
+    execute: SqlExecute,
+    seed: Option<Seed>,
+) -> Result<PendingExecute, Failure> {
     let CopyAndSchema { mut copy, schema } = target.copy()?;
+    // An `Execute` is one SQL request, so the executor's run has drawn from the first generator.
+    copy.generator = Generator::new(seed, Source::Sql, 0);
     if let Some(schema) = &schema {
         copy.upgrade(schema)?;
     }

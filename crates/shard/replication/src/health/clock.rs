@@ -279,6 +279,11 @@ impl ShardClock {
         }
     }
 
+    /// Whether every shard on every node would [follow](Self::catch_up) this time.
+    pub fn is_followed_everywhere(&self, unix_ms: u64) -> bool {
+        unix_ms <= self.node.now().now_ms.saturating_add(DIFFERENCE_MAX_MS)
+    }
+
     /// Continues from the stored clock if that is ahead of the shard's time.
     pub(crate) fn follow(&self, stored: ShardHead) {
         self.node.note_committed(stored.clock_ms);

@@ -248,7 +248,8 @@ impl Batcher {
                 let local_locks = scheduler.local_locks();
                 let change =
                     self.evaluate(leading, &mut envelope, &mut batch, local_locks, thread)?;
-                let reply = self.add_to_batch(leading, &envelope, &mut batch, change)?;
+                let mut reply = self.add_to_batch(leading, &envelope, &mut batch, change)?;
+                leading.report_last_write(&envelope.command, &mut reply);
                 Ok(reply)
             });
 
@@ -449,6 +450,9 @@ impl Batcher {
         // read, under the sequence number that this batch's proposal will have.
         leading.head = head;
         leading.overlay.push(leading.sequence + 1, &effects);
+        if let Some(recent_writes) = &mut leading.recent_writes {
+            recent_writes.note(&effects, head.clock_ms);
+        }
 
         let logged = sealed.unwrap_or(Sealed {
             effects,
@@ -534,6 +538,7 @@ fn run_command(
         None => Transaction::new(view, head, &limits.get()),
     };
     transaction.set_scheduling(scheduling);
+    envelope.runs.begin(command, &mut transaction);
 
     let attempt = Attempt {
         thread: scheduling.thread,

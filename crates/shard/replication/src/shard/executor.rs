@@ -240,6 +240,7 @@ impl Executor {
             split_sequence: None,
             broken: false,
             sealer: None,
+            recent_writes: None,
         })
     }
 

@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::shard::evaluator::Preparation;
+use crate::shard::runs::Runs;
 use crate::shard::scheduler::{Event, LockRequest, Place};
 use crate::shard::submitted::{Submitted, Ticket};
 use crate::shard::transactions::run::Run;
@@ -67,6 +68,7 @@ pub(crate) struct Envelope {
     pub(crate) place: Option<Place>,
     /// The local lock that the command takes when it is done.
     pub(crate) acquires: Option<Arc<LockRequest>>,
+    pub(crate) runs: Runs,
     /// How often the command has yielded.
     pub(crate) yields: u8,
     /// The command's last preparation, once that has run.
@@ -100,6 +102,7 @@ impl Envelope {
             pipeline: None,
             place: None,
             acquires: None,
+            runs: Runs::default(),
             yields: 0,
             preparation: None,
             boundary: None,

@@ -24,6 +24,7 @@ mod quiescence;
 pub(crate) mod read_index;
 mod reads;
 mod report;
+mod runs;
 pub(crate) mod scheduler;
 mod sealing;
 pub(crate) mod sleep;

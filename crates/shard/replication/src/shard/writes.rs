@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_kv::{ShardHead, Space, Transaction, View, describe};
+use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::v1::Cause;
@@ -58,21 +59,24 @@ impl Shard {
         command: impl Into<Arc<Command>>,
         deadline: Instant,
     ) -> CommandResult {
-        self.execute_holding(command.into(), deadline, ()).await
+        self.execute_holding(command.into(), None, deadline, ())
+            .await
     }
 
     /// Like [`Shard::execute`], with the same errors. Drops `permit` as soon as the command waits
-    /// for a lock.
+    /// for a lock. `seed` is that of an earlier run outside the executor, if there was one.
     pub async fn execute_holding<P>(
         &self,
         command: Arc<Command>,
+        seed: Option<Seed>,
         deadline: Instant,
         permit: P,
     ) -> CommandResult {
-        let result = self
-            .submit(command, deadline, None)?
-            .outcome_holding(permit)
-            .await;
+        let (mut envelope, submitted) = Envelope::new(self.id, command, deadline);
+        envelope.runs.seed = seed;
+        self.enqueue(envelope)?;
+
+        let result = submitted.outcome_holding(permit).await;
         result.map_err(|failure| self.name_leader(failure))
     }
 

@@ -158,6 +158,7 @@ impl<'a> Shards<'a> {
     ) -> mlua::Result<(Value, Value, Value)> {
         let trace = Trace::begin();
         let mut transaction = self.memory.begin();
+        transaction.set_seed(self.platform.simulated_seed());
         let allow_any_key = |_: &[u8]| Ok(());
         // A test file has no version, and its lines reach the report through the trace.
         let log = CallLog::new((file, 0), "test", None, false);

@@ -14,7 +14,7 @@ use crate::{Context, Error, Reply, Result, fail, request};
 /// `XADD key [NOMKSTREAM] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value
 /// [field value ...]`
 pub(crate) fn xadd(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
-    let command = XAdd::parse(arguments, context.now_ms())?;
+    let command = XAdd::parse(arguments, context.request_time_ms())?;
     let mut stream = Stream::open(context, &arguments[1])?;
     if command.must_exist && !stream.exists() {
         return Ok(Reply::Null);

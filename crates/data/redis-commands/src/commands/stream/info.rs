@@ -66,7 +66,9 @@ pub(crate) fn consumers(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> R
     let mut records = Vec::new();
     for consumer in stream.consumers(context, group)? {
         let pending_count = stream.count(context, Region::pending_of(group, &consumer.name))?;
-        let idle_ms = context.now_ms().saturating_sub(consumer.seen_at_ms);
+        let idle_ms = context
+            .request_time_ms()
+            .saturating_sub(consumer.seen_at_ms);
         records.push(Reply::record(vec![
             ("name", consumer.name.into()),
             ("pending", pending_count.into()),

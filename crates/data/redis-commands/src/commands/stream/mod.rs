@@ -356,7 +356,7 @@ impl Stream {
             return Ok(false);
         }
 
-        let now_ms = context.now_ms();
+        let now_ms = context.request_time_ms();
         self.tree.put(context, &key, &now_ms.to_be_bytes())?;
         Ok(true)
     }
@@ -380,7 +380,7 @@ impl Stream {
         precision_ms: u64,
     ) -> Result<()> {
         let key = Region::consumers(group).key(consumer);
-        let now_ms = context.now_ms();
+        let now_ms = context.request_time_ms();
 
         if let Some(mut stored) = self.tree.get(context, &key)? {
             let seen_at_ms = stored.get_u64();

@@ -149,7 +149,7 @@ fn list_pending(
         None => Region::pending(group),
     };
     let ranks = stream.ranks_between(context, region, filter.first, filter.last)?;
-    let now_ms = context.now_ms();
+    let now_ms = context.request_time_ms();
 
     // The ranks cannot be cut to the count in advance, since IDLE may skip any number of them.
     let mut found = Vec::new();
@@ -244,7 +244,7 @@ impl<'a> Claim<'a> {
 /// [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID last-id]`
 pub(crate) fn xclaim(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let key = &arguments[1];
-    let now_ms = context.now_ms();
+    let now_ms = context.request_time_ms();
 
     // A missing group is reported before malformed arguments.
     let mut stream = Stream::open(context, key)?;
@@ -354,7 +354,7 @@ fn past_time_or_now(time_ms: i64, now_ms: u64) -> u64 {
 /// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`
 pub(crate) fn xautoclaim(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Reply> {
     let key = &arguments[1];
-    let now_ms = context.now_ms();
+    let now_ms = context.request_time_ms();
     let XAutoClaim {
         claim,
         first,

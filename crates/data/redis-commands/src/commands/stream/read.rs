@@ -290,7 +290,7 @@ fn deliver_again(
 
         // An entry that is gone is listed and stays pending, but does not count as delivered.
         if fields.is_some() {
-            pending.delivered_at_ms = context.now_ms();
+            pending.delivered_at_ms = context.request_time_ms();
             pending.delivery_count += 1;
             stream.put_pending(context, reader.group, &pending)?;
         }
@@ -323,7 +323,7 @@ fn deliver_new(
         if options.needs_acknowledgement {
             let pending = PendingEntry {
                 id,
-                delivered_at_ms: context.now_ms(),
+                delivered_at_ms: context.request_time_ms(),
                 delivery_count: 1,
                 consumer: reader.consumer.clone(),
             };

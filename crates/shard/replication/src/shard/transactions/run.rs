@@ -195,6 +195,7 @@ impl OpenTransaction {
         let (mut envelope, submitted) =
             Envelope::new(home.id, client.command.clone(), client.deadline);
         envelope.run = Some(run.clone());
+        envelope.runs = client.runs;
         envelope.span = client.span.clone();
         envelope.on_behalf_of = client.on_behalf_of.clone();
         envelope.place = Some(handover.guard.place);

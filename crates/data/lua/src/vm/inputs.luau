@@ -1,0 +1,72 @@
+-- Runs once in each new virtual machine. It makes Luau's own functions take their random numbers and their time from the running
+-- request, so that each run of a request gets the same ones. `inputs.rs` has the other side.
+
+local globals, block, fill, cursor, now, fixed_now = ...
+
+local select, type, floor, read_double = select, type, math.floor, buffer.readf64
+local read_word, write_word = buffer.readu32, buffer.writeu32
+local random, randomseed = math.random, math.randomseed
+local time, date, clock = os.time, os.date, os.clock
+
+local DOUBLE_BYTES = 8
+local BLOCK_BYTES = buffer.len(block)
+-- Luau's own function takes all whole numbers up to this size as they are.
+local BOUND_MAX = 2 ^ 31 - 1
+
+-- The positions of the two words in `cursor`, which `inputs.rs` sets to 0 for each request. The first counts the bytes at the start of
+-- `block` that are still unused. The second is 1 once the call has chosen a seed, and gets the sequence of Luau's own generator.
+local UNUSED_BYTES, HAS_OWN_SEED = 0, 4
+
+-- Returns a number that is at least 0, and less than 1.
+local function next_fraction()
+    local unused_bytes = read_word(cursor, UNUSED_BYTES)
+    if unused_bytes == 0 then
+        fill(block)
+        unused_bytes = BLOCK_BYTES
+    end
+    unused_bytes -= DOUBLE_BYTES
+    write_word(cursor, UNUSED_BYTES, unused_bytes)
+    return read_double(block, unused_bytes)
+end
+
+local function is_plain(bound)
+    return type(bound) == "number" and bound == floor(bound) and -BOUND_MAX <= bound and bound <= BOUND_MAX
+end
+
+function globals.math.random(...)
+    if read_word(cursor, HAS_OWN_SEED) ~= 0 then
+        return random(...)
+    end
+    local count = select("#", ...)
+    if count == 0 then
+        return next_fraction()
+    end
+
+    local low, high = ...
+    if count == 1 then
+        low, high = 1, low
+    end
+    if count > 2 or not is_plain(low) or not is_plain(high) or low > high then
+        -- Luau's own function raises the errors, and converts strings and fractions.
+        random(...)
+        low, high = random(low, low), random(high, high)
+    end
+    return low + floor(next_fraction() * (high - low + 1))
+end
+
+function globals.math.randomseed(seed)
+    randomseed(seed)
+    write_word(cursor, HAS_OWN_SEED, 1)
+end
+
+function globals.os.time(moment)
+    return if moment == nil then now() else time(moment)
+end
+
+function globals.os.date(format, seconds)
+    return date(format, if seconds == nil then now() else seconds)
+end
+
+function globals.os.clock()
+    return fixed_now() or clock()
+end
