@@ -2,19 +2,22 @@
 //! process of its own.
 #![allow(clippy::unwrap_used)]
 
-use std::process::Command;
+use std::process::{Command, Output};
 
 use cirrus_tests::tier::size;
+
+fn simulate(scenario: &str, seed: impl ToString) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_cirrus-simulate"))
+        .args(["--timing", scenario, "--seed", &seed.to_string()])
+        .output()
+        .unwrap()
+}
 
 /// Runs a scenario with a few seeds. They are always the same: any bound is exceeded if the votes
 /// are split often enough.
 fn holds(scenario: &str) {
     for seed in 1..=size(2, 10) {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_cirrus-simulate"));
-        let output = command
-            .args(["--timing", scenario, "--seed", &seed.to_string()])
-            .output()
-            .unwrap();
+        let output = simulate(scenario, seed);
         let trace = String::from_utf8_lossy(&output.stdout);
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(
@@ -237,4 +240,32 @@ fn the_scrub_finds_damage_that_nobody_reads() {
 #[test]
 fn a_shard_without_an_intact_replica_serves_what_is_readable_and_warns() {
     holds("all-damaged");
+}
+
+#[test]
+fn random_procedures_give_the_same_answers_on_one_shard_and_on_eight() {
+    holds("same-answers");
+}
+
+#[test]
+fn the_comparison_of_one_shard_with_eight_notices_other_seeds() {
+    let output = simulate("other-seeds", 1);
+    let trace = String::from_utf8_lossy(&output.stdout);
+    assert!(!output.status.success(), "{trace}");
+    assert!(trace.contains("the answers to request"), "{trace}");
+}
+
+#[test]
+fn calls_across_shards_settle_and_see_no_stamp_from_their_future() {
+    holds("time-across-shards");
+}
+
+#[test]
+fn values_across_shards_expire_by_the_clock_of_their_own() {
+    holds("expiry-across-shards");
+}
+
+#[test]
+fn a_call_across_shards_finishes_beyond_its_budget_and_pays_for_all_runs() {
+    holds("budget-across-shards");
 }

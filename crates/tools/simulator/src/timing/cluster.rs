@@ -89,14 +89,15 @@ impl Cluster {
     }
 
     /// Starts nodes that are off. Waits until all nodes are ready, and three of them lead data
-    /// shards.
+    /// shards, if there are that many.
     pub(super) fn start_again(&mut self, ids: &[usize]) -> Result<()> {
         self.switch_on(ids)?;
         let has_settled = |cluster: &Cluster| {
             let leaders: BTreeSet<usize> = (1..=cluster.shard_count)
                 .filter_map(|shard_id| cluster.leader_of(shard_id).ok())
                 .collect();
-            leaders.len() >= 3 && cluster.ids().all(|id| cluster.not_ready(id).is_none())
+            let leaders_min = cluster.shard_count.min(3) as usize;
+            leaders.len() >= leaders_min && cluster.ids().all(|id| cluster.not_ready(id).is_none())
         };
         self.within(
             PATIENCE,

@@ -4,6 +4,7 @@
 //! Real processes cannot show these, since their times depend on what else the machine is doing.
 //! Here, a disk operation and a message each take up to 20 ms, and computing takes no time.
 
+mod across_shards;
 mod backstop;
 mod cluster;
 mod contention;
@@ -14,6 +15,7 @@ mod networks;
 mod overload;
 mod planned_changes;
 mod readiness;
+mod same_answers;
 mod slow_elections;
 mod slow_nodes;
 
@@ -28,6 +30,7 @@ use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::workload::{Access, Mix, Running, Workload};
 
 use self::cluster::{Cluster, NODES};
+use self::same_answers::Seeds;
 use self::slow_nodes::Sickness;
 use crate::host::Settings;
 use crate::observer::Observer;
@@ -142,6 +145,16 @@ pub(crate) enum Scenario {
     OverloadOfOurClient,
     /// One user floods a shard, which others use, too.
     Flood,
+    /// Random procedures run on one shard and on eight, with the same seeds.
+    SameAnswers,
+    /// The same with different seeds. This must fail.
+    OtherSeeds,
+    /// Calls across shards make keys from the time and from busy values, while clocks differ.
+    TimeAcrossShards,
+    /// Calls across shards set and read expiries, while one shard's clock is minutes ahead.
+    ExpiryAcrossShards,
+    /// Each run of a call across shards takes more than its library's budget.
+    BudgetAcrossShards,
 }
 
 impl Scenario {
@@ -150,6 +163,9 @@ impl Scenario {
         let mut settings = Settings::defaults();
         if matches!(self, Scenario::BrokenLinks | Scenario::SlowDisksAsleep) {
             settings.nodes = 5;
+        }
+        if matches!(self, Scenario::SameAnswers | Scenario::OtherSeeds) {
+            settings.shards = 1;
         }
         if matches!(
             self,
@@ -228,6 +244,11 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::OverloadOfTransfers => overload::run(cluster, overload::Request::Transfer),
             Scenario::OverloadOfOurClient => overload::through_our_client(cluster),
             Scenario::Flood => overload::flood(cluster),
+            Scenario::SameAnswers => same_answers::run(cluster, seed, Seeds::Same, observer),
+            Scenario::OtherSeeds => same_answers::run(cluster, seed, Seeds::Other, observer),
+            Scenario::TimeAcrossShards => across_shards::time_goes_forwards(cluster),
+            Scenario::ExpiryAcrossShards => across_shards::expiry_after_a_jump(cluster),
+            Scenario::BudgetAcrossShards => across_shards::budget(cluster),
         }
     });
     Outcome {

@@ -1,0 +1,70 @@
+-- Fails if the time is earlier than that of the user's last stamp, and leaves a new one.
+function stamp(user)
+    local key = "{" .. user .. "}stamp"
+    local last = tonumber(kv.get(key) or 0)
+    assert(now() >= last, `the time is {now()}, but {user} has the stamp {last}`)
+    kv.put(key, now())
+    return now()
+end
+
+-- Stamps a chain of users, each of whom names the next.
+function follow(home, link)
+    while link do
+        stamp(link)
+        link = kv.get(link)
+    end
+    return stamp(home)
+end
+
+-- Uses keys that are made from the time, and finds a busy user only once it has them.
+function count(home, slots)
+    for copy = 1, 3 do
+        kv.incr(`count/{now()}/{copy}`)
+    end
+    local busy_user = kv.get(`slot/{now() % tonumber(slots)}`)
+    if busy_user then
+        stamp(busy_user)
+    end
+    return stamp(home)
+end
+
+function fill_slots(_, slots, busy_user)
+    for slot = 0, tonumber(slots) - 1 do
+        kv.put(`slot/{slot}`, busy_user)
+    end
+    return slots
+end
+
+function move_pointer(home)
+    kv.put("{" .. home .. "}pointer", uuid())
+    return stamp(home)
+end
+
+-- Uses keys that another call keeps changing, in this call's own shard.
+function chase(home)
+    local pointer = kv.get("{" .. home .. "}pointer")
+    for copy = 1, 8 do
+        kv.incr(`{pointer}/{copy}`)
+    end
+    return stamp(home)
+end
+
+function time()
+    return now()
+end
+
+function put_expiring(_, key, ttl_ms)
+    return kv.put(key, "value", { ttl_ms = tonumber(ttl_ms) })
+end
+
+function time_left(_, key)
+    return kv.ttl(key) or 0
+end
+
+-- Takes processor time in each of its runs.
+function work(_, other, milliseconds)
+    local began = os.clock()
+    while os.clock() - began < tonumber(milliseconds) / 1000 do
+    end
+    return kv.incr(other)
+end
