@@ -8,6 +8,9 @@ tests:
       - { series: 'cirrus_shard_missing_replicas{job="cirrus"}', values: 0x9 1x20 }
       - { series: 'cirrus_moves_paused{job="cirrus"}', values: 0x9 1x20 }
       - { series: 'cirrus_quarantine_incidents{job="cirrus"}', values: 0x9 1x20 }
+      - { series: 'cirrus_message_queues_blocked{job="cirrus"}', values: 0x9 1x20 }
+      - { series: 'cirrus_timers_stuck{job="cirrus",state="failed"}', values: 0x9 1x20 }
+      - { series: 'cirrus_timer_pauses{job="cirrus"}', values: 0x9 1x20 }
       - { series: 'cirrus_replica_lag_entries{job="cirrus"}', values: 900x9 20000x20 }
       - { series: 'cirrus_oldest_lock_seconds{job="cirrus"}', values: 1x9 40x20 }
       - { series: 'cirrus_disk_free_bytes{job="cirrus"}', values: 21x9 19x20 }
@@ -31,6 +34,9 @@ tests:
           - { labels: '{alertname="CirrusReplicaMissing"}', value: 1 }
           - { labels: '{alertname="CirrusMovesPaused"}', value: 1 }
           - { labels: '{alertname="CirrusCodeQuarantined"}', value: 1 }
+          - { labels: '{alertname="CirrusMessagesBlocked"}', value: 1 }
+          - { labels: '{alertname="CirrusTimersFailed"}', value: 1 }
+          - { labels: '{alertname="CirrusTimersPaused"}', value: 1 }
           - { labels: '{alertname="CirrusReplicaBehind"}', value: 1 }
           - { labels: '{alertname="CirrusLockOld"}', value: 1 }
           - { labels: '{alertname="CirrusDiskFilling"}', value: 1 }

@@ -32,6 +32,24 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Lua or SQL has crashed or stalled a node, and is refused. `cirrus status` shows whose it is."
+      - alert: CirrusMessagesBlocked
+        expr: sum by (job) (cirrus_message_queues_blocked) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Messages wait behind one that keeps failing. `cirrus status` says what to do."
+      - alert: CirrusTimersFailed
+        expr: sum by (job) (cirrus_timers_stuck{state="failed"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Timers or messages have failed for good. See `cirrus proc timers show --state failed`."
+      - alert: CirrusTimersPaused
+        expr: max by (job) (cirrus_timer_pauses) > 0 or sum by (job) (cirrus_timers_stuck{state="paused"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Timers and messages are paused. `cirrus status` says how to resume them."
       - alert: CirrusReplicaBehind
         expr: max by (job, shard) (cirrus_replica_lag_entries) > 10000
         for: 5m

@@ -60,3 +60,24 @@ function receive(user, value, sender)
         mail(user, sender, 1, value.hops - 1)
     end
 end
+
+--- Sends messages that an operator is going to drop. If `blocked`, the first one always fails, and the others wait behind it. The user
+--- must not be one of those above.
+---@procedure doom
+---@param count integer
+---@param blocked integer
+function doom(user, count, blocked)
+    for number = 1, count do
+        send(user, "post.doomed", { fails = blocked == 1 and number == 1 })
+    end
+    return true
+end
+
+---@procedure doomed
+---@on message
+function doomed(user, value)
+    if value.fails then
+        error("FAILED_PRECONDITION", "blocked")
+    end
+    kv.incr(of(user, "delivered"))
+end

@@ -7,6 +7,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::timer_line::TimerLine;
+
 pub(crate) const FORMAT: u32 = 1;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -61,6 +63,8 @@ pub(crate) enum Line {
         concurrency: u32,
         cpu_percent: u32,
     },
+    Timer(Box<TimerLine>),
+    Message(Box<TimerLine>),
     Schedule {
         name: String,
         procedure: String,

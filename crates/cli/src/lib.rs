@@ -31,6 +31,7 @@ mod scheduling;
 mod schema_directory;
 mod sqlite_file;
 mod target;
+mod timer_line;
 mod version;
 
 use std::process::ExitCode;

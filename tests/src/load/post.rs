@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 use cirrus_client::Client;
-use cirrus_proto::v1::{ListTimersRequest, ScanRequest};
+use cirrus_proto::v1::{ChangeMatchingTimersRequest, ListTimersRequest, ScanRequest, TimerAction};
 use futures::TryStreamExt as _;
 
 use crate::node_client::call_request;
@@ -40,6 +40,42 @@ pub async fn mail(client: &Client, (from, to): (&str, &str), count: u64, hops: u
         &[to, &count.to_string(), &hops.to_string()],
     );
     Ok(client.raw().send(request).await.map(drop)?)
+}
+
+/// What keeps messages that are going to be dropped from being delivered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// The first of them always fails.
+    FirstMessage,
+    /// The caller has paused them.
+    Pause,
+}
+
+/// Sends messages that are going to be dropped. The user's name must not be one from [`user`].
+pub async fn doom(client: &Client, user: &str, count: u64, obstacle: Obstacle) -> Result<()> {
+    let blocked = match obstacle {
+        Obstacle::FirstMessage => "1",
+        Obstacle::Pause => "0",
+    };
+    let request = call_request("post.doom", user, &[&count.to_string(), blocked]);
+    Ok(client.raw().send(request).await.map(drop)?)
+}
+
+/// Returns the job that drops the messages from [`doom`]: those of one user, or all if `user` is
+/// empty.
+pub fn drop_doomed(user: &str) -> ChangeMatchingTimersRequest {
+    ChangeMatchingTimersRequest {
+        job_id: user.to_owned(),
+        action: TimerAction::Drop.into(),
+        user: user.to_owned().into(),
+        procedure: "post.doomed".to_owned(),
+        ..ChangeMatchingTimersRequest::default()
+    }
+}
+
+/// Whether any of a user's messages from [`doom`] was delivered.
+pub async fn has_delivered_doomed(client: &Client, user: &str) -> Result<bool> {
+    Ok(client.get(format!("{{{user}}}.delivered")).await?.is_some())
 }
 
 /// Checks that nothing waits, and that everything has taken effect once. Returns the numbers of

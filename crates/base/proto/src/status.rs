@@ -157,5 +157,20 @@ fn details_to_json(details: &NodeDetails) -> Value {
         "damaged_shards": details.damaged_shards,
         "foreign_node": details.foreign_node,
         "new_replica_problem": details.new_replica_problem,
+        "timers": timers_to_json(&details.timers.unwrap_or_default()),
+    })
+}
+
+fn timers_to_json(timers: &crate::v1::TimerHealth) -> Value {
+    json!({
+        "failed": timers.failed,
+        "failing": timers.failing,
+        "set_aside_by_restore": timers.set_aside_by_restore,
+        "blocked_queues": timers.blocked_queues,
+        "blocked_messages": timers.blocked_messages,
+        "is_incomplete": timers.is_incomplete,
+        "pauses": timers.pauses,
+        "is_all_paused": timers.is_all_paused,
+        "slow_jobs": timers.slow_jobs,
     })
 }

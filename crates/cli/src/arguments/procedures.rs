@@ -136,8 +136,8 @@ pub(crate) enum ProcedureCommand {
         /// The schedule's name, as shown by `proc schedules`.
         name: String,
     },
-    /// List, retry or drop the timers that have not run yet, and the messages that have not been
-    /// delivered.
+    /// List, retry, drop or pause the timers that have not run yet, and the messages that have not
+    /// been delivered.
     Timers(TimerArguments),
     /// Call a function and print its result: a string as it is, anything else as JSON.
     Call(CallArguments),
@@ -243,9 +243,12 @@ pub(crate) struct TimerArguments {
     /// What to do with those that the options select.
     #[arg(value_enum, value_name = "ACTION", default_value_t = TimerVerb::List)]
     pub(crate) verb: TimerVerb,
-    /// Only those that this user has set or sent.
+    /// Only those that this user has set or sent. A pause also covers the messages to this user.
     #[arg(long)]
     pub(crate) user: Option<OsString>,
+    /// Only messages to this user.
+    #[arg(long, value_name = "USER", conflicts_with = "name")]
+    pub(crate) to: Option<OsString>,
     /// Only timers with this name.
     #[arg(long)]
     pub(crate) name: Option<OsString>,
@@ -255,23 +258,37 @@ pub(crate) struct TimerArguments {
     /// Only those in this state.
     #[arg(long, value_enum)]
     pub(crate) state: Option<TimerStateName>,
-    /// Drop all timers and messages of all users.
-    #[arg(long, conflicts_with_all = ["user", "name", "procedure", "state"])]
+    /// Drop, pause or resume all timers and messages of all users.
+    #[arg(long, conflicts_with_all = ["user", "to", "name", "procedure", "state"])]
     pub(crate) all: bool,
-    /// Only the first N. [default: 100 in a list, and otherwise all]
+    /// Only the first N. [default: 100 for list, 10 for show, and otherwise all]
     #[arg(long, value_name = "N")]
     pub(crate) limit: Option<usize>,
+    /// The name of the pause to begin or to end. [default: all, user:USER or procedure:LIBRARY]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) pause: Option<String>,
+    /// Why they are paused, for other operators.
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) reason: Option<String>,
 }
 
 /// What `proc timers` does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum TimerVerb {
-    /// Show them.
+    /// Print a line for each.
     List,
+    /// Print each one whole, with its value and its last error.
+    Show,
     /// Forget their failures, and run them as soon as they are due.
     Retry,
-    /// Delete them.
+    /// Delete them. None of them runs in the meantime.
     Drop,
+    /// Keep them, and later ones like them, from running.
+    Pause,
+    /// End a pause.
+    Resume,
+    /// List the pauses.
+    Pauses,
 }
 
 /// The state of a timer or a message.

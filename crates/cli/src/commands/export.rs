@@ -9,10 +9,11 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use cirrus_client::json::{pair_to_json, to_json};
 use cirrus_client::v1::{
-    KeyValuePair, Library, MissedTicks, ScanRequest, Schedule, SqlDatabase, SqlDatabaseInfo,
-    SqlExportRequest, SqlListRequest, SqlSchema, SqlWithdrawnVersion, ValueType,
+    KeyValuePair, Library, ListTimersRequest, MissedTicks, ScanRequest, Schedule, SqlDatabase,
+    SqlDatabaseInfo, SqlExportRequest, SqlListRequest, SqlSchema, SqlWithdrawnVersion, ValueType,
 };
 use cirrus_client::{Client, ClientError, Reason};
+use cirrus_proto::feature_level;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -23,9 +24,11 @@ use crate::export_format::{FORMAT, Line, Migration, Pin, Text};
 use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
 use crate::output;
+use crate::timer_line::TimerLine;
 
 const DATABASES_AT_ONCE: usize = 4;
 const KEYS_AT_ONCE: usize = 8;
+const TIMERS_PER_PAGE: u32 = 1000;
 const LINES_PER_PROGRESS_UPDATE: u64 = 256;
 
 struct Export {
@@ -53,16 +56,21 @@ pub(super) async fn run(global: &Global) -> Outcome {
         spinner,
     };
 
-    let cluster_id = export.client.admin().status().await?.cluster_id;
+    let status = export.client.admin().status().await?;
+    let at_ms = now_ms();
     export.write(&Line::Begin {
         format: FORMAT,
-        cluster_id,
-        at_ms: now_ms(),
+        cluster_id: status.cluster_id,
+        at_ms,
     })?;
     export.schemas().await?;
     export.libraries().await?;
     export.keys().await?;
     export.databases().await?;
+    // An older cluster has no timers, and cannot list them.
+    if status.feature_level >= feature_level::TRANSACTIONS {
+        export.timers(at_ms).await?;
+    }
     // Schedules come last, so that they do not run on half of the data.
     export.schedules().await?;
     export.write(&Line::End {})?;
@@ -189,6 +197,46 @@ impl Export {
                 info.migration
             ));
         }
+    }
+
+    /// Writes the timers and the undelivered messages, those of each queue in their order.
+    async fn timers(&mut self, exported_at_ms: u64) -> Result<(), CommandError> {
+        let mut request = ListTimersRequest {
+            page_size: TIMERS_PER_PAGE,
+            with_values: true,
+            ..ListTimersRequest::default()
+        };
+        let mut unreadable_count = 0_u64;
+        let mut unpaused_count = 0_u64;
+        loop {
+            let page = self.client.admin().list_timers(request.clone()).await?;
+            for timer in page.timers {
+                unpaused_count += u64::from(timer.pause.is_empty());
+                match TimerLine::line_of(timer, exported_at_ms) {
+                    Some(line) => self.write(&line)?,
+                    None => unreadable_count += 1,
+                }
+            }
+
+            request.page_token = page.next_page_token;
+            if request.page_token.is_empty() {
+                break;
+            }
+        }
+
+        if unreadable_count > 0 {
+            output::explain(format!(
+                "{unreadable_count} timers and messages are left out, since you may not read their \
+                 users' data"
+            ));
+        }
+        if unpaused_count > 0 {
+            output::explain(
+                "timers and messages were not paused. If one has run during the export, both it \
+                 and its writes may be missing: see `cirrus proc timers pause --all`",
+            );
+        }
+        Ok(())
     }
 
     async fn schedules(&mut self) -> Result<(), CommandError> {

@@ -14,7 +14,7 @@
 //! | `backstop` | [`Backstop`] | restarts a node whose users' code has crashed |
 //! | `status`, `verification` | [`LocalStatus`], [`Surveyor`], [`Verifier`] | report on nodes; compare replicas |
 //! | `definitions`, `rollouts` | [`Definitions`], [`ScheduleRunner`], [`Rollouts`] | libraries, schedules and schemas |
-//! | `timers` | [`Timers`], [`TimerRunner`] | timers and messages |
+//! | `timers` | [`Timers`], [`TimerRunner`], [`TimerUpkeep`], [`TimerMonitor`] | timers and messages |
 //! | `replicas`, `catalog_watcher` | the sweeps, [`CatalogWatcher`] | create, clean and remove this node's replicas |
 //! | `planning` | | pure functions that choose moves and splits |
 //!
@@ -78,5 +78,7 @@ pub use status::metrics::StatusMetrics;
 pub use status::survey::{Survey, Surveyor};
 pub use status::{LocalStatus, ReportedConfig};
 pub use timers::Timers;
+pub use timers::controls::TimerUpkeep;
+pub use timers::monitor::TimerMonitor;
 pub use timers::runner::TimerRunner;
 pub use verification::Verifier;

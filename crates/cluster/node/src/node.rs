@@ -8,7 +8,7 @@ use cirrus_control_plane::{
     LayoutEditor, LeftoverSweep, LocalStatus, Membership, Placement, Planner, QuarantineFile,
     Reconciler, Reconciliation, Recovery, RecoveryPeers, Registrar, ReplicaCreator, ReplicaRemoval,
     RestoreLock, RolloutRunner, Rollouts, ScheduleRunner, SplitReasons, StatusMetrics, Surveyor,
-    TimerRunner, Timers, TrendSampler, Trends, Verifier,
+    TimerMonitor, TimerRunner, TimerUpkeep, Timers, TrendSampler, Trends, Verifier,
 };
 use cirrus_evaluator::Evaluators;
 use cirrus_history::{
@@ -116,11 +116,13 @@ impl ClusterNode {
             &replication,
         );
         let split_reasons = SplitReasons::new(&cluster, &router, &replication);
+        let timer_monitor = TimerMonitor::new(&cluster, &replication);
         let health_sources: Vec<Arc<dyn HealthSource>> = vec![
             security.state().clone(),
             archivers.clone(),
             creator.clone(),
             trends.clone(),
+            timer_monitor.clone(),
         ];
         let status = LocalStatus::new(
             config.reported(),
@@ -226,6 +228,8 @@ impl ClusterNode {
         tasks.start(ScheduleRunner::new(&cluster, &router, &replication));
         tasks.start(RolloutRunner::new(&router, &databases, &replication));
         tasks.start(TimerRunner::new(&cluster, &router, &replication));
+        tasks.start(TimerUpkeep::new(&timers));
+        timer_monitor.start(&tasks);
         tasks.start(BackupSupervisor::new(
             &cluster, &router, &reader, &archivers, &backups,
         ));
@@ -344,7 +348,7 @@ impl ClusterNode {
         &self.calls
     }
 
-    /// Returns the part that lists, retries and drops timers and messages.
+    /// Returns the part that lists, retries, drops, pauses and imports timers and messages.
     #[inline]
     pub fn timers(&self) -> &Arc<Timers> {
         &self.timers

@@ -51,7 +51,6 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
         Some(Kind::SweepExpired(request)) => {
             reply::Kind::Sweep(sweep::sweep(request, transaction)?)
         }
-        Some(Kind::AdvanceTimers(_)) => reply::Kind::Done(timers::advance(transaction)?),
         Some(Kind::ChangeTimers(command)) => {
             reply::Kind::Sweep(change_timers(command, transaction)?)
         }
@@ -79,6 +78,9 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
             | Kind::DeleteSchedule(_)
             | Kind::RunSchedule(_)
             | Kind::RunTimer(_)
+            | Kind::AdvanceTimers(_)
+            | Kind::ImportTimers(_)
+            | Kind::ControlTimers(_)
             | Kind::SetLibraryLimits(_)
             | Kind::SqlExecute(_)
             | Kind::SqlRemove(_)

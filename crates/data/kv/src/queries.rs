@@ -87,6 +87,7 @@ pub fn describe_query(query: &Query) -> QueryDescription<'_> {
             | Kind::GetLibrary(_)
             | Kind::ListLibraryVersions(_)
             | Kind::ListSchedules(_)
+            | Kind::TimerPauses(_)
             | Kind::SqlGetSchema(_)
             | Kind::SqlListSchemas(_)
             | Kind::SqlGetSphivedbSettings(_),

@@ -3,9 +3,11 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use cirrus_kv::tables::{owner_of, slot_of};
-use cirrus_kv::timers::{self, DueScan, HandlerCall, Timer};
+use cirrus_kv::timers::{self, DueScan, HandlerCall, Holds, Timer};
 use cirrus_kv::{MemoryShard, effect, restoring};
 use cirrus_proto::internal::v1::{OwnSlots, ShardTimers, Table, TimerOutcome};
 use cirrus_proto::limits::Limits;
@@ -49,8 +51,9 @@ impl Shard {
     fn due_at(&mut self, now_ms: u64) -> Vec<Timer> {
         self.memory.head.clock_ms = now_ms;
         self.memory.run(|tx| {
-            timers::advance(tx).unwrap();
-            let mut scan = DueScan::begin(tx.head());
+            let holds = Arc::new(Holds::default());
+            timers::advance(tx, &holds).unwrap();
+            let mut scan = DueScan::begin(tx.head(), &holds);
             let mut due = Vec::new();
             while let Some(scan) = scan.as_mut().filter(|scan| !scan.has_ended()) {
                 due.extend(

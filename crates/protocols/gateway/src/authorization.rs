@@ -145,6 +145,22 @@ impl Authorizer {
         policy.decide(caller, action, &resource).allowed
     }
 
+    /// Whether a caller whose request is allowed may also read a user's data, with which the answer
+    /// then includes more. If so, that is recorded as a read.
+    pub(crate) fn may_read_user(&self, caller: &Caller, user: &[u8]) -> bool {
+        if !self.is_checked(caller) {
+            return true;
+        }
+
+        let resource = Resource::User(user);
+        let policy = self.rights().policy();
+        let is_allowed = policy.decide(caller, Action::Read, &resource).allowed;
+        if is_allowed {
+            self.note(AuditLevel::Reads, caller, Action::Read.name(), resource);
+        }
+        is_allowed
+    }
+
     /// Authorizes a request against the latest rights, which it first fetches from the catalog's
     /// leader. This is for requests that no shard's leader checks again.
     pub(crate) async fn check_with_latest(

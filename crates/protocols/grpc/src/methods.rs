@@ -75,7 +75,9 @@ pub(super) fn all() -> HashMap<String, Method> {
             SetLibraryLimitsRequest, ListLibrariesRequest, ListLibraryVersionsRequest,
             GetLibraryRequest, DeleteLibraryRequest, CallRequest, ListRunningCallsRequest,
             KillCallRequest, ScheduleProcedureRequest, ListSchedulesRequest, DeleteScheduleRequest,
-            ListTimersRequest, ChangeTimersRequest, LintLibraryRequest, TestLibraryRequest,
+            ListTimersRequest, ChangeTimersRequest, ChangeMatchingTimersRequest,
+            PauseTimersRequest, ResumeTimersRequest, ListTimerPausesRequest, ImportTimersRequest,
+            LintLibraryRequest, TestLibraryRequest,
             // Sql
             SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlDescribeRequest,
             SqlListRequest, SqlPutSchemaRequest, SqlGetSchemaRequest, SqlListSchemasRequest,

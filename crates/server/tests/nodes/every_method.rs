@@ -45,6 +45,8 @@ const FOR_NO_SINGLE_USER: &str = "Sql/List,Access/GetAccess,Access/ChangeAccess,
      ListLibraries,Procedures/ListLibraryVersions,Procedures/GetLibrary,Procedures/DeleteLibrary,\
      Procedures/ListRunningCalls,Procedures/FollowLogs,Procedures/KillCall,Procedures/\
      ScheduleProcedure,Procedures/ListSchedules,Procedures/DeleteSchedule,Procedures/ListTimers,\
+     Procedures/ChangeMatchingTimers,Procedures/PauseTimers,Procedures/ResumeTimers,\
+     Procedures/ListTimerPauses,Procedures/ImportTimers,\
      Procedures/ChangeTimers,Procedures/LintLibrary,Procedures/TestLibrary,Security/\
      GetSecurityStatus,Security/InviteNode,Security/IssueCertificate,Security/RotateAuthority,\
      Security/RotateClusterKeys,Security/ForgetClusterKey,Security/EraseUsers,Sql/PutSchema,Sql/\

@@ -9,6 +9,7 @@
 //! | past events | `events` |
 //! | libraries and their versions | `libraries`, `library_changes` |
 //! | schedules | `schedules` |
+//! | pauses of timers, and the jobs that retry or drop them | `timer_controls` |
 //! | schemas of databases, SPHiveDB's settings | `schemas` |
 //! | roles, secrets, erasures | `security` |
 //!
@@ -30,6 +31,7 @@ mod schema_cache;
 pub mod schemas;
 mod security;
 mod terms;
+pub mod timer_controls;
 mod view;
 
 pub use backups::backups;

@@ -15,12 +15,14 @@ use cirrus_quarantine::Quarantine;
 use cirrus_replication::{Replication, Shard, StateView};
 use cirrus_sql::Schema;
 use cirrus_storage::ShardState;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::library_cache::{LibraryCache, Runnable};
 use super::reads::{Committed, Reads};
 use super::schema_cache::SchemaCache;
 use super::terms::{Called, Terms};
+use super::timer_controls::TimerControls;
 use super::{CATALOG_SHARD, schedules};
 
 /// Maximum time that a call or request waits for this node's catalog to catch up. While it waits,
@@ -42,8 +44,16 @@ pub struct CatalogHandle {
     membership: OnceLock<Membership>,
     libraries: LibraryCache,
     schemas: SchemaCache,
+    timer_controls: Mutex<Option<CachedTimerControls>>,
     /// Whether the cluster is known to be at the highest feature level that this program supports.
     has_newest_level: AtomicBool,
+}
+
+/// The pauses and jobs of timers, as they were last read.
+struct CachedTimerControls {
+    /// The index of the entry that the replica was to apply next.
+    applied_next: u64,
+    controls: Arc<TimerControls>,
 }
 
 /// What is known once the node belongs to a cluster.
@@ -93,6 +103,7 @@ impl CatalogHandle {
             membership: OnceLock::new(),
             libraries: LibraryCache::default(),
             schemas: SchemaCache::new(quarantine),
+            timer_controls: Mutex::new(None),
             has_newest_level: AtomicBool::new(false),
         }
     }
@@ -258,6 +269,29 @@ impl CatalogHandle {
             // schedule was read.
             let catalog_index = state.applied().log_id.map_or(0, |applied| applied.index);
             Ok((schedule, catalog_index))
+        })
+    }
+
+    /// Returns the pauses and jobs of timers. First blocks, for at most `wait`, until this node has
+    /// applied the catalog up to `index`. They are read again only after the catalog has changed.
+    pub fn timer_controls(
+        &self,
+        index: u64,
+        wait: Duration,
+    ) -> Result<Arc<TimerControls>, Failure> {
+        self.read_at_least(index, wait, |state, applied_next| {
+            if let Some(cached) = &*self.timer_controls.lock()
+                && cached.applied_next == applied_next
+            {
+                return Ok(cached.controls.clone());
+            }
+
+            let controls = Arc::new(TimerControls::read(&Committed(&StateView(state)))?);
+            *self.timer_controls.lock() = Some(CachedTimerControls {
+                applied_next,
+                controls: controls.clone(),
+            });
+            Ok(controls)
         })
     }
 

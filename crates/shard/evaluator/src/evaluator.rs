@@ -239,7 +239,6 @@ impl ShardEvaluator {
             | Kind::Batch(_)
             | Kind::Transact(_)
             | Kind::SweepExpired(_)
-            | Kind::AdvanceTimers(_)
             | Kind::ChangeTimers(_)
             | Kind::SplitShard(_)
             | Kind::Resolve(_)
@@ -259,6 +258,10 @@ impl ShardEvaluator {
             Kind::Redis(request) => {
                 reply::Kind::Redis(self.run_redis(command, request, transaction, thread)?)
             }
+
+            // Timers and messages, apart from their handlers.
+            Kind::AdvanceTimers(_) => timers::advance(self, transaction)?,
+            Kind::ImportTimers(import) => timers::import(self, import, transaction)?,
 
             // Databases.
             Kind::SqlExecute(execute) => self.sql.execute(execute, transaction)?,
@@ -302,6 +305,7 @@ impl ShardEvaluator {
             Kind::SetLibraryLimits(request) => library_changes::set_limits(request, transaction)?,
             Kind::ScheduleProcedure(request) => schedules::create(request, transaction)?,
             Kind::DeleteSchedule(request) => schedules::delete(request, transaction)?,
+            Kind::ControlTimers(request) => catalog::timer_controls::change(request, transaction)?,
             Kind::SqlPutSchema(request) => self.put_schema(request, transaction)?,
             Kind::SqlWithdrawSchema(request) => self.withdraw_schema(request, transaction)?,
             Kind::SqlChangeRollout(request) => rollouts::change(request, transaction)?,

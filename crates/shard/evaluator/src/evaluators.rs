@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use cirrus_catalog::timer_controls::TimerControls;
 use cirrus_catalog::{ANY_INDEX, CATALOG_SHARD, CatalogHandle, offers_dbfile, schemas};
 use cirrus_kv::Transaction;
 use cirrus_kv::sessions::{self, Admission};
@@ -153,6 +154,15 @@ impl Evaluators {
     /// Returns a watcher with which a cache learns that users were erased.
     pub fn erasures(&self) -> Erasures {
         Erasures::new(self.context.rights.keys())
+    }
+
+    /// Returns the pauses and jobs of timers, according to this node's catalog.
+    ///
+    /// # Errors
+    /// NOT_READY before the node has the catalog; INTERNAL if the stored data is unreadable.
+    pub fn timer_controls(&self) -> Result<Arc<TimerControls>, Failure> {
+        let catalog = &self.context.catalog;
+        catalog.timer_controls(ANY_INDEX, Duration::ZERO)
     }
 
     /// Returns the rights and keys that are in force.

@@ -1,4 +1,4 @@
-//! Stores the lines of an export in their order: definitions, keys and databases.
+//! Stores the lines of an export in their order: definitions, keys, databases and timers.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use cirrus_client::json::from_json;
 use cirrus_client::v1::{
     ActivateLibraryRequest, LibraryPin, MissedTicks, ScheduleProcedureRequest,
-    SetLibraryLimitsRequest, SqlMigration, SqlPutSchemaRequest, UploadLibraryRequest,
+    SetLibraryLimitsRequest, SqlMigration, SqlPutSchemaRequest, Timer, UploadLibraryRequest,
 };
 use cirrus_client::{Client, ClientError, Failure, Reason};
 
@@ -16,6 +16,7 @@ use super::collections::{Collection, Collections};
 use super::databases::{DatabaseFile, Databases};
 use super::keys::{Keys, Pair, is_refused};
 use super::source::{Content, Effect, Sink, Stored};
+use super::timers::Timers;
 use crate::export_format::{Line, Migration, Pin, Text};
 use crate::output::on_one_line;
 
@@ -30,6 +31,8 @@ pub(super) enum Item {
     Key(Pair),
     Collection(Collection),
     Database(DatabaseFile),
+    /// A timer or a message.
+    Timer(Box<Timer>),
     /// A schema, a library, a schedule, or SPHiveDB's settings.
     Definition(Line),
 }
@@ -40,6 +43,7 @@ enum RunKind {
     /// Strings and collections alternate all the time, so they share a run.
     Keys,
     Databases,
+    Timers,
     Definitions,
 }
 
@@ -48,6 +52,7 @@ impl Item {
         match self {
             Item::Key(_) | Item::Collection(_) => RunKind::Keys,
             Item::Database(_) => RunKind::Databases,
+            Item::Timer(_) => RunKind::Timers,
             Item::Definition(_) => RunKind::Definitions,
         }
     }
@@ -59,6 +64,7 @@ impl Content for Item {
             Item::Key(pair) => pair.bytes(),
             Item::Collection(collection) => collection.bytes(),
             Item::Database(database) => database.bytes(),
+            Item::Timer(timer) => timer.bytes(),
             Item::Definition(line) => serde_json::to_string(line).map_or(0, |text| text.len()),
         }
     }
@@ -68,6 +74,7 @@ impl Content for Item {
             Item::Key(pair) => pair.name(),
             Item::Collection(collection) => collection.name(),
             Item::Database(database) => database.name(),
+            Item::Timer(timer) => timer.name(),
             Item::Definition(line) => on_one_line(&definition_name(line)),
         }
     }
@@ -84,11 +91,12 @@ fn definition_name(line: &Line) -> String {
 }
 
 /// Passes each run of lines of one kind to that kind's sink.
-struct Everything<K, D, L, C> {
+struct Everything<K, D, L, C, T> {
     keys: K,
     databases: D,
     definitions: L,
     collections: C,
+    timers: T,
 }
 
 /// Returns the sink that stores items in a cluster.
@@ -101,6 +109,7 @@ pub(super) fn cluster_sink(client: Client, if_absent: bool) -> impl Sink<Item> {
             if_absent,
             libraries: RefCell::default(),
         },
+        timers: Timers::new(client.clone(), if_absent),
         collections: Collections { client, if_absent },
     }
 }
@@ -112,11 +121,12 @@ pub(super) fn dry_run_sink() -> impl Sink<Item> {
         databases: Checks,
         definitions: Checks,
         collections: Checks,
+        timers: Checks,
     }
 }
 
-impl<K: Sink<Pair>, D: Sink<DatabaseFile>, L: Sink<Line>, C: Sink<Collection>> Sink<Item>
-    for Everything<K, D, L, C>
+impl<K: Sink<Pair>, D: Sink<DatabaseFile>, L: Sink<Line>, C: Sink<Collection>, T: Sink<Timer>>
+    Sink<Item> for Everything<K, D, L, C, T>
 {
     async fn store(&self, entries: Vec<(u64, Item)>) -> Result<Stored, ClientError> {
         let mut stored = Stored::default();
@@ -126,6 +136,7 @@ impl<K: Sink<Pair>, D: Sink<DatabaseFile>, L: Sink<Line>, C: Sink<Collection>> S
             stored.add(self.databases.store(run.databases).await?);
             stored.add(self.definitions.store(run.definitions).await?);
             stored.add(self.collections.store(run.collections).await?);
+            stored.add(self.timers.store(run.timers).await?);
         }
         Ok(stored)
     }
@@ -138,6 +149,7 @@ struct Run {
     databases: Vec<(u64, DatabaseFile)>,
     definitions: Vec<(u64, Line)>,
     collections: Vec<(u64, Collection)>,
+    timers: Vec<(u64, Timer)>,
 }
 
 impl Run {
@@ -146,6 +158,7 @@ impl Run {
             Item::Key(pair) => self.keys.push((number, pair)),
             Item::Collection(collection) => self.collections.push((number, collection)),
             Item::Database(database) => self.databases.push((number, database)),
+            Item::Timer(timer) => self.timers.push((number, *timer)),
             Item::Definition(line) => self.definitions.push((number, line)),
         }
     }
@@ -288,6 +301,8 @@ async fn is_present(client: &Client, line: &Line) -> Result<bool, ClientError> {
         | Line::Begin { .. }
         | Line::Collection { .. }
         | Line::Database { .. }
+        | Line::Timer(_)
+        | Line::Message(_)
         | Line::End { .. } => Err(Failure::internal("this line cannot be looked up").into()),
     }
 }
@@ -393,9 +408,12 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
             };
             put_schedule(client, request).await
         }
-        Line::Begin { .. } | Line::Collection { .. } | Line::Database { .. } | Line::End { .. } => {
-            Err(Failure::internal("this line is no definition").into())
-        }
+        Line::Begin { .. }
+        | Line::Collection { .. }
+        | Line::Database { .. }
+        | Line::Timer(_)
+        | Line::Message(_)
+        | Line::End { .. } => Err(Failure::internal("this line is no definition").into()),
     }
 }
 

@@ -15,6 +15,7 @@ use super::everything::{Item, text_bytes};
 use super::keys::Pair;
 use super::lines::Lines;
 use super::source::{Entry, Progress, Source};
+use super::timers::Exports;
 use crate::collection_dump::Words;
 use crate::export_format::{FORMAT, Line, Text};
 
@@ -24,6 +25,7 @@ pub(super) struct JsonLines {
     in_array: bool,
     /// Whether an export has begun and has not ended yet.
     in_export: bool,
+    exports: Exports,
 }
 
 impl JsonLines {
@@ -36,7 +38,13 @@ impl JsonLines {
             lines,
             in_array: false,
             in_export: false,
+            exports: Exports::default(),
         }
+    }
+
+    /// Returns the exports whose timers it reads, now or later.
+    pub(super) fn exports(&self) -> Exports {
+        self.exports.clone()
     }
 
     /// Parses the text of a line. Returns `None` if the line only begins or ends an array or an
@@ -134,6 +142,12 @@ impl JsonLines {
                 expires_at_ms,
                 commands: commands.into_iter().map(command_words).collect(),
             }))),
+            Line::Timer(line) | Line::Message(line) => {
+                let timer = line.into_timer()?;
+                cirrus_kv::timers::check_imported(&timer).map_err(|failure| failure.message)?;
+                self.exports.note(&timer);
+                Ok(Some(Item::Timer(Box::new(timer))))
+            }
             definition => Ok(Some(Item::Definition(definition))),
         }
     }

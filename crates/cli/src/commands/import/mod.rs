@@ -27,6 +27,7 @@ mod run;
 mod source;
 mod summary;
 mod tab_separated;
+mod timers;
 mod tokyo_cabinet;
 mod windows;
 
@@ -55,7 +56,7 @@ pub(super) async fn run(global: &Global, command: ImportCommand) -> Outcome {
         }
         ImportCommand::Json { file, keys } => {
             let source = JsonLines::open(&file).map_err(CommandError::local)?;
-            store_items(global, source, keys).await
+            import_json(global, source, keys).await
         }
         ImportCommand::Redis { keys, .. } if keys.options.skip > 0 => Err(CommandError::local(
             "--skip: Redis lists its keys in no fixed order; repeat the import from the start",
@@ -88,6 +89,16 @@ pub(super) async fn run(global: &Global, command: ImportCommand) -> Outcome {
             store_databases(global, source, options).await
         }
     }
+}
+
+/// Stores the source's lines, and then lets the timers and messages among them run.
+async fn import_json(global: &Global, source: JsonLines, keys: KeyOptions) -> Outcome {
+    if keys.options.dry_run {
+        return store_items(global, source, keys).await;
+    }
+    let exports = source.exports();
+    let outcome = store_items(global, source, keys).await;
+    exports.resume_after(global, outcome).await
 }
 
 /// Stores the source's keys. With `lightcloud`, converts LightCloud's lists and counters first.

@@ -1,73 +1,129 @@
-//! `cirrus proc timers`: list, retry and drop timers and undelivered messages.
+//! `cirrus proc timers`: list, show, retry and drop timers and undelivered messages.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::process::ExitCode;
 
+use bytes::Bytes;
+use cirrus_client::Advice;
+use cirrus_client::json::to_json;
 use cirrus_client::v1::{
-    ChangeTimersRequest, ListTimersRequest, Timer, TimerAction, TimerId, TimerState,
+    ChangeMatchingTimersRequest, ListTimersRequest, Timer, TimerAction, TimerId, TimerState,
 };
 use serde_json::{Map, Value, json};
 
 use super::call::failure_object;
+use super::timer_pauses;
 use crate::arguments::{Format, Global, TimerArguments, TimerVerb};
 use crate::failure::{CommandError, Outcome};
-use crate::output::{self, argument_bytes, cell, insert_bytes};
+use crate::output::{self, argument_bytes, cell, insert_bytes, on_one_line};
 
 const PAGE_SIZE: usize = 1000;
 const LISTED_BY_DEFAULT: usize = 100;
+const SHOWN_BY_DEFAULT: usize = 10;
 
 pub(super) async fn run(global: &Global, arguments: TimerArguments) -> Outcome {
-    let TimerArguments {
-        verb,
-        user,
-        name,
-        procedure,
-        state,
-        all,
-        limit,
-    } = arguments;
-    let request = ListTimersRequest {
-        user: user.map(argument_bytes).unwrap_or_default(),
-        name: name.map(argument_bytes).unwrap_or_default(),
-        procedure: procedure.unwrap_or_default(),
-        state: state
-            .map_or(TimerState::Unspecified, TimerState::from)
-            .into(),
-        ..ListTimersRequest::default()
-    };
+    let request = selection(&arguments)?;
     let has_filter = request != ListTimersRequest::default();
+    let limit = arguments.limit;
 
-    match verb {
+    match arguments.verb {
+        TimerVerb::Pause => timer_pauses::pause(global, arguments).await,
+        TimerVerb::Resume => timer_pauses::resume(global, arguments).await,
+        TimerVerb::Pauses => timer_pauses::list(global, arguments).await,
+        _ if arguments.pause.is_some() || arguments.reason.is_some() => Err(CommandError::local(
+            "--pause and --reason are only for `pause` and `resume`",
+        )),
         TimerVerb::List => list(global, request, limit.unwrap_or(LISTED_BY_DEFAULT)).await,
-        TimerVerb::Drop if !all && !has_filter => Err(CommandError::local(
-            "say what to drop with --user, --name, --procedure or --state, or give --all",
+        TimerVerb::Show => show(global, request, limit.unwrap_or(SHOWN_BY_DEFAULT)).await,
+        TimerVerb::Drop if !arguments.all && !has_filter => Err(CommandError::local(
+            "say what to drop with --user, --to, --name, --procedure or --state, or give --all",
         )),
         TimerVerb::Drop => change(global, request, limit, TimerAction::Drop).await,
         TimerVerb::Retry => change(global, request, limit, TimerAction::Retry).await,
     }
 }
 
-async fn list(global: &Global, mut request: ListTimersRequest, limit: usize) -> Outcome {
-    let client = global.client().await?;
-    let mut timers = Vec::new();
-    loop {
-        // One more than the limit shows whether there are more.
-        let wanted = (limit - timers.len()).saturating_add(1);
-        request.page_size = wanted.min(PAGE_SIZE) as u32;
-        let page = client.admin().list_timers(request.clone()).await?;
-        timers.extend(page.timers);
-        request.page_token = page.next_page_token;
-        if request.page_token.is_empty() || timers.len() > limit {
-            break;
+/// Returns the request that lists what the options select.
+fn selection(arguments: &TimerArguments) -> Result<ListTimersRequest, CommandError> {
+    let procedure = arguments.procedure.as_ref().map(OsString::from);
+    condition("--procedure", procedure.as_ref())?;
+
+    let state = arguments
+        .state
+        .map_or(TimerState::Unspecified, TimerState::from);
+    Ok(ListTimersRequest {
+        user: condition("--user", arguments.user.as_ref())?,
+        receiver: condition("--to", arguments.to.as_ref())?,
+        name: condition("--name", arguments.name.as_ref())?,
+        procedure: arguments.procedure.clone().unwrap_or_default(),
+        state: state.into(),
+        ..ListTimersRequest::default()
+    })
+}
+
+/// Returns the value of an option; empty if it is not given. An empty value is refused, since a
+/// script's unset variable would otherwise select everybody's timers.
+fn condition(option: &str, value: Option<&OsString>) -> Result<Bytes, CommandError> {
+    match value {
+        Some(value) if value.is_empty() => {
+            Err(CommandError::local(format!("{option}: must not be empty")))
+        }
+        Some(value) => Ok(argument_bytes(value.clone())),
+        None => Ok(Bytes::new()),
+    }
+}
+
+/// The first timers and messages of a list.
+struct Listing {
+    timers: Vec<Timer>,
+    has_more: bool,
+}
+
+impl Listing {
+    async fn fetch(
+        global: &Global,
+        mut request: ListTimersRequest,
+        limit: usize,
+    ) -> Result<Listing, CommandError> {
+        let client = global.client().await?;
+        let mut timers = Vec::new();
+        loop {
+            // One more than the limit shows whether there are more.
+            let wanted = (limit - timers.len()).saturating_add(1);
+            request.page_size = wanted.min(PAGE_SIZE) as u32;
+            let page = client.admin().list_timers(request.clone()).await?;
+            timers.extend(page.timers);
+            request.page_token = page.next_page_token;
+            if request.page_token.is_empty() || timers.len() > limit {
+                break;
+            }
+        }
+
+        let has_more = timers.len() > limit;
+        timers.truncate(limit);
+        Ok(Listing { timers, has_more })
+    }
+
+    fn print_json(&self, to_object: fn(&Timer) -> Value) -> std::io::Result<()> {
+        let objects: Value = self.timers.iter().map(to_object).collect();
+        output::json(&json!({ "timers": objects, "more": self.has_more }))
+    }
+
+    fn explain_if_cut_off(&self) {
+        if self.has_more {
+            output::explain(format!(
+                "there are more than these {}: raise --limit, or choose a --user",
+                self.timers.len()
+            ));
         }
     }
-    let has_more = timers.len() > limit;
-    timers.truncate(limit);
+}
 
+async fn list(global: &Global, request: ListTimersRequest, limit: usize) -> Outcome {
+    let listing = Listing::fetch(global, request, limit).await?;
     match global.output {
-        Format::Json => {
-            let objects: Value = timers.iter().map(object).collect();
-            output::json(&json!({ "timers": objects, "more": has_more }))?;
-        }
+        Format::Json => listing.print_json(object)?,
         Format::Table => {
             let mut table = output::table([
                 "USER",
@@ -79,52 +135,78 @@ async fn list(global: &Global, mut request: ListTimersRequest, limit: usize) -> 
                 "ATTEMPTS",
                 "ERROR",
             ]);
-            table.add_rows(timers.iter().map(row));
+            table.add_rows(listing.timers.iter().map(row));
             output::print_table(&table)?;
-            if has_more {
-                output::explain(format!(
-                    "there are more than these {limit}: raise --limit, or choose a --user"
-                ));
-            }
+            listing.explain_if_cut_off();
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Drops or retries the timers and messages that the request lists, page by page.
+/// Prints timers and messages with all that is known about them.
+async fn show(global: &Global, mut request: ListTimersRequest, limit: usize) -> Outcome {
+    request.with_values = true;
+    let listing = Listing::fetch(global, request, limit).await?;
+
+    match global.output {
+        Format::Json => listing.print_json(whole_object)?,
+        Format::Table => {
+            for (index, timer) in listing.timers.iter().enumerate() {
+                if index > 0 {
+                    output::line("")?;
+                }
+                for (name, text) in whole_fields(timer) {
+                    output::line(format!("{name:<15}{text}"))?;
+                }
+            }
+            listing.explain_if_cut_off();
+        }
+    }
+
+    if listing.timers.iter().any(|timer| timer.value.is_none()) {
+        output::explain("some values are left out: they need the right to read their user's data");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Drops or retries the timers and messages that the request lists. The cluster does that as one
+/// job, which it finishes even if this program ends.
 async fn change(
     global: &Global,
-    mut request: ListTimersRequest,
+    request: ListTimersRequest,
     limit: Option<usize>,
     action: TimerAction,
 ) -> Outcome {
-    let client = global.client().await?;
-    // A timer that sets itself again may be replaced between the listing and the change. Drop its
-    // replacement, too, unless the timers were selected by their state.
-    let includes_renewed =
-        action == TimerAction::Drop && request.state() == TimerState::Unspecified;
-
-    let mut remaining = limit.unwrap_or(usize::MAX);
-    let mut changed = 0u64;
-    while remaining > 0 {
-        request.page_size = remaining.min(PAGE_SIZE) as u32;
-        let mut page = client.admin().list_timers(request.clone()).await?;
-        remaining = remaining.saturating_sub(page.timers.len());
-        if includes_renewed {
-            clear_creation_times(&mut page.timers);
-        }
-
-        let change = ChangeTimersRequest {
-            timers: page.timers,
-            action: action.into(),
-        };
-        changed += u64::from(client.admin().change_timers(change).await?);
-
-        request.page_token = page.next_page_token;
-        if request.page_token.is_empty() {
-            break;
-        }
+    // For a job, 0 means all.
+    if limit == Some(0) {
+        return Err(CommandError::local("--limit: must be at least 1"));
     }
+    let job = ChangeMatchingTimersRequest {
+        job_id: String::new(),
+        action: action.into(),
+        user: request.user,
+        name: request.name,
+        procedure: request.procedure,
+        state: request.state,
+        receiver: request.receiver,
+        limit: limit.unwrap_or(0) as u64,
+    };
+
+    let client = global.client().await?;
+    let changed = match client.admin().change_matching_timers(job).await {
+        Ok(changed) => changed,
+        Err(error) if error.reason().map(|reason| reason.advice()) == Some(Advice::FixRequest) => {
+            return Err(error.into());
+        }
+        Err(error) => {
+            return Err(CommandError::from(error).map_message(|message| {
+                format!(
+                    "{message}. If the cluster has begun, it will finish by itself: see `cirrus \
+                     proc timers`"
+                )
+            }));
+        }
+    };
 
     let verb = match action {
         TimerAction::Drop => "dropped",
@@ -135,16 +217,6 @@ async fn change(
         Format::Table => output::line(format!("{verb} {changed}"))?,
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Makes a change apply to these timers even if they have been set again since they were listed.
-/// Messages stay as they are.
-fn clear_creation_times(timers: &mut [Timer]) {
-    for timer in timers {
-        if timer.id.as_ref().is_some_and(|id| !is_message(id)) {
-            timer.created_at_ms = 0;
-        }
-    }
 }
 
 /// Whether this is the id of a message. A timer has no receiver.
@@ -171,6 +243,7 @@ fn row(timer: &Timer) -> [String; 8] {
         (cell(&id.name), dash())
     };
     let due = match timer.due_at_ms {
+        _ if !timer.pause.is_empty() => format!("after pause {}", cell(timer.pause.as_bytes())),
         0 => dash(),
         at_ms => output::time(at_ms),
     };
@@ -189,6 +262,63 @@ fn row(timer: &Timer) -> [String; 8] {
         timer.attempts.to_string(),
         error,
     ]
+}
+
+/// Returns the names and the texts of the lines that `show` prints. Nothing in them is shortened.
+fn whole_fields(timer: &Timer) -> Vec<(&'static str, String)> {
+    let id = timer.id.clone().unwrap_or_default();
+    let text = |bytes: &[u8]| bytes.escape_ascii().to_string();
+
+    let mut fields = vec![("user", text(&id.user))];
+    if is_message(&id) {
+        let message = format!("{} to {}", id.sequence, text(&id.receiver));
+        fields.push(("message", message));
+    } else {
+        fields.push(("timer", text(&id.name)));
+    }
+    fields.push(("procedure", on_one_line(&timer.procedure)));
+    fields.push(("key", text(&timer.key)));
+    if let Some(value) = &timer.value {
+        fields.push(("value", to_json(value).to_string()));
+    }
+
+    fields.push(("state", state(timer).to_owned()));
+    if !timer.pause.is_empty() {
+        fields.push(("pause", on_one_line(&timer.pause)));
+    }
+    let times = [
+        ("created", timer.created_at_ms),
+        ("due", timer.due_at_ms),
+        ("failing since", timer.failing_since_ms),
+    ];
+    for (name, at_ms) in times {
+        if at_ms != 0 {
+            fields.push((name, output::time(at_ms)));
+        }
+    }
+    fields.push(("attempts", timer.attempts.to_string()));
+
+    if let Some(failure) = &timer.failure {
+        let error = format!("{}: {}", failure.reason, failure.message);
+        fields.push(("error", on_one_line(&error)));
+        for (name, value) in BTreeMap::from_iter(&failure.metadata) {
+            fields.push(("", on_one_line(&format!("{name}: {value}"))));
+        }
+    }
+    fields
+}
+
+/// Like [`object`], with the value and the details of the error.
+fn whole_object(timer: &Timer) -> Value {
+    let mut whole = object(timer);
+    if let Some(value) = &timer.value {
+        whole["value"] = to_json(value);
+    }
+    if let Some(failure) = &timer.failure {
+        whole["error"]["metadata"] = json!(BTreeMap::from_iter(&failure.metadata));
+        whole["failing_since_ms"] = timer.failing_since_ms.into();
+    }
+    whole
 }
 
 pub(super) fn object(timer: &Timer) -> Value {
@@ -218,5 +348,8 @@ pub(super) fn object(timer: &Timer) -> Value {
         ("error", timer.failure.as_ref().map(failure_object).into()),
     ];
     object.extend(fields.map(|(name, value)| (name.to_owned(), value)));
+    if !timer.pause.is_empty() {
+        object.insert("pause".to_owned(), timer.pause.as_str().into());
+    }
     object.into()
 }

@@ -37,7 +37,7 @@ export function Timers({ user }: { user: string }) {
         onConfirm={() => change(timer, TimerAction.DROP)}
       >
         <p>
-          Its value will be lost, and <code>{timer.procedure}</code> will never run for it. Restoring the user does not bring it back.
+          Its value will be lost, and <code>{timer.procedure}</code> will never run for it.
         </p>
       </DialogButton>
     </>
@@ -61,7 +61,7 @@ export function Timers({ user }: { user: string }) {
                   ({ state }) => <Badge tone={state === TimerState.WAITING ? "neutral" : "warning"}>{words(TimerState[state])}</Badge>,
                   "narrow",
                 ],
-                ["Due", ({ dueAtMs }) => time(dueAtMs), "narrow"],
+                ["Due", ({ dueAtMs, pause }) => (pause ? `after pause ${escapeText(pause, 100)}` : time(dueAtMs)), "narrow"],
                 ["Attempts", ({ attempts }) => attempts, "number"],
                 ["Last error", ({ failure }) => escapeText(failure?.message ?? "–", 1000), "data"],
                 ["Actions", actions, "actions"],

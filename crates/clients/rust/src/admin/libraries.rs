@@ -2,14 +2,13 @@
 
 use bytes::Bytes;
 use cirrus_proto::v1::{
-    ActivateLibraryRequest, ActivateLibraryResponse, ChangeTimersRequest, DeleteLibraryRequest,
-    DeleteScheduleRequest, DeleteScheduleResponse, FollowLogsRequest, GetLibraryRequest,
-    GetLibraryResponse, KillCallRequest, Library, LibraryLimits, ListLibrariesRequest,
-    ListLibrariesResponse, ListLibraryVersionsRequest, ListLibraryVersionsResponse,
-    ListRunningCallsRequest, ListRunningCallsResponse, ListSchedulesRequest, ListSchedulesResponse,
-    ListTimersRequest, ListTimersResponse, RollbackLibraryRequest, RollbackLibraryResponse,
-    ScheduleProcedureRequest, ScheduleProcedureResponse, SetLibraryLimitsRequest,
-    UploadLibraryRequest, UploadLibraryResponse,
+    ActivateLibraryRequest, ActivateLibraryResponse, DeleteLibraryRequest, DeleteScheduleRequest,
+    DeleteScheduleResponse, FollowLogsRequest, GetLibraryRequest, GetLibraryResponse,
+    KillCallRequest, Library, LibraryLimits, ListLibrariesRequest, ListLibrariesResponse,
+    ListLibraryVersionsRequest, ListLibraryVersionsResponse, ListRunningCallsRequest,
+    ListRunningCallsResponse, ListSchedulesRequest, ListSchedulesResponse, RollbackLibraryRequest,
+    RollbackLibraryResponse, ScheduleProcedureRequest, ScheduleProcedureResponse,
+    SetLibraryLimitsRequest, UploadLibraryRequest, UploadLibraryResponse,
 };
 use tonic::Code;
 
@@ -150,21 +149,6 @@ impl Admin<'_> {
     /// Returns every schedule, with the time of its next run and the result of its last one.
     pub async fn list_schedules(self) -> Result<ListSchedulesResponse, ClientError> {
         self.raw.send(ListSchedulesRequest {}).await
-    }
-
-    /// Returns one page of the timers that have not run yet, and of the messages that have not been
-    /// delivered.
-    pub async fn list_timers(
-        self,
-        request: ListTimersRequest,
-    ) -> Result<ListTimersResponse, ClientError> {
-        self.raw.send(request).await
-    }
-
-    /// Retries or drops timers and messages from [`Admin::list_timers`]. Returns how many it has
-    /// changed.
-    pub async fn change_timers(self, request: ChangeTimersRequest) -> Result<u32, ClientError> {
-        Ok(self.raw.send(request).await?.changed)
     }
 
     /// Ends a schedule. Once this has returned, the schedule does not run again.

@@ -10,6 +10,7 @@ mod databases;
 mod libraries;
 mod logs;
 mod security;
+mod timers;
 
 use crate::raw::RawClient;
 

@@ -147,9 +147,23 @@ unary!(read ListSchedulesRequest => ListSchedulesResponse,
     "/cirrus.v1.Procedures/ListSchedules", |_| Route::Catalog);
 unary!(read v1::ListTimersRequest => v1::ListTimersResponse,
     "/cirrus.v1.Procedures/ListTimers", |_| Route::Any);
-// Counts as a read, since it is safe to repeat.
-unary!(read v1::ChangeTimersRequest => v1::ChangeTimersResponse,
-    "/cirrus.v1.Procedures/ChangeTimers", |_| Route::Any);
+idempotent!(v1::ChangeTimersRequest => v1::ChangeTimersResponse,
+    "/cirrus.v1.Procedures/ChangeTimers",
+    route: Route::Any, is_slow: false, writes: |_| true);
+idempotent!(v1::ChangeMatchingTimersRequest => v1::ChangeMatchingTimersResponse,
+    "/cirrus.v1.Procedures/ChangeMatchingTimers",
+    route: Route::Any, is_slow: false, writes: |_| true);
+idempotent!(v1::PauseTimersRequest => v1::PauseTimersResponse,
+    "/cirrus.v1.Procedures/PauseTimers",
+    route: Route::Catalog, is_slow: false, writes: |_| true);
+idempotent!(v1::ResumeTimersRequest => v1::ResumeTimersResponse,
+    "/cirrus.v1.Procedures/ResumeTimers",
+    route: Route::Catalog, is_slow: false, writes: |_| true);
+unary!(read v1::ListTimerPausesRequest => v1::ListTimerPausesResponse,
+    "/cirrus.v1.Procedures/ListTimerPauses", |_| Route::Catalog);
+idempotent!(v1::ImportTimersRequest => v1::ImportTimersResponse,
+    "/cirrus.v1.Procedures/ImportTimers",
+    route: Route::Any, is_slow: false, writes: |_| true);
 unary!(read ListLibrariesRequest => ListLibrariesResponse,
     "/cirrus.v1.Procedures/ListLibraries", |_| Route::Catalog);
 unary!(read GetLibraryRequest => GetLibraryResponse,

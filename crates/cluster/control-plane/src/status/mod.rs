@@ -6,6 +6,7 @@
 pub(crate) mod metrics;
 mod readiness;
 pub(crate) mod survey;
+mod timer_warnings;
 mod warnings;
 
 use std::collections::BTreeMap;

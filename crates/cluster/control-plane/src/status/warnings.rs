@@ -9,6 +9,7 @@ use cirrus_proto::v1::{NodeState, NodeStatus, ShardStatus, StatusResponse};
 use cirrus_proto::{CATALOG_SHARD, feature_level};
 use cirrus_replication::DiskHealth;
 
+use super::timer_warnings::timer_warnings;
 use crate::wording::{named_nodes, named_shards};
 
 /// A node whose system clock differs by more than this from the median of all nodes' clocks uses a
@@ -53,6 +54,7 @@ pub(super) fn warnings(status: &StatusResponse, layout: &StoredLayout) -> Vec<St
     warnings.extend(setting_warnings(status));
     warnings.extend(backup_warnings(status));
     warnings.extend(security_warnings(status));
+    warnings.extend(timer_warnings(status));
     warnings.extend(unfinished_work_warnings(status, layout));
 
     let is_answering_node_listed = status.node(status.answering_node_id).is_some();

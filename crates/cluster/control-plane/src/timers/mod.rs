@@ -1,6 +1,9 @@
 //! Runs the timers and messages of the shards that this node leads (`runner`, `worker`), and serves
-//! operators' requests about them.
+//! operators' requests about them: here, and in `controls` those that change the catalog. `monitor`
+//! counts the ones that need an operator.
 
+pub(crate) mod controls;
+pub(crate) mod monitor;
 pub(crate) mod runner;
 mod time_slices;
 mod worker;
@@ -12,11 +15,12 @@ use bytes::Bytes;
 use cirrus_kv::tables::timer_keys::record_key;
 use cirrus_kv::timers;
 use cirrus_proto::internal::v1::{
-    ChangeUserTimers, Command, Query, ShardTimers, command, query, query_result, reply,
+    ChangeUserTimers, Command, ImportUserTimers, Query, ShardTimers, StoredTimerSummary, command,
+    query, query_result, reply,
 };
 use cirrus_proto::v1::{
-    ChangeTimersRequest, ChangeTimersResponse, ListTimersRequest, ListTimersResponse,
-    ReadConsistency, SlotRange, Timer,
+    ChangeTimersRequest, ChangeTimersResponse, ImportTimersRequest, ImportTimersResponse,
+    ListTimersRequest, ListTimersResponse, ReadConsistency, SlotRange, Timer,
 };
 use cirrus_proto::{Failure, feature_level};
 use cirrus_routing::{ClusterView, Router, unexpected};
@@ -29,7 +33,7 @@ const ASKED_AT_ONCE: usize = 32;
 /// A page takes no further timer once it has this size.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// Lists, retries and drops timers and messages.
+/// Lists, retries, drops, pauses and imports timers and messages.
 pub struct Timers {
     cluster: Arc<ClusterView>,
     router: Arc<Router>,
@@ -56,7 +60,22 @@ impl Timers {
     ) -> Result<ListTimersResponse, Failure> {
         self.cluster
             .check_feature_level(feature_level::TRANSACTIONS)?;
-        let size = timers::page_size(&request)?;
+        let mut page = self.merged_page(&request, deadline).await?;
+
+        let controls = self.cluster.timer_controls()?;
+        for timer in &mut page.timers {
+            timer.pause = pause_of(&controls.holds, timer);
+        }
+        Ok(page)
+    }
+
+    /// Merges the pages of all shards that may have what the request asks for.
+    async fn merged_page(
+        &self,
+        request: &ListTimersRequest,
+        deadline: Instant,
+    ) -> Result<ListTimersResponse, Failure> {
+        let size = timers::page_size(request)?;
 
         // Begin again if a shard was split in the meantime.
         loop {
@@ -65,7 +84,7 @@ impl Timers {
             for (shard_id, slots) in map.shards() {
                 let is_for_all_users = request.user.is_empty();
                 if is_for_all_users || slots.has_key(&request.user) {
-                    queries.push(self.page_of(shard_id, slots, &request, deadline));
+                    queries.push(self.page_of(shard_id, slots, request, deadline));
                 }
             }
 
@@ -86,10 +105,10 @@ impl Timers {
         request: &ListTimersRequest,
         deadline: Instant,
     ) -> Result<ListTimersResponse, Failure> {
-        let kind = query::Kind::Timers(ShardTimers {
+        let kind = query::Kind::Timers(Box::new(ShardTimers {
             request: Some(request.clone()),
             slots: Some(slots),
-        });
+        }));
         let query = Query::own(kind, ReadConsistency::Linearizable);
         let may_forward = true;
         let answer = self
@@ -141,11 +160,46 @@ impl Timers {
         request: ChangeTimersRequest,
         deadline: Instant,
     ) -> Result<u32, Failure> {
-        let shard_id = self.router.shard_of(&user)?;
-        let command = Command::own(command::Kind::ChangeTimers(ChangeUserTimers {
-            user,
+        let kind = command::Kind::ChangeTimers(ChangeUserTimers {
+            user: user.clone(),
             request: Some(request),
-        }));
+        });
+        self.execute_for(&user, kind, deadline).await
+    }
+
+    /// Stores exported timers and messages of one user, all or none.
+    ///
+    /// # Errors
+    /// INVALID_FIELD, TIMERS_FULL, CHANGE_REFUSED before feature level 3, and those of
+    /// [`Router::command`].
+    pub async fn import(
+        &self,
+        request: ImportTimersRequest,
+        deadline: Instant,
+    ) -> Result<ImportTimersResponse, Failure> {
+        self.cluster
+            .check_feature_level(feature_level::TRANSACTIONS)?;
+        let first_id = request.timers.first().and_then(|timer| timer.id.as_ref());
+        let user = first_id.map(|id| id.user.clone()).unwrap_or_default();
+        timers::check_import(&user, &request)?;
+
+        let kind = command::Kind::ImportTimers(ImportUserTimers {
+            user: user.clone(),
+            request: Some(request),
+        });
+        let stored = self.execute_for(&user, kind, deadline).await?;
+        Ok(ImportTimersResponse { stored })
+    }
+
+    /// Runs a command in a user's shard. Returns how many timers and messages it has changed.
+    async fn execute_for(
+        &self,
+        user: &[u8],
+        kind: command::Kind,
+        deadline: Instant,
+    ) -> Result<u32, Failure> {
+        let shard_id = self.router.shard_of(user)?;
+        let command = Command::own(kind);
         let may_forward = true;
         let executed = self
             .router
@@ -156,6 +210,21 @@ impl Timers {
             other => Err(unexpected(other)),
         }
     }
+}
+
+/// Returns the name of a pause that covers a listed timer; empty if there is none.
+fn pause_of(holds: &timers::Holds, timer: &Timer) -> String {
+    let Some(id) = &timer.id else {
+        return String::new();
+    };
+    let summary = StoredTimerSummary {
+        procedure: timer.procedure.clone(),
+        state: timer.state,
+        attempts: timer.attempts,
+        failing_since_ms: timer.failing_since_ms,
+        exported_at_ms: timer.exported_at_ms,
+    };
+    holds.pause_of(id, &summary).unwrap_or_default().to_owned()
 }
 
 /// Groups timers by their users, and keeps only the fields that identify each.

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_kv::ShardHead;
+use cirrus_kv::timers::DueScan;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::{Replication, TIMER_NOTICE_MS};
@@ -43,6 +45,20 @@ impl TimerRunner {
         }
     }
 
+    /// Returns the time at which a shard needs a worker next; 0 if it never does.
+    fn next_work_ms(&self, head: &ShardHead) -> u64 {
+        if head.timer_holds == 0 {
+            return head.next_timer_ms;
+        }
+
+        // The head's time has passed timers that were held, and these holds may have ended. Without
+        // a catalog, no handler could run anyway.
+        match self.cluster.timer_controls() {
+            Ok(controls) => DueScan::earliest_ms(head, &controls.holds).unwrap_or(0),
+            Err(_) => head.next_timer_ms,
+        }
+    }
+
     /// Frees the shard of a worker that has ended or panicked.
     fn end_worker(&mut self, ended: Result<(Id, ()), JoinError>) {
         let task_id = match ended {
@@ -71,7 +87,7 @@ impl Task for TimerRunner {
             }
 
             let now_ms = shard.clock().now().now_ms;
-            match shard.head_in_memory().map(|head| head.next_timer_ms) {
+            match shard.head_in_memory().map(|head| self.next_work_ms(&head)) {
                 // The shard has no timer that will ever be due.
                 Some(0) => {}
                 Some(next_ms) if next_ms > now_ms => {

@@ -125,8 +125,9 @@ impl Worker {
     async fn run_passes(&mut self) -> Result<(), Failure> {
         let mut has_worked = false;
         loop {
+            let holds = self.cluster.timer_controls()?.holds.clone();
             let scan = self
-                .read(|transaction| Ok(DueScan::begin(transaction.head())))
+                .read(move |transaction| Ok(DueScan::begin(transaction.head(), &holds)))
                 .await?;
             match scan {
                 Some(scan) => {

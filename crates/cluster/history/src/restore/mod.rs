@@ -605,12 +605,12 @@ fn sessions_for(old_shards: &[OldShard], slots: SlotRange) -> Vec<&BTreeMap<Byte
         .collect()
 }
 
-/// Returns the effects that store a catalog's definitions.
+/// Returns the effects that store a catalog's definitions, and what holds back its timers.
 fn definitions_in(old_catalog: &MemoryView) -> Vec<Effect> {
     old_catalog
         .table(Table::Catalog)
         .iter()
-        .filter(|(key, _)| is_definition(key))
+        .filter(|(key, _)| tables::is_restored_in_catalog(key))
         .map(|(key, stored)| effect::put(Table::Catalog, key.clone(), stored.clone()))
         .collect()
 }

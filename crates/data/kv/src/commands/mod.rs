@@ -62,6 +62,8 @@ pub fn describe(command: &Command) -> &dyn Description {
         Some(Kind::RunTimer(command)) => command,
         Some(Kind::AdvanceTimers(_)) => &timers::AdvanceTimers,
         Some(Kind::ChangeTimers(command)) => command,
+        Some(Kind::ImportTimers(command)) => command,
+        Some(Kind::ControlTimers(command)) => &**command,
         Some(Kind::SetLibraryLimits(command)) => command,
         Some(Kind::SqlExecute(command)) => command,
         Some(Kind::SqlRemove(command)) => command,

@@ -1,7 +1,7 @@
 //! Describes the commands that run and change timers and messages. All are safe to repeat.
 
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{ChangeUserTimers, RunTimer};
+use cirrus_proto::internal::v1::{ChangeUserTimers, ControlTimers, ImportUserTimers, RunTimer};
 use cirrus_proto::v1::Cause;
 
 use super::description::{Cost, Properties, Shards, Space};
@@ -60,5 +60,38 @@ impl Internal for ChangeUserTimers {
             Some(request) => crate::timers::check_change(request),
             None => Ok(()),
         }
+    }
+}
+
+impl Internal for ImportUserTimers {
+    fn properties(&self) -> Properties {
+        Properties::new(Cause::Timer, Shards::Data, Cost::Long, Space::Needed)
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Keys(&self.user, &[])
+    }
+
+    fn check(&self) -> Result<(), Failure> {
+        match &self.request {
+            Some(request) => crate::timers::check_import(&self.user, request),
+            None => Err(Failure::invalid_field("request", "must be set")),
+        }
+    }
+}
+
+impl Internal for ControlTimers {
+    fn properties(&self) -> Properties {
+        // Archives leave out maintenance, and a restore needs the pauses and the jobs.
+        Properties::new(
+            Cause::Definition,
+            Shards::Catalog,
+            Cost::Long,
+            Space::NotNeeded,
+        )
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
     }
 }

@@ -35,6 +35,11 @@ pub struct ShardHead {
     /// time. Each new entry of the due index lowers it, and only [`crate::timers::advance`] raises
     /// it.
     pub next_timer_ms: u64,
+    /// The [fingerprint](crate::timers::Holds::fingerprint) of the holds because of which
+    /// `next_timer_ms` has passed entries that are due. 0: it has passed none.
+    pub timer_holds: u64,
+    /// Whether the index of failed timers and messages has ever had an entry.
+    pub has_timer_failures: bool,
     /// The shard's slots, if it has taken part in a split. Otherwise no shard map, however old,
     /// sends it the keys of another shard.
     pub own_slots: Option<OwnSlots>,
@@ -93,6 +98,8 @@ impl ShardHead {
             security_index: stored.security_index,
             expiring_values: stored.expiring_values,
             next_timer_ms: stored.next_timer_ms,
+            timer_holds: stored.timer_holds,
+            has_timer_failures: stored.has_timer_failures,
             own_slots: stored.own_slots,
             lock_buckets: stored.lock_buckets,
             commit_records: stored.commit_records,
@@ -110,6 +117,8 @@ impl ShardHead {
             security_index: self.security_index,
             expiring_values: self.expiring_values,
             next_timer_ms: self.next_timer_ms,
+            timer_holds: self.timer_holds,
+            has_timer_failures: self.has_timer_failures,
             own_slots: self.own_slots,
             lock_buckets: self.lock_buckets,
             commit_records: self.commit_records,

@@ -17,7 +17,8 @@ use crate::state::scheduling::{Scheduling, Unscheduled, deferred};
 use crate::state::view::WithErased;
 use crate::state::write_set::{TooLarge, WriteSet};
 use crate::tables::collection_keys::PageSet;
-use crate::tables::timer_keys::due_time;
+use crate::tables::timer_keys::{NOT_DUE, due_time};
+use crate::timers::Fullness;
 use crate::{ExpiryCheck, ShardHead, View, Visit, page_sets};
 
 /// A batch or a transaction may read this many times as much as it may write.
@@ -57,6 +58,9 @@ pub struct Transaction<'v> {
     /// The request that [`crate::sessions::admit`] found to be new, for
     /// [`crate::sessions::remember`].
     admitted: Option<Admitted>,
+    /// If the command runs the handler of a timer or a message, how full the place was from which
+    /// it has taken that one.
+    pub(crate) timer_source: Option<Fullness>,
 }
 
 /// A new request, between the admission of its id and the storing of its reply.
@@ -94,6 +98,7 @@ impl<'v> Transaction<'v> {
             read_bytes: Cell::new(0),
             scheduling: &Unscheduled,
             admitted: None,
+            timer_source: None,
         }
     }
 
@@ -601,8 +606,14 @@ impl<'v> Transaction<'v> {
         );
     }
 
-    /// Lowers the head's time of the next timer for a new entry of the due index.
+    /// Lowers the head's time of the next timer for a new entry of the due index, or notes a new
+    /// entry of the index of failures.
     fn note_due_time(&mut self, due_at_ms: u64) {
+        if due_at_ms == NOT_DUE {
+            self.head.has_timer_failures = true;
+            return;
+        }
+
         let is_none_due = self.head.next_timer_ms == 0;
         if is_none_due || due_at_ms < self.head.next_timer_ms {
             self.head.next_timer_ms = due_at_ms;

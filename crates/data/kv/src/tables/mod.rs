@@ -135,7 +135,7 @@ tables! {
     Catalog => TableDescription {
         ownership: Ownership::Shard,
         sealing: Sealing::ForCluster(is_secret),
-        restore: Restore::IntoCatalog(is_definition),
+        restore: Restore::IntoCatalog(is_restored_in_catalog),
     },
 }
 
@@ -156,8 +156,13 @@ fn is_secret(key: &[u8]) -> bool {
     SecurityRecord::is_secret(Table::Catalog, key)
 }
 
-/// Whether an entry of the catalog belongs to a library, a schedule or a schema. A restore copies
-/// these entries. All others describe one cluster.
+/// Whether a restore copies an entry of the catalog: a definition, or a pause or a job of timers,
+/// without which the restored timers would run. All other entries describe one cluster.
+pub fn is_restored_in_catalog(key: &[u8]) -> bool {
+    is_definition(key) || key.starts_with(b"timer-")
+}
+
+/// Whether an entry of the catalog belongs to a library, a schedule or a schema.
 pub fn is_definition(key: &[u8]) -> bool {
     const PREFIXES: [&str; 6] = [
         "library",

@@ -7,7 +7,10 @@
 //! 5, user, 2, receiver              StoredMessageQueue
 //! 5, user, 2, receiver, sequence    StoredTimer: a message
 //! 5, user, 3 and 4                  the stash (`stash_keys.rs`)
-//! 6, due time, user, 1, name        the due index, without a value: a timer
+//! 5, user, 5, hash                  without a value: the mark of an imported timer or message
+//! 6, 0, user, 1, name               StoredTimerSummary, in the index of failures: a timer
+//! 6, 0, user, 2, receiver, sequence the same for a message
+//! 6, due time, user, 1, name        StoredTimerSummary, in the due index: a timer
 //! 6, due time, user, 2, receiver    the same for the first message of a queue
 //! ```
 //!
@@ -27,6 +30,11 @@ pub const DUE: u8 = 6;
 const USAGE: u8 = 0;
 const TIMER: u8 = 1;
 const MESSAGES: u8 = 2;
+const IMPORT_MARKS: u8 = 5;
+
+/// The due time of a timer or a message that has no entry in the due index. The index of failures
+/// lies under this time.
+pub(crate) const NOT_DUE: u64 = 0;
 
 /// Length of the time in a key of the due index.
 const DUE_TIME_BYTES: usize = size_of::<u64>();
@@ -81,6 +89,27 @@ pub(crate) fn due_key(due_at_ms: u64, id: &TimerId) -> Bytes {
     let source = source_key(id);
     let from_user = &source[KIND_BYTES..];
     [&due_from(due_at_ms)[..], from_user].concat().into()
+}
+
+/// Returns the key of a timer or a message in the index of failures.
+pub(crate) fn failure_key(id: &TimerId) -> Bytes {
+    let record = record_key(id);
+    let from_user = &record[KIND_BYTES..];
+    [&due_from(NOT_DUE)[..], from_user].concat().into()
+}
+
+/// Returns the timer or the message that a key of the index of failures names.
+pub(crate) fn id_of_failure(key: &[u8]) -> Option<TimerId> {
+    let from_user = key.strip_prefix(&due_from(NOT_DUE)[..])?;
+    id_of_record(&[&[RECORDS][..], from_user].concat())
+}
+
+/// Returns the key that says that a user's timer or message with this hash has been imported.
+pub(crate) fn import_mark_key(user: &[u8], hash: &[u8]) -> Bytes {
+    let mut key = user_prefix(user);
+    key.push(IMPORT_MARKS);
+    key.extend_from_slice(hash);
+    key.into()
 }
 
 /// Returns the time in a key of the due index; `None` for other keys.

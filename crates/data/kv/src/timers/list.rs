@@ -5,11 +5,11 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{ShardTimers, StoredTimer, Table};
-use cirrus_proto::v1::{self, ListTimersRequest, ListTimersResponse, SlotRange, TimerState};
+use cirrus_proto::v1::{self, ListTimersRequest, ListTimersResponse, SlotRange};
 use prost::Message as _;
 
-use super::PAGE_SIZE_MAX;
 use super::record::{Timer, decode};
+use super::{PAGE_SIZE_MAX, filter};
 use crate::View;
 use crate::tables::database_keys::past;
 use crate::tables::timer_keys::{RECORDS, id_of_record, user_prefix};
@@ -98,24 +98,17 @@ fn listed_if_wanted(
         id,
         stored: decode::<StoredTimer>(stored)?,
     };
-    if !passes_filters(request, &timer) {
+    if !filter::matches(request, &timer.id, &timer.summary()) {
         return Ok(None);
     }
-    Ok(Some(timer.listed()))
-}
 
-/// Whether a timer has the request's name, procedure and state, as far as these are set.
-fn passes_filters(request: &ListTimersRequest, timer: &Timer) -> bool {
-    let has_name = request.name.is_empty() || request.name == timer.id.name;
-
-    // The request may name a whole library, or one of its functions.
-    let procedure = timer.stored.procedure.as_str();
-    let library = procedure.split('.').next().unwrap_or_default();
-    let wanted = request.procedure.as_str();
-    let has_procedure = wanted.is_empty() || wanted == library || wanted == procedure;
-
-    let has_state =
-        request.state() == TimerState::Unspecified || request.state == timer.stored.state;
-
-    has_name && has_procedure && has_state
+    let value = if request.with_values {
+        Some(decode(timer.stored.value.clone())?)
+    } else {
+        None
+    };
+    Ok(Some(v1::Timer {
+        value,
+        ..timer.listed()
+    }))
 }

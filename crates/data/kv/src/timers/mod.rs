@@ -10,15 +10,32 @@
 //!                 └────────────────────────────── change ◄───────────────────────────────┘
 //! ```
 //!
+//! | file | holds |
+//! | --- | --- |
+//! | `record` | one timer or message, and its changes |
+//! | `room` | the limits, and why full queues do not wait for each other |
+//! | `due_index`, `holds` | what is due, and what a pause or a running drop keeps from running |
+//! | `filter`, `list`, `jobs` | the conditions of operators' requests, and their pages |
+//! | `census` | the count of those that have failed |
+//! | `import` | timers and messages from an export |
+//!
 //! Invariants:
 //! - The due index has one entry for each record with a due time. Of a queue of messages, only the
 //!   first one can have a due time.
-//! - No entry of the shard's slots is due before [`crate::ShardHead::next_timer_ms`].
+//! - The index of failures has one entry for each record that is not in the state `Waiting`.
+//! - No entry of the shard's slots is due before [`crate::ShardHead::next_timer_ms`], except for
+//!   those that the [`Holds`] with the fingerprint [`crate::ShardHead::timer_holds`] cover.
 //! - Storing and running read only single keys, so they also work for a user of another shard.
 
+mod census;
 mod due_index;
+mod filter;
+mod holds;
+mod import;
+mod jobs;
 mod list;
 mod record;
+mod room;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{StoredMessageQueue, StoredTimer, Table};
@@ -27,11 +44,18 @@ use cirrus_proto::v1::{self, ChangeTimersRequest, LuaValue, TimerAction, TimerId
 use cirrus_proto::{Failure, Reason};
 use prost::Message as _;
 
+pub use self::census::census;
 pub use self::due_index::{DueScan, advance};
+pub use self::holds::Holds;
+pub use self::import::{check_import, check_imported, import};
+pub use self::jobs::{JobStep, next_page_request, plan_step};
 pub use self::list::{list, page_size};
-use self::record::{NOT_DUE, check_room, decode, read, write};
 pub use self::record::{Timer, pause};
-use crate::tables::timer_keys::{id_of_record, source_key};
+use self::record::{decode, read, write};
+use self::room::Claimant;
+pub(crate) use self::room::Fullness;
+pub use self::room::RESERVE_FACTOR;
+use crate::tables::timer_keys::{NOT_DUE, id_of_record, source_key};
 use crate::{Savepoint, Transaction};
 
 /// Maximum number of timers and undelivered messages of one user.
@@ -57,6 +81,7 @@ const EMPTY_QUEUE: StoredMessageQueue = StoredMessageQueue {
     first_sequence: 1,
     next_sequence: 1,
     bytes: 0,
+    count: 0,
 };
 
 /// The call that a timer or a message makes.
@@ -103,7 +128,8 @@ pub fn set(
         due_at_ms: at_ms.max(transaction.now_ms()),
         ..call.into_record(at_ms, transaction.now_ms())
     };
-    Timer { id, stored }.insert(transaction, replaced.as_ref())
+    let claimant = Claimant::of_call(transaction);
+    Timer { id, stored }.insert(transaction, replaced.as_ref(), claimant)
 }
 
 /// Deletes a timer of the key's user. Returns whether it existed.
@@ -133,50 +159,44 @@ pub fn send(
     sender_key: &Bytes,
     call: HandlerCall,
 ) -> Result<(), Failure> {
-    let mut id = TimerId {
+    let id = TimerId {
         user: user_of(sender_key),
         receiver: user_of(&call.key),
         ..TimerId::default()
     };
-    let queue_key = source_key(&id);
-    let stored_queue = read::<StoredMessageQueue>(transaction, &queue_key)?;
-    let mut queue = stored_queue.unwrap_or(EMPTY_QUEUE);
-    id.sequence = queue.next_sequence;
-
-    // Only the first message of a queue is due, so that they are delivered in order.
     let now_ms = transaction.now_ms();
-    let is_first = stored_queue.is_none();
     let stored = StoredTimer {
-        due_at_ms: if is_first { now_ms } else { NOT_DUE },
+        due_at_ms: now_ms,
         ..call.into_record(now_ms, now_ms)
     };
-    let message = Timer { id, stored };
-
-    queue.next_sequence += 1;
-    queue.bytes += message.bytes();
-    check_queue_limits(&message.id, &queue)?;
-
-    message.insert(transaction, None)?;
-    write(transaction, queue_key, Some(queue));
-    Ok(())
+    let claimant = Claimant::of_call(transaction);
+    enqueue(transaction, Timer { id, stored }, claimant)
 }
 
-/// Fails with TIMERS_FULL if a message's queue has too many messages, or too many bytes.
-fn check_queue_limits(id: &TimerId, queue: &StoredMessageQueue) -> Result<(), Failure> {
-    let receiver = id.receiver.escape_ascii();
-    let count = queue.next_sequence - queue.first_sequence;
-    check_room(
-        &id.user,
-        count,
-        QUEUE_COUNT_MAX,
-        format_args!("undelivered messages to {receiver}"),
-    )?;
-    check_room(
-        &id.user,
-        queue.bytes,
-        QUEUE_BYTES_MAX,
-        format_args!("bytes of undelivered messages to {receiver}"),
-    )
+/// Stores a message at the end of its queue, which gives it its sequence.
+fn enqueue(
+    transaction: &mut Transaction<'_>,
+    mut message: Timer,
+    claimant: Claimant,
+) -> Result<(), Failure> {
+    let queue_key = source_key(&message.id);
+    let stored_queue = read::<StoredMessageQueue>(transaction, &queue_key)?;
+    let mut queue = stored_queue.unwrap_or(EMPTY_QUEUE);
+    message.id.sequence = queue.next_sequence;
+
+    // Only the first message of a queue is due, so that they are delivered in order.
+    if stored_queue.is_some() {
+        message.stored.due_at_ms = NOT_DUE;
+    }
+
+    queue.next_sequence += 1;
+    queue.count += 1;
+    queue.bytes += message.bytes();
+    room::check_queue(transaction, &message.id, &queue, claimant)?;
+
+    message.insert(transaction, None, claimant)?;
+    write(transaction, queue_key, Some(queue));
+    Ok(())
 }
 
 /// Returns the timers and messages that were stored after a savepoint, and the ids of those that

@@ -1,18 +1,18 @@
-//! One stored timer or message. Each change keeps the due index, the message's queue and the user's
+//! One stored timer or message. Each change keeps the indexes, the message's queue and the user's
 //! sums in step with it.
-
-use std::fmt;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{
-    Effect, StoredMessageQueue, StoredTimer, StoredTimerUsage, Table, TimerOutcome,
+    Effect, StoredMessageQueue, StoredTimer, StoredTimerSummary, StoredTimerUsage, Table,
+    TimerOutcome,
 };
 use cirrus_proto::v1::{self, CallRequest, LuaValue, TimerId, TimerState, Trigger};
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
 
-use super::{ATTEMPTS_MAX, USER_BYTES_MAX, USER_COUNT_MAX};
-use crate::tables::timer_keys::{due_key, record_key, source_key, usage_key};
+use super::ATTEMPTS_MAX;
+use super::room::{self, Claimant, Fullness};
+use crate::tables::timer_keys::{NOT_DUE, due_key, failure_key, record_key, source_key, usage_key};
 use crate::{Transaction, effect};
 
 /// The pause after the first failure. It doubles with each further one.
@@ -23,11 +23,10 @@ const BACKOFF_MAX_MS: u64 = 60 * 60 * 1000;
 const POSTPONED_MAX_MS: u64 = 60 * 1000;
 /// That pause is the delay so far, divided by this.
 const POSTPONED_DIVISOR: u64 = 8;
-/// Maximum length of a failure's message that a record keeps, in bytes.
-const MESSAGE_BYTES_MAX: usize = 256;
-
-/// The due time of a timer or a message that has no entry in the due index.
-pub(super) const NOT_DUE: u64 = 0;
+/// Maximum size of the failure that a record keeps, in bytes: of its message and its details.
+const FAILURE_BYTES_MAX: usize = 4096;
+/// The end of a message that was longer.
+const ELLIPSIS: char = '…';
 
 /// A stored timer or message.
 #[derive(Clone, Debug)]
@@ -121,26 +120,45 @@ impl Timer {
         })
     }
 
-    /// Stores this timer or message in place of `replaced`, and updates the due index and the
-    /// user's usage. Fails with TIMERS_FULL if the user would exceed a limit.
+    /// Stores this timer or message in place of `replaced`, and updates the indexes and the user's
+    /// usage. Fails with TIMERS_FULL if the user would exceed a limit.
     pub(super) fn insert(
         &self,
         transaction: &mut Transaction<'_>,
         replaced: Option<&Timer>,
+        claimant: Claimant,
     ) -> Result<(), Failure> {
         let mut usage = self.usage_without(transaction, replaced)?;
         usage.count += 1;
         usage.bytes += self.bytes();
-        check_user_limits(&self.id.user, &usage)?;
+
+        // A user who is beyond a limit may still move a timer to another time.
+        let needs_room = replaced.is_none_or(|replaced| replaced.bytes() < self.bytes());
+        if needs_room {
+            room::check_user(transaction, &self.id, &usage, claimant)?;
+        }
 
         // Only this write can fail, so it comes first.
         let record = Bytes::from(self.stored.encode_to_vec());
         transaction.write(Table::Objects, record_key(&self.id), record)?;
         write(transaction, usage_key(&self.id.user), Some(usage));
 
-        let old_due_at_ms = replaced.map_or(NOT_DUE, |replaced| replaced.stored.due_at_ms);
-        self.move_in_index(transaction, old_due_at_ms, self.stored.due_at_ms);
+        if let Some(replaced) = replaced {
+            replaced.remove_from_indexes(transaction);
+        }
+        self.add_to_indexes(transaction);
         Ok(())
+    }
+
+    /// Deletes it, for the run of its handler in the same transaction. What the handler stores may
+    /// then exceed the usual limits, so that full queues do not wait for each other.
+    ///
+    /// # Errors
+    /// As [`Self::remove`].
+    pub fn begin_attempt(&self, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+        let source = Fullness::before_command(transaction, &self.id)?;
+        transaction.timer_source = Some(source);
+        self.remove(transaction)
     }
 
     /// Deletes it. If it was the first message of its queue, the next one becomes due.
@@ -154,7 +172,7 @@ impl Timer {
         // A user without timers and messages has no record of their sums.
         let usage_record = (usage.count > 0).then_some(usage);
         write(transaction, usage_key(&self.id.user), usage_record);
-        self.move_in_index(transaction, self.stored.due_at_ms, NOT_DUE);
+        self.remove_from_indexes(transaction);
 
         match queue_of(transaction, &self.id)? {
             Some(queue) => self.leave_queue(transaction, queue),
@@ -170,23 +188,25 @@ impl Timer {
         mut queue: StoredMessageQueue,
     ) -> Result<(), Failure> {
         let queue_key = source_key(&self.id);
+        queue.count = queue.count.saturating_sub(1);
         queue.bytes = queue.bytes.saturating_sub(self.bytes());
         if queue.first_sequence != self.id.sequence {
             write(transaction, queue_key, Some(queue));
             return Ok(());
         }
 
-        let Some(next) = self.next_in_queue(transaction, &queue)? else {
+        let Some(mut next) = self.next_in_queue(transaction, &queue)? else {
             write(transaction, queue_key, None::<StoredMessageQueue>);
             return Ok(());
         };
         queue.first_sequence = next.id.sequence;
         write(transaction, queue_key, Some(queue));
 
-        // A message that is paused stays so until somebody retries it.
-        if next.stored.state() == TimerState::Waiting {
-            let now_ms = transaction.now_ms();
-            next.reschedule(transaction, now_ms);
+        // A message that is set aside stays so until somebody retries it.
+        if !is_set_aside(next.stored.state()) {
+            next.remove_from_indexes(transaction);
+            next.stored.due_at_ms = transaction.now_ms();
+            next.store(transaction);
         }
         Ok(())
     }
@@ -211,38 +231,50 @@ impl Timer {
     }
 
     /// Records a failure of the handler, and schedules the next attempt, or gives up after too
-    /// many. A transient failure does not count as an attempt.
+    /// many. A transient failure does not count as an attempt. Nor does a full queue, which only
+    /// needs time to deliver.
     pub fn fail(mut self, transaction: &mut Transaction<'_>, failure: Failure) -> TimerOutcome {
-        let counts_as_attempt = failure.is_permanent();
-        self.stored.failure = Some(shortened(failure).into());
-        self.stored.state = TimerState::Retrying.into();
+        let counts_as_attempt = failure.is_permanent() && failure.reason != Reason::TimersFull;
         let now_ms = transaction.now_ms();
+        self.remove_from_indexes(transaction);
 
-        if !counts_as_attempt {
-            let due_at_ms = now_ms + self.postponement_ms(now_ms);
-            self.reschedule(transaction, due_at_ms);
-            return TimerOutcome::Postponed;
+        if self.stored.failure.is_none() {
+            self.stored.failing_since_ms = now_ms;
         }
+        self.stored.failure = Some(shortened(failure.into()));
+        self.stored.state = TimerState::Retrying.into();
 
+        let outcome = if counts_as_attempt {
+            self.count_attempt(now_ms)
+        } else {
+            self.postpone(now_ms)
+        };
+        self.store(transaction);
+        outcome
+    }
+
+    /// Counts a failed attempt, and sets the time of the next one, unless it was the last.
+    fn count_attempt(&mut self, now_ms: u64) -> TimerOutcome {
         self.stored.attempts += 1;
         if self.stored.attempts >= ATTEMPTS_MAX {
             self.stored.state = TimerState::Failed.into();
-            self.reschedule(transaction, NOT_DUE);
+            self.stored.due_at_ms = NOT_DUE;
             return TimerOutcome::SetAside;
         }
 
         let doublings = self.stored.attempts - 1;
         let backoff_ms = (BACKOFF_MIN_MS << doublings).min(BACKOFF_MAX_MS);
-        self.reschedule(transaction, now_ms + backoff_ms);
+        self.stored.due_at_ms = now_ms + backoff_ms;
         TimerOutcome::Failed
     }
 
-    /// Returns the pause after an attempt that does not count. It grows with the delay so far.
-    fn postponement_ms(&self, now_ms: u64) -> u64 {
-        // A timer that was set for a time in the past became due when it was set.
-        let first_due_at_ms = self.stored.at_ms.max(self.stored.created_at_ms);
-        let overdue_ms = now_ms.saturating_sub(first_due_at_ms);
-        (overdue_ms / POSTPONED_DIVISOR).clamp(BACKOFF_MIN_MS, POSTPONED_MAX_MS)
+    /// Sets the time of the next attempt, after one that does not count. The pause grows with the
+    /// time since the first failure.
+    fn postpone(&mut self, now_ms: u64) -> TimerOutcome {
+        let failing_ms = now_ms.saturating_sub(self.stored.failing_since_ms);
+        let pause_ms = (failing_ms / POSTPONED_DIVISOR).clamp(BACKOFF_MIN_MS, POSTPONED_MAX_MS);
+        self.stored.due_at_ms = now_ms + pause_ms;
+        TimerOutcome::Postponed
     }
 
     /// Forgets its failures, and makes it wait like a new one. A message that is not the first of
@@ -250,18 +282,22 @@ impl Timer {
     pub(super) fn retry(mut self, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
         let due_at_ms = match queue_of(transaction, &self.id)? {
             Some(queue) if queue.first_sequence != self.id.sequence => NOT_DUE,
-            _ => self.stored.at_ms.max(transaction.now_ms()),
+            Some(_) => transaction.now_ms(),
+            None => self.stored.at_ms.max(transaction.now_ms()),
         };
 
+        self.remove_from_indexes(transaction);
         self.stored.state = TimerState::Waiting.into();
         self.stored.attempts = 0;
         self.stored.failure = None;
-        self.reschedule(transaction, due_at_ms);
+        self.stored.failing_since_ms = 0;
+        self.stored.due_at_ms = due_at_ms;
+        self.store(transaction);
         Ok(())
     }
 
     /// Converts this timer or message to the form in which lists show it, without its value.
-    pub(super) fn listed(self) -> v1::Timer {
+    pub fn listed(self) -> v1::Timer {
         let StoredTimer {
             procedure,
             key,
@@ -272,6 +308,8 @@ impl Timer {
             due_at_ms,
             attempts,
             failure,
+            failing_since_ms,
+            exported_at_ms,
         } = self.stored;
         // The key is copied, since a slice of the record would keep the value in memory, too.
         let key = Bytes::copy_from_slice(&key);
@@ -285,25 +323,59 @@ impl Timer {
             due_at_ms,
             attempts,
             failure,
+            value: None,
+            failing_since_ms,
+            pause: String::new(),
+            exported_at_ms,
         }
     }
 
-    /// Stores its record with another due time, and moves its entry in the due index there.
-    fn reschedule(mut self, transaction: &mut Transaction<'_>, due_at_ms: u64) {
-        self.move_in_index(transaction, self.stored.due_at_ms, due_at_ms);
-        self.stored.due_at_ms = due_at_ms;
+    /// Returns what the indexes say about it.
+    pub fn summary(&self) -> StoredTimerSummary {
+        StoredTimerSummary {
+            procedure: self.stored.procedure.clone(),
+            state: self.stored.state,
+            attempts: self.stored.attempts,
+            failing_since_ms: self.stored.failing_since_ms,
+            exported_at_ms: self.stored.exported_at_ms,
+        }
+    }
+
+    /// Returns the keys and values in `TABLE_OBJECTS` of its entries in the due index and in the
+    /// index of failures. Whoever replaces its record must replace these as well.
+    pub fn index_entries(&self) -> Vec<(Bytes, Bytes)> {
+        let summary = Bytes::from(self.summary().encode_to_vec());
+        let keys = self.index_keys();
+        keys.map(|key| (key, summary.clone())).collect()
+    }
+
+    fn index_keys(&self) -> impl Iterator<Item = Bytes> + use<> {
+        let is_due = self.stored.due_at_ms != NOT_DUE;
+        let in_due_index = is_due.then(|| due_key(self.stored.due_at_ms, &self.id));
+
+        let has_failed = self.stored.state() != TimerState::Waiting;
+        let in_failure_index = has_failed.then(|| failure_key(&self.id));
+
+        in_due_index.into_iter().chain(in_failure_index)
+    }
+
+    fn add_to_indexes(&self, transaction: &mut Transaction<'_>) {
+        for (key, summary) in self.index_entries() {
+            transaction.write_unlimited(Table::Objects, key, Some(summary));
+        }
+    }
+
+    fn remove_from_indexes(&self, transaction: &mut Transaction<'_>) {
+        for key in self.index_keys() {
+            transaction.write_unlimited(Table::Objects, key, None);
+        }
+    }
+
+    /// Stores its changed record, and its entries in the indexes. The caller has removed the old
+    /// entries before the change.
+    fn store(self, transaction: &mut Transaction<'_>) {
+        self.add_to_indexes(transaction);
         write(transaction, record_key(&self.id), Some(self.stored));
-    }
-
-    /// Moves its entry in the due index. Either time may be [`NOT_DUE`].
-    fn move_in_index(&self, transaction: &mut Transaction<'_>, from_ms: u64, to_ms: u64) {
-        if from_ms != NOT_DUE {
-            transaction.write_unlimited(Table::Objects, due_key(from_ms, &self.id), None);
-        }
-        if to_ms != NOT_DUE {
-            let key = due_key(to_ms, &self.id);
-            transaction.write_unlimited(Table::Objects, key, Some(Bytes::new()));
-        }
     }
 
     /// Returns the size that counts towards its user's limit. No failure changes it.
@@ -331,48 +403,39 @@ impl Timer {
     }
 }
 
-/// Fails with TIMERS_FULL if a user would have too many timers and messages, or too many bytes.
-fn check_user_limits(user: &[u8], usage: &StoredTimerUsage) -> Result<(), Failure> {
-    check_room(
-        user,
-        usage.count,
-        USER_COUNT_MAX,
-        format_args!("timers and messages"),
-    )?;
-    check_room(
-        user,
-        usage.bytes,
-        USER_BYTES_MAX,
-        format_args!("bytes of timers and messages"),
-    )
+/// Whether a timer or a message in this state only runs after somebody has retried it.
+pub(super) fn is_set_aside(state: TimerState) -> bool {
+    matches!(state, TimerState::Failed | TimerState::Paused)
 }
 
-/// Fails with TIMERS_FULL if a number is above its limit. `unit` says what it counts.
-pub(super) fn check_room(
-    user: &[u8],
-    actual: u64,
-    limit: u64,
-    unit: fmt::Arguments<'_>,
-) -> Result<(), Failure> {
-    if actual <= limit {
-        return Ok(());
+/// Bounds the size of a failure in a record: shortens its message, and keeps the details that fit
+/// behind it. The procedure's own reason is always among them, if it is not too long itself.
+pub(super) fn shortened(mut failure: v1::Failure) -> v1::Failure {
+    const OWN_REASON: &str = "procedure_reason";
+    const REASON_BYTES_MAX: usize = 256;
+
+    let reason_bytes = failure.reason.floor_char_boundary(REASON_BYTES_MAX);
+    failure.reason.truncate(reason_bytes);
+    if failure.message.len() > FAILURE_BYTES_MAX {
+        let kept_max = FAILURE_BYTES_MAX - ELLIPSIS.len_utf8();
+        let message_bytes = failure.message.floor_char_boundary(kept_max);
+        failure.message.truncate(message_bytes);
+        failure.message.push(ELLIPSIS);
     }
 
-    let user = user.escape_ascii();
-    let text = format!("user {user} would have {actual} {unit}, above the limit of {limit}");
-    Err(Failure::new(Reason::TimersFull, text)
-        .with("actual", actual)
-        .with("limit", limit))
-}
+    // Sorted, so that the same details are kept whatever the order of the map.
+    let mut details = Vec::from_iter(std::mem::take(&mut failure.metadata));
+    details.sort();
 
-/// Bounds the size of a failure in a record: shortens its message, and drops all of its details but
-/// the procedure's own reason.
-fn shortened(mut failure: Failure) -> Failure {
-    let message_bytes = failure.message.floor_char_boundary(MESSAGE_BYTES_MAX);
-    failure.message.truncate(message_bytes);
-    failure
-        .metadata
-        .retain(|name, _| name == "procedure_reason");
+    let mut bytes_left = FAILURE_BYTES_MAX - failure.message.len();
+    for (name, value) in details {
+        let bytes = name.len() + value.len();
+        let is_own_reason = name == OWN_REASON && value.len() <= REASON_BYTES_MAX;
+        if is_own_reason || bytes <= bytes_left {
+            bytes_left = bytes_left.saturating_sub(bytes);
+            failure.metadata.insert(name, value);
+        }
+    }
     failure
 }
 
@@ -394,20 +457,26 @@ pub(super) fn queue_of(
 /// # Errors
 /// INTERNAL if the record is unreadable.
 pub fn pause(id: &TimerId, record: &[u8]) -> Result<Vec<Effect>, Failure> {
-    let mut stored: StoredTimer = decode(record)?;
-    if stored.state() == TimerState::Failed {
+    let mut timer = Timer {
+        id: id.clone(),
+        stored: decode(record)?,
+    };
+    if timer.stored.state() == TimerState::Failed {
         return Ok(Vec::new());
     }
 
     let mut effects = Vec::new();
-    if stored.due_at_ms != NOT_DUE {
-        let index_key = due_key(stored.due_at_ms, id);
+    if timer.stored.due_at_ms != NOT_DUE {
+        let index_key = due_key(timer.stored.due_at_ms, id);
         effects.push(effect::delete(Table::Objects, index_key));
     }
 
-    stored.state = TimerState::Paused.into();
-    stored.due_at_ms = NOT_DUE;
-    let paused = Bytes::from(stored.encode_to_vec());
+    timer.stored.state = TimerState::Paused.into();
+    timer.stored.due_at_ms = NOT_DUE;
+    for (key, summary) in timer.index_entries() {
+        effects.push(effect::put(Table::Objects, key, summary));
+    }
+    let paused = Bytes::from(timer.stored.encode_to_vec());
     effects.push(effect::put(Table::Objects, record_key(id), paused));
     Ok(effects)
 }

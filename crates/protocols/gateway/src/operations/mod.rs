@@ -141,6 +141,7 @@ mod procedures;
 mod redis;
 mod security;
 pub(crate) mod sql;
+mod timers;
 
 /// Returns the methods of all tables.
 pub(crate) fn methods() -> impl Iterator<Item = &'static Method> {
@@ -155,6 +156,7 @@ pub(crate) fn methods() -> impl Iterator<Item = &'static Method> {
         redis::METHODS,
         security::METHODS,
         sql::METHODS,
+        timers::METHODS,
     ];
     tables.into_iter().flatten().map(|method| method())
 }

@@ -117,12 +117,6 @@ operations! {
         |gateway, context, request| {
             gateway.node.definitions().delete_schedule(request, context.deadline).await
         };
-    "Procedures/ListTimers": v1::ListTimersRequest => one v1::ListTimersResponse,
-        Need::RightToLook(Action::Upload),
-        |gateway, context, request| gateway.node.timers().list(request, context.deadline).await;
-    "Procedures/ChangeTimers": v1::ChangeTimersRequest => one v1::ChangeTimersResponse,
-        Need::Right(Action::Upload),
-        |gateway, context, request| gateway.node.timers().change(request, context.deadline).await;
 }
 
 /// Runs a call. The call is a read if the procedure is declared read-only, or if the request sets a

@@ -4,9 +4,14 @@
 //! A message is evaluated in its sender's shard. If the receiver is in another one, this is an
 //! ordinary transaction across shards.
 
-use cirrus_kv::timers::Timer;
+use std::time::Duration;
+
+use cirrus_catalog::{ANY_INDEX, CATALOG_WAIT};
+use cirrus_kv::timers::{self, Timer};
 use cirrus_kv::{Savepoint, Transaction};
-use cirrus_proto::internal::v1::{Caller, RunTimer, TimerOutcome, TimerTurn, reply};
+use cirrus_proto::internal::v1::{
+    Caller, ImportUserTimers, RunTimer, SweepOutcome, TimerOutcome, TimerTurn, reply,
+};
 use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Suspect};
 use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
@@ -15,8 +20,8 @@ use tokio::time::Instant;
 use super::{ShardEvaluator, evaluated};
 use crate::quotas::{Claim, Running};
 
-/// Runs the timer or message that the request names, if it is still due and its user may run
-/// anything now.
+/// Runs the timer or message that the request names, if it is still due, is not held, and its user
+/// may run anything now.
 pub(super) fn run(
     evaluator: &mut ShardEvaluator,
     request: &RunTimer,
@@ -34,6 +39,10 @@ pub(super) fn run(
     let Some(timer) = timer else {
         return Ok(evaluated(reply::Kind::TimerTurn(TimerTurn::default())));
     };
+    if is_held(evaluator, &timer, transaction)? {
+        return Ok(evaluated(reply::Kind::TimerTurn(TimerTurn::default())));
+    }
+
     let began = Instant::now();
     let before = transaction.savepoint();
     let late_ms = transaction.now_ms() - timer.stored.due_at_ms;
@@ -103,6 +112,56 @@ pub(super) fn run(
     })
 }
 
+/// Whether a pause or a running drop keeps a timer or a message from running. Each run of a
+/// transaction across shards asks this, so none commits after the shard has learnt of the hold.
+fn is_held(
+    evaluator: &ShardEvaluator,
+    timer: &Timer,
+    transaction: &Transaction<'_>,
+) -> Result<bool, Failure> {
+    let index = transaction.head().catalog_index;
+    let controls = evaluator.catalog.timer_controls(index, CATALOG_WAIT)?;
+    let holds = &controls.holds;
+    Ok(!holds.is_empty() && holds.cover(&timer.id, &timer.summary()))
+}
+
+/// Moves the head's time of the next timer. Outdated holds do no harm here, since the head notes
+/// which ones were used.
+pub(super) fn advance(
+    evaluator: &ShardEvaluator,
+    transaction: &mut Transaction<'_>,
+) -> Result<reply::Kind, Failure> {
+    let controls = evaluator
+        .catalog
+        .timer_controls(ANY_INDEX, Duration::ZERO)?;
+    let done = timers::advance(transaction, &controls.holds)?;
+    Ok(reply::Kind::Done(done))
+}
+
+/// Stores imported timers and messages, within their user's quota. The reply has the form of a
+/// sweep's, with the number of stored ones as `removed`.
+pub(super) fn import(
+    evaluator: &ShardEvaluator,
+    command: &ImportUserTimers,
+    transaction: &mut Transaction<'_>,
+) -> Result<reply::Kind, Failure> {
+    let Some(request) = &command.request else {
+        return Err(Failure::invalid_field("request", "must be set"));
+    };
+    let before = transaction.savepoint();
+    let stored_count = timers::import(transaction, request)?;
+
+    let policy = evaluator.rights.policy();
+    if policy.has_byte_quotas() && !transaction.is_discarded() {
+        let stored = &evaluator.stored;
+        stored.count(evaluator.shard_id, &policy, transaction, before)?;
+    }
+    Ok(reply::Kind::Sweep(SweepOutcome {
+        removed: stored_count,
+        more: false,
+    }))
+}
+
 /// Counts an attempt as a running request, unless its user is in debt or above its quota.
 fn admit(evaluator: &ShardEvaluator, claim: Claim<'_>) -> Result<Running, Failure> {
     let shares = &evaluator.shares;
@@ -140,7 +199,7 @@ fn run_handler(
         stored,
         ..
     } = evaluator;
-    timer.remove(transaction)?;
+    timer.begin_attempt(transaction)?;
     let version = shares.measure(claim, || calls.handle(timer, transaction, sql))?;
 
     let policy = rights.policy();

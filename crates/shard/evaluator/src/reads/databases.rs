@@ -358,6 +358,7 @@ fn answer(
         | query::Kind::ListLibraryVersions(_)
         | query::Kind::Call(_)
         | query::Kind::ListSchedules(_)
+        | query::Kind::TimerPauses(_)
         | query::Kind::ScheduleProgress(_)
         | query::Kind::Timers(_)
         | query::Kind::SqlGetSchema(_)

@@ -302,6 +302,10 @@ fn query_state(
         Some(Kind::Timers(request)) => {
             query_result::Kind::Timers(cirrus_kv::timers::list(view, request)?)
         }
+        Some(Kind::TimerPauses(_)) if shard_id == CATALOG_SHARD => {
+            let pauses = cirrus_catalog::timer_controls::pauses(&Committed(view))?;
+            query_result::Kind::TimerPauses(cirrus_proto::v1::ListTimerPausesResponse { pauses })
+        }
         Some(Kind::SqlGetSchema(request)) if shard_id == CATALOG_SHARD => {
             let schema = schemas::required(&Committed(view), &request.dbname)?;
             query_result::Kind::SqlGetSchema(Box::new(SqlGetSchemaResult {
@@ -336,6 +340,7 @@ fn query_state(
             | Kind::GetLibrary(_)
             | Kind::ListLibraryVersions(_)
             | Kind::ListSchedules(_)
+            | Kind::TimerPauses(_)
             | Kind::SqlGetSchema(_)
             | Kind::SqlListSchemas(_)
             | Kind::SqlGetSphivedbSettings(_),

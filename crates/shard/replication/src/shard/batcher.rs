@@ -686,7 +686,8 @@ impl Batch {
         let head = &leading.head;
         let changes_what_leaders_need = head.catalog_index != before.catalog_index
             || head.security_index != before.security_index
-            || head.next_timer_ms != before.next_timer_ms;
+            || head.next_timer_ms != before.next_timer_ms
+            || head.timer_holds != before.timer_holds;
         let relies_on_clock = self.expiry_ms > leading.stored_clock_ms;
 
         if !self.effects.is_empty() || changes_what_leaders_need || relies_on_clock {

@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 
-use cirrus_kv::timers::{self, DueScan, Timer};
+use cirrus_kv::timers::{self, DueScan, Holds, Timer};
 use cirrus_kv::{MemoryShard, Savepoint, Transaction};
 use cirrus_lua::extension::{Access, CpuBudget, ExtensionState, check_budget};
 use cirrus_lua::sandbox::{CallLog, Platform, Sql, VirtualMachine};
@@ -95,8 +96,10 @@ impl<'a> Shards<'a> {
 
     /// Runs the timers and messages that are due now, and finds out when the next one is.
     fn run_due_timers(&mut self, budget: &CpuBudget) -> Result<(), Failure> {
+        // A test has no operator who could pause anything.
+        let holds = Arc::new(Holds::default());
         let due_timers = self.memory.try_run(|transaction| {
-            let Some(mut scan) = DueScan::begin(transaction.head()) else {
+            let Some(mut scan) = DueScan::begin(transaction.head(), &holds) else {
                 return Ok(Vec::new());
             };
             let skipped_users = BTreeSet::new();
@@ -112,7 +115,8 @@ impl<'a> Shards<'a> {
             }
             self.run_timer(&id)?;
         }
-        self.memory.try_run(timers::advance)?;
+        self.memory
+            .try_run(|transaction| timers::advance(transaction, &holds))?;
         Ok(())
     }
 
@@ -286,7 +290,7 @@ impl<'a> Shards<'a> {
         let mut request = request.clone();
         if let Some(timer) = timer {
             fit_arguments(&mut request, declaration);
-            timer.remove(&mut transaction)?;
+            timer.begin_attempt(&mut transaction)?;
         }
 
         let handlers = LinkedHandlers(self.linker);

@@ -12,7 +12,7 @@
 //! | `connections` | runs transactions that span requests, rollouts, and queries over all users | that each takes effect once, or not at all |
 //! | `memcached` | counts through memcached's protocol | that the node's own retries count nothing twice |
 //! | `redis` | appends to lists in MULTI, and blocks a worker | that the history is strictly serializable, and the worker is woken |
-//! | `post` | sets timers and sends messages | that each takes effect once and in order, also in restores |
+//! | `post` | sets timers and sends messages, pauses them, and drops some | that each takes effect once and in order, also in restores |
 //! | `contention` | lets writers compete for busy databases | that each takes effect once, and gets its turn when all is calm |
 //! | `overload` | sends more increments than the shards can serve | that the refused ones have had no effect |
 //! | `poison` | sends code that crashes its node | that it fails, while all other checks span the restart |

@@ -311,6 +311,36 @@ impl Procedures for FakeNode {
     ) -> Answer<v1::ChangeTimersResponse> {
         unused()
     }
+    async fn change_matching_timers(
+        &self,
+        _: Request<v1::ChangeMatchingTimersRequest>,
+    ) -> Answer<v1::ChangeMatchingTimersResponse> {
+        unused()
+    }
+    async fn pause_timers(
+        &self,
+        _: Request<v1::PauseTimersRequest>,
+    ) -> Answer<v1::PauseTimersResponse> {
+        unused()
+    }
+    async fn resume_timers(
+        &self,
+        _: Request<v1::ResumeTimersRequest>,
+    ) -> Answer<v1::ResumeTimersResponse> {
+        unused()
+    }
+    async fn list_timer_pauses(
+        &self,
+        _: Request<v1::ListTimerPausesRequest>,
+    ) -> Answer<v1::ListTimerPausesResponse> {
+        unused()
+    }
+    async fn import_timers(
+        &self,
+        _: Request<v1::ImportTimersRequest>,
+    ) -> Answer<v1::ImportTimersResponse> {
+        unused()
+    }
     async fn lint_library(
         &self,
         _: Request<v1::LintLibraryRequest>,

@@ -1,0 +1,203 @@
+//! `cirrus proc timers pause`, `resume` and `pauses`.
+
+use std::process::ExitCode;
+
+use cirrus_client::Client;
+use cirrus_client::v1::{PauseTimersRequest, TimerPause};
+use serde_json::{Value, json};
+
+use crate::arguments::{Format, Global, TimerArguments};
+use crate::export_format::Text;
+use crate::failure::{CommandError, Outcome};
+use crate::output::{self, argument_bytes, cell, on_one_line};
+
+/// A table names at most this many users of a pause.
+const USERS_SHOWN_MAX: usize = 3;
+
+pub(super) async fn pause(global: &Global, arguments: TimerArguments) -> Outcome {
+    let pause = described_by(arguments)?;
+    if !has_conditions(&pause) {
+        return Err(CommandError::local(
+            "say what to pause with --user or --procedure, or give --all",
+        ));
+    }
+
+    let client = global.client().await?;
+    check_name_is_free(&client, &pause).await?;
+    if !pause.procedure.is_empty() {
+        warn_if_library_is_unknown(&client, &pause.procedure).await?;
+    }
+
+    let name = pause.name.clone();
+    let request = PauseTimersRequest {
+        pause: Some(pause),
+        lease_ms: 0,
+    };
+    client.admin().pause_timers(request).await?;
+    print_outcome(global.output, "paused", &name)
+}
+
+pub(super) async fn resume(global: &Global, arguments: TimerArguments) -> Outcome {
+    let name = described_by(arguments)?.name;
+    if name.is_empty() {
+        return Err(CommandError::local(
+            "say which pause to end with --user, --procedure, --all or --pause",
+        ));
+    }
+
+    // The answer to the request cannot say whether the pause has existed, since the client may have
+    // repeated it.
+    let client = global.client().await?;
+    let pauses = client.admin().list_timer_pauses().await?;
+    if !pauses.iter().any(|pause| pause.name == name) {
+        return Err(CommandError::local(format!(
+            "there is no pause {}: see `cirrus proc timers pauses`. What a restore has set aside \
+             needs `cirrus proc timers retry --state paused`",
+            on_one_line(&name)
+        )));
+    }
+
+    client.admin().resume_timers(name.as_str()).await?;
+    if pauses.len() > 1 {
+        output::explain("other pauses go on: see `cirrus proc timers pauses`");
+    }
+    print_outcome(global.output, "resumed", &name)
+}
+
+pub(super) async fn list(global: &Global, arguments: TimerArguments) -> Outcome {
+    if described_by(arguments)? != TimerPause::default() {
+        return Err(CommandError::local(
+            "`pauses` lists all pauses, and takes no options",
+        ));
+    }
+    let client = global.client().await?;
+    let pauses = client.admin().list_timer_pauses().await?;
+
+    match global.output {
+        Format::Json => {
+            let objects: Value = pauses.iter().map(object).collect();
+            output::json(&json!({ "pauses": objects }))?;
+        }
+        Format::Table => {
+            let mut table = output::table(["PAUSE", "COVERS", "SINCE", "UNTIL", "BY", "REASON"]);
+            table.add_rows(pauses.iter().map(row));
+            output::print_table(&table)?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the pause that the options describe. Unless they name it, its name is made of its
+/// conditions, so that the same options end it.
+fn described_by(arguments: TimerArguments) -> Result<TimerPause, CommandError> {
+    let selects_single_ones = arguments.to.is_some()
+        || arguments.name.is_some()
+        || arguments.state.is_some()
+        || arguments.limit.is_some();
+    if selects_single_ones {
+        return Err(CommandError::local(
+            "a pause has no --to, --name, --state or --limit: use --user, --procedure or --all",
+        ));
+    }
+
+    let mut pause = TimerPause {
+        all: arguments.all,
+        users: Vec::from_iter(arguments.user.map(argument_bytes)),
+        procedure: arguments.procedure.unwrap_or_default(),
+        reason: arguments.reason.unwrap_or_default(),
+        ..TimerPause::default()
+    };
+    pause.name = arguments.pause.unwrap_or_else(|| conditions(&pause));
+    Ok(pause)
+}
+
+fn has_conditions(pause: &TimerPause) -> bool {
+    pause.all || !pause.users.is_empty() || !pause.procedure.is_empty()
+}
+
+/// Describes what a pause covers, as in "user:ada,procedure:orders".
+fn conditions(pause: &TimerPause) -> String {
+    let mut parts = Vec::new();
+    if pause.all {
+        parts.push("all".to_owned());
+    }
+    for user in pause.users.iter().take(USERS_SHOWN_MAX) {
+        parts.push(format!("user:{}", user.escape_ascii()));
+    }
+    if pause.users.len() > USERS_SHOWN_MAX {
+        parts.push(format!("{} more", pause.users.len() - USERS_SHOWN_MAX));
+    }
+    if !pause.procedure.is_empty() {
+        parts.push(format!("procedure:{}", pause.procedure));
+    }
+    if pause.exported_at_ms != 0 {
+        parts.push(format!("export:{}", output::time(pause.exported_at_ms)));
+    }
+    parts.join(",")
+}
+
+/// Fails if a pause with this name covers something else. Replacing it would resume that.
+async fn check_name_is_free(client: &Client, pause: &TimerPause) -> Result<(), CommandError> {
+    let pauses = client.admin().list_timer_pauses().await?;
+    let namesake = pauses.iter().find(|other| other.name == pause.name);
+    match namesake {
+        Some(other) if conditions(other) != conditions(pause) => Err(CommandError::local(format!(
+            "--pause: there is a pause with this name, which covers {}",
+            on_one_line(&conditions(other))
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// A library may be paused before it is uploaded, or after it was deleted. But its name may also be
+/// misspelt, and the real one would then go on.
+async fn warn_if_library_is_unknown(client: &Client, procedure: &str) -> Result<(), CommandError> {
+    let name = procedure.split('.').next().unwrap_or_default();
+    let libraries = client.admin().list_libraries().await?;
+    if !libraries.iter().any(|library| library.name == name) {
+        output::explain(format!(
+            "the cluster has no library {}, so check that name",
+            on_one_line(name)
+        ));
+    }
+    Ok(())
+}
+
+fn print_outcome(format: Format, verb: &str, name: &str) -> Outcome {
+    match format {
+        Format::Json => output::json(&json!({ verb: name }))?,
+        Format::Table => output::line(format!("{verb} {}", on_one_line(name)))?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn row(pause: &TimerPause) -> [String; 6] {
+    let until = match pause.expires_at_ms {
+        0 => "resumed".to_owned(),
+        at_ms => output::time(at_ms),
+    };
+    [
+        on_one_line(&pause.name),
+        cell(conditions(pause).as_bytes()),
+        output::time(pause.created_at_ms),
+        until,
+        on_one_line(&pause.created_by),
+        cell(pause.reason.as_bytes()),
+    ]
+}
+
+fn object(pause: &TimerPause) -> Value {
+    let users: Vec<Text> = pause.users.iter().cloned().map(Text).collect();
+    let if_set = |at_ms: u64| (at_ms != 0).then_some(at_ms);
+    json!({
+        "name": pause.name,
+        "all": pause.all,
+        "users": users,
+        "procedure": pause.procedure,
+        "exported_at_ms": if_set(pause.exported_at_ms),
+        "reason": pause.reason,
+        "created_by": pause.created_by,
+        "created_at_ms": pause.created_at_ms,
+        "expires_at_ms": if_set(pause.expires_at_ms),
+    })
+}

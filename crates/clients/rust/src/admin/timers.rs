@@ -1,0 +1,73 @@
+//! Timers and messages.
+
+use cirrus_proto::v1::{
+    ChangeMatchingTimersRequest, ChangeTimersRequest, ImportTimersRequest, ListTimerPausesRequest,
+    ListTimersRequest, ListTimersResponse, PauseTimersRequest, ResumeTimersRequest, TimerPause,
+};
+
+use super::Admin;
+use crate::ClientError;
+
+impl Admin<'_> {
+    /// Returns one page of the timers that have not run yet, and of the messages that have not been
+    /// delivered.
+    pub async fn list_timers(
+        self,
+        request: ListTimersRequest,
+    ) -> Result<ListTimersResponse, ClientError> {
+        self.raw.send(request).await
+    }
+
+    /// Retries or drops timers and messages from [`Admin::list_timers`]. Returns how many it has
+    /// changed. The others run meanwhile, so use [`Admin::change_matching_timers`] to drop more
+    /// than one page.
+    pub async fn change_timers(self, request: ChangeTimersRequest) -> Result<u32, ClientError> {
+        Ok(self.raw.send(request).await?.changed)
+    }
+
+    /// Retries or drops all timers and messages that meet the request's conditions, and returns
+    /// their number. An empty `job_id` is replaced by a random one.
+    ///
+    /// If this fails or is cancelled, the cluster either changes nothing, or finishes the job by
+    /// itself. A repetition with the same `job_id` returns the number of the whole job.
+    pub async fn change_matching_timers(
+        self,
+        mut request: ChangeMatchingTimersRequest,
+    ) -> Result<u64, ClientError> {
+        if request.job_id.is_empty() {
+            request.job_id = format!("{:032x}", rand::random::<u128>());
+        }
+
+        // Each request works on the job, so no pause is needed between them.
+        loop {
+            let progress = self.raw.send(request.clone()).await?;
+            if progress.is_done {
+                return Ok(progress.changed);
+            }
+        }
+    }
+
+    /// Keeps timers and messages from running. Once this has returned, no handler that the pause
+    /// covers takes effect.
+    pub async fn pause_timers(self, request: PauseTimersRequest) -> Result<(), ClientError> {
+        self.raw.send(request).await?;
+        Ok(())
+    }
+
+    /// Ends the pause with this name. Returns whether the last attempt has found it.
+    pub async fn resume_timers(self, name: impl Into<String>) -> Result<bool, ClientError> {
+        let request = ResumeTimersRequest { name: name.into() };
+        Ok(self.raw.send(request).await?.existed)
+    }
+
+    /// Returns all pauses of timers and messages, by name.
+    pub async fn list_timer_pauses(self) -> Result<Vec<TimerPause>, ClientError> {
+        Ok(self.raw.send(ListTimerPausesRequest {}).await?.pauses)
+    }
+
+    /// Stores exported timers and messages of one user, unless they were imported before. Returns
+    /// how many it has stored.
+    pub async fn import_timers(self, request: ImportTimersRequest) -> Result<u32, ClientError> {
+        Ok(self.raw.send(request).await?.stored)
+    }
+}

@@ -1,0 +1,131 @@
+//! Warns of timers and messages that do not run, and names the remedy. Every account may see the
+//! status, so these warnings name no user.
+
+use cirrus_proto::v1::{StatusResponse, TimerHealth};
+
+use crate::timers::monitor::add_counts;
+
+/// Returns the warnings for the status of a whole cluster.
+pub(super) fn timer_warnings(status: &StatusResponse) -> Vec<String> {
+    let health = cluster_health(status);
+    let mut warnings = failure_warnings(&health);
+
+    if health.is_all_paused {
+        warnings.push(
+            "all timers and messages are paused: see `cirrus proc timers pauses`, and end that \
+             with `cirrus proc timers resume --all`"
+                .to_owned(),
+        );
+    } else if health.pauses > 0 {
+        warnings.push(format!(
+            "some timers and messages are held back by {}: see `cirrus proc timers pauses`, and \
+             `cirrus proc timers resume --pause NAME`",
+            counted(health.pauses.into(), "pause", "pauses")
+        ));
+    }
+
+    if health.slow_jobs > 0 {
+        warnings.push(
+            "a retry or a drop of timers and messages has not finished yet. The cluster goes on \
+             with it while their shards have leaders"
+                .to_owned(),
+        );
+    }
+    warnings
+}
+
+/// Returns the sum of all leaders' counts, with the pauses and jobs that the answering node knows.
+fn cluster_health(status: &StatusResponse) -> TimerHealth {
+    let mut health = status.own_details().timers.unwrap_or_default();
+    for node in &status.nodes {
+        if node.node_id != status.answering_node_id
+            && let Some(details) = &node.details
+            && let Some(counts) = &details.timers
+        {
+            add_counts(&mut health, counts);
+        }
+    }
+    health
+}
+
+fn failure_warnings(health: &TimerHealth) -> Vec<String> {
+    let at_least = if health.is_incomplete {
+        "at least "
+    } else {
+        ""
+    };
+    let timers = |count| counted(count, "timer or message", "timers and messages");
+    let mut warnings = Vec::new();
+
+    if health.blocked_queues > 0 {
+        warnings.push(format!(
+            "{at_least}{} with {} blocked, since the first message keeps failing: see why with \
+             `cirrus proc timers show --state retrying` or `--state failed`, and then repair the \
+             handler, or `drop` that message",
+            counted(health.blocked_queues, "queue", "queues"),
+            counted(health.blocked_messages, "message", "messages")
+        ));
+    }
+    if health.failed > 0 {
+        warnings.push(format!(
+            "{at_least}{} failed for the last time: see why with `cirrus proc timers show --state \
+             failed`, and then use `cirrus proc timers retry --state failed`, or `drop`",
+            timers(health.failed)
+        ));
+    }
+    if health.set_aside_by_restore > 0 {
+        warnings.push(format!(
+            "a restore has set aside {at_least}{}: use `cirrus proc timers retry --state paused`, \
+             or `drop`",
+            timers(health.set_aside_by_restore)
+        ));
+    }
+    warnings
+}
+
+fn counted(count: u64, singular: &str, plural: &str) -> String {
+    match count {
+        1 => format!("1 {singular}"),
+        _ => format!("{count} {plural}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cirrus_proto::v1::{NodeDetails, NodeStatus};
+
+    use super::*;
+
+    #[test]
+    fn the_counts_of_all_leaders_are_added_and_a_pause_is_counted_once() {
+        let timers = TimerHealth {
+            failed: 1,
+            blocked_queues: 1,
+            blocked_messages: 5,
+            pauses: 1,
+            ..TimerHealth::default()
+        };
+        let node = |node_id| NodeStatus {
+            node_id,
+            details: Some(NodeDetails {
+                timers: Some(timers),
+                ..NodeDetails::default()
+            }),
+            ..NodeStatus::default()
+        };
+        let status = StatusResponse {
+            answering_node_id: 2,
+            nodes: vec![node(1), node(2)],
+            ..StatusResponse::default()
+        };
+
+        let warnings = timer_warnings(&status).join("\n");
+        for expected in [
+            "2 queues with 10 messages blocked",
+            "2 timers and messages failed",
+            "by 1 pause:",
+        ] {
+            assert!(warnings.contains(expected), "{warnings}");
+        }
+    }
+}

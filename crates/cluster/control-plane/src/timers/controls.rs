@@ -1,0 +1,302 @@
+//! Pauses timers and messages, and runs the jobs that retry or drop them
+//! ([decision 104](../../../../../docs/decisions/0104-the-catalog-holds-timers-back.md)).
+//!
+//! The node that gets the request for a job works on it. If the job stalls, because its client or
+//! that node has gone, the catalog's leader finishes it. It does no harm if both work at once.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cirrus_kv::timers;
+use cirrus_platform::tasks::{Cadence, Next, Task};
+use cirrus_proto::internal::v1::control_timers::Change;
+use cirrus_proto::internal::v1::{
+    Command, ControlTimers, RequireCatalog, StoredTimerJob, command, query, query_result, reply,
+};
+use cirrus_proto::v1::{
+    ChangeMatchingTimersRequest, ChangeMatchingTimersResponse, ChangeTimersRequest,
+    ListTimerPausesRequest, ListTimerPausesResponse, PauseTimersRequest, PauseTimersResponse,
+    ResumeTimersRequest, ResumeTimersResponse, SlotRange, TimerAction,
+};
+use cirrus_proto::{Failure, Reason, feature_level};
+use cirrus_routing::unexpected;
+use tokio::time::Instant;
+
+use super::Timers;
+
+/// A request waits at most this long for its own node to learn of its change.
+const OWN_CATALOG_WAIT: Duration = Duration::from_millis(250);
+/// A job that has made no step for this long is taken over by the catalog's leader.
+const STALLED_MS: u64 = 2000;
+/// The time that the catalog's leader has for one turn at a job.
+const TURN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The outcome of a change of the catalog.
+struct Controlled {
+    has_changed: bool,
+    /// The change's job as the catalog has it now; empty if the change is about no job.
+    job: StoredTimerJob,
+    /// An index of the catalog's log that includes the change.
+    catalog_index: u64,
+}
+
+impl Timers {
+    /// Stores a pause. Once this has returned, no handler that it covers takes effect.
+    ///
+    /// # Errors
+    /// INVALID_FIELD; CHANGE_REFUSED before feature level 3, or if there are too many pauses;
+    /// OUTCOME_UNKNOWN if the pause is stored, but some shard may not know it yet.
+    pub async fn pause(
+        &self,
+        request: PauseTimersRequest,
+        deadline: Instant,
+    ) -> Result<PauseTimersResponse, Failure> {
+        let controlled = self.control(Change::Pause(request), deadline).await?;
+        self.router
+            .fence(controlled.catalog_index, deadline)
+            .await
+            .map_err(|failure| {
+                unfinished(
+                    "the pause is stored, but not every shard has confirmed it",
+                    failure,
+                )
+            })?;
+
+        self.await_own_catalog(&controlled, deadline).await;
+        Ok(PauseTimersResponse {})
+    }
+
+    /// Ends a pause. The shards notice that by themselves.
+    ///
+    /// # Errors
+    /// CHANGE_REFUSED before feature level 3, and those of a change of the catalog.
+    pub async fn resume(
+        &self,
+        request: ResumeTimersRequest,
+        deadline: Instant,
+    ) -> Result<ResumeTimersResponse, Failure> {
+        let controlled = self.control(Change::Resume(request), deadline).await?;
+        self.await_own_catalog(&controlled, deadline).await;
+        Ok(ResumeTimersResponse {
+            existed: controlled.has_changed,
+        })
+    }
+
+    /// Returns all pauses, according to the catalog's leader.
+    ///
+    /// # Errors
+    /// CHANGE_REFUSED before feature level 3, and those of a query of the catalog.
+    pub async fn list_pauses(&self, deadline: Instant) -> Result<ListTimerPausesResponse, Failure> {
+        self.cluster
+            .check_feature_level(feature_level::TRANSACTIONS)?;
+        let query = query::Kind::TimerPauses(ListTimerPausesRequest {});
+        match self.router.ask_catalog(query, deadline).await? {
+            Some(query_result::Kind::TimerPauses(pauses)) => Ok(pauses),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Begins a job unless it exists, and works on it for a part of the time until the deadline.
+    ///
+    /// # Errors
+    /// INVALID_FIELD; CHANGE_REFUSED before feature level 3, or if too many jobs are running;
+    /// OUTCOME_UNKNOWN if the job has begun, and goes on without this request.
+    pub async fn change_matching(
+        &self,
+        request: ChangeMatchingTimersRequest,
+        deadline: Instant,
+    ) -> Result<ChangeMatchingTimersResponse, Failure> {
+        let begun = self.control(Change::BeginJob(request), deadline).await?;
+        let job = self
+            .take_turn(begun.job, begun.catalog_index, deadline)
+            .await
+            .map_err(|failure| {
+                unfinished(
+                    "the job has begun, and the cluster will finish it by itself",
+                    failure,
+                )
+            })?;
+
+        Ok(ChangeMatchingTimersResponse {
+            changed: job.changed,
+            is_done: job.is_done,
+        })
+    }
+
+    /// Makes steps of a job, which the catalog has at this index, until it is done or a quarter of
+    /// the time has passed. The rest of the time is for the step that is running then.
+    async fn take_turn(
+        &self,
+        mut job: StoredTimerJob,
+        catalog_index: u64,
+        deadline: Instant,
+    ) -> Result<StoredTimerJob, Failure> {
+        if job.is_done {
+            return Ok(job);
+        }
+        let began = Instant::now();
+        let turn_ends = began + deadline.saturating_duration_since(began) / 4;
+
+        let request = job.request.clone().unwrap_or_default();
+        if request.action() == TimerAction::Drop {
+            self.fence_drop(&request, catalog_index, deadline).await?;
+        }
+
+        loop {
+            job = self.step(job, request.action(), deadline).await?;
+            if job.is_done || Instant::now() >= turn_ends {
+                return Ok(job);
+            }
+        }
+    }
+
+    /// Returns once all shards with something to drop hold it back. Otherwise dropping the first
+    /// messages of a queue would deliver the later ones.
+    async fn fence_drop(
+        &self,
+        request: &ChangeMatchingTimersRequest,
+        catalog_index: u64,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        if request.user.is_empty() {
+            return self.router.fence(catalog_index, deadline).await;
+        }
+
+        // One user's timers can be dropped even while another shard is down.
+        loop {
+            let map = self.router.shard_map()?;
+            let shard_id = self.router.shard_of(&request.user)?;
+            let fence = Command::own(command::Kind::RequireCatalog(RequireCatalog {
+                catalog_index,
+                slots: Some(SlotRange::of_key(&request.user)),
+                ..RequireCatalog::default()
+            }));
+            let may_forward = true;
+            let fencing = self.router.command(shard_id, fence, deadline, may_forward);
+            match fencing.await {
+                Ok(_) => return Ok(()),
+                Err(failure) if self.router.has_newer_map(&map, &failure) => {}
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+
+    /// Counts and changes one page of a job. Returns the job for the next step.
+    async fn step(
+        &self,
+        job: StoredTimerJob,
+        action: TimerAction,
+        deadline: Instant,
+    ) -> Result<StoredTimerJob, Failure> {
+        let page_request = timers::next_page_request(&job);
+        let page = self.merged_page(&page_request, deadline).await?;
+        let step = timers::plan_step(&job, page);
+
+        let counting = Change::UpdateJob(step.counted.clone());
+        let counted = self.control(counting, deadline).await?;
+        if !counted.has_changed {
+            // Another node has made a step meanwhile, so this page may be outdated.
+            return Ok(counted.job);
+        }
+
+        let change = ChangeTimersRequest {
+            timers: step.timers.clone(),
+            action: action.into(),
+        };
+        self.change(change, deadline).await?;
+
+        let changed = Change::UpdateJob(step.changed(counted.job));
+        Ok(self.control(changed, deadline).await?.job)
+    }
+
+    /// Commits a change of the catalog's pauses or jobs.
+    async fn control(&self, change: Change, deadline: Instant) -> Result<Controlled, Failure> {
+        self.cluster
+            .check_feature_level(feature_level::TRANSACTIONS)?;
+        let kind = command::Kind::ControlTimers(Box::new(ControlTimers {
+            change: Some(change),
+        }));
+
+        let executed = self.router.change_catalog(kind, deadline).await?;
+        match executed.reply.kind {
+            Some(reply::Kind::TimersControlled(outcome)) => Ok(Controlled {
+                has_changed: outcome.has_changed,
+                job: outcome.job.unwrap_or_default(),
+                catalog_index: executed.applied_index,
+            }),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Waits a moment for this node's replica to have a change, so that the operator's next look at
+    /// the status shows it. The change holds whether or not that succeeds.
+    async fn await_own_catalog(&self, controlled: &Controlled, deadline: Instant) {
+        let now = Instant::now();
+        let wait = OWN_CATALOG_WAIT.min(deadline.saturating_duration_since(now) / 2);
+        self.cluster
+            .await_catalog(controlled.catalog_index, now + wait)
+            .await;
+    }
+}
+
+/// Returns the failure of a request whose change is in the catalog already, and which therefore
+/// must not claim that nothing has happened.
+fn unfinished(state: &str, cause: Failure) -> Failure {
+    Failure {
+        reason: Reason::OutcomeUnknown,
+        message: format!("{state}: {cause}"),
+        ..cause
+    }
+}
+
+/// The task with which the catalog's leader finishes stalled jobs, and deletes the pauses and jobs
+/// that have expired.
+pub struct TimerUpkeep {
+    timers: Arc<Timers>,
+}
+
+impl TimerUpkeep {
+    /// Creates the task. It does nothing until it is started.
+    pub fn new(timers: &Arc<Timers>) -> Self {
+        TimerUpkeep {
+            timers: timers.clone(),
+        }
+    }
+}
+
+impl Task for TimerUpkeep {
+    const NAME: &str = "finishing retries and drops of timers";
+    const CADENCE: Cadence = Cadence::every_ms(1000);
+
+    async fn run(&mut self) -> Result<Next, Failure> {
+        let cluster = &self.timers.cluster;
+        if !cluster.leads_catalog() {
+            return Ok(Next::Period);
+        }
+        cluster.check_not_restoring(None)?;
+
+        // The index is read after the jobs, so that it includes them.
+        let controls = cluster.timer_controls()?;
+        let catalog_index = cluster.catalog_next().saturating_sub(1);
+        let now_ms = cluster.now_ms();
+        let deadline = Instant::now() + TURN_TIMEOUT;
+
+        if controls.has_expired(now_ms) {
+            let removal = Change::RemoveExpired(true);
+            self.timers.control(removal, deadline).await?;
+        }
+
+        // The jobs run side by side, so that one whose shard is down holds up no other. After the
+        // clock was corrected, the time of a job's last step may lie in the future.
+        let mut turns = Vec::new();
+        for job in &controls.jobs {
+            if !job.is_done && now_ms.abs_diff(job.updated_at_ms) >= STALLED_MS {
+                turns.push(self.timers.take_turn(job.clone(), catalog_index, deadline));
+            }
+        }
+        for outcome in futures::future::join_all(turns).await {
+            outcome?;
+        }
+        Ok(Next::Period)
+    }
+}

@@ -1,0 +1,90 @@
+//! Plans the steps of a job, which retries or drops all timers and messages that meet some
+//! conditions. A step has three parts, and any node can take over after each of them:
+//!
+//! 1. List a page from the job's `position` on ([`next_page_request`]).
+//! 2. Store [`JobStep::counted`] in the catalog, unless another node has stored a step first.
+//! 3. Change [`JobStep::timers`], and store [`JobStep::changed`] in the same way.
+//!
+//! The page is counted before it is changed, since nobody could count it afterwards. A node that
+//! takes over lists the same page again, and counts nothing before `counted_until`.
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::StoredTimerJob;
+use cirrus_proto::v1::{self, ListTimersRequest, ListTimersResponse, TimerAction, TimerState};
+
+use super::{PAGE_SIZE_MAX, filter};
+use crate::tables::timer_keys::record_key;
+
+/// What a job does with one page.
+#[derive(Clone, Debug)]
+pub struct JobStep {
+    /// The job with this page counted.
+    pub counted: StoredTimerJob,
+    /// The timers and messages to change.
+    pub timers: Vec<v1::Timer>,
+    /// Where the next page begins; `None` if this is the last step.
+    next_position: Option<Bytes>,
+}
+
+impl JobStep {
+    /// Returns the job after its timers were changed. `stored` is the job as the catalog has stored
+    /// it for this step.
+    pub fn changed(&self, stored: StoredTimerJob) -> StoredTimerJob {
+        match &self.next_position {
+            Some(position) => StoredTimerJob {
+                position: position.clone(),
+                ..stored
+            },
+            None => StoredTimerJob {
+                is_done: true,
+                ..stored
+            },
+        }
+    }
+}
+
+/// Returns the request for the page of a job's next step.
+pub fn next_page_request(job: &StoredTimerJob) -> ListTimersRequest {
+    let request = job.request.clone().unwrap_or_default();
+    ListTimersRequest {
+        page_size: PAGE_SIZE_MAX as u32,
+        page_token: job.position.clone(),
+        ..filter::of_job(&request)
+    }
+}
+
+/// Plans the step for the page that [`next_page_request`] has asked for.
+pub fn plan_step(job: &StoredTimerJob, page: ListTimersResponse) -> JobStep {
+    let request = job.request.clone().unwrap_or_default();
+    let limit = match request.limit {
+        0 => u64::MAX,
+        limit => limit,
+    };
+    let has_next_page = !page.next_page_token.is_empty();
+    let mut step = JobStep {
+        counted: job.clone(),
+        timers: Vec::new(),
+        next_position: has_next_page.then_some(page.next_page_token),
+    };
+
+    for timer in page.timers {
+        // A retry would change nothing in one that has not failed.
+        if request.action() == TimerAction::Retry && timer.state() == TimerState::Waiting {
+            continue;
+        }
+
+        let key = timer.id.as_ref().map(record_key).unwrap_or_default();
+        let is_counted = key < job.counted_until;
+        if !is_counted {
+            if step.counted.changed >= limit {
+                step.next_position = None;
+                break;
+            }
+            step.counted.changed += 1;
+            // This is the first key after the timer's own.
+            step.counted.counted_until = [&key[..], &[0]].concat().into();
+        }
+        step.timers.push(timer);
+    }
+    step
+}
