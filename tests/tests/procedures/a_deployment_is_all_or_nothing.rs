@@ -343,3 +343,87 @@ async fn schemas_are_tested_and_deployed_with_the_libraries_that_use_them() -> T
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deployment_that_fails_stores_no_schema_and_one_of_schemas_can_be_undone() -> TestResult {
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        config: "[limits]\nlibrary_bytes = 2048\n".to_owned(),
+        ..Default::default()
+    })
+    .await?;
+    let client = cluster.client(true).await?;
+    let directory = cluster.directory()?.join("shop");
+    std::fs::create_dir_all(directory.join("schemas"))?;
+    let write = |name: &str, text: &str| std::fs::write(directory.join(name), text).unwrap();
+    let library = "function f() return 1 end\n";
+    write("shop.lua", library);
+    write("schemas/a.sql", "CREATE TABLE t (x)");
+    write("schemas/b.sql", "CREATE TABLE t (x)");
+    assert_eq!(deploy(&cluster, &directory, &[]).await?.0, 0);
+
+    // The first schema is valid each time. At first the library is not, and then the second schema.
+    write("schemas/a.sql", "CREATE TABLE t (x, y)");
+    let large_library = format!("{library}--{}", "x".repeat(3000));
+    for (source, second_schema, step) in [
+        (&large_library[..], "CREATE TABLE t (x)", "storing shop"),
+        (library, "CREATE TABLE other (x)", "checking schema b"),
+    ] {
+        write("shop.lua", source);
+        write("schemas/b.sql", second_schema);
+        let (code, report) = deploy(&cluster, &directory, &[]).await?;
+        let failed_step = report["error"]["metadata"]["step"].as_str();
+        assert_eq!((code, failed_step), (2, Some(step)), "{report}");
+        assert_eq!(client.admin().get_schema("a").await?.version, 1);
+    }
+
+    write("schemas/b.sql", "CREATE TABLE t (x)");
+    let (_, report) = deploy(&cluster, &directory, &[]).await?;
+    let undo = "cirrus sql schema withdraw a 2";
+    assert_eq!(report["undo"], serde_json::json!([undo]), "{report}");
+    let words: Vec<&str> = undo.split(' ').skip(1).collect();
+    let (code, output, errors) = cirrus(&cluster, &words).await?;
+    assert_eq!(code, 0, "{output}{errors}");
+    assert_eq!(client.admin().get_schema("a").await?.version, 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_library_is_deployed_before_its_schema_applies_to_all_databases() -> TestResult {
+    let (cluster, _) = TestCluster::with_shape(1, 1).await?;
+    let ddl = "CREATE TABLE t (x, y)";
+    let first = ["sql", "schema", "set", "a", "CREATE TABLE t (x)"];
+    let canary = ["sql", "schema", "set", "a", ddl, "--canary", "1"];
+    for words in [&first[..], &canary[..]] {
+        let (code, output, errors) = cirrus(&cluster, words).await?;
+        assert_eq!(code, 0, "{output}{errors}");
+    }
+
+    let directory = cluster.directory()?.join("shop");
+    std::fs::create_dir_all(directory.join("schemas"))?;
+    std::fs::write(directory.join("shop.lua"), "function f() return 1 end\n")?;
+    // The directory has the rollout's version, or a later one that would take it over.
+    for schema in [ddl, "CREATE TABLE t (x, y, z)"] {
+        std::fs::write(directory.join("schemas/a.sql"), schema)?;
+        let (code, report) = deploy(&cluster, &directory, &[]).await?;
+        let failed_step = report["error"]["metadata"]["step"].as_str();
+        assert_eq!(
+            (code, failed_step),
+            (2, Some("checking schema a")),
+            "{report}"
+        );
+        assert!(state(&cluster).await?.is_empty());
+    }
+
+    let (code, report) = deploy(&cluster, &directory, &["--mixed-versions"]).await?;
+    assert_eq!(code, 0, "{report}");
+
+    let (code, output, errors) =
+        cirrus(&cluster, &["sql", "schema", "rollout", "promote", "a"]).await?;
+    assert_eq!(code, 0, "{output}{errors}");
+    std::fs::write(directory.join("shop.lua"), "function f() return 2 end\n")?;
+    let (code, report) = deploy(&cluster, &directory, &[]).await?;
+    assert_eq!(code, 0, "{report}");
+    Ok(())
+}

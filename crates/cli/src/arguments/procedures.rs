@@ -171,6 +171,10 @@ pub(crate) struct DeployArguments {
     /// Do not run the tests.
     #[arg(long)]
     pub(crate) skip_tests: bool,
+    /// Deploy libraries even during the rollout of one of the directory's schemas. They then meet
+    /// databases at the old version, too.
+    #[arg(long)]
+    pub(crate) mixed_versions: bool,
     #[command(flatten)]
     pub(crate) author: Author,
 }

@@ -7,7 +7,8 @@
 //! 3. [`plan`] finds the libraries that differ from the cluster's active versions, and the
 //!    libraries that require them;
 //! 4. [`rollout`] stores new versions of these libraries, which require each other's new versions,
-//!    and then activates them all. If a step fails, the earlier steps are undone.
+//!    and the changed [`schemas`], and then activates the libraries. If a step fails, the earlier
+//!    steps are undone.
 
 mod plan;
 mod rollout;
@@ -31,7 +32,7 @@ use crate::library_directory::LibraryDirectory;
 use crate::library_tests::{self, Progress, TestOptions, TestRun};
 use crate::{output, schema_directory};
 use plan::{Change, Planned};
-use rollout::Deployed;
+use rollout::{Changes, Deployed, DeployedSchema};
 use schemas::PlannedSchema;
 use sources::LocalLibrary;
 
@@ -78,6 +79,10 @@ pub(super) async fn run(global: &Global, arguments: DeployArguments) -> Outcome 
             None => output::explain(format!("{} has no tests", directory.path().display())),
         }
         warn(&deployment.plan);
+    }
+
+    if deployment.changed_libraries() > 0 && !arguments.mixed_versions {
+        schemas::check_rollouts_are_done(&client, &deployment.schemas).await?;
     }
 
     if arguments.dry_run {
@@ -157,7 +162,7 @@ impl Deployment {
             return output::json(&self.object(outcome, &libraries, &[]));
         }
 
-        schemas::print_changed(&self.schemas, "would store")?;
+        schemas::print_planned(&self.schemas)?;
         let mut table = output::table(["LIBRARY", "ACTIVE", "LINES", "CHANGE"]);
         for (library, lines) in self.plan.iter().zip(&self.line_changes) {
             table.add_row(planned_row(library, lines));
@@ -165,35 +170,35 @@ impl Deployment {
         output::print_table(&table)?;
 
         let total = library_count(&self.plan);
-        match self.changed_libraries() {
-            0 => output::line("nothing to deploy: all of it is active already"),
-            changed => output::line(format!("would deploy {changed} of {total}")),
+        if self.changes_nothing() {
+            return output::line("nothing to deploy: all of it is active already");
         }
+        let changed = self.changed_libraries();
+        output::line(format!("would deploy {changed} of {total}"))
     }
 
-    /// Stores the schemas, rolls the libraries out, and prints how to undo that.
+    /// Rolls the libraries and the schemas out, and prints how to undo that.
     async fn carry_out(
         &self,
         client: &Client,
         format: Format,
         author: &str,
     ) -> Result<(), CommandError> {
-        schemas::store(client, &self.schemas).await?;
-        if format == Format::Table {
-            schemas::print_changed(&self.schemas, "stored")?;
-        }
+        let schemas = schemas::changed_requests(&self.schemas);
+        schemas::check_later_ones(client, &schemas).await?;
 
-        let deployed = rollout::roll_out(client, &self.plan, &self.active, author).await?;
-        let undo = rollout::commands_to_undo(&deployed);
+        let changes = rollout::roll_out(client, &self.plan, &schemas, &self.active, author).await?;
+        let undo = rollout::commands_to_undo(&changes);
         match format {
             Format::Json => {
-                let libraries: Vec<Value> = deployed
+                let libraries: Vec<Value> = changes
+                    .libraries
                     .iter()
                     .map(|library| deployed_object(library, &self.plan))
                     .collect();
                 output::json(&self.object("deployed", &libraries, &undo))?;
             }
-            Format::Table => print_deployed(&self.plan, &deployed, &undo)?,
+            Format::Table => print_deployed(&self.plan, &changes, &undo)?,
         }
         Ok(())
     }
@@ -311,7 +316,12 @@ fn library_count(plan: &[Planned]) -> String {
     }
 }
 
-fn print_deployed(plan: &[Planned], deployed: &[Deployed], undo: &[String]) -> io::Result<()> {
+fn print_deployed(plan: &[Planned], changes: &Changes, undo: &[String]) -> io::Result<()> {
+    for DeployedSchema { dbname, version } in &changes.schemas {
+        output::line(format!("stored schema {dbname} version {version}"))?;
+    }
+
+    let deployed = &changes.libraries;
     let mut table = output::table(["LIBRARY", "WAS", "IS", "CHANGE"]);
     for library in plan {
         let new_version = deployed.iter().find(|stored| stored.name == library.name);
@@ -330,7 +340,9 @@ fn print_deployed(plan: &[Planned], deployed: &[Deployed], undo: &[String]) -> i
 
     let total = library_count(plan);
     output::line(format!("deployed {} of {total}", deployed.len()))?;
-    output::line("to undo:")?;
+    if !undo.is_empty() {
+        output::line("to undo:")?;
+    }
     for command in undo {
         output::line(format!("  {command}"))?;
     }

@@ -1,10 +1,12 @@
-//! Stores and activates the planned libraries. If a step fails, undoes the earlier ones.
+//! Stores the planned libraries and schemas, and activates the libraries. If a step fails, undoes
+//! the earlier ones.
 
 use std::collections::BTreeMap;
 
 use cirrus_client::v1::{
     ActivateLibraryRequest, Library, LibraryActivation, LibraryPin, ListLibraryVersionsResponse,
-    RollbackLibraryRequest, UploadLibraryRequest, UploadLibraryResponse,
+    RollbackLibraryRequest, SqlPutSchemaRequest, SqlPutSchemaResponse, SqlWithdrawSchemaRequest,
+    UploadLibraryRequest, UploadLibraryResponse,
 };
 use cirrus_client::{Client, ClientError};
 
@@ -33,6 +35,11 @@ pub(super) trait Registry {
     async fn versions(&self, name: &str) -> Result<ListLibraryVersionsResponse, ClientError>;
     /// Deletes a version, or the whole library if `version` is 0.
     async fn delete(&self, name: &str, version: u64) -> Result<bool, ClientError>;
+    async fn put_schema(
+        &self,
+        request: SqlPutSchemaRequest,
+    ) -> Result<SqlPutSchemaResponse, ClientError>;
+    async fn withdraw_schema(&self, dbname: &str, version: u64) -> Result<(), ClientError>;
 }
 
 impl Registry for Client {
@@ -66,6 +73,46 @@ impl Registry for Client {
     async fn delete(&self, name: &str, version: u64) -> Result<bool, ClientError> {
         self.admin().delete_library(name, version).await
     }
+
+    async fn put_schema(
+        &self,
+        request: SqlPutSchemaRequest,
+    ) -> Result<SqlPutSchemaResponse, ClientError> {
+        self.admin().put_schema(request).await
+    }
+
+    async fn withdraw_schema(&self, dbname: &str, version: u64) -> Result<(), ClientError> {
+        let request = SqlWithdrawSchemaRequest {
+            dbname: dbname.to_owned(),
+            version,
+            ..Default::default()
+        };
+        self.admin().withdraw_schema(request).await?;
+        Ok(())
+    }
+}
+
+/// What a rollout has stored, in that order.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    pub(super) libraries: Vec<Deployed>,
+    pub(super) schemas: Vec<DeployedSchema>,
+}
+
+/// A schema version that the rollout has stored.
+#[derive(Debug)]
+pub(super) struct DeployedSchema {
+    pub(super) dbname: String,
+    pub(super) version: u64,
+}
+
+impl DeployedSchema {
+    fn command_to_undo(&self) -> String {
+        format!(
+            "cirrus sql schema withdraw {} {}",
+            self.dbname, self.version
+        )
+    }
 }
 
 /// A library version that the rollout has stored.
@@ -79,9 +126,42 @@ pub(super) struct Deployed {
     pub(super) change: Change,
     /// The libraries that it requires without naming a version.
     pub(super) requires: Vec<String>,
+    /// The canary that the library had, and that the activation of this version ends.
+    canary: Option<Canary>,
+}
+
+/// A version that runs for a share of the keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Canary {
+    version: u64,
+    percent: u32,
+}
+
+impl Canary {
+    fn of(activation: &LibraryActivation) -> Option<Canary> {
+        let canary = Canary {
+            version: activation.canary_version,
+            percent: activation.canary_percent,
+        };
+        (canary.version != 0).then_some(canary)
+    }
+
+    fn command_to_start(self, library: &str) -> String {
+        let Canary { version, percent } = self;
+        format!("cirrus proc activate {library}@{version} --canary {percent}")
+    }
 }
 
 impl Deployed {
+    /// Returns the commands that undo this version's activation.
+    fn commands_to_roll_back(&self) -> Vec<String> {
+        let mut commands = vec![format!("cirrus proc rollback {}", self.name)];
+        if let Some(canary) = self.canary {
+            commands.push(canary.command_to_start(&self.name));
+        }
+        commands
+    }
+
     /// Whether the library had no version before this one.
     fn is_new(&self) -> bool {
         self.previous_version.is_none()
@@ -133,16 +213,23 @@ impl From<Aborted> for CommandError {
     }
 }
 
-/// Stores the changed libraries, each after those that it requires, and then activates them.
+/// Stores the changed libraries, each after those that it requires, then the schemas, and finally
+/// activates the libraries.
+///
+/// A schema begins to migrate databases at once, which no withdrawal undoes. So it waits until the
+/// cluster has accepted all libraries. It precedes their activation, since new versions may need
+/// new columns, while old versions can ignore them.
 pub(super) async fn roll_out(
     registry: &impl Registry,
     plan: &[Planned],
+    schemas: &[SqlPutSchemaRequest],
     active: &[Library],
     author: &str,
-) -> Result<Vec<Deployed>, Aborted> {
-    let mut stored: Vec<Deployed> = Vec::new();
+) -> Result<Changes, Aborted> {
+    let mut changes = Changes::default();
     for library in plan.iter().filter(|library| library.change != Change::None) {
-        if let Err(error) = store(registry, library, &mut stored, active, author).await {
+        let stored = &mut changes.libraries;
+        if let Err(error) = store(registry, library, stored, active, author).await {
             let name = &library.name;
             let mut not_undone = Vec::new();
             if error.is_outcome_unknown() {
@@ -151,12 +238,27 @@ pub(super) async fn roll_out(
                 ));
             }
             let step = format!("storing {name}");
-            return Err(abort(registry, &stored, step, error, not_undone, author).await);
+            return Err(abort(registry, &changes, step, error, not_undone, author).await);
+        }
+    }
+
+    for schema in schemas {
+        if let Err(error) = store_schema(registry, schema, &mut changes.schemas).await {
+            let dbname = &schema.dbname;
+            let mut not_undone = Vec::new();
+            if error.is_outcome_unknown() {
+                not_undone.push(format!(
+                    "whether schema {dbname} was stored is not known: cirrus sql schema show \
+                     {dbname}"
+                ));
+            }
+            let step = format!("storing schema {dbname}");
+            return Err(abort(registry, &changes, step, error, not_undone, author).await);
         }
     }
 
     // The first version of a new library is active already.
-    for deployed in stored.iter().filter(|deployed| !deployed.is_new()) {
+    for deployed in changes.libraries.iter().filter(|one| !one.is_new()) {
         let request = ActivateLibraryRequest {
             name: deployed.name.clone(),
             version: deployed.version,
@@ -165,10 +267,26 @@ pub(super) async fn roll_out(
         };
         if let Err(error) = registry.activate(request).await {
             let step = format!("activating {}", deployed.pinned());
-            return Err(abort(registry, &stored, step, error.into(), Vec::new(), author).await);
+            return Err(abort(registry, &changes, step, error.into(), Vec::new(), author).await);
         }
     }
-    Ok(stored)
+    Ok(changes)
+}
+
+/// Stores a schema, and adds its version to `stored`, unless somebody else has stored the same one.
+async fn store_schema(
+    registry: &impl Registry,
+    schema: &SqlPutSchemaRequest,
+    stored: &mut Vec<DeployedSchema>,
+) -> Result<(), CommandError> {
+    let answer = registry.put_schema(schema.clone()).await?;
+    if answer.changed {
+        stored.push(DeployedSchema {
+            dbname: schema.dbname.clone(),
+            version: answer.version,
+        });
+    }
+    Ok(())
 }
 
 /// Stores one version, and adds it to `stored`. Fails if the cluster did not pin the requested
@@ -193,7 +311,8 @@ async fn store(
 
     // A library's first version becomes active immediately, so there is no previous one.
     let uploaded = answer.library.unwrap_or_default();
-    let active_version = answer.activation.unwrap_or_default().active_version;
+    let activation = answer.activation.unwrap_or_default();
+    let active_version = activation.active_version;
     let previous_version = if active_version == uploaded.version {
         None
     } else {
@@ -205,6 +324,7 @@ async fn store(
         version: uploaded.version,
         change: library.change.clone(),
         requires: library.requires.clone(),
+        canary: Canary::of(&activation),
     });
 
     for LibraryPin { name, version } in pins {
@@ -241,7 +361,7 @@ fn choose_pins(library: &Planned, stored: &[Deployed], active: &[Library]) -> Ve
 /// need an operator.
 async fn abort(
     registry: &impl Registry,
-    stored: &[Deployed],
+    changes: &Changes,
     step: String,
     error: CommandError,
     mut not_undone: Vec<String>,
@@ -250,10 +370,36 @@ async fn abort(
     let mut undone = Vec::new();
     // Remove each library before those that it requires, so that no library ever requires a removed
     // one.
-    for deployed in stored.iter().rev() {
+    let mut has_new_code_left = false;
+    for deployed in changes.libraries.iter().rev() {
         match undo(registry, deployed, author).await {
             Ok(description) => undone.push(description),
-            Err(remedy) => not_undone.push(remedy),
+            Err(remedy) => {
+                not_undone.push(remedy);
+                has_new_code_left = true;
+            }
+        }
+    }
+
+    for schema in changes.schemas.iter().rev() {
+        let DeployedSchema { dbname, version } = schema;
+        let name = format!("schema {dbname} version {version}");
+        let command = schema.command_to_undo();
+        if has_new_code_left {
+            not_undone.push(format!(
+                "{name} is in force, since the libraries above may need it: {command}"
+            ));
+            continue;
+        }
+
+        match registry.withdraw_schema(dbname, *version).await {
+            Ok(()) => undone.push(format!(
+                "{name} was withdrawn; databases that have run it keep its changes, and `cirrus \
+                 sql schema status {dbname}` names them"
+            )),
+            Err(error) => {
+                not_undone.push(format!("{name} is in force ({}): {command}", error.message));
+            }
         }
     }
 
@@ -285,6 +431,7 @@ async fn undo(
     let active_version = listing.activation.unwrap_or_default().active_version;
     let description = if active_version == deployed.version {
         let restored = roll_back(registry, deployed, author).await?;
+        restart_canary(registry, deployed, author).await?;
         format!("{pinned} was rolled back and removed; calls run version {restored} again")
     } else if active_version == previous_version {
         format!("{pinned} was removed; calls run version {previous_version} as before")
@@ -340,10 +487,36 @@ async fn roll_back(
         Ok(activation) => Ok(activation.active_version),
         Err(error) => {
             let pinned = deployed.pinned();
-            let advice = format!("cirrus proc rollback {name}, then cirrus proc delete {pinned}");
+            let commands = deployed.commands_to_roll_back().join(", then ");
+            let advice = format!("{commands}, then cirrus proc delete {pinned}");
             Err(remedy(deployed, &error, &advice))
         }
     }
+}
+
+/// Starts the canary again that a version's activation has ended, since a rollback does not. The
+/// error is what remains to be done by hand.
+async fn restart_canary(
+    registry: &impl Registry,
+    deployed: &Deployed,
+    author: &str,
+) -> Result<(), String> {
+    let Some(canary) = deployed.canary else {
+        return Ok(());
+    };
+    let request = ActivateLibraryRequest {
+        name: deployed.name.clone(),
+        version: canary.version,
+        canary_percent: canary.percent,
+        activated_by: author.to_owned(),
+        request_id: None,
+    };
+    if let Err(error) = registry.activate(request).await {
+        let command = canary.command_to_start(&deployed.name);
+        let advice = format!("{command}, then cirrus proc delete {}", deployed.pinned());
+        return Err(remedy(deployed, &error, &advice));
+    }
+    Ok(())
 }
 
 /// Says why a version could not be undone, and what to do about it.
@@ -352,7 +525,8 @@ fn remedy(deployed: &Deployed, error: &ClientError, advice: &str) -> String {
 }
 
 /// Returns the commands that undo a successful rollout, in the order in which to run them.
-pub(super) fn commands_to_undo(deployed: &[Deployed]) -> Vec<String> {
+pub(super) fn commands_to_undo(changes: &Changes) -> Vec<String> {
+    let deployed = &changes.libraries;
     let is_new = |name: &String| {
         deployed
             .iter()
@@ -365,13 +539,16 @@ pub(super) fn commands_to_undo(deployed: &[Deployed]) -> Vec<String> {
             commands.push(format!("cirrus proc delete {}", library.name));
             continue;
         }
-        commands.push(format!("cirrus proc rollback {}", library.name));
+        commands.extend(library.commands_to_roll_back());
         // This version requires new libraries. Delete it first, since a library that another one
         // requires cannot be deleted.
         if library.requires.iter().any(is_new) {
             commands.push(format!("cirrus proc delete {}", library.pinned()));
         }
     }
+
+    let schemas = changes.schemas.iter().rev();
+    commands.extend(schemas.map(DeployedSchema::command_to_undo));
     commands
 }
 

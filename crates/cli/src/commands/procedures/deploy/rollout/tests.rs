@@ -11,6 +11,8 @@ use super::*;
 #[derive(Default)]
 struct Cluster {
     libraries: RefCell<BTreeMap<String, Entry>>,
+    /// The dbnames whose new schemas are in force.
+    schemas: RefCell<Vec<String>>,
     log: RefCell<Vec<String>>,
     /// The number of the change that fails, counted from 0.
     fails_at: Option<usize>,
@@ -23,6 +25,7 @@ struct Entry {
     versions: Vec<Library>,
     last_version: u64,
     active: Vec<u64>,
+    canary: Option<Canary>,
 }
 
 impl Cluster {
@@ -38,6 +41,7 @@ impl Cluster {
                 versions: vec![header],
                 last_version: version,
                 active: vec![version],
+                canary: None,
             };
             cluster
                 .libraries
@@ -130,6 +134,8 @@ impl Registry for Cluster {
         let active_version = *entry.active.last().unwrap_or(&0);
         let activation = LibraryActivation {
             active_version,
+            canary_version: entry.canary.map_or(0, |canary| canary.version),
+            canary_percent: entry.canary.map_or(0, |canary| canary.percent),
             ..LibraryActivation::default()
         };
         Ok(UploadLibraryResponse {
@@ -148,9 +154,17 @@ impl Registry for Cluster {
         let entry = libraries
             .get_mut(&request.name)
             .ok_or_else(|| Cluster::not_found(&request.name))?;
-        entry.active.push(request.version);
+        if request.canary_percent == 0 {
+            entry.active.push(request.version);
+            entry.canary = None;
+        } else {
+            entry.canary = Some(Canary {
+                version: request.version,
+                percent: request.canary_percent,
+            });
+        }
         Ok(LibraryActivation {
-            active_version: request.version,
+            active_version: *entry.active.last().unwrap_or(&0),
             ..LibraryActivation::default()
         })
     }
@@ -213,6 +227,32 @@ impl Registry for Cluster {
         entry.versions.retain(|header| header.version != version);
         Ok(true)
     }
+
+    async fn put_schema(
+        &self,
+        request: SqlPutSchemaRequest,
+    ) -> Result<SqlPutSchemaResponse, ClientError> {
+        self.change(format!("put schema {}", request.dbname))?;
+        self.schemas.borrow_mut().push(request.dbname);
+        Ok(SqlPutSchemaResponse {
+            version: 4,
+            changed: true,
+            ..Default::default()
+        })
+    }
+
+    async fn withdraw_schema(&self, dbname: &str, version: u64) -> Result<(), ClientError> {
+        self.change(format!("withdraw schema {dbname} {version}"))?;
+        self.schemas.borrow_mut().retain(|name| name != dbname);
+        Ok(())
+    }
+}
+
+fn schemas() -> [SqlPutSchemaRequest; 2] {
+    ["orders", "users"].map(|dbname| SqlPutSchemaRequest {
+        dbname: dbname.to_owned(),
+        ..Default::default()
+    })
 }
 
 fn planned(name: &str, change: Change, requires: &[&str]) -> Planned {
@@ -247,7 +287,7 @@ fn cluster() -> Cluster {
 #[tokio::test]
 async fn all_is_stored_before_anything_is_activated() {
     let cluster = cluster();
-    let deployed = roll_out(&cluster, &plan(), &cluster.active(), "ada")
+    let deployed = roll_out(&cluster, &plan(), &schemas(), &cluster.active(), "ada")
         .await
         .expect("nothing fails");
     let log = cluster.log.take();
@@ -257,11 +297,14 @@ async fn all_is_stored_before_anything_is_activated() {
             "upload text []",
             "upload stock [idle@5 text@1]",
             "upload shop [stock@3]",
+            "put schema orders",
+            "put schema users",
             "activate stock@3",
             "activate shop@8",
         ]
     );
     let versions: Vec<_> = deployed
+        .libraries
         .iter()
         .map(|deployed| (deployed.previous_version, deployed.version))
         .collect();
@@ -274,19 +317,21 @@ async fn all_is_stored_before_anything_is_activated() {
             "cirrus proc rollback stock",
             "cirrus proc delete stock@3",
             "cirrus proc delete text",
+            "cirrus sql schema withdraw users 4",
+            "cirrus sql schema withdraw orders 4",
         ]
     );
 }
 
 #[tokio::test]
 async fn whatever_fails_all_is_as_it_was() {
-    for fails_at in 0..5 {
+    for fails_at in 0..7 {
         let cluster = Cluster {
             fails_at: Some(fails_at),
             ..cluster()
         };
         let before = cluster.state();
-        let aborted = roll_out(&cluster, &plan(), &cluster.active(), "ada")
+        let aborted = roll_out(&cluster, &plan(), &schemas(), &cluster.active(), "ada")
             .await
             .expect_err("one change fails");
         assert_eq!(aborted.not_undone, Vec::<String>::new(), "{fails_at}");
@@ -296,7 +341,39 @@ async fn whatever_fails_all_is_as_it_was() {
             "the change {fails_at} fails: {:?}",
             cluster.log.take()
         );
-        assert_eq!(aborted.undone.len(), fails_at.min(3));
+        assert_eq!(cluster.schemas.take(), Vec::<String>::new(), "{fails_at}");
+        assert_eq!(aborted.undone.len(), fails_at.min(5));
+    }
+}
+
+#[tokio::test]
+async fn a_canary_is_as_it_was_after_a_failure_and_after_the_commands_to_undo() {
+    let canary = Some(Canary {
+        version: 1,
+        percent: 10,
+    });
+    // The rollout makes seven changes, so the last one succeeds.
+    for fails_at in 0..=7 {
+        let cluster = Cluster {
+            fails_at: Some(fails_at),
+            ..cluster()
+        };
+        if let Some(stock) = cluster.libraries.borrow_mut().get_mut("stock") {
+            stock.canary = canary;
+        }
+
+        match roll_out(&cluster, &plan(), &schemas(), &cluster.active(), "ada").await {
+            Ok(changes) => {
+                let commands = commands_to_undo(&changes).join("; ");
+                let expected = "rollback stock; cirrus proc activate stock@1 --canary 10";
+                assert!(commands.contains(expected), "{commands}");
+            }
+            Err(_) => assert_eq!(
+                cluster.libraries.borrow()["stock"].canary,
+                canary,
+                "{fails_at}"
+            ),
+        }
     }
 }
 
@@ -329,12 +406,21 @@ async fn what_cannot_be_undone_is_said() {
         async fn delete(&self, name: &str, version: u64) -> Result<bool, ClientError> {
             self.0.delete(name, version).await
         }
+        async fn put_schema(
+            &self,
+            request: SqlPutSchemaRequest,
+        ) -> Result<SqlPutSchemaResponse, ClientError> {
+            self.0.put_schema(request).await
+        }
+        async fn withdraw_schema(&self, dbname: &str, version: u64) -> Result<(), ClientError> {
+            self.0.withdraw_schema(dbname, version).await
+        }
     }
     let cluster = Twice(Cluster {
-        fails_at: Some(4),
+        fails_at: Some(6),
         ..cluster()
     });
-    let aborted = roll_out(&cluster, &plan(), &cluster.0.active(), "ada")
+    let aborted = roll_out(&cluster, &plan(), &schemas(), &cluster.0.active(), "ada")
         .await
         .expect_err("one change fails");
     assert_eq!(aborted.step, "activating shop@8");
@@ -347,6 +433,10 @@ async fn what_cannot_be_undone_is_said() {
         [
             "stock@3 (no leader): cirrus proc rollback stock, then cirrus proc delete stock@3",
             "text@1 (text is required): cirrus proc delete text",
+            "schema users version 4 is in force, since the libraries above may need it: cirrus sql \
+             schema withdraw users 4",
+            "schema orders version 4 is in force, since the libraries above may need it: cirrus \
+             sql schema withdraw orders 4",
         ]
     );
     let error = format!("{:?}", CommandError::from(aborted));
@@ -363,7 +453,7 @@ async fn an_unpinned_version_is_not_activated() {
         ..cluster()
     };
     let before = cluster.state();
-    let aborted = roll_out(&cluster, &plan(), &cluster.active(), "ada")
+    let aborted = roll_out(&cluster, &plan(), &schemas(), &cluster.active(), "ada")
         .await
         .expect_err("pins are ignored");
     assert_eq!(aborted.step, "storing stock");
@@ -373,7 +463,7 @@ async fn an_unpinned_version_is_not_activated() {
 #[tokio::test]
 async fn what_somebody_else_activated_stays() {
     let cluster = Cluster {
-        fails_at: Some(4),
+        fails_at: Some(6),
         ..cluster()
     };
     struct Meanwhile<'a>(&'a Cluster);
@@ -414,10 +504,25 @@ async fn what_somebody_else_activated_stays() {
         async fn delete(&self, name: &str, version: u64) -> Result<bool, ClientError> {
             self.0.delete(name, version).await
         }
+        async fn put_schema(
+            &self,
+            request: SqlPutSchemaRequest,
+        ) -> Result<SqlPutSchemaResponse, ClientError> {
+            self.0.put_schema(request).await
+        }
+        async fn withdraw_schema(&self, dbname: &str, version: u64) -> Result<(), ClientError> {
+            self.0.withdraw_schema(dbname, version).await
+        }
     }
-    let aborted = roll_out(&Meanwhile(&cluster), &plan(), &cluster.active(), "ada")
-        .await
-        .expect_err("one fails");
+    let aborted = roll_out(
+        &Meanwhile(&cluster),
+        &plan(),
+        &schemas(),
+        &cluster.active(),
+        "ada",
+    )
+    .await
+    .expect_err("one fails");
     assert!(
         aborted
             .undone
