@@ -77,6 +77,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Every request moves these enums, so their large and rare variants are boxed.
     let boxed = [
         "Command.kind.sql_run",
+        "Command.kind.restore_user",
         "Command.kind.change_item",
         "StoredValue.collection",
         "Command.kind.sql_commit",

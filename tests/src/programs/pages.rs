@@ -120,7 +120,9 @@ pub fn comparable(text: &str) -> Vec<Vec<String>> {
             let moment = [20, 24].contains(&word.trim_end_matches('.').len())
                 && word.trim_end_matches('.').ends_with('Z')
                 && word.as_bytes()[10] == b'T';
-            let hash = word.len() == 12 && word.chars().all(|char| char.is_ascii_hexdigit());
+            // A hash has 12 digits, and the id of a restore 16.
+            let hash =
+                [12, 16].contains(&word.len()) && word.chars().all(|char| char.is_ascii_hexdigit());
             timed || step || file || moment || hash
         };
         (0..words.len())

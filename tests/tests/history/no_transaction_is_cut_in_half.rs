@@ -536,12 +536,19 @@ async fn a_delivered_message_makes_its_sender_and_its_receiver_partners() -> Tes
             "{output}"
         );
     }
+
+    // The sender goes back to before the deliveries, when it still had the messages.
     cirrus
         .succeeds(&["restore-user", bob, "--at", &at, "--with-partners"])
         .await?;
+    assert_eq!(delivered().await?, (0, 5), "each has arrived once");
+
+    cirrus
+        .succeeds(&["restore-user", ada, "--at", &at, "--with-partners"])
+        .await?;
     assert_eq!(
         post::check(&client).await?,
-        (0, 3),
+        (0, 1),
         "what was sent has arrived, and nothing else"
     );
     Ok(())

@@ -271,7 +271,7 @@ async fn a_restore_counts_them_and_can_pause_them() -> TestResult {
         assert_eq!(drained(&client).await?, (6, 4));
     }
 
-    // The restore of one user leaves timers and messages as they are.
+    // The restore of one user takes back the two messages that she has sent since, and no others.
     old.command_line()
         .succeeds(&["restore-user", &ada, "--at", &before])
         .await?;
@@ -282,7 +282,7 @@ async fn a_restore_counts_them_and_can_pause_them() -> TestResult {
             .unwrap_or_default(),
         "2"
     );
-    assert_eq!(listed(&old, &[]).await?.len(), 7);
+    assert_eq!(listed(&old, &[]).await?.len(), 5);
     Ok(())
 }
 

@@ -153,7 +153,7 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
         ..Default::default()
     };
     let kind = Some(execute_request::Kind::Command(Command::own(
-        command::Kind::RestoreUser(step),
+        command::Kind::RestoreUser(Box::new(step)),
     )));
     let mut leader = NodeClient::connect(format!(
         "http://{}",

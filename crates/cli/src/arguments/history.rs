@@ -118,9 +118,9 @@ pub(crate) struct HistoryArgs {
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("moment").required(true)))]
 pub(crate) struct RestoreUserArgs {
-    /// A user's data consists of the user's databases, and of the keys with the user's name as
-    /// their hash tag.
-    #[arg(value_name = "USER", required_unless_present = "changed_by")]
+    /// A user's data consists of the user's databases, timers and undelivered messages, and of the
+    /// keys with the user's name as their hash tag.
+    #[arg(value_name = "USER", required_unless_present_any = ["changed_by", "undo"])]
     pub(crate) users: Vec<OsString>,
     /// Return to this time, such as '10 minutes ago' or 2026-03-01T14:30:00Z.
     #[arg(long, value_name = "TIME", group = "moment", value_parser = moments::parse)]
@@ -133,11 +133,16 @@ pub(crate) struct RestoreUserArgs {
     #[arg(long, value_name = "LIBRARY[@VERSION][.FUNCTION]", group = "moment")]
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) changed_by: Option<String>,
+    /// Return each user of an earlier restore to just before it. That restore has printed its id,
+    /// and `cirrus history` shows it as the transaction.
+    #[arg(long, value_name = "RESTORE", group = "moment", value_parser = restore_id)]
+    pub(crate) undo: Option<u64>,
     /// How far back --before and --changed-by search. [default: the upload of the version, or else
     /// 1 day ago]
-    #[arg(long, value_name = "TIME", value_parser = moments::parse, conflicts_with = "at")]
+    #[arg(long, value_name = "TIME", value_parser = moments::parse)]
+    #[arg(conflicts_with_all = ["at", "undo"])]
     pub(crate) since: Option<u64>,
-    /// Leave the user as it is, and store the old data under this name.
+    /// Leave the user as it is, and store the old keys and databases under this name.
     #[arg(long = "as", value_name = "USER")]
     pub(crate) as_user: Option<OsString>,
     /// Also restore the users who shared transactions with the changes that are undone, their
@@ -150,7 +155,7 @@ pub(crate) struct RestoreUserArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ForkUserArgs {
-    /// The user whose keys and databases are copied.
+    /// The user whose keys and databases are copied. Timers and messages are not.
     pub(crate) user: OsString,
     /// The name of the copy. It replaces the hash tag in the keys.
     pub(crate) new_user: OsString,
@@ -207,6 +212,13 @@ pub(super) fn retention(text: &str) -> Result<Retention, String> {
         Err(_) => Rule::DurationMs(moments::parse_duration(text)?),
     };
     Ok(Retention { rule: Some(rule) })
+}
+
+fn restore_id(text: &str) -> Result<u64, String> {
+    match u64::from_str_radix(text, 16) {
+        Ok(id) if id != 0 && text.len() == 16 => Ok(id),
+        _ => Err("must be 16 hexadecimal digits, as a restore has printed them".to_owned()),
+    }
 }
 
 fn request_id(text: &str) -> Result<RequestId, String> {

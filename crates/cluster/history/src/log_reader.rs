@@ -1,11 +1,14 @@
 //! Reads a shard's log from its replicas, or from the archive once they have purged it.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use cirrus_archive::ArchivedLog;
+use cirrus_archive::{ArchivedLog, included_by};
 use cirrus_proto::Failure;
 use cirrus_proto::history::LoggedCommand;
-use cirrus_proto::internal::v1::{LogCursor, LogSegment};
+use cirrus_proto::internal::v1::history_request::Kind;
+use cirrus_proto::internal::v1::{Blank, LogCursor, LogSegment, LoggedProposal, Manifest};
+use cirrus_proto::v1::SlotRange;
 use cirrus_routing::{ClusterView, ReplicaReader};
 
 use crate::backup::archiver::Archivers;
@@ -24,6 +27,25 @@ struct OpenArchive {
     log: ArchivedLog,
 }
 
+/// The places in the logs after which all changes from some time on come.
+pub(crate) struct LogStart {
+    pub(crate) cursors: Vec<LogCursor>,
+    /// If the history begins after that time, the time from which it is complete. Otherwise 0.
+    pub(crate) begins_at_ms: u64,
+}
+
+/// Returns the places in the logs after which all changes come that are later than a backup. Their
+/// clocks show at least the backup's time.
+pub(crate) fn cursors_after(manifest: &Manifest) -> Vec<LogCursor> {
+    let mut cursors = Vec::new();
+    for shard in &manifest.shards {
+        let mut cursor = included_by(shard);
+        cursor.clock_ms = cursor.clock_ms.max(manifest.at_ms);
+        cursors.push(cursor);
+    }
+    cursors
+}
+
 impl LogReader {
     pub(crate) fn new(
         cluster: &Arc<ClusterView>,
@@ -36,6 +58,68 @@ impl LogReader {
             archivers: archivers.clone(),
             archived: None,
         }
+    }
+
+    /// Returns a start before all changes of the wanted slots from a time on, as far as the history
+    /// reaches.
+    pub(crate) async fn start_at(
+        &self,
+        since_ms: u64,
+        is_wanted: impl Fn(SlotRange) -> bool + Copy,
+    ) -> Result<LogStart, Failure> {
+        let manifest = self.backup_near(since_ms).await?;
+        let cursors = match &manifest {
+            Some(manifest) => {
+                let mut cursors = cursors_after(manifest);
+                cursors.retain(|cursor| cursor.slots.is_some_and(is_wanted));
+                cursors
+            }
+            None => self.reader.log_ends(is_wanted).await?,
+        };
+        let mut start = LogStart {
+            cursors,
+            begins_at_ms: 0,
+        };
+        if manifest.is_some_and(|manifest| manifest.at_ms < since_ms) {
+            return Ok(start);
+        }
+
+        // No backup is early enough, but the replicas' logs may reach further back.
+        let mut complete_from_ms = 0;
+        for cursor in &mut start.cursors {
+            self.rewind_to_log_start(cursor).await?;
+            complete_from_ms = cursor.clock_ms.max(complete_from_ms);
+        }
+        if complete_from_ms > since_ms {
+            start.begins_at_ms = complete_from_ms;
+        }
+        Ok(start)
+    }
+
+    /// Returns the newest backup before a time, or else the oldest one; `None` if there is none.
+    async fn backup_near(&self, at_ms: u64) -> Result<Option<Manifest>, Failure> {
+        let backups = self.cluster.backups();
+        let Some(target) = backups.archive() else {
+            return Ok(None);
+        };
+        let archive = self.archivers.archiver(target).checked().await?;
+        archive.nearest_manifest(at_ms.saturating_sub(1)).await
+    }
+
+    /// Moves a cursor back to where a replica's log begins, unless that is later.
+    async fn rewind_to_log_start(&self, cursor: &mut LogCursor) -> Result<(), Failure> {
+        let answer = self
+            .reader
+            .ask_replicas(cursor.shard_id, Kind::LogStart(Blank {}))
+            .await?;
+        let log_start = answer.position.unwrap_or_default();
+        if log_start.index <= cursor.index {
+            *cursor = LogCursor {
+                slots: cursor.slots,
+                ..log_start
+            };
+        }
+        Ok(())
     }
 
     /// Returns the next entries after a cursor; none if there are none yet. May leave out changes
@@ -76,14 +160,33 @@ impl LogReader {
 
     /// Calls `visit` for each command after these cursors, through splits, up to all that are
     /// acknowledged. May leave out those before `since_ms`. Follows only the shards whose cursors
-    /// are wanted.
+    /// are wanted, and returns their new cursors.
     pub(crate) async fn visit(
+        &mut self,
+        cursors: Vec<LogCursor>,
+        since_ms: u64,
+        is_wanted: impl Fn(&LogCursor) -> bool,
+        mut visit: impl FnMut(&LoggedCommand<'_>, &LogCursor) -> Result<(), Failure>,
+    ) -> Result<Vec<LogCursor>, Failure> {
+        let visit_entry = |entry: &LoggedProposal, cursor: &LogCursor| {
+            for command in entry.commands(cursor.shard_id) {
+                visit(&command, cursor)?;
+            }
+            Ok(ControlFlow::Continue(()))
+        };
+        self.walk(cursors, since_ms, is_wanted, visit_entry).await
+    }
+
+    /// Like [`Self::visit`], but for whole entries. If `visit` breaks, that shard's cursor stays
+    /// before the entry.
+    pub(crate) async fn walk(
         &mut self,
         mut cursors: Vec<LogCursor>,
         since_ms: u64,
         is_wanted: impl Fn(&LogCursor) -> bool,
-        mut visit: impl FnMut(&LoggedCommand<'_>, &LogCursor) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
+        mut visit: impl FnMut(&LoggedProposal, &LogCursor) -> Result<ControlFlow<()>, Failure>,
+    ) -> Result<Vec<LogCursor>, Failure> {
+        let mut reached = Vec::new();
         while let Some(mut cursor) = cursors.pop() {
             if !is_wanted(&cursor) {
                 continue;
@@ -91,11 +194,11 @@ impl LogReader {
 
             // A split may take the wanted slots away, so `is_wanted` is asked again and again.
             let last_index = self.reader.log_end_after(&cursor).await?;
-            while cursor.index < last_index && is_wanted(&cursor) {
+            'shard: while cursor.index < last_index && is_wanted(&cursor) {
                 let segment = self.read(&cursor, since_ms).await?;
                 for entry in &segment.entries {
-                    for command in entry.commands(cursor.shard_id) {
-                        visit(&command, &cursor)?;
+                    if visit(entry, &cursor)?.is_break() {
+                        break 'shard;
                     }
                     if let Some(child) = cursor.pass(entry) {
                         cursors.push(child);
@@ -108,7 +211,11 @@ impl LogReader {
                     self.reader.await_log(&cursor, cursor.index + 1).await?;
                 }
             }
+
+            if is_wanted(&cursor) {
+                reached.push(cursor);
+            }
         }
-        Ok(())
+        Ok(reached)
     }
 }

@@ -185,6 +185,7 @@ impl ClusterNode {
             &cluster,
             &router,
             &past,
+            &definitions,
             evaluators.quarantine().clone(),
         );
         let torn_search = TornSearch::new(&reader, &past);

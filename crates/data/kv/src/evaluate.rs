@@ -103,6 +103,7 @@ fn run(command: &Command, transaction: &mut Transaction<'_>) -> Result<reply::Ki
             | Kind::SweepPages(_)
             | Kind::Load(_)
             | Kind::RestoreUser(_)
+            | Kind::FenceUsers(_)
             | Kind::RequireCatalog(_),
         ) => {
             return Err(Failure::internal(

@@ -1,6 +1,8 @@
 //! Writes restored values: those of a whole cluster with their old versions, and those of one user
 //! with new ones.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Effect, Table};
 use cirrus_proto::routing::{routing_key, slot};
@@ -11,13 +13,20 @@ use crate::state::head::Guard;
 use crate::state::revisions::VERSIONS_END;
 use crate::{Transaction, Value, collections, effect, split, tables};
 
-/// Maximum size of the keys and values that the restore of one user changes. They must fit into one
-/// log entry.
+/// Maximum number of users in one restore.
+pub const USERS_MAX: usize = 10_000;
+
+/// How long a leader keeps a user who waits for its restore out of transactions, unless the restore
+/// renews that.
+pub const FENCE_LEASE: Duration = Duration::from_secs(10);
+
+/// Maximum size of the keys, values, timers and messages that the restore of one user changes. They
+/// must fit into one log entry.
 pub const USER_KEY_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum size of the write set of a user's restore. Twice the size of the keys and values leaves
-/// room for what is written with them: entries of the expiry index, the records of page sets, and
-/// the entries of databases.
+/// room for what is written with them: entries of the expiry index and of the due index, the
+/// records of page sets, and the entries of databases.
 const USER_WRITE_SET_BYTES_MAX: usize = 2 * USER_KEY_BYTES_MAX;
 
 /// Returns the value that an effect stores in `TABLE_DATA`; `None` if it removes the key.

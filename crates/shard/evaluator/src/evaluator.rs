@@ -5,7 +5,7 @@
 //!
 //! | function | what it does |
 //! | --- | --- |
-//! | `evaluate` | informs Redis's runner, and defers a command that the SQL gate has stopped |
+//! | `evaluate` | informs Redis's runner, and applies the SQL gate and the `fences` of restores |
 //! | `dispatch` | checks that this shard may run it, and lets slow SQL yield (`yielding`) |
 //! | `run_guarded` | checks the caller's rights, and charges shares and quotas (`guarded`) |
 //! | `run_unguarded` | lets a dry run skip the next step |
@@ -13,6 +13,7 @@
 //! | `run_supervised` | runs users' code through the quarantine |
 //! | `run` | chooses the code for the command's kind |
 
+mod fences;
 mod guarded;
 mod participant;
 mod restores;
@@ -43,6 +44,7 @@ use cirrus_redis_commands::RunMode;
 use cirrus_replication::{Attempt, Evaluated, Evaluator, Outcome, Stopped, ThreadKind};
 use prost::Message as _;
 
+use self::fences::Fences;
 use self::participant::Participant;
 use self::yielding::Yielding;
 use crate::calls::{CallContext, CallRunner};
@@ -68,6 +70,7 @@ pub(crate) struct ShardEvaluator {
     stored: Arc<StoredBytes>,
     quarantine: Arc<Quarantine>,
     yielding: Yielding,
+    fences: Fences,
 }
 
 impl Leak for ShardEvaluator {
@@ -97,6 +100,7 @@ impl ShardEvaluator {
             stored: context.stored.clone(),
             quarantine: context.quarantine.clone(),
             yielding: Yielding::default(),
+            fences: Fences::default(),
         }
     }
 
@@ -287,6 +291,7 @@ impl ShardEvaluator {
             Kind::SweepPages(_) => self.sweep_pages(transaction)?,
             Kind::Load(request) => restores::load(request, transaction)?,
             Kind::RestoreUser(request) => self.restore_user(request, transaction)?,
+            Kind::FenceUsers(request) => self.fences.replace(request)?,
             Kind::RemoveErased(request) => {
                 self.forget_erased(&request.user);
                 restores::remove_erased(request, transaction)?
@@ -497,12 +502,24 @@ impl Evaluator for ShardEvaluator {
         transaction: &mut Transaction<'_>,
         attempt: Attempt,
     ) -> Outcome {
+        if !self.fences.is_empty()
+            && let Some(outcome) = self.fences.intercept(command)
+        {
+            return outcome;
+        }
+
         let start = transaction.savepoint();
         if let Some(redis) = &mut self.redis {
             redis.begin_command(transaction);
         }
 
-        let outcome = self.dispatch(command, transaction, attempt);
+        let mut outcome = self.dispatch(command, transaction, attempt);
+        if !self.fences.is_empty()
+            && outcome.is_ok()
+            && let Err(refusal) = self.fences.check_writes(command, transaction, start)
+        {
+            outcome = Err(refusal.into());
+        }
 
         if let Some(redis) = &mut self.redis
             && outcome.is_ok()

@@ -7,11 +7,13 @@ use crate::internal::v1::{
     ArchiveEnd, BackupTarget, CommandRecord, Effect, LogCursor, LogSegment, LoggedProposal,
     OwnSlots, Proposal, ShardEnd, StoredBackups, StoredFence,
 };
-use crate::v1::{ChangeAddress, Moment, SlotRange};
+use crate::v1::{Cause, ChangeAddress, Moment, SlotRange};
 use crate::{Failure, Reason};
 
 /// The metadata field that tells a cursor of another history from one whose entries are only gone.
 const OTHER_HISTORY: &str = "other_history";
+/// The metadata field that marks a refusal because a user is being restored.
+const AWAITS_RESTORE: &str = "awaits_restore";
 
 /// A command in a shard's log.
 #[derive(Clone, Copy, Debug)]
@@ -217,6 +219,37 @@ impl Failure {
     pub fn is_only_purged(&self) -> bool {
         self.reason == Reason::HistoryPurged && !self.metadata.contains_key(OTHER_HISTORY)
     }
+
+    /// Creates the refusal of a transaction, one of whose users is about to be restored.
+    pub fn awaits_restore(user: &[u8]) -> Failure {
+        let text = format!(
+            "user {} is being restored, and takes part in no transaction with others until then",
+            user.escape_ascii()
+        );
+        Failure::new(Reason::DatabaseBusy, text).with(AWAITS_RESTORE, true)
+    }
+
+    /// Whether this is a refusal from [`Failure::awaits_restore`].
+    pub fn is_awaiting_restore(&self) -> bool {
+        self.reason == Reason::DatabaseBusy && self.metadata.contains_key(AWAITS_RESTORE)
+    }
+}
+
+impl Cause {
+    /// Whether a command with this cause ties the users together to whom it writes. The cluster's
+    /// own work changes many users at once, who have nothing to do with each other. An erasure
+    /// counts as a `Delete`.
+    pub fn ties_users(self) -> bool {
+        !matches!(
+            self,
+            Cause::Unspecified
+                | Cause::Delete
+                | Cause::Expiry
+                | Cause::Restore
+                | Cause::SqlUpgrade
+                | Cause::Maintenance
+        )
+    }
 }
 
 impl ArchiveEnd {
@@ -250,6 +283,7 @@ impl Moment {
         Moment {
             at_ms,
             before: None,
+            is_exact: false,
         }
     }
 
@@ -258,10 +292,28 @@ impl Moment {
         Moment {
             at_ms: at_ms.saturating_sub(1),
             before: Some(address),
+            is_exact: false,
         }
     }
 
-    /// Whether a command had happened at this moment.
+    /// Returns the moment just before a change, for a user whom it has changed. Neither splits nor
+    /// clocks blur it.
+    pub fn exactly_before(address: ChangeAddress, at_ms: u64) -> Moment {
+        Moment {
+            is_exact: true,
+            ..Moment::just_before(address, at_ms)
+        }
+    }
+
+    /// Returns the place before which the moment ends in a shard's log; `None` if the time decides
+    /// there.
+    pub fn place_in(&self, shard_id: u32) -> Option<ChangeAddress> {
+        self.before
+            .filter(|before| self.is_exact || before.shard_id == shard_id)
+    }
+
+    /// Whether a command had happened at this moment. If clocks were wrong, that may hold for a
+    /// command although it does not for an earlier one.
     pub fn includes(&self, command: &LoggedCommand<'_>) -> bool {
         self.includes_commit(command.address, command.at_ms, command.committed_at_ms())
     }
@@ -269,7 +321,8 @@ impl Moment {
     /// Whether a command had happened at this moment. Unlike [`Self::includes_change`], a moment
     /// that is only a time goes by the commit time, so that it includes all parts of a transaction
     /// across shards or none. That is consistent, since the transaction's users stay locked from
-    /// the commit until their parts are applied.
+    /// the commit until their parts are applied. A part cannot have been applied before its commit,
+    /// so if the times say so, the commit's is from a clock that was ahead, and does not count.
     pub fn includes_commit(
         &self,
         address: ChangeAddress,
@@ -278,7 +331,7 @@ impl Moment {
     ) -> bool {
         let is_only_a_time = self.before.is_none();
         let counts_at_ms = if is_only_a_time {
-            committed_at_ms
+            committed_at_ms.min(at_ms)
         } else {
             at_ms
         };
@@ -287,12 +340,9 @@ impl Moment {
 
     /// Whether the change with this address and time had happened at this moment.
     pub fn includes_change(&self, address: ChangeAddress, at_ms: u64) -> bool {
-        match self.before {
-            // In the shard of the change that the moment names, the order of the log decides.
-            Some(before) if before.shard_id == address.shard_id => {
-                (address.index, address.number) < (before.index, before.number)
-            }
-            _ => at_ms <= self.at_ms,
+        match self.place_in(address.shard_id) {
+            Some(before) => (address.index, address.number) < (before.index, before.number),
+            None => at_ms <= self.at_ms,
         }
     }
 }
@@ -374,6 +424,29 @@ mod tests {
         };
         assert!(Moment::at(60).includes(&release) && !Moment::at(59).includes(&release));
         assert!(!Moment::just_before(release.address, 70).includes(&release));
+    }
+
+    #[test]
+    fn a_commit_by_a_clock_that_is_ahead_does_not_delay_its_release() {
+        let address = ChangeAddress::default();
+        assert!(Moment::at(70).includes_commit(address, 70, 300_000));
+        assert!(!Moment::at(69).includes_commit(address, 70, 300_000));
+    }
+
+    #[test]
+    fn an_exact_moment_goes_by_the_index_on_both_sides_of_a_split() {
+        let address = |shard_id, index| ChangeAddress {
+            shard_id,
+            index,
+            number: 0,
+        };
+        // The shard's clock stands still, so all changes have the same time.
+        let in_new_shard = Moment::exactly_before(address(7, 12), 70);
+        assert!(in_new_shard.includes_change(address(1, 8), 70));
+        assert!(!in_new_shard.includes_change(address(7, 12), 70));
+
+        let in_old_shard = Moment::exactly_before(address(1, 8), 70);
+        assert!(!in_old_shard.includes_change(address(7, 11), 70));
     }
 
     #[test]

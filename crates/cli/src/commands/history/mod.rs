@@ -1,8 +1,9 @@
 //! `cirrus history`, and the other commands that read the stream of changes.
 
-mod first_changes;
 mod partners;
-pub(super) mod users;
+mod search;
+mod timers;
+pub(crate) mod users;
 pub(super) mod watch;
 
 use std::collections::BTreeMap;
@@ -121,7 +122,7 @@ fn print_rows(mut rows: Vec<Vec<String>>) -> io::Result<()> {
 
 /// Calls `found` for each change from `since_ms` until now. If the history begins after `since_ms`,
 /// returns the time from which it is complete. Otherwise, returns 0.
-async fn read_since(
+pub(crate) async fn read_since(
     client: &Client,
     request: FollowRequest,
     since_ms: u64,

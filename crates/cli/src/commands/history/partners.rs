@@ -55,7 +55,11 @@ fn search_failure_text(problem: &str) -> String {
 /// Lists the partners, one on each line, and says what happens to them.
 fn partners_text(partners: &Partners, treatment: Treatment) -> String {
     let users = counted(partners.count, "user");
-    let heading = format!("{users} shared transactions with the changes that are undone:");
+    let heading = if partners.are_late {
+        format!("{users} shared transactions with them during the restore:")
+    } else {
+        format!("{users} shared transactions with the changes that are undone:")
+    };
     let mut lines = vec![heading];
 
     for partner in &partners.users {
@@ -63,6 +67,9 @@ fn partners_text(partners: &Partners, treatment: Treatment) -> String {
         let transactions = counted(partner.transaction_count, "transaction");
         let since = time_with_ms(first_ms(partner));
         lines.push(format!("  {user}: {transactions} since {since}"));
+        if treatment == Treatment::Unchanged {
+            lines.extend(misfits(partner).iter().map(|text| format!("    {text}")));
+        }
     }
 
     // The node counts all partners, but names only the first ones.
@@ -79,12 +86,39 @@ fn partners_text(partners: &Partners, treatment: Treatment) -> String {
     lines.join("\n")
 }
 
+/// Says what is special about the transactions in which a partner who stays does not fit.
+fn misfits(partner: &Partner) -> Vec<String> {
+    let user = cell(&partner.user);
+    let mut texts = Vec::new();
+    if partner.lacking_count > 0 {
+        let count = partner.lacking_count;
+        texts.push(format!(
+            "{count} brought back by this restore, but {user} has gone back to before that"
+        ));
+    }
+
+    let lost_count = partner.lost_handler_count;
+    let other_count = partner.handler_count.saturating_sub(lost_count);
+    if lost_count > 0 {
+        texts.push(format!(
+            "{lost_count} from messages or timers of {user}, which do not come again"
+        ));
+    }
+    if other_count > 0 {
+        texts.push(format!(
+            "{other_count} from messages that were delivered, or timers that have run"
+        ));
+    }
+    texts
+}
+
 fn partners_object(partners: &Partners, treatment: Treatment) -> Value {
     let problem = (!partners.problem.is_empty()).then_some(&partners.problem);
     json!({
         "partner_count": partners.count,
         "partners": partners.users.iter().map(partner_object).collect::<Value>(),
         "with_partners": treatment == Treatment::Restored,
+        "are_late": partners.are_late,
         "problem": problem,
     })
 }
@@ -95,6 +129,12 @@ fn partner_object(partner: &Partner) -> Value {
     object.insert(
         "transaction_count".to_owned(),
         partner.transaction_count.into(),
+    );
+    object.insert("lacking_count".to_owned(), partner.lacking_count.into());
+    object.insert("handler_count".to_owned(), partner.handler_count.into());
+    object.insert(
+        "lost_handler_count".to_owned(),
+        partner.lost_handler_count.into(),
     );
     object.insert("first_at_ms".to_owned(), first_ms(partner).into());
     object.into()

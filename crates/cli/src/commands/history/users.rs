@@ -7,15 +7,16 @@ use std::process::ExitCode;
 use bytes::Bytes;
 use cirrus_client::v1::{
     DatabaseDifference, KeyDifference, Moment, RestoreUsersRequest, RestoreUsersResponse,
-    TableDifference, UserDifference, UserToRestore,
+    SearchResult, TableDifference, UserDifference, UserToRestore,
 };
 use cirrus_client::{Client, ClientError};
+use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::counted;
 use serde_json::{Map, Value, json};
 
-use super::first_changes::find_moments;
 use super::partners::{self, Treatment};
-use super::{WHAT_A_USER_IS, database_name, shell_words};
+use super::search::{self, search_of};
+use super::{WHAT_A_USER_IS, database_name, shell_words, timers};
 use crate::arguments::{ForkUserArgs, Format, Global, RestoreUserArgs};
 use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
@@ -28,59 +29,59 @@ pub(crate) async fn fork(global: &Global, arguments: ForkUserArgs) -> Outcome {
         user,
         moment: arguments.at.map(Moment::at),
         as_user,
+        ..UserToRestore::default()
     };
 
     let request = RestoreUsersRequest {
         users: vec![copy],
         dry_run: arguments.options.dry_run,
         replace: arguments.options.replace,
-        with_partners: false,
+        ..RestoreUsersRequest::default()
     };
     let client = global.client().await?;
     run(global, &client, request).await
 }
 
 pub(crate) async fn restore(global: &Global, arguments: RestoreUserArgs) -> Outcome {
-    let client = global.client().await?;
     let named_users: BTreeSet<Bytes> = arguments
         .users
         .iter()
         .cloned()
         .map(argument_bytes)
         .collect();
-    let moments = match arguments.at {
-        Some(at_ms) => named_users
-            .into_iter()
-            .map(|user| (user, Moment::at(at_ms)))
-            .collect(),
-        None => find_moments(&client, &named_users, &arguments).await?,
-    };
-    // The search has left out all users that it found, and has said why.
-    if moments.is_empty() {
-        return Ok(ExitCode::SUCCESS);
-    }
 
     // With an empty name, each user is restored in place.
     let mut as_user = Bytes::new();
-    if let Some(name) = arguments.as_user {
-        let [(user, _)] = &moments[..] else {
-            let problem = format!("--as needs one user, not {}", moments.len());
+    if let Some(name) = arguments.as_user.clone() {
+        if named_users.len() > 1 {
+            let problem = format!("--as needs one user, not {}", named_users.len());
             return Err(CommandError::local(problem));
-        };
-        as_user = name_of_copy(user, argument_bytes(name))?;
+        }
+        // Without a named user, the node compares the name with the one that it finds.
+        let user = named_users.first().cloned().unwrap_or_default();
+        as_user = name_of_copy(&user, argument_bytes(name))?;
     }
 
-    let users = moments.into_iter().map(|(user, moment)| UserToRestore {
-        user,
-        moment: Some(moment),
-        as_user: as_user.clone(),
-    });
-    let request = RestoreUsersRequest {
-        users: users.collect(),
+    let mut request = RestoreUsersRequest {
         dry_run: arguments.options.dry_run,
         replace: arguments.options.replace,
         with_partners: arguments.with_partners,
+        ..RestoreUsersRequest::default()
     };
+    match arguments.at {
+        Some(at_ms) => {
+            let to_restore = |user| UserToRestore {
+                user,
+                moment: Some(Moment::at(at_ms)),
+                as_user: as_user.clone(),
+                ..UserToRestore::default()
+            };
+            request.users = named_users.into_iter().map(to_restore).collect();
+        }
+        None => request.search = Some(search_of(&arguments, named_users, as_user)),
+    }
+
+    let client = global.client().await?;
     run(global, &client, request).await
 }
 
@@ -94,7 +95,8 @@ fn name_of_copy(user: &Bytes, name: Bytes) -> Result<Bytes, CommandError> {
 }
 
 /// Sends the request, and prints each user's difference as it arrives, and then a summary.
-async fn run(global: &Global, client: &Client, request: RestoreUsersRequest) -> Outcome {
+pub(crate) async fn run(global: &Global, client: &Client, request: RestoreUsersRequest) -> Outcome {
+    let search = request.search.clone();
     let mut report = Report::new(global.output, &request);
     let outcome = client
         .admin()
@@ -106,6 +108,14 @@ async fn run(global: &Global, client: &Client, request: RestoreUsersRequest) -> 
     }
     if let Some(error) = report.print_error {
         return Err(error.into());
+    }
+    if let Some(search) = &search {
+        let found = report.found.clone().unwrap_or_default();
+        search::check_has_found(search, &found)?;
+        // The search has left out all users that it found, and has said why.
+        if report.finished_count == 0 {
+            return Ok(ExitCode::SUCCESS);
+        }
     }
     // Older nodes ignore `with_partners`.
     if report.with_partners && !report.has_received_partners {
@@ -128,6 +138,10 @@ struct Report {
     is_copy: bool,
     /// The number of users in the request, without their partners.
     requested_count: usize,
+    /// What the request's search has found, once that is known.
+    found: Option<SearchResult>,
+    /// Known once the first user is about to change, unless the cluster still has old nodes.
+    restore_id: Option<u64>,
     began_ms: u64,
     finished_count: usize,
     /// The finished users whose data has changed, or would change in a dry run.
@@ -140,12 +154,19 @@ struct Report {
 
 impl Report {
     fn new(format: Format, request: &RestoreUsersRequest) -> Report {
+        let search = request.search.as_ref();
+        let mut copy_names = request.users.iter().map(|user| &user.as_user);
+        let is_copy = copy_names.any(|name| !name.is_empty())
+            || search.is_some_and(|search| !search.as_user.is_empty());
+
         Report {
             format,
             dry_run: request.dry_run,
             with_partners: request.with_partners,
-            is_copy: request.users.iter().any(|user| !user.as_user.is_empty()),
+            is_copy,
             requested_count: request.users.len(),
+            found: None,
+            restore_id: None,
             began_ms: now_ms(),
             finished_count: 0,
             changed_users: BTreeSet::new(),
@@ -156,6 +177,21 @@ impl Report {
 
     /// Prints and counts a message from the node.
     fn add(&mut self, message: RestoreUsersResponse) {
+        if let Some(found) = message.found {
+            search::explain_left_out(&found);
+            self.requested_count = found.user_count as usize;
+            self.found = Some(found);
+        }
+
+        if message.restore_id != 0 {
+            self.restore_id = Some(message.restore_id);
+            // Half of such a restore leaves transactions split, and Ctrl-C prints nothing.
+            if self.with_partners && self.format == Format::Table && self.print_error.is_none() {
+                let note = format!("If this is interrupted: {}", self.ways_on());
+                self.print_error = output::line(note).err();
+            }
+        }
+
         if let Some(found) = message.partners {
             let treatment = if self.with_partners {
                 Treatment::Restored
@@ -163,12 +199,17 @@ impl Report {
                 Treatment::Unchanged
             };
             self.has_received_partners = true;
-            self.print_error = partners::print(self.format, &found, treatment).err();
+            if self.print_error.is_none() {
+                self.print_error = partners::print(self.format, &found, treatment).err();
+            }
         }
 
         if let Some(difference) = message.finished {
             self.finished_count += 1;
-            if difference.key_count > 0 || !difference.databases.is_empty() {
+            let has_changed = difference.key_count > 0
+                || difference.timer_count > 0
+                || !difference.databases.is_empty();
+            if has_changed {
                 self.changed_users.insert(difference.user.clone());
             }
             if self.print_error.is_none() {
@@ -179,26 +220,60 @@ impl Report {
 
     fn print_difference(&self, difference: &UserDifference) -> io::Result<()> {
         match self.format {
-            Format::Json => output::json(&difference_object(difference, self.dry_run)),
+            Format::Json => output::json(&difference_object(
+                difference,
+                self.dry_run,
+                self.restore_id,
+            )),
             Format::Table if self.dry_run => output::line(detailed_text(difference)),
-            Format::Table => output::line(counts_text(difference)),
+            Format::Table => output::line(brief_text(difference)),
         }
     }
 
-    /// Returns the error of a restore that has failed, with a note on how many users are done.
+    /// Returns the error of a restore that has failed, with a note on how far it has come.
     fn failure(&self, error: ClientError) -> CommandError {
         let finished = self.finished_count;
-        if finished == 0 || self.dry_run {
+        // The first user may have changed, although its message has not arrived.
+        let may_have_begun = finished > 0 || self.restore_id.is_some();
+        if !may_have_begun || self.dry_run || self.is_copy {
             return error.into();
         }
 
         // With partners, more users are restored than the request names.
-        let note = if self.with_partners {
-            format!("Users who are done: {finished}")
+        let progress = if self.with_partners {
+            format!("Users who are done: {finished}, so transactions may be split now")
         } else {
             format!("{finished} of {} users are done", self.requested_count)
         };
-        CommandError::from(error).map_message(|message| format!("{message}. {note}"))
+        let note = format!("{progress}. To go on: {}", self.ways_on());
+        let error = CommandError::from(error).map_message(|message| format!("{message}. {note}"));
+        match self.restore_id {
+            Some(id) => error.with("restore_id", transaction_text(id)),
+            None => error,
+        }
+    }
+
+    /// Says how to deal with a restore that has not come to its end.
+    fn ways_on(&self) -> String {
+        let finish = "repeat the command with the same moment to finish it";
+        match self.restore_id {
+            Some(_) => format!("{finish}, or take it back with `{}`", self.undo_command()),
+            None => finish.to_owned(),
+        }
+    }
+
+    fn undo_command(&self) -> String {
+        let Some(id) = self.restore_id else {
+            let began = time_with_ms(self.began_ms);
+            let users = shell_words(&self.changed_users);
+            return format!("cirrus restore-user --at {began} {users}");
+        };
+
+        let mut command = format!("cirrus restore-user --undo {}", transaction_text(id));
+        if self.with_partners {
+            command.push_str(" --with-partners");
+        }
+        command
     }
 
     /// Returns the last line of a restore that has succeeded.
@@ -211,26 +286,33 @@ impl Report {
         } else if self.changed_users.is_empty() {
             format!("Nothing had to change. {WHAT_A_USER_IS}")
         } else {
-            format!(
-                "Restored {users}. To undo this: cirrus restore-user --at {} {}",
-                time_with_ms(self.began_ms),
-                shell_words(&self.changed_users)
-            )
+            format!("Restored {users}. To undo this: {}", self.undo_command())
         }
     }
 }
 
 /// Returns a line such as "ada: 2 keys, 1 database".
 fn counts_text(difference: &UserDifference) -> String {
-    format!(
+    let mut text = format!(
         "{}: {}, {}",
         cell(&difference.user),
         counted(difference.key_count, "key"),
         counted(difference.databases.len(), "database")
-    )
+    );
+    if difference.timer_count > 0 {
+        text.push_str(&format!(", {}", timers::count_text(difference.timer_count)));
+    }
+    text
 }
 
-/// Returns the counts, followed by a line for each key and database that differs.
+/// Returns the counts, followed by what an operator must know about timers and messages.
+fn brief_text(difference: &UserDifference) -> String {
+    let mut lines = vec![counts_text(difference)];
+    lines.extend(timers::warning_lines(difference));
+    lines.join("\n")
+}
+
+/// Returns the counts, followed by a line for each key, database, timer and message that differs.
 fn detailed_text(difference: &UserDifference) -> String {
     let mut lines = vec![counts_text(difference)];
 
@@ -252,6 +334,8 @@ fn detailed_text(difference: &UserDifference) -> String {
         let name = database_name(database.database.as_ref());
         lines.push(format!("  {name}: {}", database_text(database)));
     }
+    lines.extend(timers::detail_lines(difference));
+    lines.extend(timers::warning_lines(difference));
     lines.join("\n")
 }
 
@@ -290,7 +374,7 @@ fn database_text(database: &DatabaseDifference) -> String {
     }
 }
 
-fn difference_object(difference: &UserDifference, dry_run: bool) -> Value {
+fn difference_object(difference: &UserDifference, dry_run: bool, restore_id: Option<u64>) -> Value {
     let keys: Value = difference.keys.iter().map(key_object).collect();
     let databases: Value = difference.databases.iter().map(database_object).collect();
 
@@ -299,7 +383,10 @@ fn difference_object(difference: &UserDifference, dry_run: bool) -> Value {
     object.insert("key_count".to_owned(), difference.key_count.into());
     object.insert("keys".to_owned(), keys);
     object.insert("databases".to_owned(), databases);
+    timers::insert_fields(&mut object, difference);
     object.insert("dry_run".to_owned(), dry_run.into());
+    let restore_id = restore_id.map(transaction_text);
+    object.insert("restore_id".to_owned(), restore_id.into());
     object.into()
 }
 

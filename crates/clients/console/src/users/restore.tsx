@@ -1,5 +1,5 @@
 import type { Moment } from "cirrus-db/v1/changes";
-import { type DatabaseDifference, History, type Partners, type UserDifference } from "cirrus-db/v1/history";
+import { type DatabaseDifference, History, type Partners, type TimerDifference, type UserDifference } from "cirrus-db/v1/history";
 import { useState } from "preact/hooks";
 import { escapeBytes, escapeText, preview, unescapeBytes } from "../bytes";
 import { Dialog } from "../components/dialog";
@@ -20,6 +20,8 @@ interface Report {
   /** Only those whose data differs. */
   users: UserDifference[];
   partners?: Partners;
+  /** In hexadecimal, as the command line takes it. */
+  restoreId?: string;
 }
 
 const USERS_SHOWN = 20;
@@ -29,9 +31,10 @@ export function Restore({ user, past, onRestored }: { user: string; past: PastMo
   const restore = async (dryRun: boolean, signal?: AbortSignal) => {
     const request = { users: [{ user: unescapeBytes(user), moment: past.moment }], dryRun, withPartners };
     const report: Report = { users: [] };
-    for await (const { finished, partners } of db.raw.stream(History.method.restoreUsers, request, { signal })) {
-      if (finished && (finished.keyCount > 0 || finished.databases.length > 0)) report.users.push(finished);
-      report.partners ??= partners;
+    for await (const { finished, partners, restoreId } of db.raw.stream(History.method.restoreUsers, request, { signal })) {
+      if (finished && (finished.keyCount > 0 || finished.timerCount > 0 || finished.databases.length > 0)) report.users.push(finished);
+      if (restoreId) report.restoreId = restoreId.toString(16).padStart(16, "0");
+      report.partners = partners ?? report.partners;
     }
     return report;
   };
@@ -40,11 +43,12 @@ export function Restore({ user, past, onRestored }: { user: string; past: PastMo
   const [asked, setAsked] = useState<Report>();
   const ask = useAction(async () => setAsked(await restore(true)));
   const confirm = async () => {
-    const { users } = await restore(false);
-    const where = withPartners
-      ? `the timeline of each of them: ${users.map(({ user }) => escapeBytes(user)).join(", ")}`
-      : "the list of changes";
-    onRestored(`Restored ${counted(users.length, "user")} to ${past.label}. To undo this, choose the restore in ${where}.`);
+    const { users, partners, restoreId } = await restore(false);
+    const undo = restoreId
+      ? `run: cirrus restore-user --undo ${restoreId}${withPartners ? " --with-partners" : ""}`
+      : "choose the restore in the list of changes.";
+    const late = partners?.areLate && !withPartners ? ` ${counted(partners.count, "user")} became partners during the restore.` : "";
+    onRestored(`Restored ${counted(users.length, "user")} to ${past.label}.${late} To undo this, ${undo}`);
   };
   return (
     <>
@@ -69,7 +73,7 @@ export function Restore({ user, past, onRestored }: { user: string; past: PastMo
           onConfirm={confirm}
           onClose={() => setAsked(undefined)}
         >
-          <p>Every change since {past.label} will be undone, also the good ones. Timers stay as they are.</p>
+          <p>Every change since {past.label} will be undone, also the good ones. Timers and messages go back, too.</p>
           <Differences report={asked} withPartners={withPartners} />
         </Dialog>
       )}
@@ -117,7 +121,13 @@ function linesOf({ database, isPresent, isRestored, tables, problem }: DatabaseD
   return isPresent && isRestored && !problem && lines.length > 0 ? lines : [whole, ...lines];
 }
 
-function Difference({ difference: { user, keys, keyCount, databases } }: { difference: UserDifference }) {
+function lineOf({ id, procedure, isPresent, isRestored, runsAtOnce, runsTwice }: TimerDifference): Line {
+  const name = id!.receiver.length > 0 ? `message to ${escapeBytes(id!.receiver)}` : `timer ${escapeBytes(id!.name)}`;
+  const returning = `${escapeText(procedure)}${runsAtOnce ? ", runs at once" : ""}${runsTwice ? ", has run before" : ""}`;
+  return [name, isPresent ? escapeText(procedure) : undefined, isRestored ? returning : undefined];
+}
+
+function Difference({ difference: { user, keys, keyCount, databases, timers, timerCount } }: { difference: UserDifference }) {
   const ofKeys = keys.map(({ key, present, restored }): Line => [
     escapeBytes(key),
     present && preview(present),
@@ -127,7 +137,7 @@ function Difference({ difference: { user, keys, keyCount, databases } }: { diffe
     <>
       <Table
         label={`Differences of ${escapeBytes(user)}`}
-        rows={[...ofKeys, ...databases.flatMap(linesOf)]}
+        rows={[...ofKeys, ...databases.flatMap(linesOf), ...timers.map(lineOf)]}
         columns={[
           [escapeBytes(user), ([name]) => name, "data"],
           ["Goes", ([, going]) => (going === undefined ? "–" : <del class="bad">{going}</del>), "data"],
@@ -135,6 +145,7 @@ function Difference({ difference: { user, keys, keyCount, databases } }: { diffe
         ]}
       />
       {keyCount > keys.length && <p>And {counted(Number(keyCount) - keys.length, "more key")}.</p>}
+      {timerCount > timers.length && <p>And {Number(timerCount) - timers.length} more timers or messages.</p>}
     </>
   );
 }

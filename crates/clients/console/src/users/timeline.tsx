@@ -41,7 +41,7 @@ function summarize(change: Change) {
     by,
     before,
     caller: change.caller,
-    isShared: change.transactionId !== 0n,
+    isShared: change.transactionId !== 0n && change.cause !== Cause.RESTORE,
     lines: omitted > 0 ? [...lines, `and ${omitted} more`] : lines,
   };
 }

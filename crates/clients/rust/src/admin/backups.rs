@@ -58,8 +58,9 @@ impl Admin<'_> {
         })
     }
 
-    /// Returns users to a past moment, or copies them. Calls `received` with their partners, and
-    /// then for each finished user. The client's timeout applies to the node's silence.
+    /// Returns users to a past moment, or copies them. Calls `received` with what the request's
+    /// search has found, their partners and the restore's id, and then for each finished user. The
+    /// client's timeout applies to the node's silence.
     pub async fn restore_users(
         self,
         request: RestoreUsersRequest,

@@ -34,15 +34,15 @@ pub(super) struct Filter {
 }
 
 /// Names procedures of one library. The version and the function may be left open.
-struct ProcedurePattern {
-    library: String,
-    version: Option<u64>,
+pub(crate) struct ProcedurePattern {
+    pub(crate) library: String,
+    pub(crate) version: Option<u64>,
     function: Option<String>,
 }
 
 impl ProcedurePattern {
     /// Parses `LIBRARY[@VERSION][.FUNCTION]`.
-    fn parse(text: &str) -> Result<ProcedurePattern, Failure> {
+    pub(crate) fn parse(text: &str) -> Result<ProcedurePattern, Failure> {
         // A procedure's name needs a function, so one is added just for parsing.
         let has_function = text.contains('.');
         let full_name = if has_function {
@@ -66,7 +66,7 @@ impl ProcedurePattern {
     }
 
     /// Whether a command is a call of one of these procedures.
-    fn matches(&self, record: &CommandRecord) -> bool {
+    pub(crate) fn matches(&self, record: &CommandRecord) -> bool {
         let Ok(called) = ProcedureName::parse(&record.procedure) else {
             return false;
         };

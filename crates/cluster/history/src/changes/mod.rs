@@ -18,12 +18,9 @@ mod unsent;
 
 use std::sync::Arc;
 
-use cirrus_archive::included_by;
 use cirrus_encryption::Keys;
 use cirrus_proto::Failure;
 use cirrus_proto::cipher::Sealer as _;
-use cirrus_proto::internal::v1::history_request::Kind;
-use cirrus_proto::internal::v1::{Blank, LogCursor, Manifest};
 use cirrus_proto::v1::follow_request::Start;
 use cirrus_proto::v1::{FollowRequest, SlotRange};
 use cirrus_routing::{ClusterView, ReplicaReader};
@@ -31,6 +28,7 @@ use cirrus_routing::{ClusterView, ReplicaReader};
 use self::filter::Filter;
 use self::subscription::{Beginning, Delivery, HasRoom, Sources, Subscription};
 use crate::backup::archiver::Archivers;
+use crate::log_reader::LogReader;
 use crate::transactions::releases::await_releases;
 
 /// Begins streams of changes.
@@ -70,6 +68,7 @@ impl ChangeFeed {
             keys,
             cluster,
             reader,
+            archivers,
             ..
         } = &*self.sources;
         cluster.check_has_history()?;
@@ -96,7 +95,16 @@ impl ChangeFeed {
                     ..Beginning::default()
                 }
             }
-            Some(Start::SinceMs(since_ms)) => self.beginning_at(since_ms, is_wanted).await?,
+            Some(Start::SinceMs(since_ms)) => {
+                let log = LogReader::new(cluster, reader, archivers);
+                let start = log.start_at(since_ms, is_wanted).await?;
+                Beginning {
+                    cursors: start.cursors,
+                    since_ms,
+                    begins_at_ms: start.begins_at_ms,
+                    ..Beginning::default()
+                }
+            }
             _ => Beginning {
                 cursors: reader.log_ends(is_wanted).await?,
                 is_now: true,
@@ -117,79 +125,4 @@ impl ChangeFeed {
             has_room,
         ))
     }
-
-    /// Returns a beginning before all changes from a time on, as far as the history reaches.
-    async fn beginning_at(
-        &self,
-        since_ms: u64,
-        is_wanted: impl Fn(SlotRange) -> bool + Copy,
-    ) -> Result<Beginning, Failure> {
-        let manifest = self.backup_near(since_ms).await?;
-        let cursors = match &manifest {
-            Some(manifest) => {
-                let mut cursors = cursors_after(manifest);
-                cursors.retain(|cursor| cursor.slots.is_some_and(is_wanted));
-                cursors
-            }
-            None => self.sources.reader.log_ends(is_wanted).await?,
-        };
-        let mut beginning = Beginning {
-            cursors,
-            since_ms,
-            ..Beginning::default()
-        };
-        if manifest.is_some_and(|manifest| manifest.at_ms < since_ms) {
-            return Ok(beginning);
-        }
-
-        // No backup is early enough, but the replicas' logs may reach further back.
-        let mut complete_from_ms = 0;
-        for cursor in &mut beginning.cursors {
-            self.rewind_to_log_start(cursor).await?;
-            complete_from_ms = cursor.clock_ms.max(complete_from_ms);
-        }
-        if complete_from_ms > since_ms {
-            beginning.begins_at_ms = complete_from_ms;
-        }
-        Ok(beginning)
-    }
-
-    /// Returns the newest backup before a time, or else the oldest one; `None` if there is none.
-    async fn backup_near(&self, at_ms: u64) -> Result<Option<Manifest>, Failure> {
-        let backups = self.sources.cluster.backups();
-        let Some(target) = backups.archive() else {
-            return Ok(None);
-        };
-        let archive = self.sources.archivers.archiver(target).checked().await?;
-        archive.nearest_manifest(at_ms.saturating_sub(1)).await
-    }
-
-    /// Moves a cursor back to where a replica's log begins, unless that is later.
-    async fn rewind_to_log_start(&self, cursor: &mut LogCursor) -> Result<(), Failure> {
-        let answer = self
-            .sources
-            .reader
-            .ask_replicas(cursor.shard_id, Kind::LogStart(Blank {}))
-            .await?;
-        let log_start = answer.position.unwrap_or_default();
-        if log_start.index <= cursor.index {
-            *cursor = LogCursor {
-                slots: cursor.slots,
-                ..log_start
-            };
-        }
-        Ok(())
-    }
-}
-
-/// Returns the places in the logs after which all changes come that are later than a backup. Their
-/// clocks show at least the backup's time.
-fn cursors_after(manifest: &Manifest) -> Vec<LogCursor> {
-    let mut cursors = Vec::new();
-    for shard in &manifest.shards {
-        let mut cursor = included_by(shard);
-        cursor.clock_ms = cursor.clock_ms.max(manifest.at_ms);
-        cursors.push(cursor);
-    }
-    cursors
 }

@@ -1,10 +1,15 @@
 //! A part of the data, rebuilt in memory from a copy of the state and the log after it.
+//!
+//! Each owner gets a prefix of its changes, so its data is a state that has existed. A change holds
+//! only the pages that it has written, and these would not fit a database that lacks an earlier
+//! one.
 
 use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
 use cirrus_archive::Archive;
 use cirrus_encryption::Keys;
+use cirrus_kv::tables::timer_keys::{RECORDS, is_timer_entry};
 use cirrus_kv::tables::{self, owner_of};
 use cirrus_kv::{MemoryView, Value, effect, restoring};
 use cirrus_proto::history::LoggedCommand;
@@ -14,6 +19,7 @@ use cirrus_proto::v1::{Cause, Moment, SlotRange};
 use cirrus_proto::{Failure, Reason};
 
 use crate::transactions::ledger::Ledger;
+use crate::transactions::{is_visible, user_of};
 
 /// An excerpt may hold this many of the largest databases, since a large change leaves a second set
 /// of pages for a while.
@@ -56,6 +62,9 @@ impl Selection {
 struct Owner {
     slot: SlotRange,
     moment: Moment,
+    /// Whether a change of this owner was after its moment. All later ones then are, too, whatever
+    /// their times say.
+    has_ended: bool,
     data: MemoryView,
 }
 
@@ -64,8 +73,13 @@ impl Owner {
         Owner {
             slot,
             moment,
+            has_ended: false,
             data: MemoryView::new(),
         }
+    }
+
+    fn includes(&self, command: &LoggedCommand<'_>) -> bool {
+        !self.has_ended && self.moment.includes(command)
     }
 }
 
@@ -124,8 +138,8 @@ impl Excerpt {
         }
     }
 
-    /// Creates an excerpt of whole users. Without `with_pages`, it has only the entries of their
-    /// databases.
+    /// Creates an excerpt of whole users. Without `with_pages`, it lacks the pages of their
+    /// databases and collections.
     pub(crate) fn of_users(
         users: impl IntoIterator<Item = (Bytes, Moment)>,
         with_pages: bool,
@@ -173,12 +187,20 @@ impl Excerpt {
         locks.next().is_some()
     }
 
-    pub(crate) fn earliest_ms(&self) -> u64 {
-        self.owners
-            .values()
-            .map(|owner| owner.moment.at_ms)
-            .min()
-            .unwrap_or(0)
+    /// Returns each owner's slot and moment, in any order.
+    pub(crate) fn moments(&self) -> Vec<(SlotRange, Moment)> {
+        let owners = self.owners.values();
+        owners.map(|owner| (owner.slot, owner.moment)).collect()
+    }
+
+    /// Whether a moment names a place that a cursor has not reached.
+    pub(crate) fn has_place_after(&self, cursor: &LogCursor) -> bool {
+        let next_place = (cursor.index + 1, 0);
+        self.owners.values().any(|owner| {
+            let place = owner.moment.place_in(cursor.shard_id);
+            cursor.follows(owner.slot)
+                && place.is_some_and(|place| (place.index, place.number) > next_place)
+        })
     }
 
     pub(crate) fn latest_ms(&self) -> u64 {
@@ -198,10 +220,7 @@ impl Excerpt {
 
     /// Whether a command is after the moments of all owners.
     pub(crate) fn ends_before(&self, command: &LoggedCommand<'_>) -> bool {
-        !self
-            .owners
-            .values()
-            .any(|owner| owner.moment.includes(command))
+        !self.owners.values().any(|owner| owner.includes(command))
     }
 
     /// Applies the pairs of a copy of the state, or the effects of a command, as far as they belong
@@ -216,13 +235,15 @@ impl Excerpt {
     ) -> Result<(), Failure> {
         if let Some(command) = command {
             self.note_published(command);
+            self.end_prefixes(command);
         }
 
         for effect in effects {
             if !self.selects(effect) {
                 continue;
             }
-            let Some(name) = owner_of(effect.table(), &effect.key, self.with_pages) else {
+            let with_all_entries = self.with_pages || is_timer_entry(effect.table(), &effect.key);
+            let Some(name) = owner_of(effect.table(), &effect.key, with_all_entries) else {
                 continue;
             };
             let Some(owner) = self.owners.get_mut(&name[..]) else {
@@ -230,7 +251,7 @@ impl Excerpt {
             };
 
             let is_leftover_of_split = !cursor.follows(owner.slot);
-            let is_after_moment = command.is_some_and(|command| !owner.moment.includes(command));
+            let is_after_moment = command.is_some_and(|command| !owner.includes(command));
             if is_leftover_of_split || is_after_moment {
                 continue;
             }
@@ -245,8 +266,25 @@ impl Excerpt {
     /// Whether the excerpt wants an effect's key, if its owner is one of the excerpt's.
     fn selects(&self, effect: &Effect) -> bool {
         let is_selected = self.only.as_ref().is_none_or(|only| only.includes(effect));
-        // Neither a read of the past nor the restore of a user concerns timers.
-        is_selected && !tables::timer_keys::is_timer_entry(effect.table(), &effect.key)
+        // A restore builds the timers' indexes from their records.
+        let is_index =
+            is_timer_entry(effect.table(), &effect.key) && !effect.key.starts_with(&[RECORDS]);
+        is_selected && !is_index
+    }
+
+    /// Ends the data of the owners whom a command changes after their moments. It need not change a
+    /// selected key, so that all reads of one owner at one moment see the same state.
+    fn end_prefixes(&mut self, command: &LoggedCommand<'_>) {
+        if !is_visible(command.record) {
+            return;
+        }
+        for name in command.effects.iter().filter_map(user_of) {
+            if let Some(owner) = self.owners.get_mut(&name[..])
+                && !owner.moment.includes(command)
+            {
+                owner.has_ended = true;
+            }
+        }
     }
 
     /// Remembers the token if a command publishes the restore of an owner. Its record has the token
@@ -255,6 +293,64 @@ impl Excerpt {
         let record = command.record;
         if record.cause() == Cause::Restore && self.owners.contains_key(&record.routing_key) {
             self.published.insert(record.sequence);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cirrus_kv::View as _;
+    use cirrus_proto::internal::v1::CommandRecord;
+    use rand::rngs::StdRng;
+    use rand::{Rng as _, SeedableRng as _};
+
+    use super::*;
+    use crate::transactions::examples::{BOB, Logs, cursor};
+
+    const CHANGE_COUNT: u64 = 12;
+
+    /// Each change writes a key of its own. Some are releases, whose commits have any times.
+    #[test]
+    fn an_owner_gets_a_prefix_of_its_changes_whatever_the_clocks_say() {
+        let key = |number: u64| Bytes::from(format!("{{{BOB}}}{number:02}"));
+        for seed in 0..500 {
+            let mut random = StdRng::seed_from_u64(seed);
+            let mut logs = Logs::default();
+            let mut clock_ms = 1;
+            for number in 0..CHANGE_COUNT {
+                clock_ms += random.random_range(0..5);
+                let is_release = random.random_bool(0.5);
+                let committed_at_ms = if is_release {
+                    random.random_range(1..50)
+                } else {
+                    0
+                };
+                let record = CommandRecord {
+                    committed_at_ms,
+                    ..CommandRecord::default()
+                };
+                let write = effect::put(Table::Data, key(number), Bytes::new());
+                logs.push(2, clock_ms, record, vec![write]);
+            }
+
+            let at_ms = random.random_range(0..30);
+            let mut excerpt = Excerpt::of_users([(BOB.into(), Moment::at(at_ms))], true);
+            let keys = Keys::default();
+            let limits = SqlLimits::DEFAULT;
+            for command in logs.commands(2) {
+                excerpt
+                    .apply(command.effects, Some(&command), &cursor(2), &keys, &limits)
+                    .unwrap();
+            }
+
+            let data = excerpt.data(BOB.as_bytes()).unwrap();
+            let count = data.count(Table::Data);
+            for number in 0..count as u64 {
+                let stored = data.get(Table::Data, &key(number)).unwrap();
+                assert!(stored.is_some(), "seed {seed}: change {number} is missing");
+            }
+            let applied_by_then = logs.commands(2).filter(|command| command.at_ms <= at_ms);
+            assert!(count >= applied_by_then.count(), "seed {seed}");
         }
     }
 }

@@ -5,12 +5,14 @@ pub(crate) mod excerpt;
 
 use std::sync::Arc;
 
-use cirrus_archive::{Archive, base_of, end_of};
+use bytes::Bytes;
+use cirrus_archive::{Archive, base_of, end_of, included_by, usable_from_ms};
 use cirrus_encryption::Keys;
 use cirrus_evaluator::databases::{database_id, results, statements};
+use cirrus_kv::tables::timer_keys::RECORDS;
 use cirrus_kv::{View as _, check_key, named_database};
 use cirrus_proto::internal::v1::history_request::Kind;
-use cirrus_proto::internal::v1::{Base, LogCursor, LogSegment, ReadState, Table};
+use cirrus_proto::internal::v1::{Base, LogCursor, LogSegment, Manifest, ReadState, Table};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
     HistoryGetRequest, HistoryGetResponse, HistoryQueryRequest, HistoryQueryResponse, Moment,
@@ -36,6 +38,18 @@ const PAIRS_PER_YIELD: usize = 1000;
 struct ShardReplay {
     cursor: LogCursor,
     ledger: Ledger,
+}
+
+/// Whether a backup has nothing of a slot that is after a moment.
+fn precedes(manifest: &Manifest, slot: SlotRange, moment: Moment) -> bool {
+    let mut ends = manifest.shards.iter().map(included_by);
+    let Some(included) = ends.find(|end| end.follows(slot)) else {
+        return false;
+    };
+    match moment.place_in(included.shard_id) {
+        Some(place) => included.index < place.index,
+        None => usable_from_ms(manifest) <= moment.at_ms,
+    }
 }
 
 /// Reads keys, databases and users as they were at a moment.
@@ -126,11 +140,12 @@ impl Past {
         })
     }
 
-    /// Refuses a moment in the future, which is most likely a time in the wrong zone.
+    /// Refuses a moment in the future, which is most likely a time in the wrong zone. One that
+    /// names a change has its time from the shard, whose clock may be ahead.
     pub(crate) fn checked_moment(&self, moment: Option<Moment>) -> Result<Moment, Failure> {
         let moment = moment.ok_or_else(|| Failure::invalid_field("moment", "must be set"))?;
         let now_ms = self.cluster.now_ms();
-        if moment.at_ms > now_ms + FUTURE_MS_MAX {
+        if moment.before.is_none() && moment.at_ms > now_ms + FUTURE_MS_MAX {
             let problem = format!(
                 "{} is in the future: it is {}",
                 time_with_ms(moment.at_ms),
@@ -154,6 +169,33 @@ impl Past {
         self.archivers.archiver(target).checked().await
     }
 
+    /// Returns the newest backup that precedes these moments of slots, and also the time `until_ms`
+    /// if any backup does. Fails with HISTORY_PURGED if none precedes the moments.
+    pub(crate) async fn backup_before(
+        &self,
+        moments: &[(SlotRange, Moment)],
+        until_ms: u64,
+    ) -> Result<Manifest, Failure> {
+        let archive = self.archive().await?;
+        let times_ms = moments.iter().map(|(_, moment)| moment.at_ms);
+        let mut until_ms = times_ms.fold(until_ms, u64::min);
+
+        // The times only suggest a backup. If a moment names a place in the log, that decides.
+        loop {
+            if let Some(manifest) = archive.nearest_manifest(until_ms).await?
+                && moments
+                    .iter()
+                    .all(|(slot, moment)| precedes(&manifest, *slot, *moment))
+            {
+                return Ok(manifest);
+            }
+            let too_late = archive.manifest_until(until_ms).await?;
+            until_ms = usable_from_ms(&too_late)
+                .checked_sub(1)
+                .ok_or_else(|| Failure::internal("a backup has no time"))?;
+        }
+    }
+
     pub(crate) fn log_reader(&self) -> LogReader {
         LogReader::new(&self.cluster, &self.reader, &self.archivers)
     }
@@ -173,7 +215,7 @@ impl Past {
         self.await_releases(|slots| excerpt.has_owner_in(slots), excerpt.latest_ms())
             .await?;
 
-        let manifest = archive.manifest_until(excerpt.earliest_ms()).await?;
+        let manifest = self.backup_before(&excerpt.moments(), u64::MAX).await?;
         for shard in manifest.shards {
             let (base, cursor) = base_of(&shard);
             if excerpt.owners_in(cursor.slots).is_empty() {
@@ -230,7 +272,25 @@ impl Past {
         let tables: Vec<Table> = cirrus_kv::tables::with_user_data().collect();
         for start in &starts {
             for table in &tables {
-                self.read_present_table(excerpt, start, *table).await?;
+                let request = ReadState {
+                    table: (*table).into(),
+                    with_pages: excerpt.with_pages,
+                    ..ReadState::default()
+                };
+                self.read_present_range(excerpt, start, request, &[])
+                    .await?;
+            }
+
+            // A read without pages ends before them, and so before the timers.
+            if !excerpt.with_pages {
+                let request = ReadState {
+                    table: Table::Objects.into(),
+                    start: Bytes::from_static(&[RECORDS]),
+                    with_pages: true,
+                    ..ReadState::default()
+                };
+                self.read_present_range(excerpt, start, request, &[RECORDS])
+                    .await?;
             }
         }
 
@@ -238,21 +298,22 @@ impl Past {
         self.replay(excerpt, starts).await
     }
 
-    /// Applies the owners' pairs in one table, as the leader of the cursor's shard has them now.
-    async fn read_present_table(
+    /// Applies the owners' pairs from the request's start on, as the leader of the cursor's shard
+    /// has them now. Asks for no further page once the keys no longer begin with `prefix`.
+    async fn read_present_range(
         &self,
         excerpt: &mut Excerpt,
         start: &LogCursor,
-        table: Table,
+        first_request: ReadState,
+        prefix: &[u8],
     ) -> Result<(), Failure> {
         let users = excerpt.owners_in(start.slots);
-        let mut next_key = Some(bytes::Bytes::new());
-        while let Some(key) = next_key {
+        let mut next_key = Some(first_request.start.clone());
+        while let Some(key) = next_key.filter(|key| key.starts_with(prefix)) {
             let request = ReadState {
-                table: table.into(),
                 start: key,
                 users: users.clone(),
-                with_pages: excerpt.with_pages,
+                ..first_request.clone()
             };
             let answer = self
                 .reader
@@ -384,7 +445,7 @@ impl Past {
 
         // A transaction that committed before the wanted moments may have applied its writes inside
         // the gap. The excerpt would lack them, so it cannot end here.
-        if excerpt.awaits_release(ledger, cursor) {
+        if excerpt.awaits_release(ledger, cursor) || excerpt.has_place_after(cursor) {
             return Err(purged);
         }
         if self.is_gap_after(excerpt.latest_ms(), cursor).await? {

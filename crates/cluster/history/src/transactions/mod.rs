@@ -13,31 +13,40 @@ pub(crate) mod ledger;
 pub(crate) mod releases;
 pub(crate) mod torn;
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use cirrus_kv::tables::owner_of;
-use cirrus_kv::tables::timer_keys::is_timer_entry;
-use cirrus_proto::internal::v1::Effect;
+use cirrus_kv::tables::timer_keys::{id_of_record, is_timer_entry};
+use cirrus_proto::internal::v1::{CommandRecord, Effect};
+use cirrus_proto::v1::Cause;
 
-/// Returns the users whose keys or databases these effects change.
+/// Whether a command changes what clients see of its users. Sweeps only remove what nobody sees any
+/// more, and do not wait for locks.
+pub(crate) fn is_visible(record: &CommandRecord) -> bool {
+    !matches!(record.cause(), Cause::Expiry | Cause::Maintenance)
+}
+
+/// Returns the user whose key, database, timer or message an effect changes. Pages and indexes do
+/// not count, since they only change together with one of these.
+pub(crate) fn user_of(effect: &Effect) -> Option<Cow<'_, [u8]>> {
+    let table = effect.table();
+    let is_record = is_timer_entry(table, &effect.key) && id_of_record(&effect.key).is_some();
+    owner_of(table, &effect.key, is_record)
+}
+
+/// Returns the [users](user_of) of these effects.
 pub(crate) fn users_of(effects: &[Effect]) -> BTreeSet<Bytes> {
-    owners_of(effects, |_| false)
+    let users = effects.iter().filter_map(user_of);
+    users.map(|user| Bytes::copy_from_slice(&user)).collect()
 }
 
-/// Like [`users_of`], but also those whose timers or messages they change. A delivery may change
-/// nothing else in its sender's shard.
+/// Like [`users_of`], but counts all that is stored like timers, such as Tokyo Tyrant's stash.
 pub(crate) fn users_with_timers_of(effects: &[Effect]) -> BTreeSet<Bytes> {
-    owners_of(effects, |effect| {
-        is_timer_entry(effect.table(), &effect.key)
-    })
-}
-
-/// Returns the owners of the keys and databases that effects change. A page, a timer or a message
-/// only counts if `also_counts` accepts its effect.
-fn owners_of(effects: &[Effect], also_counts: fn(&Effect) -> bool) -> BTreeSet<Bytes> {
-    let owners = effects
-        .iter()
-        .filter_map(|effect| owner_of(effect.table(), &effect.key, also_counts(effect)));
+    let owners = effects.iter().filter_map(|effect| {
+        let table = effect.table();
+        owner_of(table, &effect.key, is_timer_entry(table, &effect.key))
+    });
     owners.map(|owner| Bytes::copy_from_slice(&owner)).collect()
 }

@@ -13,7 +13,8 @@ use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{Blank, LogCursor};
 use cirrus_proto::v1::{
-    ListTornTransactions, RecoverResponse, RequestId, SlotRange, TornTransaction, TornTransactions,
+    Cause, ListTornTransactions, RecoverResponse, RequestId, SlotRange, TornTransaction,
+    TornTransactions,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, time_with_ms};
 use cirrus_routing::ReplicaReader;
@@ -193,7 +194,8 @@ impl Comparison {
     /// Notes a command, if it is a part of a transaction across shards.
     fn add(&mut self, command: &LoggedCommand<'_>, is_judged: bool) -> Result<(), Failure> {
         let record = command.record;
-        if record.transaction_id == 0 {
+        // The parts of a restore of users have an id as well, but no commit.
+        if record.transaction_id == 0 || record.cause() == Cause::Restore {
             return Ok(());
         }
 

@@ -7,6 +7,7 @@ use cirrus_evaluator::databases::{database_id, database_message};
 use cirrus_kv::collections::{OWNER_PAGE, staged_id};
 use cirrus_kv::page_sets::PART_BYTES;
 use cirrus_kv::tables::collection_keys::{PageSet, is_collection_entry};
+use cirrus_kv::tables::timer_keys::is_timer_entry;
 use cirrus_kv::{MemoryView, Value, View, effect, restoring};
 use cirrus_proto::internal::v1::StagedCollections;
 use cirrus_proto::internal::v1::{
@@ -15,11 +16,12 @@ use cirrus_proto::internal::v1::{
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::ValueType;
-use cirrus_proto::v1::{DatabaseDifference, KeyDifference, Moment, UserDifference};
+use cirrus_proto::v1::{DatabaseDifference, KeyDifference, UserDifference};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Code, Quarantine, Suspect};
 use cirrus_sql::{DatabaseId, Databases, has_contents_of};
 
+use super::desired_timers::{DesiredTimers, count_timers};
 use crate::past::excerpt::live_value;
 
 const KEYS_SHOWN: usize = 100;
@@ -34,8 +36,6 @@ const ALL_KEYS_BYTES_MAX: usize = 1 << 20;
 pub(super) struct DesiredState {
     /// The user who gets the data.
     pub(super) user: Bytes,
-    /// The moment at which the user had this data; `None` if it is another user's.
-    pub(super) own_moment: Option<Moment>,
     /// Whether the user may have data already.
     pub(super) may_replace: bool,
     /// The data as the original user had it.
@@ -44,6 +44,10 @@ pub(super) struct DesiredState {
     keys: BTreeMap<Bytes, Bytes>,
     /// By their new names.
     databases: BTreeMap<DatabaseId, DesiredDatabase>,
+    /// If set, the user's keys and other databases stay as they are.
+    only_database: Option<DatabaseId>,
+    /// `None` if they stay as they are.
+    timers: Option<DesiredTimers>,
 }
 
 struct DesiredDatabase {
@@ -124,7 +128,9 @@ fn cut_into_parts<Page>(pages: Vec<Page>, size_bytes: impl Fn(&Page) -> usize) -
 /// Whether a user has a key or a database.
 pub(super) fn has_data(data: &MemoryView, now_ms: u64) -> bool {
     let mut object_keys = data.table(Table::Objects).keys();
-    let has_database = object_keys.any(|key| !is_collection_entry(Table::Objects, key));
+    let has_database = object_keys.any(|key| {
+        !is_collection_entry(Table::Objects, key) && !is_timer_entry(Table::Objects, key)
+    });
 
     // A value that cannot be decoded counts as data.
     let has_expired = |stored: &Bytes| matches!(live_value(Some(stored), now_ms), Ok(None));
@@ -135,7 +141,7 @@ impl DesiredState {
     pub(super) fn new(
         user: Bytes,
         source: MemoryView,
-        own_moment: Option<Moment>,
+        timers: Option<DesiredTimers>,
         may_replace: bool,
     ) -> Result<DesiredState, Failure> {
         let keys = source
@@ -157,12 +163,21 @@ impl DesiredState {
 
         Ok(DesiredState {
             user,
-            own_moment,
             may_replace,
             source,
             keys,
             databases,
+            only_database: None,
+            timers,
         })
+    }
+
+    /// Leaves all of the user's data as it is, apart from one database.
+    pub(super) fn restrict_to(&mut self, id: DatabaseId) {
+        self.keys.clear();
+        self.databases.retain(|other, _| *other == id);
+        self.only_database = Some(id);
+        self.timers = None;
     }
 
     pub(super) fn check_may_replace(
@@ -170,7 +185,8 @@ impl DesiredState {
         present: &MemoryView,
         now_ms: u64,
     ) -> Result<(), Failure> {
-        if self.may_replace || !has_data(present, now_ms) {
+        let is_empty = || !has_data(present, now_ms) && count_timers(present, &self.user) == 0;
+        if self.may_replace || is_empty() {
             return Ok(());
         }
         let text = format!(
@@ -254,6 +270,10 @@ impl DesiredState {
         token: u64,
         staged: &mut BTreeSet<u64>,
     ) -> Result<Vec<StagedCollections>, Failure> {
+        if self.only_database.is_some() {
+            return Ok(Vec::new());
+        }
+
         let mut effects = Vec::new();
         for (source_key, stored) in self.source.table(Table::Data) {
             let Some(desired) = decoded_value(Some(stored))? else {
@@ -300,8 +320,8 @@ impl DesiredState {
         }
     }
 
-    /// Compares the present data with the desired data. Fails if the keys to send do not fit into
-    /// one log entry.
+    /// Compares the present data with the desired data. Fails if the keys and timers to send do not
+    /// fit into one log entry.
     pub(super) fn compare(&self, present: &MemoryView, now_ms: u64) -> Result<Comparison, Failure> {
         let mut comparison = Comparison {
             difference: UserDifference {
@@ -310,8 +330,13 @@ impl DesiredState {
             },
             restored: RestoredUser::default(),
         };
-        self.compare_keys(present, now_ms, &mut comparison)?;
-        self.check_keys_fit(&comparison.restored.keys)?;
+        if self.only_database.is_none() {
+            self.compare_keys(present, now_ms, &mut comparison)?;
+        }
+        if let Some(timers) = &self.timers {
+            timers.compare(present, now_ms, &mut comparison)?;
+        }
+        self.check_fits(&comparison.restored)?;
         self.compare_databases(present, &mut comparison)?;
         Ok(comparison)
     }
@@ -361,17 +386,21 @@ impl DesiredState {
         Ok(())
     }
 
-    /// Fails with WRITE_SET_TOO_LARGE unless these writes fit into one log entry.
-    fn check_keys_fit(&self, writes: &[Effect]) -> Result<(), Failure> {
+    /// Fails with WRITE_SET_TOO_LARGE unless the keys and timers fit into one log entry.
+    fn check_fits(&self, restored: &RestoredUser) -> Result<(), Failure> {
         let write_bytes = |write: &Effect| {
             write.key.len() + effect::value_after(write).map_or(0, Bytes::len) + KEY_BYTES
         };
-        let bytes: usize = writes.iter().map(write_bytes).sum();
+        let of_timers = restored.timers.iter().flat_map(|timers| &timers.entries);
+        let bytes: usize = restored.keys.iter().chain(of_timers).map(write_bytes).sum();
         if bytes <= restoring::USER_KEY_BYTES_MAX {
             return Ok(());
         }
 
-        let field = format!("the difference in the keys of {}", self.user.escape_ascii());
+        let field = format!(
+            "the difference in the keys and timers of {}",
+            self.user.escape_ascii()
+        );
         Err(Failure::too_large(
             Reason::WriteSetTooLarge,
             &field,
@@ -390,7 +419,8 @@ impl DesiredState {
         let present_entries = database_entries(present)?;
         let only_present = present_entries
             .keys()
-            .filter(|id| !self.databases.contains_key(*id));
+            .filter(|id| !self.databases.contains_key(*id))
+            .filter(|id| self.only_database.as_ref().is_none_or(|only| only == *id));
 
         for id in self.databases.keys().chain(only_present) {
             let database = Some(database_message(id));

@@ -1,79 +1,47 @@
 //! Returns users to a past moment, or copies them, while the cluster serves.
 //!
-//! Nothing lists a user's keys, so this node finds them by scanning the shard, and keeps its list
-//! current from the log. For each user, it
-//! 1. stages the pages of the databases and collections that differ,
-//! 2. asks the leader to notice changes to the user (the guard), and reads the log up to there,
-//! 3. publishes the keys and switches the databases, in one log entry. If the leader has noticed a
-//!    change, it begins again at step 2.
-//!
-//! Before that, `partners` finds the users who have shared transactions with the changes that are
-//! undone.
+//! | file | holds |
+//! | --- | --- |
+//! | `search` | the users whom a procedure, a request or a restore has changed |
+//! | `job` | the order in which a request's users and their partners are dealt with |
+//! | `partner_search` | which parts of the logs are read to find the partners |
+//! | `timelines`, `partners` | what each user's data contains, and who does not fit |
+//! | `fences` | what keeps the users out of new transactions meanwhile |
+//! | `each_user` | the steps that give one user its data |
+//! | `desired_state`, `desired_timers` | that data, and how it differs from the present |
 
 mod desired_state;
+mod desired_timers;
+mod each_user;
+mod fences;
+mod job;
+mod partner_search;
 mod partners;
-mod shared_commands;
+mod restore_id;
+mod search;
+mod timelines;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_control_plane::Definitions;
 use cirrus_encryption::Keys;
-use cirrus_platform::retry::RetryPolicy;
-use cirrus_platform::threads;
-use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::restore_user::Step;
-use cirrus_proto::internal::v1::{Command, LogCursor, RestoreUser};
-use cirrus_proto::v1::{
-    Moment, Partner, Partners, RestoreUsersRequest, RestoreUsersResponse, UserDifference,
-    UserToRestore,
-};
-use cirrus_proto::{Failure, Reason};
+use cirrus_kv::restoring::USERS_MAX;
+use cirrus_proto::v1::change_search::MadeBy;
+use cirrus_proto::v1::{ChangeSearch, RestoreUsersRequest, RestoreUsersResponse, UserToRestore};
+use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_quarantine::Quarantine;
-use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, Router};
+use cirrus_routing::{ClusterView, Router};
 use cirrus_sql::DatabaseId;
+use futures::FutureExt as _;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 
-use self::desired_state::{DesiredState, has_data};
-use self::partners::find_partners;
-use self::shared_commands::{earliest_ms, shared_commands};
+use self::fences::Fences;
+use self::job::Job;
+use self::partners::Treatment;
+use self::restore_id::new_restore_id;
 use crate::past::Past;
-use crate::past::excerpt::Excerpt;
-use crate::token::new_token;
-
-const USERS_MAX: usize = 10_000;
-const PARTNERS_SHOWN: usize = 1000;
-/// How long to keep trying for one user, from the first failed attempt on.
-const RETRIES_TIMEOUT: Duration = Duration::from_secs(20);
-const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(100)).without_margin();
-/// Stands for the current data: a moment that includes every change.
-const PRESENT: Moment = Moment {
-    at_ms: u64::MAX,
-    before: None,
-};
-
-/// The present data of the users who are changed.
-struct Present {
-    excerpt: Excerpt,
-    cursors: Vec<LogCursor>,
-}
-
-/// What has been staged under one token.
-#[derive(Default)]
-struct Staged {
-    databases: BTreeSet<DatabaseId>,
-    page_sets: BTreeSet<u64>,
-}
-
-/// Users for whom this is equal need the same scans.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct GroupKey {
-    source_shard_id: u32,
-    target_shard_id: u32,
-    reads_past: bool,
-}
 
 /// Returns the name of the user who gets the data.
 fn target(user: &UserToRestore) -> &Bytes {
@@ -89,17 +57,18 @@ fn is_copy(user: &UserToRestore) -> bool {
     *target(user) != user.user
 }
 
-/// Returns the moments of the users who return to their own past.
-fn own_moments(users: &[UserToRestore]) -> BTreeMap<Bytes, Moment> {
-    let mut moments = BTreeMap::new();
-    for user in users {
-        if !is_copy(user)
-            && let Some(moment) = user.moment
-        {
-            moments.insert(user.user.clone(), moment);
-        }
+/// Whether all of a user's data goes back to what it was.
+fn returns_to_own_past(user: &UserToRestore) -> bool {
+    !is_copy(user) && user.only_database.is_none()
+}
+
+/// Returns the id of the restore that a search undoes. A copy of what a restore has replaced undoes
+/// nothing, and must not stop it halfway.
+fn restore_undone_by(search: &ChangeSearch) -> Option<u64> {
+    match search.made_by {
+        Some(MadeBy::RestoreId(id)) if search.as_user.is_empty() => Some(id),
+        _ => None,
     }
-    moments
 }
 
 async fn send(
@@ -114,23 +83,13 @@ async fn send(
     })
 }
 
-/// Adds the user's name to the failure with which a restore gives up.
-fn with_user(failure: Failure, user: &[u8]) -> Failure {
-    let hint = if failure.reason == Reason::ConditionFailed {
-        ", again and again: stop its writers for a moment"
-    } else {
-        ""
-    };
-    let message = format!("user {}: {}{hint}", user.escape_ascii(), failure.message);
-    Failure { message, ..failure }
-}
-
 /// Serves the requests that restore or copy users.
 pub struct UserRestore {
     keys: Keys,
     cluster: Arc<ClusterView>,
     router: Arc<Router>,
     past: Arc<Past>,
+    definitions: Arc<Definitions>,
     quarantine: Arc<Quarantine>,
 }
 
@@ -141,6 +100,7 @@ impl UserRestore {
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,
         past: &Arc<Past>,
+        definitions: &Arc<Definitions>,
         quarantine: Arc<Quarantine>,
     ) -> Arc<Self> {
         Arc::new(UserRestore {
@@ -148,204 +108,145 @@ impl UserRestore {
             cluster: cluster.clone(),
             router: router.clone(),
             past: past.clone(),
+            definitions: definitions.clone(),
             quarantine,
         })
     }
 
     /// Restores users one after the other, and sends each one's difference when it is done.
-    /// Dropping the future leaves no user half done.
+    /// Dropping the future leaves no user half done, and lifts the fences.
     ///
     /// # Errors
     /// Like [`Past::get_past`]; WRITE_SET_TOO_LARGE, RESULT_TOO_LARGE, CHANGE_REFUSED,
     /// CONDITION_FAILED, OUTCOME_UNKNOWN.
     pub async fn restore_users(
         &self,
-        mut request: RestoreUsersRequest,
-        finished: mpsc::Sender<RestoreUsersResponse>,
+        request: RestoreUsersRequest,
+        responses: mpsc::Sender<RestoreUsersResponse>,
+    ) -> Result<(), Failure> {
+        // The future is large, and would otherwise be compiled again in the caller's crate.
+        self.serve(request, &responses).boxed().await
+    }
+
+    async fn serve(
+        &self,
+        request: RestoreUsersRequest,
+        responses: &mpsc::Sender<RestoreUsersResponse>,
     ) -> Result<(), Failure> {
         self.cluster.check_has_history()?;
-        let mut groups = self.checked_groups(&request.users)?;
-        let key_ring = self.keys.ring()?;
+        self.check_request(&request)?;
+        let mut job = self.new_job(&request, responses).await?;
 
-        if let Some(partners) = self.add_partners(&mut request).await? {
-            if request.with_partners {
-                groups = self.checked_groups(&request.users)?;
+        let mut users = request.users;
+        if let Some(search) = &request.search {
+            // The search would miss a user whom the restore changes after it.
+            if let Some(undone_id) = restore_undone_by(search)
+                && job.fences.is_some()
+            {
+                fences::revoke(&self.router, undone_id).await?;
             }
+
+            let found = self.search(search).await?;
             let response = RestoreUsersResponse {
-                partners: Some(partners),
-                finished: None,
+                found: Some(found.result),
+                ..RestoreUsersResponse::default()
             };
-            send(&finished, response).await?;
-        }
+            send(responses, response).await?;
 
-        while let Some(mut users) = groups.pop() {
-            // Only a dry run compares rows, for which it needs the present pages.
-            let with_present_pages = request.dry_run;
-            let (sources, mut present) = match self.read_users(&users, with_present_pages).await {
-                // The group's data does not fit into memory, so its halves are tried in turn.
-                Err(failure) if failure.reason == Reason::ResultTooLarge && users.len() > 1 => {
-                    let second_half = users.split_off(users.len() / 2);
-                    groups.extend([second_half, users]);
-                    continue;
-                }
-                other => other?,
-            };
-
-            for user in &users {
-                let desired = self.desired_state(&request, user, &sources)?;
-                let present_data = present.excerpt.data(&desired.user)?;
-                desired.check_may_replace(present_data, self.cluster.now_ms())?;
-
-                let difference = if request.dry_run {
-                    self.describe_restore(desired, &present).await?
-                } else {
-                    let erasures = match &key_ring {
-                        Some(ring) => ring.generation(ring.leaf(&desired.user)),
-                        None => 0,
-                    };
-                    self.restore_user(&desired, erasures, &mut present).await?
-                };
-                let response = RestoreUsersResponse {
-                    finished: Some(difference),
-                    partners: None,
-                };
-                send(&finished, response).await?;
+            if !found.users.is_empty() {
+                self.check_users(&found.users)?;
             }
+            users = found.users;
+            job.damages = found.damages;
         }
-        Ok(())
+
+        let Some(fences) = &job.fences else {
+            return job.run(users).await;
+        };
+        let outcome = tokio::select! {
+            biased;
+            failure = fences.keep_up() => Err(failure),
+            outcome = job.run(users) => outcome,
+        };
+        fences.lift().await;
+        outcome
     }
 
-    /// Returns the data that the target of one of the request's users should have. Refuses to copy
-    /// a user without data.
-    fn desired_state(
+    async fn new_job<'a>(
+        &'a self,
+        request: &RestoreUsersRequest,
+        responses: &'a mpsc::Sender<RestoreUsersResponse>,
+    ) -> Result<Job<'a>, Failure> {
+        // A leader of version 0.2 knows neither timers, nor fences, nor the ids of restores.
+        let level = self
+            .cluster
+            .check_feature_level(feature_level::TRANSACTIONS);
+        let has_id = level.is_ok() && !request.dry_run;
+        let mut job = Job {
+            service: self,
+            responses,
+            dry_run: request.dry_run,
+            may_replace: request.replace,
+            treatment: if request.with_partners {
+                Treatment::Restored
+            } else {
+                Treatment::Named
+            },
+            has_timers: level.is_ok(),
+            restore_id: 0,
+            can_be_undone: false,
+            fences: None,
+            damages: BTreeMap::new(),
+        };
+
+        if has_id {
+            let backup_number = self.newest_backup_number(request).await?;
+            job.restore_id = new_restore_id(backup_number.unwrap_or(0), job.treatment);
+            job.can_be_undone = backup_number.is_some();
+            job.fences = Some(Fences::new(&self.router, job.restore_id));
+        }
+        Ok(job)
+    }
+
+    /// Returns the number of the archive's newest backup; `None` if it has none, or if the request
+    /// only copies the present, which must work while the archive is down.
+    async fn newest_backup_number(
         &self,
         request: &RestoreUsersRequest,
-        user: &UserToRestore,
-        sources: &Excerpt,
-    ) -> Result<DesiredState, Failure> {
-        let data = sources.data(&user.user)?;
-        if is_copy(user) && !has_data(data, self.cluster.now_ms()) {
-            let text = format!(
-                "user {} has no keys and no databases at that moment",
-                user.user.escape_ascii()
-            );
-            return Err(Failure::new(Reason::ChangeRefused, text));
-        }
-
-        let own_moment = if is_copy(user) { None } else { user.moment };
-        let may_replace = !is_copy(user) || request.replace;
-        DesiredState::new(target(user).clone(), data.clone(), own_moment, may_replace)
-    }
-
-    /// Finds the partners of the users who return to their own past; `None` if there are no such
-    /// users. If the request asks for that, adds them to its users.
-    async fn add_partners(
-        &self,
-        request: &mut RestoreUsersRequest,
-    ) -> Result<Option<Partners>, Failure> {
-        let moments = own_moments(&request.users);
-        let is_transitive = request.with_partners;
-        let has_copies = moments.len() < request.users.len();
-        if is_transitive && has_copies {
-            return Err(Failure::invalid_field(
-                "with_partners",
-                "cannot be combined with as_user",
-            ));
-        }
-        if moments.is_empty() {
+    ) -> Result<Option<u64>, Failure> {
+        let reads_past =
+            request.search.is_some() || request.users.iter().any(|user| user.moment.is_some());
+        let has_archive = self.cluster.backups().archive().is_some();
+        if !has_archive || !reads_past {
             return Ok(None);
         }
-
-        let shared = shared_commands(&self.past, &self.keys, &moments, is_transitive).await;
-        let mut partners = match shared {
-            Ok(transactions) => find_partners(&moments, &transactions, is_transitive),
-            Err(failure) if is_transitive => return Err(failure),
-            // One user can be restored while other shards are down, or the log has a gap after the
-            // moment.
-            Err(failure) => {
-                return Ok(Some(Partners {
-                    problem: failure.message,
-                    ..Partners::default()
-                }));
-            }
-        };
-        if is_transitive {
-            request.users = self.users_with_partners(moments, &partners).await?;
-        }
-
-        let count = partners.len() as u64;
-        partners.truncate(PARTNERS_SHOWN);
-        Ok(Some(Partners {
-            count,
-            users: partners,
-            problem: String::new(),
-        }))
+        let numbers = self.past.archive().await?.backup_numbers().await?;
+        Ok(numbers.last().copied())
     }
 
-    /// Returns the users with these moments, together with their partners. Checks that they are not
-    /// too many, and that the archive reaches back far enough.
-    async fn users_with_partners(
-        &self,
-        mut moments: BTreeMap<Bytes, Moment>,
-        partners: &[Partner],
-    ) -> Result<Vec<UserToRestore>, Failure> {
-        for partner in partners {
-            if let Some(moment) = partner.moment {
-                moments.insert(partner.user.clone(), moment);
+    fn check_request(&self, request: &RestoreUsersRequest) -> Result<(), Failure> {
+        let mut has_copies = !request.users.iter().all(returns_to_own_past);
+        match &request.search {
+            Some(_) if !request.users.is_empty() => {
+                let problem = "cannot be combined with users";
+                return Err(Failure::invalid_field("search", problem));
             }
+            Some(search) => has_copies |= !search.as_user.is_empty(),
+            None => self.check_users(&request.users)?,
         }
-        if moments.len() > USERS_MAX {
-            let problem = format!(
-                "would restore {} users, the limit is {USERS_MAX}",
-                moments.len()
-            );
+
+        if !request.with_partners {
+            return Ok(());
+        }
+        if has_copies {
+            let problem = "cannot be combined with as_user or only_database";
             return Err(Failure::invalid_field("with_partners", problem));
         }
-
-        // A partner's moment may be earlier than all that were asked for. That must not fail after
-        // the first users are done.
-        let archive = self.past.archive().await?;
-        archive.manifest_until(earliest_ms(&moments)).await?;
-
-        let to_restore = |(user, moment)| UserToRestore {
-            user,
-            moment: Some(moment),
-            as_user: Bytes::new(),
-        };
-        Ok(moments.into_iter().map(to_restore).collect())
+        self.cluster
+            .check_feature_level(feature_level::TRANSACTIONS)
     }
 
-    /// Returns the wanted and the present data of a group.
-    async fn read_users(
-        &self,
-        users: &[UserToRestore],
-        with_present_pages: bool,
-    ) -> Result<(Excerpt, Present), Failure> {
-        let source_moments: Vec<_> = users
-            .iter()
-            .map(|user| (user.user.clone(), user.moment.unwrap_or(PRESENT)))
-            .collect();
-        // The sources are always read with their pages, since these may have to be copied.
-        let mut sources = Excerpt::of_users(source_moments, true);
-        // Either all users of a group have a moment, or none.
-        if users[0].moment.is_some() {
-            self.past.read_past(&mut sources).await?;
-        } else {
-            self.past.read_present(&mut sources).await?;
-        }
-
-        let targets: Vec<_> = users
-            .iter()
-            .map(|user| (target(user).clone(), PRESENT))
-            .collect();
-        let mut excerpt = Excerpt::of_users(targets, with_present_pages);
-        let cursors = self.past.read_present(&mut excerpt).await?;
-        Ok((sources, Present { excerpt, cursors }))
-    }
-
-    /// Checks the users, and groups those that need the same scans. The last group is to be
-    /// restored first.
-    fn checked_groups(&self, users: &[UserToRestore]) -> Result<Vec<Vec<UserToRestore>>, Failure> {
+    fn check_users(&self, users: &[UserToRestore]) -> Result<(), Failure> {
         if !(1..=USERS_MAX).contains(&users.len()) {
             return Err(Failure::invalid_field(
                 "users",
@@ -353,7 +254,6 @@ impl UserRestore {
             ));
         }
 
-        let mut groups: BTreeMap<GroupKey, Vec<UserToRestore>> = BTreeMap::new();
         let mut seen_names = HashSet::new();
         for user in users {
             // The set has only one name unless this is a copy.
@@ -371,14 +271,14 @@ impl UserRestore {
                 self.past.checked_moment(user.moment)?;
             }
 
-            let key = GroupKey {
-                source_shard_id: self.router.shard_of_user(&user.user)?,
-                target_shard_id: self.router.shard_of_user(target(user))?,
-                reads_past: user.moment.is_some(),
-            };
-            groups.entry(key).or_default().push(user.clone());
+            if let Some(database) = &user.only_database
+                && (database.user != user.user || is_copy(user))
+            {
+                let problem = "must belong to the user, and cannot be combined with as_user";
+                return Err(Failure::invalid_field("only_database", problem));
+            }
         }
-        Ok(groups.into_values().rev().collect())
+        Ok(())
     }
 
     /// Checks that a name can be both the user of a database and the hash tag of a key.
@@ -393,137 +293,21 @@ impl UserRestore {
         }
         Ok(())
     }
+}
 
-    /// Returns what a restore would change, down to the rows of the databases.
-    async fn describe_restore(
-        &self,
-        desired: DesiredState,
-        present: &Present,
-    ) -> Result<UserDifference, Failure> {
-        let present_data = present.excerpt.data(&desired.user)?.clone();
-        let now_ms = self.cluster.now_ms();
-        let limits = *self.cluster.sql_limits();
-        let quarantine = self.quarantine.clone();
-        let comparing = threads::spawn_blocking(move || {
-            let mut difference = desired.compare(&present_data, now_ms)?.difference;
-            desired.compare_rows(&present_data, &mut difference, limits, &quarantine);
-            Ok(difference)
-        });
-        comparing.await.map_err(Failure::internal)?
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    /// Gives one user the desired data, in several attempts if necessary. Returns how the data
-    /// differed before. `erasures` says how often the user had been erased when the data was read.
-    async fn restore_user(
-        &self,
-        desired: &DesiredState,
-        erasures: u32,
-        present: &mut Present,
-    ) -> Result<UserDifference, Failure> {
-        let present_data = present.excerpt.data(&desired.user)?;
-        let difference = desired
-            .compare(present_data, self.cluster.now_ms())?
-            .difference;
-
-        let mut tokens = vec![new_token()];
-        let mut staged = Staged::default();
-        let mut retries = None;
-        let mut may_have_happened = false;
-        loop {
-            let outcome = self
-                .attempt_restore(desired, erasures, present, &tokens, &mut staged)
-                .await;
-            let Err(failure) = outcome else {
-                return Ok(difference);
-            };
-            may_have_happened |= failure.reason == Reason::OutcomeUnknown;
-
-            let retries =
-                retries.get_or_insert_with(|| RETRY.start_until(Instant::now() + RETRIES_TIMEOUT));
-            let has_time = retries.can_retry();
-            if has_time && failure.reason == Reason::ConditionFailed {
-                // A client has changed the user meanwhile. The staged pages still serve.
-                continue;
-            }
-            if !has_time || failure.is_permanent() {
-                let mut reported = with_user(failure, &desired.user);
-                if may_have_happened {
-                    reported.reason = Reason::OutcomeUnknown;
-                }
-                return Err(reported);
-            }
-
-            // A late copy of a command must not touch the pages of the next attempt, so these get
-            // another token.
-            tokens.insert(0, new_token());
-            staged = Staged::default();
-            retries.pause().await;
-        }
-    }
-
-    /// Stages what is not staged yet, sets the guard, reads the log up to it, and publishes.
-    /// `tokens` has this attempt's token, and then those of the earlier ones.
-    async fn attempt_restore(
-        &self,
-        desired: &DesiredState,
-        erasures: u32,
-        present: &mut Present,
-        tokens: &[u64],
-        staged: &mut Staged,
-    ) -> Result<(), Failure> {
-        let user = &desired.user;
-        let token = tokens[0];
-        let moment = desired.own_moment;
-        let send_step = |step| async move {
-            let command = Command::own(Kind::RestoreUser(RestoreUser {
-                user: user.clone(),
-                token,
-                step: Some(step),
-                erasures,
-                moment,
-            }));
-            let shard_id = self.router.shard_of_user(user)?;
-            let deadline = Instant::now() + REQUEST_TIMEOUT;
-            self.router
-                .command(shard_id, command, deadline, true)
-                .await
-                .map(drop)
+    #[test]
+    fn copying_what_a_restore_has_replaced_does_not_stop_it() {
+        let mut search = ChangeSearch {
+            made_by: Some(MadeBy::RestoreId(7)),
+            ..ChangeSearch::default()
         };
+        assert_eq!(restore_undone_by(&search), Some(7));
 
-        let data_before_guard = present.excerpt.data(user)?;
-        for id in desired.missing_databases(data_before_guard)? {
-            let is_new = staged.databases.insert(id.clone());
-            if is_new {
-                for part in desired.parts(&id)? {
-                    send_step(Step::Stage(part)).await?;
-                }
-            }
-        }
-        for part in desired.collection_parts(data_before_guard, token, &mut staged.page_sets)? {
-            send_step(Step::StageCollections(part)).await?;
-        }
-
-        // The guard makes the leader refuse the publishing step if the user changes from now on. If
-        // that step overwrites all known keys anyway, the guard only needs to watch for new ones.
-        let creations_only = desired.sends_all_keys() && desired.may_replace;
-        send_step(Step::GuardCreationsOnly(creations_only)).await?;
-
-        // If this fails halfway, the next attempt applies some entries again, which leads to the
-        // same data.
-        present.cursors = self
-            .past
-            .replay(&mut present.excerpt, present.cursors.clone())
-            .await?;
-
-        // If only the reply was lost, publishing again would undo what clients have written since.
-        let published = &present.excerpt.published;
-        if tokens.iter().any(|token| published.contains(token)) {
-            return Ok(());
-        }
-
-        let data_at_guard = present.excerpt.data(user)?;
-        desired.check_may_replace(data_at_guard, self.cluster.now_ms())?;
-        let comparison = desired.compare(data_at_guard, self.cluster.now_ms())?;
-        send_step(Step::Publish(comparison.restored)).await
+        search.as_user = Bytes::from_static(b"ada-before");
+        assert_eq!(restore_undone_by(&search), None);
     }
 }

@@ -1,204 +1,325 @@
-//! Decides who the partners of a restore are: the users who would keep their part of a transaction
-//! that is undone for somebody else.
+//! Decides who the partners of a restore are: the users who would disagree with a restored user
+//! about whether a transaction has happened
+//! ([decision 102](../../../../../docs/decisions/0102-partners-agree-on-each-transaction.md)).
+//!
+//! Each user keeps a prefix of its [timeline](super::timelines). A transaction is examined if a
+//! dropped step has switched it. The user who has gone back the furthest in it decides whether it
+//! has happened. Whoever disagrees goes back to before its own last switch, which drops more steps.
+//! Prefixes only get shorter, so this ends.
+//!
+//! A user may agree only because an earlier restore has switched its part. That restore may have
+//! been interrupted, so all else that it has switched for this user is examined, too. If it took
+//! partners along, so is all that it has switched for them. Repeating a restore therefore finishes
+//! it.
+
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use cirrus_proto::v1::{ChangeAddress, Moment, Partner};
+use cirrus_proto::v1::{Moment, Partner};
 
-/// What a transaction has written to one user.
-#[derive(Clone, Debug)]
-pub(super) struct Part {
-    pub(super) user: Bytes,
-    pub(super) address: ChangeAddress,
-    pub(super) at_ms: u64,
-    pub(super) committed_at_ms: u64,
+use super::timelines::{Part, PartId, StepId, Timelines};
+
+/// The users from whom the search for partners sets out.
+#[derive(Debug, Default)]
+pub(super) struct Goal {
+    /// Those who go back to these moments.
+    pub(super) moments: BTreeMap<Bytes, Moment>,
+    /// Those who have been restored since these moments. Others may not fit them yet.
+    pub(super) restored: BTreeMap<Bytes, Moment>,
 }
 
-impl Part {
-    /// Whether the user goes back to before this part.
-    pub(super) fn is_undone(&self, moments: &BTreeMap<Bytes, Moment>) -> bool {
-        moments
-            .get(&self.user)
-            .is_some_and(|moment| self.is_after(moment))
-    }
-
-    fn is_after(&self, moment: &Moment) -> bool {
-        !moment.includes_commit(self.address, self.at_ms, self.committed_at_ms)
-    }
-
-    /// A user's log goes on in a new shard with the next index, so this orders one user's parts.
-    fn place(&self) -> (u64, u32) {
-        (self.address.index, self.address.number)
+impl Goal {
+    /// Returns the time of the earliest moment; 0 if there is none.
+    fn earliest_ms(&self) -> u64 {
+        let moments = self.moments.values().chain(self.restored.values());
+        moments.map(|moment| moment.at_ms).min().unwrap_or(0)
     }
 }
 
-/// A part that is not known to be undone.
-struct RemainingPart<'p> {
-    part: &'p Part,
-    /// The position of its transaction in the list of all.
-    transaction: usize,
+/// What happens to partners.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Treatment {
+    /// They stay as they are.
+    Named,
+    /// They go back as well, and so may have partners of their own.
+    Restored,
 }
 
-/// A partner's parts of the transactions that are undone.
-struct Involvement<'p> {
-    first_part: &'p Part,
-    transaction_count: u64,
+#[derive(Debug, Default)]
+pub(super) struct Findings {
+    /// By name. A user of the goal is one, too, if its moment is too late.
+    pub(super) partners: Vec<Partner>,
+    /// The places of the transactions on which this depends.
+    pub(super) examined: Vec<usize>,
+    /// For each user of the goal, the keys of the timers and messages whose runs it takes back,
+    /// while a partner keeps what they did.
+    pub(super) repeated_runs: BTreeMap<Bytes, BTreeSet<Bytes>>,
 }
 
-/// Returns the partners of users who go back to these moments, by name. Such a user is a partner,
-/// too, if the moment is too late. If `is_transitive`, the partners go back as well, which undoes
-/// further transactions.
-pub(super) fn find_partners(
-    moments: &BTreeMap<Bytes, Moment>,
-    transactions: &[Vec<Part>],
-    is_transitive: bool,
-) -> Vec<Partner> {
-    // The undone transactions whose other parts have yet to be looked at.
-    let mut pending = Vec::new();
-    for (transaction, parts) in transactions.iter().enumerate() {
-        if parts.iter().any(|part| part.is_undone(moments)) {
-            pending.push(transaction);
+/// Returns the partners of a goal's users.
+pub(super) fn find_partners(timelines: &Timelines, goal: &Goal, treatment: Treatment) -> Findings {
+    let mut closure = Closure::new(timelines, treatment, goal.earliest_ms());
+    for (user, moment) in &goal.moments {
+        if let Some(timeline) = timelines.timeline_of(user) {
+            let step_count = timelines.timelines[timeline].step_count_at(*moment);
+            closure.go_back(timeline, step_count);
         }
     }
-    let mut undone = BTreeSet::from_iter(pending.clone());
-    let mut remaining = remaining_parts(moments, transactions);
+    for (user, moment) in &goal.restored {
+        if let Some(timeline) = timelines.timeline_of(user) {
+            let steps = &timelines.timelines[timeline];
+            for step in steps.step_count_at(*moment)..steps.steps.len() {
+                closure.review(StepId { timeline, step });
+            }
+        }
+    }
 
-    let mut partners: BTreeMap<&Bytes, Involvement<'_>> = BTreeMap::new();
-    while let Some(transaction) = pending.pop() {
-        for part in &transactions[transaction] {
-            if part.is_undone(moments) {
+    let asked_step_counts = closure.step_counts.clone();
+    closure.complete();
+    closure.findings(&asked_step_counts)
+}
+
+/// Whether a user's data contains its part of a transaction after so many switches.
+fn contains_part(switch_count: usize) -> bool {
+    switch_count % 2 == 1
+}
+
+/// A partner, while its transactions are counted.
+struct Involvement {
+    partner: Partner,
+    /// The step before which it would have to go back.
+    first_step: usize,
+}
+
+struct Closure<'t> {
+    timelines: &'t Timelines,
+    treatment: Treatment,
+    /// The time of the goal. Nobody should have to drop a step from before it.
+    goal_ms: u64,
+    /// How many steps each timeline keeps.
+    step_counts: Vec<usize>,
+    /// The transactions to examine, each with the part that has led to it.
+    unexamined: BTreeMap<usize, usize>,
+    /// The earlier restores whose transactions have to be examined, and all that ever had to.
+    unreviewed: Vec<StepId>,
+    reviewed: BTreeSet<StepId>,
+    /// The ids of the restores with partners, all of whose steps are among these.
+    reviewed_restores: BTreeSet<u64>,
+    /// Whether each examined transaction counts as having happened.
+    has_happened: BTreeMap<usize, bool>,
+}
+
+impl<'t> Closure<'t> {
+    fn new(timelines: &'t Timelines, treatment: Treatment, goal_ms: u64) -> Self {
+        let lengths = timelines.timelines.iter().map(|one| one.steps.len());
+        Closure {
+            timelines,
+            treatment,
+            goal_ms,
+            step_counts: lengths.collect(),
+            unexamined: BTreeMap::new(),
+            unreviewed: Vec::new(),
+            reviewed: BTreeSet::new(),
+            reviewed_restores: BTreeSet::new(),
+            has_happened: BTreeMap::new(),
+        }
+    }
+
+    /// Lets a timeline keep at most so many steps.
+    fn go_back(&mut self, timeline: usize, step_count: usize) {
+        for step in step_count..self.step_counts[timeline] {
+            self.examine_later(StepId { timeline, step });
+        }
+        self.step_counts[timeline] = self.step_counts[timeline].min(step_count);
+    }
+
+    fn examine_later(&mut self, id: StepId) {
+        let step = &self.timelines.timelines[id.timeline].steps[id.step];
+        for PartId { transaction, part } in &step.switched {
+            self.unexamined.insert(*transaction, *part);
+        }
+        if self.treatment == Treatment::Restored {
+            self.review_other_users(id);
+        }
+    }
+
+    /// Reviews the other steps of a restore with partners, if a step belongs to one. It may have
+    /// taken a user along to whom no transaction leads any more.
+    fn review_other_users(&mut self, id: StepId) {
+        let timelines = self.timelines;
+        let Some(restore_id) = timelines.joint_restore_ids.get(&id) else {
+            return;
+        };
+        let is_new = self.reviewed_restores.insert(*restore_id);
+        if is_new {
+            for other in &timelines.joint_restores[restore_id] {
+                self.review(*other);
+            }
+        }
+    }
+
+    /// Notes that a step's transactions have to be examined, if it is a restore.
+    fn review(&mut self, id: StepId) {
+        let step = &self.timelines.timelines[id.timeline].steps[id.step];
+        if !step.is_restore() {
+            return;
+        }
+        let is_new = self.reviewed.insert(id);
+        if is_new {
+            self.unreviewed.push(id);
+        }
+    }
+
+    fn complete(&mut self) {
+        // Earlier restores come last, since this one may take them back anyway.
+        loop {
+            if let Some((transaction, part)) = self.unexamined.pop_first() {
+                self.examine(PartId { transaction, part });
+            } else if let Some(restore) = self.unreviewed.pop() {
+                self.examine_later(restore);
+            } else {
+                return;
+            }
+        }
+    }
+
+    fn switch_count(&self, part: &Part) -> usize {
+        part.switch_count(self.step_counts[part.timeline])
+    }
+
+    /// Decides whether the transaction of a part has happened, and makes its users agree.
+    fn examine(&mut self, lead: PartId) {
+        let timelines = self.timelines;
+        let parts = &timelines.transactions[lead.transaction].parts;
+
+        // If nobody has gone back in it, an earlier restore has led here, and that decides.
+        let gone_back = parts
+            .iter()
+            .filter(|part| self.switch_count(part) < part.switches.len());
+        let fewest_switches = gone_back.map(|part| self.switch_count(part)).min();
+        let deciding_count =
+            fewest_switches.unwrap_or_else(|| self.switch_count(&parts[lead.part]));
+        let mut has_happened = contains_part(deciding_count);
+
+        // An interrupted restore has switched only some parts, so more switches need not mean a
+        // later state. If somebody has gone back to before all restores, that is certain, though.
+        let is_between_restores = fewest_switches.is_some_and(|count| count > 1);
+        if is_between_restores && self.treatment == Treatment::Restored {
+            has_happened = self.verdict_before_goal(parts).unwrap_or(has_happened);
+        }
+        self.has_happened.insert(lead.transaction, has_happened);
+        if self.treatment == Treatment::Named {
+            return;
+        }
+
+        for part in parts {
+            let timeline = part.timeline;
+            let switch_count = self.switch_count(part);
+            let Some(last_switch) = switch_count.checked_sub(1) else {
+                debug_assert!(!has_happened, "a part without switches decides");
+                continue;
+            };
+
+            if contains_part(switch_count) != has_happened {
+                self.go_back(timeline, part.switches[last_switch]);
                 continue;
             }
-
-            let involvement = partners.entry(&part.user).or_insert(Involvement {
-                first_part: part,
-                transaction_count: 0,
-            });
-            if part.place() < involvement.first_part.place() {
-                involvement.first_part = part;
+            for &step in &part.switches[deciding_count.min(last_switch)..switch_count] {
+                self.review(StepId { timeline, step });
             }
-            involvement.transaction_count += 1;
+        }
+    }
 
-            // The partner goes back to before this part, which undoes all its later ones.
-            if is_transitive && let Some(parts) = remaining.get_mut(&part.user) {
-                let earlier_count =
-                    parts.partition_point(|other| other.part.place() < part.place());
-                for later in parts.drain(earlier_count..) {
-                    let is_new = undone.insert(later.transaction);
-                    if is_new {
-                        pending.push(later.transaction);
-                    }
+    /// Returns whether a transaction has happened according to the parts that keep no switch from
+    /// after the goal's time; `None` if there are none, or they disagree. Wrong clocks can only
+    /// make users go further back than necessary, since all agree in the end on either verdict.
+    fn verdict_before_goal(&self, parts: &[Part]) -> Option<bool> {
+        let mut verdicts = BTreeSet::new();
+        for part in parts {
+            let kept_switches = &part.switches[..self.switch_count(part)];
+            let steps = &self.timelines.timelines[part.timeline].steps;
+            let is_before_goal = kept_switches
+                .last()
+                .is_none_or(|step| steps[*step].position.at_ms <= self.goal_ms);
+            if is_before_goal {
+                verdicts.insert(contains_part(kept_switches.len()));
+            }
+        }
+
+        let is_unanimous = verdicts.len() == 1;
+        verdicts.pop_first().filter(|_| is_unanimous)
+    }
+
+    /// Describes who would disagree if each timeline kept the steps that were asked for.
+    fn findings(&self, asked_step_counts: &[usize]) -> Findings {
+        let timelines = &self.timelines.timelines;
+        let mut involvements = BTreeMap::new();
+        for (timeline, step_count) in self.step_counts.iter().enumerate() {
+            if *step_count < asked_step_counts[timeline] {
+                involve(&mut involvements, timeline, *step_count);
+            }
+        }
+
+        let mut findings = Findings::default();
+        for (&place, &has_happened) in &self.has_happened {
+            findings.examined.push(place);
+            let transaction = &self.timelines.transactions[place];
+            for part in &transaction.parts {
+                let switch_count = part.switch_count(asked_step_counts[part.timeline]);
+                if contains_part(switch_count) == has_happened {
+                    continue;
+                }
+
+                let last_switch = part.switches[switch_count - 1];
+                let partner = involve(&mut involvements, part.timeline, last_switch);
+                partner.transaction_count += 1;
+                partner.lacking_count += u64::from(has_happened);
+
+                let Some(handler) = &transaction.handler else {
+                    continue;
+                };
+                partner.handler_count += 1;
+                if has_happened || self.treatment == Treatment::Restored {
+                    continue;
+                }
+                if handler.user == timelines[part.timeline].user {
+                    partner.lost_handler_count += 1;
+                } else {
+                    let keys = findings.repeated_runs.entry(handler.user.clone());
+                    keys.or_default().insert(handler.record_key.clone());
                 }
             }
         }
-    }
 
-    partners.into_values().map(describe_partner).collect()
-}
-
-/// Returns each user's parts that these moments do not undo, in the order of the user's log.
-fn remaining_parts<'p>(
-    moments: &BTreeMap<Bytes, Moment>,
-    transactions: &'p [Vec<Part>],
-) -> BTreeMap<&'p Bytes, Vec<RemainingPart<'p>>> {
-    let mut by_user: BTreeMap<&Bytes, Vec<RemainingPart<'p>>> = BTreeMap::new();
-    for (transaction, parts) in transactions.iter().enumerate() {
-        for part in parts {
-            if !part.is_undone(moments) {
-                let of_user = by_user.entry(&part.user).or_default();
-                of_user.push(RemainingPart { part, transaction });
-            }
+        for (timeline, involvement) in involvements {
+            let timeline = &timelines[timeline];
+            let position = timeline.steps[involvement.first_step].position;
+            findings.partners.push(Partner {
+                user: timeline.user.clone(),
+                moment: Some(position.moment_before()),
+                ..involvement.partner
+            });
         }
-    }
-
-    for parts in by_user.values_mut() {
-        parts.sort_by_key(|remaining| remaining.part.place());
-    }
-    by_user
-}
-
-fn describe_partner(involvement: Involvement<'_>) -> Partner {
-    let first = involvement.first_part;
-    Partner {
-        user: first.user.clone(),
-        transaction_count: involvement.transaction_count,
-        moment: Some(Moment::just_before(first.address, first.at_ms)),
+        findings
+            .partners
+            .sort_by(|one, other| one.user.cmp(&other.user));
+        findings
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The first user's shard commits at this time, and the other one applies its part 5 ms later.
-    /// An entry's index is its time.
-    fn transfer(from: &'static str, to: &'static str, committed_at_ms: u64) -> Vec<Part> {
-        let part = |user: &'static str, at_ms| {
-            let address = ChangeAddress {
-                shard_id: user.as_bytes()[0].into(),
-                index: at_ms,
-                number: 0,
-            };
-            Part {
-                user: user.into(),
-                address,
-                at_ms,
-                committed_at_ms,
-            }
-        };
-        vec![part(from, committed_at_ms), part(to, committed_at_ms + 5)]
-    }
-
-    /// Returns each partner with its number of transactions, and the time of its first part.
-    fn partners(moments: &[(&'static str, u64)], is_transitive: bool) -> Vec<String> {
-        let transactions = [
-            transfer("bob", "dan", 10),
-            transfer("ada", "bob", 20),
-            transfer("bob", "eve", 30),
-            transfer("bob", "ada", 40),
-            transfer("eve", "fay", 50),
-            transfer("dan", "gus", 60),
-        ];
-        let moments = moments
-            .iter()
-            .map(|(user, at_ms)| (Bytes::from(*user), Moment::at(*at_ms)))
-            .collect();
-        let text = |one: Partner| {
-            format!(
-                "{} {} {}",
-                one.user.escape_ascii(),
-                one.transaction_count,
-                one.moment.unwrap().at_ms + 1
-            )
-        };
-        find_partners(&moments, &transactions, is_transitive)
-            .into_iter()
-            .map(text)
-            .collect()
-    }
-
-    #[test]
-    fn partners_are_those_who_keep_a_part_of_an_undone_transaction() {
-        assert_eq!(partners(&[("ada", 15)], false), ["bob 2 25"]);
-        assert_eq!(
-            partners(&[("ada", 42)], false),
-            [""; 0],
-            "her last part counts from its commit on"
-        );
-        assert_eq!(
-            partners(&[("ada", 15), ("bob", 35)], false),
-            ["bob 1 25"],
-            "named, but with a later moment"
-        );
-    }
-
-    #[test]
-    fn taking_partners_along_undoes_their_later_transactions_and_no_earlier_ones() {
-        assert_eq!(
-            partners(&[("ada", 15)], true),
-            ["bob 3 25", "eve 2 35", "fay 1 55"]
-        );
-        assert_eq!(partners(&[("ada", 35)], true), ["bob 1 40"]);
-    }
+/// Notes that a timeline's user would have to go back to before a step, and returns its counts.
+fn involve(
+    involvements: &mut BTreeMap<usize, Involvement>,
+    timeline: usize,
+    step: usize,
+) -> &mut Partner {
+    let involvement = involvements.entry(timeline).or_insert(Involvement {
+        partner: Partner::default(),
+        first_step: step,
+    });
+    involvement.first_step = involvement.first_step.min(step);
+    &mut involvement.partner
 }

@@ -3,9 +3,9 @@
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    ChangeBackups, ChangeLayout, CreateCluster, Load, NoteArchive, RegisterNode, RemoveErased,
-    ReplaceRecord, RequireCatalog, RestoreUser, RunSchedule, SecurityRecord, SplitShard,
-    SqlAdvanceRollout, SqlUpgrade, SweepExpired,
+    ChangeBackups, ChangeLayout, CreateCluster, FenceUsers, Load, NoteArchive, RegisterNode,
+    RemoveErased, ReplaceRecord, RequireCatalog, RestoreUser, RunSchedule, SecurityRecord,
+    SplitShard, SqlAdvanceRollout, SqlUpgrade, SweepExpired,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
@@ -288,6 +288,35 @@ impl Internal for RestoreUser {
 
     fn scope(&self) -> Scope<'_> {
         Scope::Slots(Some(SlotRange::of_user(&self.user)))
+    }
+}
+
+impl Internal for FenceUsers {
+    fn properties(&self) -> Properties {
+        Properties::new(
+            Cause::Maintenance,
+            Shards::Data,
+            Cost::Values(self.users.len()),
+            Space::NotNeeded,
+        )
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard
+    }
+
+    fn check(&self) -> Result<(), Failure> {
+        if self.restore_id == 0 {
+            return Err(Failure::invalid_field("restore_id", "must be set"));
+        }
+
+        let count = self.users.len();
+        let limit = crate::restoring::USERS_MAX;
+        if count > limit {
+            let problem = format!("are {count}, above the limit of {limit}");
+            return Err(Failure::invalid_field("users", problem));
+        }
+        Ok(())
     }
 }
 

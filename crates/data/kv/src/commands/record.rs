@@ -3,7 +3,7 @@
 use cirrus_proto::Principal;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
-use cirrus_proto::internal::v1::{Command, CommandRecord};
+use cirrus_proto::internal::v1::{Command, CommandRecord, RestoreUser};
 use cirrus_proto::routing::routing_key;
 
 use super::{databases, describe, keys};
@@ -51,9 +51,19 @@ fn add_target(record: &mut CommandRecord, command: &Command) {
     } else if let Some(Kind::RestoreUser(restore)) = &command.kind {
         record.routing_key = restore.user.clone();
         if matches!(restore.step, Some(Step::Publish(_))) {
-            // A restore has no request id, so its token takes the place of the sequence.
-            record.sequence = restore.token;
-            record.restored_to = restore.moment;
+            add_restore(record, restore);
         }
+    }
+}
+
+/// Describes the command that publishes a user's restore.
+fn add_restore(record: &mut CommandRecord, restore: &RestoreUser) {
+    // A restore has no request id, so its token takes the place of the sequence.
+    record.sequence = restore.token;
+    record.restored_to = restore.moment;
+    record.transaction_id = restore.restore_id;
+    if let Some(database) = &restore.only_database {
+        record.dbfile = database.dbfile;
+        record.dbname.clone_from(&database.dbname);
     }
 }

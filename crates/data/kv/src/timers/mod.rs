@@ -18,6 +18,7 @@
 //! | `filter`, `list`, `jobs` | the conditions of operators' requests, and their pages |
 //! | `census` | the count of those that have failed |
 //! | `import` | timers and messages from an export |
+//! | [`restore`] | those of a user's past |
 //!
 //! Invariants:
 //! - The due index has one entry for each record with a due time. Of a queue of messages, only the
@@ -35,6 +36,7 @@ mod import;
 mod jobs;
 mod list;
 mod record;
+pub mod restore;
 mod room;
 
 use bytes::Bytes;

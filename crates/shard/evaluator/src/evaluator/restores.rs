@@ -4,7 +4,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use cirrus_kv::{Transaction, archiving, effect, named_database, restoring};
+use cirrus_kv::{Transaction, archiving, effect, named_database, restoring, timers};
 use cirrus_proto::internal::v1::restore_user::Step;
 use cirrus_proto::internal::v1::{
     Done, Effect, Load, RemoveErased, RestoreUser, SweepOutcome, reply,
@@ -128,7 +128,7 @@ impl ShardEvaluator {
     }
 
     /// Takes one step in restoring a user: its pages are staged under the restore's token, and the
-    /// last step publishes them together with its keys.
+    /// last step publishes them together with its keys, timers and messages.
     pub(super) fn restore_user(
         &mut self,
         command: &RestoreUser,
@@ -139,6 +139,7 @@ impl ShardEvaluator {
             token,
             step,
             erasures,
+            restore_id,
             ..
         } = command;
         if crate::sql_transactions::erasures_of(&self.rights, user)? != *erasures {
@@ -147,6 +148,7 @@ impl ShardEvaluator {
                 "the user was erased during the restore",
             ));
         }
+        self.fences.check_not_revoked(*restore_id)?;
         let Some(step) = step else {
             return Err(Failure::invalid_field("step", "one must be set"));
         };
@@ -174,6 +176,14 @@ impl ShardEvaluator {
                         (&database_of_user(database.database.as_ref(), user)?, *token),
                         database.entry.as_ref(),
                     )?;
+                }
+                if let Some(restored_timers) = &restored.timers {
+                    timers::restore::replace(user, restored_timers, transaction)?;
+                }
+
+                // A run that has met a lock is repeated later.
+                if !transaction.is_discarded() {
+                    self.fences.lift(*restore_id, user);
                 }
             }
         }

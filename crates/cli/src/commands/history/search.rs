@@ -1,0 +1,93 @@
+//! Asks the cluster to find the users of `cirrus restore-user` in its history, and tells what it
+//! has found.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use cirrus_client::v1::change_search::MadeBy;
+use cirrus_client::v1::{ChangeSearch, SearchResult};
+use cirrus_proto::change_json::transaction_text;
+use cirrus_proto::counted;
+
+use super::{explain_beginning, shell_words};
+use crate::arguments::RestoreUserArgs;
+use crate::failure::CommandError;
+use crate::output::{self, cell, time};
+
+/// Returns the search for `--before`, `--changed-by` or `--undo`.
+pub(super) fn search_of(
+    arguments: &RestoreUserArgs,
+    named_users: BTreeSet<Bytes>,
+    as_user: Bytes,
+) -> ChangeSearch {
+    let request = arguments.before.clone().map(MadeBy::Request);
+    let procedure = arguments.changed_by.clone().map(MadeBy::Procedure);
+    let restore = arguments.undo.map(MadeBy::RestoreId);
+    ChangeSearch {
+        made_by: request.or(procedure).or(restore),
+        users: named_users.into_iter().collect(),
+        since_ms: arguments.since,
+        as_user,
+    }
+}
+
+/// Says what a search could not see, and whom it has left out.
+pub(super) fn explain_left_out(found: &SearchResult) {
+    explain_beginning(found.begins_at_ms);
+
+    if found.restored_count > 0 {
+        let count = counted(found.restored_count, "user");
+        let names = shell_words(&found.restored_users);
+        let is_complete = found.restored_count == found.restored_users.len() as u64;
+        let ending = if is_complete { "" } else { " …" };
+        output::explain(format!(
+            "Left out, since they were restored already: {count}. To restore them again, name \
+             them: {names}{ending}"
+        ));
+    }
+
+    for invalid in &found.invalid_names {
+        output::explain(format!(
+            "Left out, since it is no user's name: {}. See `cirrus get --at {}`.",
+            cell(&invalid.user),
+            invalid.moment.unwrap_or_default().at_ms
+        ));
+    }
+    let listed_count = found.invalid_names.len() as u64;
+    if found.invalid_name_count > listed_count {
+        let unlisted_count = found.invalid_name_count - listed_count;
+        output::explain(format!(
+            "Left out as well: {unlisted_count} more such keys."
+        ));
+    }
+}
+
+/// Fails if a search has found no change at all, or none to one of the named users.
+pub(super) fn check_has_found(
+    search: &ChangeSearch,
+    found: &SearchResult,
+) -> Result<(), CommandError> {
+    let found_count = found.user_count + found.restored_count + found.invalid_name_count;
+    let whom = match found.unchanged_users.first() {
+        Some(user) => cell(user),
+        None if found_count == 0 => "any user".to_owned(),
+        None => return Ok(()),
+    };
+
+    let mut text = format!("{} has not changed {whom}", author(search));
+    if found.since_ms != 0 {
+        let since = time(found.since_ms);
+        text.push_str(&format!(" since {since}; --since searches further back"));
+    }
+    Err(CommandError::local(text).into_answer())
+}
+
+/// Names the request, the procedures or the restore, for messages.
+fn author(search: &ChangeSearch) -> String {
+    match &search.made_by {
+        Some(MadeBy::Procedure(procedure)) => procedure.clone(),
+        Some(MadeBy::Request(id)) => format!("request {}", id.to_text()),
+        Some(MadeBy::RestoreId(id)) => format!("restore {}", transaction_text(*id)),
+        None => "nothing".to_owned(),
+    }
+}

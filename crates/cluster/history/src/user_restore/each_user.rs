@@ -1,0 +1,359 @@
+//! Gives users their data, one after the other
+//! ([decision 48](../../../../../docs/decisions/0048-a-user-is-restored-by-one-entry.md)).
+//!
+//! Nothing lists a user's keys, so this node finds them by scanning the shard, and keeps its list
+//! current from the log. For each user, it
+//! 1. stages the pages of the databases and collections that differ,
+//! 2. asks the leader to notice changes to the user (the guard), and reads the log up to there,
+//! 3. publishes the keys, timers and messages and switches the databases, in one log entry. If the
+//!    leader has noticed a change, it begins again at step 2.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cirrus_evaluator::databases::database_id;
+use cirrus_platform::retry::RetryPolicy;
+use cirrus_platform::threads;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::restore_user::Step;
+use cirrus_proto::internal::v1::{Command, LogCursor, RestoreUser};
+use cirrus_proto::v1::{Moment, RestoreUsersResponse, UserDifference, UserToRestore};
+use cirrus_proto::{Failure, Reason};
+use cirrus_routing::REQUEST_TIMEOUT;
+use cirrus_sql::DatabaseId;
+use tokio::time::Instant;
+
+use super::desired_state::{DesiredState, has_data};
+use super::desired_timers::DesiredTimers;
+use super::job::{Job, RepeatedRuns};
+use super::{UserRestore, is_copy, returns_to_own_past, send, target};
+use crate::past::excerpt::Excerpt;
+use crate::token::new_token;
+
+/// How long to keep trying for one user, from the first failed attempt on.
+const RETRIES_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(100)).without_margin();
+/// Stands for the current data: a moment that includes every change.
+const PRESENT: Moment = Moment {
+    at_ms: u64::MAX,
+    before: None,
+    is_exact: false,
+};
+
+/// The present data of the users who are changed.
+struct Present {
+    excerpt: Excerpt,
+    cursors: Vec<LogCursor>,
+}
+
+/// What has been staged under one token.
+#[derive(Default)]
+struct Staged {
+    databases: BTreeSet<DatabaseId>,
+    page_sets: BTreeSet<u64>,
+}
+
+/// Users for whom this is equal need the same scans.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey {
+    source_shard_id: u32,
+    target_shard_id: u32,
+    reads_past: bool,
+}
+
+/// Adds the user's name to the failure with which a restore gives up.
+fn with_user(failure: Failure, user: &[u8]) -> Failure {
+    let hint = if failure.reason == Reason::ConditionFailed {
+        ", again and again: stop its writers for a moment"
+    } else {
+        ""
+    };
+    let message = format!("user {}: {}{hint}", user.escape_ascii(), failure.message);
+    Failure { message, ..failure }
+}
+
+impl Job<'_> {
+    /// Restores or copies these users, and sends each one's difference when it is done.
+    pub(super) async fn restore_each(
+        &self,
+        users: &[UserToRestore],
+        repeated_runs: &RepeatedRuns,
+    ) -> Result<(), Failure> {
+        let service = self.service;
+        let mut groups = service.groups(users)?;
+        while let Some(mut users) = groups.pop() {
+            // The ring is taken before the data is read, so that an erasure in between is noticed.
+            let key_ring = service.keys.ring()?;
+            // Only a dry run compares rows, for which it needs the present pages.
+            let with_present_pages = self.dry_run;
+            let (sources, mut present) = match service.read_users(&users, with_present_pages).await
+            {
+                // The group's data does not fit into memory, so its halves are tried in turn.
+                Err(failure) if failure.reason == Reason::ResultTooLarge && users.len() > 1 => {
+                    let second_half = users.split_off(users.len() / 2);
+                    groups.extend([second_half, users]);
+                    continue;
+                }
+                other => other?,
+            };
+
+            for user in &users {
+                let desired = self.desired_state(user, &sources, repeated_runs)?;
+                let erasures = match &key_ring {
+                    Some(ring) => ring.generation(ring.leaf(&desired.user)),
+                    None => 0,
+                };
+                let difference = self
+                    .restore_one(user, desired, erasures, &mut present)
+                    .await?;
+
+                let response = RestoreUsersResponse {
+                    finished: Some(difference),
+                    ..RestoreUsersResponse::default()
+                };
+                send(self.responses, response).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the data that the target of one of the request's users should have. Refuses to copy
+    /// a user without data.
+    fn desired_state(
+        &self,
+        user: &UserToRestore,
+        sources: &Excerpt,
+        repeated_runs: &RepeatedRuns,
+    ) -> Result<DesiredState, Failure> {
+        let data = sources.data(&user.user)?;
+        if is_copy(user) && !has_data(data, self.service.cluster.now_ms()) {
+            let text = format!(
+                "user {} has no keys and no databases at that moment",
+                user.user.escape_ascii()
+            );
+            return Err(Failure::new(Reason::ChangeRefused, text));
+        }
+
+        let name = target(user);
+        let timers = if !self.has_timers {
+            None
+        } else if is_copy(user) {
+            Some(DesiredTimers::of_copy(name, data, &user.user))
+        } else {
+            let repeated_keys = repeated_runs.get(name).cloned().unwrap_or_default();
+            Some(DesiredTimers::own(name, data, repeated_keys))
+        };
+        let may_replace = !is_copy(user) || self.may_replace;
+
+        let mut desired = DesiredState::new(name.clone(), data.clone(), timers, may_replace)?;
+        if let Some(database) = &user.only_database {
+            desired.restrict_to(database_id(database));
+        }
+        Ok(desired)
+    }
+
+    /// Gives one user the desired data, unless this is a dry run. Returns how the data differed
+    /// before. `erasures` says how often the user had been erased when the data was read.
+    async fn restore_one(
+        &self,
+        user: &UserToRestore,
+        desired: DesiredState,
+        erasures: u32,
+        present: &mut Present,
+    ) -> Result<UserDifference, Failure> {
+        let service = self.service;
+        let present_data = present.excerpt.data(&desired.user)?;
+        desired.check_may_replace(present_data, service.cluster.now_ms())?;
+        if self.dry_run {
+            return service.describe_restore(desired, present).await;
+        }
+
+        let command = RestoreUser {
+            user: desired.user.clone(),
+            erasures,
+            moment: user.moment.filter(|_| returns_to_own_past(user)),
+            restore_id: self.restore_id,
+            only_database: user.only_database.clone(),
+            ..RestoreUser::default()
+        };
+        let difference = service.restore_user(&desired, &command, present).await?;
+        if let Some(fences) = &self.fences {
+            fences.forget(&desired.user);
+        }
+        Ok(difference)
+    }
+}
+
+impl UserRestore {
+    /// Groups the users who need the same scans. The last group is to be restored first.
+    fn groups(&self, users: &[UserToRestore]) -> Result<Vec<Vec<UserToRestore>>, Failure> {
+        let mut groups: BTreeMap<GroupKey, Vec<UserToRestore>> = BTreeMap::new();
+        for user in users {
+            let key = GroupKey {
+                source_shard_id: self.router.shard_of_user(&user.user)?,
+                target_shard_id: self.router.shard_of_user(target(user))?,
+                reads_past: user.moment.is_some(),
+            };
+            groups.entry(key).or_default().push(user.clone());
+        }
+        Ok(groups.into_values().rev().collect())
+    }
+
+    /// Returns the wanted and the present data of a group.
+    async fn read_users(
+        &self,
+        users: &[UserToRestore],
+        with_present_pages: bool,
+    ) -> Result<(Excerpt, Present), Failure> {
+        let source_moments: Vec<_> = users
+            .iter()
+            .map(|user| (user.user.clone(), user.moment.unwrap_or(PRESENT)))
+            .collect();
+        // The sources are always read with their pages, since these may have to be copied.
+        let mut sources = Excerpt::of_users(source_moments, true);
+        // Either all users of a group have a moment, or none.
+        if users[0].moment.is_some() {
+            self.past.read_past(&mut sources).await?;
+        } else {
+            self.past.read_present(&mut sources).await?;
+        }
+
+        let targets: Vec<_> = users
+            .iter()
+            .map(|user| (target(user).clone(), PRESENT))
+            .collect();
+        let mut excerpt = Excerpt::of_users(targets, with_present_pages);
+        let cursors = self.past.read_present(&mut excerpt).await?;
+        Ok((sources, Present { excerpt, cursors }))
+    }
+
+    /// Returns what a restore would change, down to the rows of the databases.
+    async fn describe_restore(
+        &self,
+        desired: DesiredState,
+        present: &Present,
+    ) -> Result<UserDifference, Failure> {
+        let present_data = present.excerpt.data(&desired.user)?.clone();
+        let now_ms = self.cluster.now_ms();
+        let limits = *self.cluster.sql_limits();
+        let quarantine = self.quarantine.clone();
+        let comparing = threads::spawn_blocking(move || {
+            let mut difference = desired.compare(&present_data, now_ms)?.difference;
+            desired.compare_rows(&present_data, &mut difference, limits, &quarantine);
+            Ok(difference)
+        });
+        comparing.await.map_err(Failure::internal)?
+    }
+
+    /// Gives one user the desired data, in several attempts if necessary. Returns how the data
+    /// differed before. `command` has what all steps have in common.
+    async fn restore_user(
+        &self,
+        desired: &DesiredState,
+        command: &RestoreUser,
+        present: &mut Present,
+    ) -> Result<UserDifference, Failure> {
+        let present_data = present.excerpt.data(&desired.user)?;
+        let difference = desired
+            .compare(present_data, self.cluster.now_ms())?
+            .difference;
+
+        let mut tokens = vec![new_token()];
+        let mut staged = Staged::default();
+        let mut retries = None;
+        let mut may_have_happened = false;
+        loop {
+            let outcome = self
+                .attempt_restore(desired, command, present, &tokens, &mut staged)
+                .await;
+            let Err(failure) = outcome else {
+                return Ok(difference);
+            };
+            may_have_happened |= failure.reason == Reason::OutcomeUnknown;
+
+            let retries =
+                retries.get_or_insert_with(|| RETRY.start_until(Instant::now() + RETRIES_TIMEOUT));
+            let has_time = retries.can_retry();
+            if has_time && failure.reason == Reason::ConditionFailed {
+                // A client has changed the user meanwhile. The staged pages still serve.
+                continue;
+            }
+            if !has_time || failure.is_permanent() {
+                let mut reported = with_user(failure, &desired.user);
+                if may_have_happened {
+                    reported.reason = Reason::OutcomeUnknown;
+                }
+                return Err(reported);
+            }
+
+            // A late copy of a command must not touch the pages of the next attempt, so these get
+            // another token.
+            tokens.insert(0, new_token());
+            staged = Staged::default();
+            retries.pause().await;
+        }
+    }
+
+    /// Stages what is not staged yet, sets the guard, reads the log up to it, and publishes.
+    /// `tokens` has this attempt's token, and then those of the earlier ones.
+    async fn attempt_restore(
+        &self,
+        desired: &DesiredState,
+        command: &RestoreUser,
+        present: &mut Present,
+        tokens: &[u64],
+        staged: &mut Staged,
+    ) -> Result<(), Failure> {
+        let user = &desired.user;
+        let token = tokens[0];
+        let send_step = |step| async move {
+            let command = Command::own(Kind::RestoreUser(Box::new(RestoreUser {
+                token,
+                step: Some(step),
+                ..command.clone()
+            })));
+            let shard_id = self.router.shard_of_user(user)?;
+            let deadline = Instant::now() + REQUEST_TIMEOUT;
+            self.router
+                .command(shard_id, command, deadline, true)
+                .await
+                .map(drop)
+        };
+
+        let data_before_guard = present.excerpt.data(user)?;
+        for id in desired.missing_databases(data_before_guard)? {
+            let is_new = staged.databases.insert(id.clone());
+            if is_new {
+                for part in desired.parts(&id)? {
+                    send_step(Step::Stage(part)).await?;
+                }
+            }
+        }
+        for part in desired.collection_parts(data_before_guard, token, &mut staged.page_sets)? {
+            send_step(Step::StageCollections(part)).await?;
+        }
+
+        // The guard makes the leader refuse the publishing step if the user changes from now on. If
+        // that step overwrites all known keys anyway, the guard only needs to watch for new ones.
+        let creations_only = desired.sends_all_keys() && desired.may_replace;
+        send_step(Step::GuardCreationsOnly(creations_only)).await?;
+
+        // If this fails halfway, the next attempt applies some entries again, which leads to the
+        // same data.
+        present.cursors = self
+            .past
+            .replay(&mut present.excerpt, present.cursors.clone())
+            .await?;
+
+        // If only the reply was lost, publishing again would undo what clients have written since.
+        let published = &present.excerpt.published;
+        if tokens.iter().any(|token| published.contains(token)) {
+            return Ok(());
+        }
+
+        let data_at_guard = present.excerpt.data(user)?;
+        desired.check_may_replace(data_at_guard, self.cluster.now_ms())?;
+        let comparison = desired.compare(data_at_guard, self.cluster.now_ms())?;
+        send_step(Step::Publish(comparison.restored)).await
+    }
+}

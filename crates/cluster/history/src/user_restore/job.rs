@@ -1,0 +1,322 @@
+//! Takes the users of one request and their partners through a restore
+//! ([decision 103](../../../../../docs/decisions/0103-a-restore-fences-its-users.md)).
+//!
+//! ```text
+//! fence the users ─► find their partners ─► restore each ─► check: does everybody fit? ─► done
+//!        ▲                   │                   ▲                      │
+//!        └── new partners ◄──┘                   └── late partners ◄────┘
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use cirrus_kv::restoring::USERS_MAX;
+use cirrus_proto::v1::{Moment, Partner, Partners, RestoreUsersResponse, UserToRestore};
+use cirrus_proto::{Failure, Reason, counted};
+use tokio::sync::mpsc;
+
+use super::fences::Fences;
+use super::partner_search::{PartnerSearch, by_slots};
+use super::partners::{Findings, Goal, Treatment};
+use super::search::Damage;
+use super::{UserRestore, returns_to_own_past, send};
+
+const PARTNERS_SHOWN: usize = 1000;
+/// How often a restore takes late partners along, before it gives up.
+const LATE_ROUNDS_MAX: usize = 5;
+
+/// The work on one request.
+pub(super) struct Job<'a> {
+    pub(super) service: &'a UserRestore,
+    pub(super) responses: &'a mpsc::Sender<RestoreUsersResponse>,
+    pub(super) dry_run: bool,
+    pub(super) may_replace: bool,
+    pub(super) treatment: Treatment,
+    /// Whether the cluster's feature level allows timers.
+    pub(super) has_timers: bool,
+    /// 0 if the feature level allows none, and in a dry run.
+    pub(super) restore_id: u64,
+    /// Whether the restore's id can be found again in the history.
+    pub(super) can_be_undone: bool,
+    /// `None` if the restore has no id.
+    pub(super) fences: Option<Fences<'a>>,
+    /// What the request's search has found, if it has one.
+    pub(super) damages: BTreeMap<Bytes, Damage>,
+}
+
+/// The users who go back for a goal, including the partners.
+struct Plan {
+    moments: BTreeMap<Bytes, Moment>,
+    partners: Vec<Partner>,
+}
+
+impl Job<'_> {
+    /// Restores the request's users, and reports or restores their partners.
+    pub(super) async fn run(&self, users: Vec<UserToRestore>) -> Result<(), Failure> {
+        let goal = self.goal_of(&users);
+        if goal.moments.is_empty() && goal.restored.is_empty() {
+            self.announce(&users).await?;
+            return self.restore_each(&users, &BTreeMap::new()).await;
+        }
+
+        self.check_reachable(&goal.moments).await?;
+        self.fence(&goal.moments).await?;
+        match self.treatment {
+            Treatment::Restored => self.restore_with_partners(goal).await,
+            Treatment::Named => self.restore_without_partners(users, goal).await,
+        }
+    }
+
+    fn goal_of(&self, users: &[UserToRestore]) -> Goal {
+        let mut goal = Goal::default();
+        for user in users {
+            if returns_to_own_past(user)
+                && let Some(moment) = user.moment
+            {
+                goal.moments.insert(user.user.clone(), moment);
+            }
+        }
+
+        // An earlier restore of the same damage may have left out partners, or was interrupted.
+        for (user, damage) in &self.damages {
+            if let Some(moment) = damage.restored_since() {
+                goal.restored.insert(user.clone(), moment);
+            }
+        }
+        goal
+    }
+
+    async fn restore_with_partners(&self, mut goal: Goal) -> Result<(), Failure> {
+        let UserRestore { past, keys, .. } = self.service;
+        let mut search = PartnerSearch::begin(past, keys, self.treatment, &mut goal).await?;
+        let mut plan = self.plan(&mut search, goal, &self.damages).await?;
+        self.send_partners(summary_of(&plan.partners)).await?;
+        self.announce(&users_at(&plan.moments)).await?;
+
+        for _ in 0..=LATE_ROUNDS_MAX {
+            self.restore_each(&users_at(&plan.moments), &BTreeMap::new())
+                .await?;
+            if self.dry_run {
+                return Ok(());
+            }
+
+            // A transaction may have passed a fence, and has then been undone for only some.
+            let check = Goal {
+                restored: plan.moments,
+                ..Goal::default()
+            };
+            search.catch_up().await?;
+            plan = self.plan(&mut search, check, &BTreeMap::new()).await?;
+            if plan.moments.is_empty() {
+                return Ok(());
+            }
+            self.send_late_partners(&plan.partners).await?;
+        }
+
+        let text = format!(
+            "{} shared transactions with the restored ones during the restore, again and again: \
+             stop their writers for a moment",
+            counted(plan.moments.len(), "user")
+        );
+        Err(Failure::new(Reason::ConditionFailed, text))
+    }
+
+    /// Finds the partners of a goal's users, and fences them, until that brings no further ones.
+    /// Fails if some of them could not be restored.
+    async fn plan(
+        &self,
+        search: &mut PartnerSearch<'_>,
+        mut goal: Goal,
+        damages: &BTreeMap<Bytes, Damage>,
+    ) -> Result<Plan, Failure> {
+        loop {
+            let partners = search.find(&goal).await?.partners;
+            let mut moments = goal.moments.clone();
+            for partner in &partners {
+                if let Some(moment) = partner.moment {
+                    moments.insert(partner.user.clone(), moment);
+                }
+            }
+            self.check_restorable(&moments)?;
+
+            // A partner must not return to a state that has the very damage which is undone.
+            let mut has_found_damage = false;
+            for (user, moment) in &moments {
+                let damage = damages.get(user);
+                if let Some(undamaged) = damage.and_then(|damage| damage.as_of(*moment)) {
+                    goal.moments.insert(user.clone(), undamaged);
+                    has_found_damage = true;
+                }
+            }
+            if has_found_damage {
+                continue;
+            }
+
+            // Until they are fenced, partners may share further transactions.
+            let has_new_fences = self.fence(&moments).await?;
+            if !has_new_fences {
+                self.check_reachable(&moments).await?;
+                return Ok(Plan { moments, partners });
+            }
+            search.catch_up().await?;
+        }
+    }
+
+    async fn restore_without_partners(
+        &self,
+        mut users: Vec<UserToRestore>,
+        mut goal: Goal,
+    ) -> Result<(), Failure> {
+        // The users are restored even if other shards are down, or the log has a gap after the
+        // moment.
+        let (search, findings) = match self.find_partners(&mut goal).await {
+            Ok((search, findings)) => {
+                self.send_partners(summary_of(&findings.partners)).await?;
+                (Some(search), findings)
+            }
+            Err(failure) => {
+                self.send_partners(unknown_partners(failure)).await?;
+                (None, Findings::default())
+            }
+        };
+
+        // The search has made the moments exact.
+        for user in &mut users {
+            if let Some(moment) = goal.moments.get(&user.user) {
+                user.moment = Some(*moment);
+            }
+        }
+        self.announce(&users).await?;
+        self.restore_each(&users, &findings.repeated_runs).await?;
+
+        let Some(mut search) = search.filter(|_| !self.dry_run) else {
+            return Ok(());
+        };
+        match late_partners(&mut search, goal, &findings.partners).await {
+            Ok(late) if late.is_empty() => Ok(()),
+            Ok(late) => self.send_late_partners(&late).await,
+            Err(failure) => self.send_partners(unknown_partners(failure)).await,
+        }
+    }
+
+    async fn find_partners(
+        &self,
+        goal: &mut Goal,
+    ) -> Result<(PartnerSearch<'_>, Findings), Failure> {
+        let UserRestore { past, keys, .. } = self.service;
+        let mut search = PartnerSearch::begin(past, keys, self.treatment, goal).await?;
+        let findings = search.find(goal).await?;
+        Ok((search, findings))
+    }
+
+    /// Checks that users with their partners are not too many, and have valid names.
+    fn check_restorable(&self, moments: &BTreeMap<Bytes, Moment>) -> Result<(), Failure> {
+        let count = moments.len();
+        if count > USERS_MAX {
+            let problem = format!("would restore {count} users, the limit is {USERS_MAX}");
+            return Err(Failure::invalid_field("with_partners", problem));
+        }
+        moments
+            .keys()
+            .try_for_each(|user| self.service.check_name(user))
+    }
+
+    /// Checks that the archive reaches back to these moments, so that this cannot fail after the
+    /// first users are done.
+    async fn check_reachable(&self, moments: &BTreeMap<Bytes, Moment>) -> Result<(), Failure> {
+        if !moments.is_empty() {
+            let slot_moments = by_slots(moments);
+            let past = &self.service.past;
+            past.backup_before(&slot_moments, u64::MAX).await?;
+        }
+        Ok(())
+    }
+
+    /// Fences these users. Returns whether one of them was not fenced before.
+    async fn fence(&self, moments: &BTreeMap<Bytes, Moment>) -> Result<bool, Failure> {
+        match &self.fences {
+            Some(fences) => fences.raise(moments.keys().cloned().collect()).await,
+            None => Ok(false),
+        }
+    }
+
+    /// Tells the client how to undo the restore of these users, before any of them changes.
+    async fn announce(&self, users: &[UserToRestore]) -> Result<(), Failure> {
+        if !self.can_be_undone || users.is_empty() {
+            return Ok(());
+        }
+        let response = RestoreUsersResponse {
+            restore_id: self.restore_id,
+            ..RestoreUsersResponse::default()
+        };
+        send(self.responses, response).await
+    }
+
+    async fn send_partners(&self, partners: Partners) -> Result<(), Failure> {
+        let response = RestoreUsersResponse {
+            partners: Some(partners),
+            ..RestoreUsersResponse::default()
+        };
+        send(self.responses, response).await
+    }
+
+    async fn send_late_partners(&self, partners: &[Partner]) -> Result<(), Failure> {
+        let late = Partners {
+            are_late: true,
+            ..summary_of(partners)
+        };
+        self.send_partners(late).await
+    }
+}
+
+/// The keys of the timers and messages that would run a second time, by their users.
+pub(super) type RepeatedRuns = BTreeMap<Bytes, BTreeSet<Bytes>>;
+
+/// Returns those who do not fit the restored users of a goal in more transactions than `reported`
+/// says.
+async fn late_partners(
+    search: &mut PartnerSearch<'_>,
+    goal: Goal,
+    reported: &[Partner],
+) -> Result<Vec<Partner>, Failure> {
+    let check = Goal {
+        restored: goal.moments,
+        ..Goal::default()
+    };
+    search.catch_up().await?;
+    let mut partners = search.find(&check).await?.partners;
+
+    let reported_counts: BTreeMap<&Bytes, u64> = reported
+        .iter()
+        .map(|partner| (&partner.user, partner.transaction_count))
+        .collect();
+    partners.retain(|partner| {
+        let reported_count = reported_counts.get(&partner.user).copied().unwrap_or(0);
+        partner.transaction_count > reported_count
+    });
+    Ok(partners)
+}
+
+fn users_at(moments: &BTreeMap<Bytes, Moment>) -> Vec<UserToRestore> {
+    let to_restore = |(user, moment): (&Bytes, &Moment)| UserToRestore {
+        user: user.clone(),
+        moment: Some(*moment),
+        ..UserToRestore::default()
+    };
+    moments.iter().map(to_restore).collect()
+}
+
+fn summary_of(partners: &[Partner]) -> Partners {
+    Partners {
+        count: partners.len() as u64,
+        users: partners.iter().take(PARTNERS_SHOWN).cloned().collect(),
+        ..Partners::default()
+    }
+}
+
+fn unknown_partners(failure: Failure) -> Partners {
+    Partners {
+        problem: failure.message,
+        ..Partners::default()
+    }
+}

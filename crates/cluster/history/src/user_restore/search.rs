@@ -1,0 +1,412 @@
+//! Finds the users whom a procedure, a request or a restore has changed, and for each the moment
+//! before the first such change.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use cirrus_encryption::KeyRing;
+use cirrus_kv::restoring::USERS_MAX;
+use cirrus_proto::change_json::transaction_text;
+use cirrus_proto::history::LoggedCommand;
+use cirrus_proto::internal::v1::{CommandRecord, LogCursor};
+use cirrus_proto::v1::change_search::MadeBy;
+use cirrus_proto::v1::{
+    ChangeAddress, ChangeSearch, GetLibraryRequest, Moment, RequestId, SearchResult, SlotRange,
+    UserToRestore,
+};
+use cirrus_proto::{Failure, Reason, time_with_ms};
+use cirrus_routing::REQUEST_TIMEOUT;
+use tokio::time::Instant;
+
+use super::UserRestore;
+use super::partner_search::{changed_users, is_published_restore};
+use super::restore_id::backup_number_of;
+use crate::changes::filter::ProcedurePattern;
+use crate::log_reader::{LogStart, cursors_after};
+
+/// How far back a search reaches if nothing says when its commands have begun.
+const SEARCHED_MS: u64 = 24 * 3600 * 1000;
+/// The search for a library's version begins with a backup that is this much older than its upload,
+/// since a backup copies the shards one after the other.
+const BEFORE_UPLOAD_MS: u64 = 10_000;
+/// Maximum number of users whom one search may find, including those who are left out.
+const FOUND_USERS_MAX: usize = 500_000;
+const RESTORED_USERS_SHOWN: usize = 1000;
+const INVALID_NAMES_SHOWN: usize = 100;
+
+/// What has made the changes that are to be undone.
+enum Author {
+    Procedures(ProcedurePattern),
+    Request(RequestId),
+    Restore(u64),
+}
+
+impl Author {
+    fn of(search: &ChangeSearch) -> Result<Author, Failure> {
+        match &search.made_by {
+            Some(MadeBy::Procedure(text)) => Ok(Author::Procedures(ProcedurePattern::parse(text)?)),
+            Some(MadeBy::Request(id)) if !id.client_id.is_empty() => {
+                Ok(Author::Request(id.clone()))
+            }
+            Some(MadeBy::RestoreId(id)) if *id != 0 => Ok(Author::Restore(*id)),
+            _ => Err(Failure::invalid_field("search.made_by", "must be set")),
+        }
+    }
+
+    fn has_made(&self, record: &CommandRecord) -> bool {
+        match self {
+            Author::Procedures(pattern) => pattern.matches(record),
+            Author::Request(id) => {
+                record.client_id == id.client_id && record.sequence == id.sequence
+            }
+            Author::Restore(id) => is_published_restore(record) && record.transaction_id == *id,
+        }
+    }
+}
+
+/// Tracks whether a user's data is damaged, which means that it contains one of the changes that
+/// are to be undone. A restore may remove these changes, or bring them back.
+#[derive(Debug, Default)]
+pub(super) struct Damage {
+    /// The changes that have altered what [`Damage::begins_after`] returns, in their order.
+    turns: Vec<Turn>,
+}
+
+/// A change after which a user's damage begins at another moment, or is gone.
+#[derive(Debug)]
+struct Turn {
+    address: ChangeAddress,
+    at_ms: u64,
+    committed_at_ms: u64,
+    /// What [`Damage::begins_after`] returns from then on.
+    begins_after: Option<Moment>,
+}
+
+impl Turn {
+    fn is_included_in(&self, moment: Moment) -> bool {
+        moment.includes_commit(self.address, self.at_ms, self.committed_at_ms)
+    }
+}
+
+impl Damage {
+    /// Returns the moment before the first change to be undone that the data contains now; `None`
+    /// if it contains no such change.
+    fn begins_after(&self) -> Option<Moment> {
+        self.turns.last()?.begins_after
+    }
+
+    /// Returns what [`Damage::begins_after`] returned at a past moment.
+    pub(super) fn as_of(&self, moment: Moment) -> Option<Moment> {
+        let included = self
+            .turns
+            .iter()
+            .take_while(|turn| turn.is_included_in(moment));
+        let last_turn = included.last()?;
+        last_turn.begins_after
+    }
+
+    /// Returns the moment before the user's first damage, if a restore has ever changed that.
+    pub(super) fn restored_since(&self) -> Option<Moment> {
+        match &self.turns[..] {
+            [first, _, ..] => first.begins_after,
+            _ => None,
+        }
+    }
+
+    /// Adds a change that is to be undone. Only the first one counts, since undoing it also undoes
+    /// the later ones.
+    fn add_change(&mut self, command: &LoggedCommand<'_>) {
+        if self.begins_after().is_none() {
+            let moment = Moment::exactly_before(command.address, command.at_ms);
+            self.add_turn(command, Some(moment));
+        }
+    }
+
+    /// Adds a restore. The data is as damaged as it was at the restored moment, and not at all if
+    /// it is another user's.
+    fn add_restore(&mut self, command: &LoggedCommand<'_>) {
+        let restored_to = command.record.restored_to;
+        let begins_after = restored_to.and_then(|moment| self.as_of(moment));
+        self.add_turn(command, begins_after);
+    }
+
+    /// Adds a restore that has followed the one which is to be undone. Going back even further does
+    /// not undo that one, since what it has replaced is then still missing.
+    fn add_later_restore(&mut self, command: &LoggedCommand<'_>) {
+        let Some(first) = self.turns.first() else {
+            return;
+        };
+        let begins_after = match command.record.restored_to {
+            Some(moment) if moment.before == Some(first.address) => None,
+            Some(moment) if first.is_included_in(moment) => self.as_of(moment),
+            _ => first.begins_after,
+        };
+        self.add_turn(command, begins_after);
+    }
+
+    fn add_turn(&mut self, command: &LoggedCommand<'_>, begins_after: Option<Moment>) {
+        if begins_after == self.begins_after() {
+            return;
+        }
+        self.turns.push(Turn {
+            address: command.address,
+            at_ms: command.at_ms,
+            committed_at_ms: command.committed_at_ms(),
+            begins_after,
+        });
+    }
+}
+
+/// Collects the damage of each user from the log.
+struct Survey {
+    author: Author,
+    /// The users whose changes count. If there are none, those of all users do.
+    named_users: BTreeSet<Bytes>,
+    /// Earlier changes do not count.
+    since_ms: u64,
+    damages: BTreeMap<Bytes, Damage>,
+}
+
+impl Survey {
+    fn add(&mut self, command: &LoggedCommand<'_>, ring: Option<&KeyRing>) -> Result<(), Failure> {
+        let record = command.record;
+        if self.author.has_made(record) && command.at_ms >= self.since_ms {
+            for user in changed_users(command, ring) {
+                if self.named_users.is_empty() || self.named_users.contains(&user) {
+                    self.damages.entry(user).or_default().add_change(command);
+                }
+            }
+        } else if self.heeds_restores()
+            && is_published_restore(record)
+            && record.dbname.is_empty()
+            && let Some(damage) = self.damages.get_mut(&record.routing_key)
+        {
+            match self.author {
+                Author::Restore(_) => damage.add_later_restore(command),
+                Author::Procedures(_) | Author::Request(_) => damage.add_restore(command),
+            }
+        }
+
+        if self.damages.len() > FOUND_USERS_MAX {
+            let text = format!(
+                "the search finds more than {FOUND_USERS_MAX} users: name some, or restore the \
+                 cluster"
+            );
+            return Err(Failure::new(Reason::ResultTooLarge, text));
+        }
+        Ok(())
+    }
+
+    /// Whether users are left out if a restore has undone their damage, so that repeating a request
+    /// does not undo the writes since then. Named users are restored in any case.
+    fn heeds_restores(&self) -> bool {
+        self.named_users.is_empty()
+    }
+}
+
+/// The outcome of a search.
+pub(super) struct Found {
+    /// For the client.
+    pub(super) result: SearchResult,
+    pub(super) users: Vec<UserToRestore>,
+    /// Those of all users with valid names, including the ones who are left out.
+    pub(super) damages: BTreeMap<Bytes, Damage>,
+}
+
+impl UserRestore {
+    /// Searches the history for the users to restore.
+    pub(super) async fn search(&self, search: &ChangeSearch) -> Result<Found, Failure> {
+        if search.users.len() > USERS_MAX {
+            let count = search.users.len();
+            let problem = format!("are {count}, above the limit of {USERS_MAX}");
+            return Err(Failure::invalid_field("search.users", problem));
+        }
+        let mut survey = Survey {
+            author: Author::of(search)?,
+            named_users: search.users.iter().cloned().collect(),
+            since_ms: 0,
+            damages: BTreeMap::new(),
+        };
+
+        let named_users = survey.named_users.iter();
+        let slots: BTreeSet<u32> = named_users
+            .map(|user| SlotRange::of_user(user).first)
+            .collect();
+        let has_user = |range: SlotRange| {
+            slots.is_empty() || slots.range(range.first..=range.last).next().is_some()
+        };
+        self.past.await_releases(has_user, u64::MAX).await?;
+
+        let mut log = self.past.log_reader();
+        let start = match (search.since_ms, self.first_sign_of(&survey.author).await?) {
+            (None, Some(FirstSign::Backup(start))) => start,
+            (None, Some(FirstSign::Upload { at_ms })) => {
+                let since_ms = at_ms.saturating_sub(BEFORE_UPLOAD_MS);
+                let start = log.start_at(since_ms, has_user).await?;
+                check_reaches_upload(start, at_ms)?
+            }
+            (since_ms, _) => {
+                let a_day_ago_ms = self.cluster.now_ms().saturating_sub(SEARCHED_MS);
+                survey.since_ms = since_ms.unwrap_or(a_day_ago_ms);
+                log.start_at(survey.since_ms, has_user).await?
+            }
+        };
+
+        let ring = self.keys.ring()?;
+        let since_ms = survey.since_ms;
+        let is_wanted = |cursor: &LogCursor| cursor.slots.is_some_and(has_user);
+        let add = |command: &LoggedCommand<'_>, _: &LogCursor| survey.add(command, ring.as_deref());
+        log.visit(start.cursors, since_ms, is_wanted, add).await?;
+
+        let mut found = self.evaluate(survey);
+        found.result.begins_at_ms = start.begins_at_ms;
+        if !search.as_user.is_empty() {
+            found.copy_to(&search.as_user)?;
+        }
+        Ok(found)
+    }
+
+    /// Returns something that precedes all of an author's changes, if there is such a thing.
+    async fn first_sign_of(&self, author: &Author) -> Result<Option<FirstSign>, Failure> {
+        match author {
+            Author::Restore(id) => {
+                let start = self.start_before_restore(*id).await?;
+                Ok(Some(FirstSign::Backup(start)))
+            }
+            Author::Procedures(pattern) => {
+                let uploaded_ms = self.upload_time(pattern).await?;
+                Ok(uploaded_ms.map(|at_ms| FirstSign::Upload { at_ms }))
+            }
+            Author::Request(_) => Ok(None),
+        }
+    }
+
+    async fn start_before_restore(&self, restore_id: u64) -> Result<LogStart, Failure> {
+        let archive = self.past.archive().await?;
+        let number = backup_number_of(restore_id);
+        if !archive.backup_numbers().await?.contains(&number) {
+            let text = format!(
+                "restore {} would have begun after backup {number}, which {} does not have",
+                transaction_text(restore_id),
+                archive.url()
+            );
+            return Err(Failure::new(Reason::HistoryPurged, text));
+        }
+        Ok(LogStart {
+            cursors: cursors_after(&archive.manifest(number).await?),
+            begins_at_ms: 0,
+        })
+    }
+
+    /// Returns when a pattern's version was uploaded; `None` if it names none that exists.
+    async fn upload_time(&self, pattern: &ProcedurePattern) -> Result<Option<u64>, Failure> {
+        let Some(version) = pattern.version else {
+            return Ok(None);
+        };
+        let request = GetLibraryRequest {
+            name: pattern.library.clone(),
+            version,
+        };
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        match self.definitions.get_library(request, deadline).await {
+            Ok(found) => Ok(found.library.map(|library| library.uploaded_at_ms)),
+            Err(failure) if failure.reason == Reason::LibraryNotFound => Ok(None),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Sorts the users of a survey into those who are restored, and those who are left out.
+    fn evaluate(&self, survey: Survey) -> Found {
+        let mut found = Found {
+            result: SearchResult {
+                since_ms: survey.since_ms,
+                ..SearchResult::default()
+            },
+            users: Vec::new(),
+            damages: BTreeMap::new(),
+        };
+        let named_users = survey.named_users.into_iter();
+        let result = &mut found.result;
+        result.unchanged_users = named_users
+            .filter(|user| !survey.damages.contains_key(user))
+            .collect();
+        if !result.unchanged_users.is_empty() {
+            return found;
+        }
+
+        for (name, damage) in survey.damages {
+            let user = UserToRestore {
+                user: name.clone(),
+                moment: damage.begins_after(),
+                ..UserToRestore::default()
+            };
+
+            // A key without a hash tag is its own routing key, which may be no user's name.
+            if self.check_name(&name).is_err() {
+                result.invalid_name_count += 1;
+                if result.invalid_names.len() < INVALID_NAMES_SHOWN {
+                    result.invalid_names.push(user);
+                }
+                continue;
+            }
+
+            if user.moment.is_some() {
+                result.user_count += 1;
+                found.users.push(user);
+            } else {
+                result.restored_count += 1;
+                if result.restored_users.len() < RESTORED_USERS_SHOWN {
+                    result.restored_users.push(name.clone());
+                }
+            }
+            found.damages.insert(name, damage);
+        }
+        found
+    }
+}
+
+/// What is known to precede all changes of an author.
+enum FirstSign {
+    Backup(LogStart),
+    Upload { at_ms: u64 },
+}
+
+impl Found {
+    /// Makes the user who was found the original of a copy.
+    fn copy_to(&mut self, name: &Bytes) -> Result<(), Failure> {
+        self.damages.clear();
+        match &mut self.users[..] {
+            [] => Ok(()),
+            [user] if user.user == *name => Err(Failure::invalid_field(
+                "as_user",
+                "must not be the name of the user who is copied",
+            )),
+            [user] => {
+                user.as_user = name.clone();
+                Ok(())
+            }
+            users => {
+                let problem = format!("needs one user, not {}", users.len());
+                Err(Failure::invalid_field("as_user", problem))
+            }
+        }
+    }
+}
+
+/// Fails if the history begins after a version's upload, since its first changes may be missing.
+fn check_reaches_upload(start: LogStart, uploaded_ms: u64) -> Result<LogStart, Failure> {
+    if start.begins_at_ms <= uploaded_ms {
+        return Ok(LogStart {
+            begins_at_ms: 0,
+            ..start
+        });
+    }
+
+    let text = format!(
+        "that version was uploaded at {}, but the history begins at {}. To undo only the later \
+         changes, use --since",
+        time_with_ms(uploaded_ms),
+        time_with_ms(start.begins_at_ms)
+    );
+    Err(Failure::new(Reason::HistoryPurged, text))
+}

@@ -1,0 +1,278 @@
+//! Keeps the users who wait for a restore out of new transactions
+//! ([decision 103](../../../../../docs/decisions/0103-a-restore-fences-its-users.md)).
+//!
+//! The restore would undo such a user's part of a transaction, and leave the others theirs. What
+//! concerns one user alone goes on, and is undone with the rest.
+//!
+//! Fences are only in the leader's memory, and lapse unless they are renewed. So a failed restore
+//! leaves nobody blocked. A transaction may slip through after a failover, which the restore
+//! notices in the log.
+//!
+//! A restore whose client has lost it may still be running. Whoever repeats or undoes it *revokes*
+//! it, so that it changes no user afterwards.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cirrus_kv::restoring::FENCE_LEASE;
+use cirrus_kv::tables::{self, owner_of};
+use cirrus_kv::{Savepoint, Transaction, describe};
+use cirrus_proto::change_json::transaction_text;
+use cirrus_proto::internal::v1::command::Kind;
+use cirrus_proto::internal::v1::{Command, Done, FenceUsers, TimerTurn, reply};
+use cirrus_proto::{Failure, Reason};
+use cirrus_replication::Outcome;
+use tokio::time::Instant;
+
+use super::evaluated;
+
+/// How many revoked restores are remembered. Each gives up at the first step that is refused.
+const REVOKED_MAX: usize = 1024;
+/// How long a refused request or a fenced user's timer waits before it is tried again.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The fences in one shard.
+#[derive(Default)]
+pub(super) struct Fences {
+    /// By the ids of their restores.
+    standing: BTreeMap<u64, Fence>,
+    /// The ids of the restores that were revoked, the oldest first.
+    revoked: VecDeque<u64>,
+}
+
+struct Fence {
+    users: BTreeSet<Bytes>,
+    lapses_at: Instant,
+}
+
+impl Fences {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.standing.is_empty()
+    }
+
+    /// Replaces the users whom a restore has fenced, and renews the lease. Revokes the other
+    /// restores that wait for one of them.
+    pub(super) fn replace(&mut self, command: &FenceUsers) -> Result<reply::Kind, Failure> {
+        let restore_id = command.restore_id;
+        self.standing.remove(&restore_id);
+        if command.revokes {
+            self.revoke(restore_id);
+        } else if !command.users.is_empty() {
+            self.check_not_revoked(restore_id)?;
+            let fence = Fence {
+                users: command.users.iter().cloned().collect(),
+                lapses_at: Instant::now() + FENCE_LEASE,
+            };
+            self.revoke_rivals_of(&fence);
+            self.standing.insert(restore_id, fence);
+        }
+        Ok(reply::Kind::Done(Done {}))
+    }
+
+    fn revoke_rivals_of(&mut self, fence: &Fence) {
+        let mut rival_ids = Vec::new();
+        for (restore_id, other) in &self.standing {
+            if !other.users.is_disjoint(&fence.users) {
+                rival_ids.push(*restore_id);
+            }
+        }
+        for restore_id in rival_ids {
+            self.revoke(restore_id);
+        }
+    }
+
+    fn revoke(&mut self, restore_id: u64) {
+        self.standing.remove(&restore_id);
+        if self.revoked.len() == REVOKED_MAX {
+            self.revoked.pop_front();
+        }
+        self.revoked.push_back(restore_id);
+    }
+
+    /// Fails with CHANGE_REFUSED if a restore was revoked.
+    pub(super) fn check_not_revoked(&self, restore_id: u64) -> Result<(), Failure> {
+        if !self.revoked.contains(&restore_id) {
+            return Ok(());
+        }
+        let text = format!(
+            "restore {} was stopped by another one, which undoes it or has the same users",
+            transaction_text(restore_id)
+        );
+        Err(Failure::new(Reason::ChangeRefused, text))
+    }
+
+    /// Takes a user out of a restore's fence.
+    pub(super) fn lift(&mut self, restore_id: u64, user: &[u8]) {
+        if let Some(fence) = self.standing.get_mut(&restore_id) {
+            fence.users.remove(user);
+        }
+    }
+
+    /// Returns the outcome of a command that must not begin: one that runs a fenced user's timer or
+    /// message, or locks such a user for another shard. Drops the fences that have lapsed.
+    #[cold]
+    pub(super) fn intercept(&mut self, command: &Command) -> Option<Outcome> {
+        let now = Instant::now();
+        self.standing.retain(|_, fence| now < fence.lapses_at);
+
+        match &command.kind {
+            Some(Kind::RunTimer(run)) if self.contains(&run.id.as_ref()?.user) => {
+                let turn = TimerTurn {
+                    pause_ms: PAUSE.as_millis() as u64,
+                    ..TimerTurn::default()
+                };
+                Some(Ok(evaluated(reply::Kind::TimerTurn(turn))))
+            }
+            Some(Kind::Lock(lock)) => {
+                let user = lock.users.iter().find(|user| self.contains(user))?;
+                Some(Err(refusal(user).into()))
+            }
+            _ => None,
+        }
+    }
+
+    /// Refuses a command that has written to several users since `start`, if one of them is fenced.
+    #[cold]
+    pub(super) fn check_writes(
+        &self,
+        command: &Command,
+        transaction: &Transaction<'_>,
+        start: Savepoint,
+    ) -> Result<(), Failure> {
+        // A transaction that has committed cannot be refused. The restore waits for its release.
+        let has_committed = matches!(command.kind, Some(Kind::Release(_)));
+        if has_committed || !describe(command).properties().cause.ties_users() {
+            return Ok(());
+        }
+
+        let mut users = BTreeSet::new();
+        for table in tables::with_user_data() {
+            for (key, _) in transaction.written_after(start, table) {
+                users.extend(owner_of(table, key, true));
+            }
+        }
+        if users.len() < 2 {
+            return Ok(());
+        }
+        match users.iter().find(|user| self.contains(user)) {
+            Some(user) => Err(refusal(user)),
+            None => Ok(()),
+        }
+    }
+
+    fn contains(&self, user: &[u8]) -> bool {
+        self.standing
+            .values()
+            .any(|fence| fence.users.contains(user))
+    }
+}
+
+fn refusal(user: &[u8]) -> Failure {
+    Failure::awaits_restore(user).retry_after(PAUSE)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use cirrus_kv::MemoryShard;
+    use cirrus_proto::internal::v1::{Lock, RunTimer};
+    use cirrus_proto::v1::{BatchRequest, TimerId};
+
+    use super::*;
+
+    const RESTORE_ID: u64 = 7;
+
+    fn fence(restore_id: u64, user: &'static str) -> FenceUsers {
+        FenceUsers {
+            restore_id,
+            users: vec![user.into()],
+            revokes: false,
+        }
+    }
+
+    fn fences_around(user: &'static str) -> Fences {
+        let mut fences = Fences::default();
+        fences.replace(&fence(RESTORE_ID, user)).unwrap();
+        fences
+    }
+
+    fn may_write(fences: &Fences, keys: &[&'static str]) -> bool {
+        let shard = MemoryShard::default();
+        let mut transaction = shard.begin();
+        let start = transaction.savepoint();
+        for key in keys {
+            transaction.put((*key).into(), Bytes::new(), 0, 0).unwrap();
+        }
+        let batch = Command::own(Kind::Batch(BatchRequest::default()));
+        fences.check_writes(&batch, &transaction, start).is_ok()
+    }
+
+    fn lock(user: &'static str) -> Command {
+        Command::own(Kind::Lock(Lock {
+            users: vec![user.into()],
+            ..Lock::default()
+        }))
+    }
+
+    fn run_timer(user: &'static str) -> Command {
+        let id = TimerId {
+            user: user.into(),
+            ..TimerId::default()
+        };
+        Command::own(Kind::RunTimer(RunTimer {
+            id: Some(id),
+            ..RunTimer::default()
+        }))
+    }
+
+    #[test]
+    fn a_fenced_user_is_only_written_alone_until_it_is_restored() {
+        let mut fences = fences_around("ada");
+        assert!(may_write(&fences, &["{ada}.a", "{ada}.b"]));
+        assert!(may_write(&fences, &["bob", "eve"]));
+        assert!(!may_write(&fences, &["bob", "{ada}.a"]));
+
+        fences.lift(RESTORE_ID + 1, b"ada");
+        assert!(!may_write(&fences, &["bob", "{ada}.a"]));
+        fences.lift(RESTORE_ID, b"ada");
+        assert!(may_write(&fences, &["bob", "{ada}.a"]));
+    }
+
+    #[test]
+    fn a_restore_that_is_repeated_or_undone_can_take_no_further_step() {
+        let mut fences = fences_around("ada");
+        fences.replace(&fence(RESTORE_ID + 1, "bob")).unwrap();
+        fences.replace(&fence(RESTORE_ID, "ada")).unwrap();
+        assert!(fences.check_not_revoked(RESTORE_ID).is_ok());
+
+        fences.replace(&fence(RESTORE_ID + 2, "ada")).unwrap();
+        assert!(fences.check_not_revoked(RESTORE_ID).is_err());
+        assert!(fences.replace(&fence(RESTORE_ID, "ada")).is_err());
+        assert!(fences.check_not_revoked(RESTORE_ID + 2).is_ok());
+
+        let undoing = FenceUsers {
+            restore_id: RESTORE_ID + 1,
+            users: Vec::new(),
+            revokes: true,
+        };
+        fences.replace(&undoing).unwrap();
+        assert!(fences.check_not_revoked(RESTORE_ID + 1).is_err());
+        assert!(may_write(&fences, &["bob", "eve"]));
+    }
+
+    #[test]
+    fn a_fenced_users_timers_wait_and_no_shard_locks_it_until_the_fence_lapses() {
+        let mut fences = fences_around("ada");
+        assert!(matches!(fences.intercept(&lock("ada")), Some(Err(_))));
+        assert!(matches!(fences.intercept(&run_timer("ada")), Some(Ok(_))));
+        assert!(fences.intercept(&lock("bob")).is_none());
+        assert!(fences.intercept(&run_timer("bob")).is_none());
+
+        fences.standing.get_mut(&RESTORE_ID).unwrap().lapses_at = Instant::now();
+        assert!(fences.intercept(&lock("ada")).is_none());
+        assert!(fences.is_empty());
+    }
+}

@@ -1,0 +1,257 @@
+//! A restore brings a user's timers and messages back, and follows what they and earlier restores
+//! have caused. With partners, it keeps the total of a bank. Without, it says what does not fit.
+
+use anyhow::{Context as _, Result, ensure};
+use cirrus_client::Client;
+use cirrus_proto::v1::{
+    ListTimersRequest, Moment, RestoreUsersRequest, RestoreUsersResponse, UserToRestore,
+};
+use cirrus_tests::backups::moment;
+use cirrus_tests::cluster::TestCluster;
+use cirrus_tests::node_client::call_request;
+use cirrus_tests::outcome::TestResult;
+use cirrus_tests::tier::size;
+use cirrus_tests::wait::eventually;
+use cirrus_tests::writers::Writers;
+
+const BANK: &str = "
+function pay(from, to, amount)
+    kv.incr(from, -amount)
+    return kv.incr(to, amount)
+end
+function wire(from, to, amount)
+    send(to, 'bank.credit', amount)
+    return kv.incr(from, -amount)
+end
+---@procedure credit
+---@on message
+function credit(to, amount)
+    if kv.get('{' .. to .. '}.closed') then error('closed') end
+    kv.incr(to, amount)
+end
+function order(from, to, amount, delay_ms)
+    timer.set('order', now() + delay_ms, 'bank.settle', {to = to, amount = amount})
+    return kv.incr(from, -amount)
+end
+function settle(from, order)
+    kv.incr(order.to, order.amount)
+end";
+
+/// With two shards, ada is in one of them, and the other three share the other.
+const USERS: [&str; 4] = ["ada", "bob", "dan", "eve"];
+
+/// Every account begins with 0.
+struct Bank {
+    cluster: TestCluster,
+    client: Client,
+}
+
+impl Bank {
+    async fn open() -> Result<Bank> {
+        let (cluster, client) = TestCluster::with_shape(1, 2).await?;
+        client.admin().upload_library("bank", BANK).await?;
+        cluster.begin_archive().await?;
+        Ok(Bank { cluster, client })
+    }
+
+    async fn call(&self, procedure: &str, user: &str, arguments: &[&str]) -> Result<()> {
+        let request = call_request(procedure, user, arguments);
+        self.client.raw().send(request).await?;
+        Ok(())
+    }
+
+    /// Runs `cirrus restore-user`, and returns all that it prints.
+    async fn restore(&self, arguments: &[&str]) -> Result<String> {
+        let arguments = [&["restore-user"], arguments].concat();
+        let ended = self.cluster.command_line().run(&arguments).await?;
+        ensure!(ended.code == 0, "{arguments:?}: {ended:?}");
+        Ok(format!("{}{}", ended.errors, ended.output))
+    }
+
+    /// Runs the command that a restore has printed for its undoing.
+    async fn undo(&self, printed: &str) -> Result<String> {
+        let (_, command) = printed
+            .split_once("To undo this: cirrus restore-user ")
+            .with_context(|| printed.to_owned())?;
+        let arguments: Vec<&str> = command.split_whitespace().collect();
+        self.restore(&arguments).await
+    }
+
+    async fn waiting_count(&self) -> Result<usize> {
+        let request = ListTimersRequest::default();
+        Ok(self.client.admin().list_timers(request).await?.timers.len())
+    }
+
+    async fn balance(&self, user: &str) -> Result<i64> {
+        match self.client.get(user.to_owned()).await? {
+            Some(value) => Ok(str::from_utf8(&value)?.parse()?),
+            None => Ok(0),
+        }
+    }
+
+    /// Waits until all timers and messages have run, and returns the balances.
+    async fn settled(&self) -> Result<Vec<i64>> {
+        eventually("all timers and messages have run", async || {
+            ensure!(self.waiting_count().await? == 0);
+            Ok(())
+        })
+        .await?;
+
+        let mut balances = Vec::new();
+        for user in USERS {
+            balances.push(self.balance(user).await?);
+        }
+        Ok(balances)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partners_are_found_across_timers_backups_splits_and_earlier_restores() -> TestResult {
+    let bank = Bank::open().await?;
+    let cirrus = bank.cluster.command_line();
+    let at_first = moment().await?.to_string();
+    bank.call("bank.order", "ada", &["bob", "30", "0"]).await?;
+    assert_eq!(bank.settled().await?, [-30, 30, 0, 0]);
+    cirrus.succeeds(&["backup", "create"]).await?;
+    let after_order = moment().await?.to_string();
+
+    let first = bank
+        .restore(&["ada", "--at", &at_first, "--with-partners"])
+        .await?;
+    assert_eq!(bank.settled().await?, [0, 0, 0, 0]);
+    bank.call("bank.wire", "bob", &["eve", "5"]).await?;
+    assert_eq!(bank.settled().await?, [0, -5, 0, 5]);
+    cirrus.json(&["cluster", "split", "--to", "4"]).await?;
+
+    let alone = bank
+        .restore(&["ada", "--at", &after_order, "--dry-run"])
+        .await?;
+    assert!(alone.contains("1 brought back by this restore"), "{alone}");
+    let second = bank
+        .restore(&["ada", "--at", &after_order, "--with-partners"])
+        .await?;
+    assert_eq!(bank.settled().await?, [-30, 30, 0, 0], "{second}");
+
+    // The undoing also follows what has happened since the restore.
+    bank.call("bank.pay", "bob", &["dan", "1"]).await?;
+    let undone = bank.undo(&second).await?;
+    assert_eq!(bank.settled().await?, [0, -5, 0, 5], "{undone}");
+    bank.undo(&undone).await?;
+    assert_eq!(bank.settled().await?, [-30, 29, 1, 0]);
+
+    // An older restore can be undone after a later one, and repeating that undoes no new write.
+    bank.restore(&["ada", "--at", &at_first, "--with-partners"])
+        .await?;
+    bank.undo(&first).await?;
+    assert_eq!(bank.settled().await?, [-30, 30, 0, 0]);
+    bank.call("bank.pay", "ada", &["eve", "2"]).await?;
+    let repeated = bank.undo(&first).await?;
+    assert_eq!(bank.settled().await?, [-32, 30, 0, 2], "{repeated}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_goes_and_returns_with_its_sender_and_is_never_copied() -> TestResult {
+    let bank = Bank::open().await?;
+    let cirrus = bank.cluster.command_line();
+    bank.client.put("{bob}.closed", "").await?;
+    let before_sending = moment().await?.to_string();
+    bank.call("bank.wire", "ada", &["bob", "30"]).await?;
+
+    let copied = cirrus.succeeds(&["fork-user", "ada", "twin"]).await?;
+    assert!(copied.contains("not copied"), "{copied}");
+    assert_eq!(bank.waiting_count().await?, 1);
+
+    let dropped = bank.restore(&["ada", "--at", &before_sending]).await?;
+    assert!(dropped.contains("1 timer or message"), "{dropped}");
+    assert_eq!(bank.waiting_count().await?, 0);
+    bank.undo(&dropped).await?;
+    assert_eq!(bank.waiting_count().await?, 1);
+
+    let on_its_way = moment().await?.to_string();
+    bank.client.delete("{bob}.closed").await?;
+    assert_eq!(bank.settled().await?, [-30, 30, 0, 0]);
+
+    let of_sender = bank
+        .restore(&["ada", "--at", &on_its_way, "--dry-run"])
+        .await?;
+    for expected in ["message to bob", "runs at once", "to take effect twice"] {
+        assert!(of_sender.contains(expected), "{of_sender}");
+    }
+    let of_receiver = bank
+        .restore(&["bob", "--at", &on_its_way, "--dry-run"])
+        .await?;
+    assert!(of_receiver.contains("do not come again"), "{of_receiver}");
+
+    bank.restore(&["ada", "--at", &on_its_way, "--with-partners"])
+        .await?;
+    assert_eq!(bank.settled().await?, [-30, 30, 0, 0], "it arrives once");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_version_that_only_sends_is_undone_also_after_its_sender_went_back_alone() -> TestResult {
+    let bank = Bank::open().await?;
+    let promotion = "function bonus(_, to) send(to, 'bank.credit', 1000) return 1 end";
+    bank.client
+        .admin()
+        .upload_library("promo", promotion)
+        .await?;
+    bank.call("promo.bonus", "ada", &["bob"]).await?;
+    assert_eq!(bank.settled().await?, [0, 1000, 0, 0]);
+
+    let alone = bank.restore(&["--changed-by", "promo@1"]).await?;
+    assert!(alone.contains("bob: 1 transaction"), "{alone}");
+    assert_eq!(bank.balance("bob").await?, 1000);
+
+    let repair = ["--changed-by", "promo@1", "--with-partners"];
+    for _ in 0..2 {
+        let repaired = bank.restore(&repair).await?;
+        assert_eq!(bank.settled().await?, [0, 0, 0, 0], "{repaired}");
+        bank.undo(&repaired).await?;
+        assert_eq!(bank.settled().await?, [0, 1000, 0, 0]);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_with_partners_keeps_the_total_while_clients_and_messages_go_on() -> TestResult {
+    let bank = Bank::open().await?;
+    let client = bank.client.clone();
+    let writers = Writers::start(USERS.len(), move |writer, number| {
+        let client = client.clone();
+        async move {
+            let round = number / USERS.len();
+            let procedure = ["bank.pay", "bank.wire"][round % 2];
+            let receiver = USERS[(writer + 1 + round % 3) % USERS.len()];
+            let request = call_request(procedure, USERS[writer], &[receiver, "1"]);
+            client.raw().send(request).await?;
+            Ok(())
+        }
+    });
+
+    for user in USERS.iter().cycle().take(size(3, 20)) {
+        let at_ms = moment().await?;
+        writers.wait_for(20).await?;
+        let request = RestoreUsersRequest {
+            users: vec![UserToRestore {
+                user: (*user).into(),
+                moment: Some(Moment::at(at_ms)),
+                ..UserToRestore::default()
+            }],
+            with_partners: true,
+            ..RestoreUsersRequest::default()
+        };
+        let mut finished_count = 0;
+        let count = |message: RestoreUsersResponse| {
+            finished_count += usize::from(message.finished.is_some());
+        };
+        bank.client.admin().restore_users(request, count).await?;
+        assert!(finished_count > 1, "{user} has partners");
+    }
+
+    writers.end().await?;
+    let balances = bank.settled().await?;
+    assert_eq!(balances.iter().sum::<i64>(), 0, "{balances:?}");
+    Ok(())
+}
