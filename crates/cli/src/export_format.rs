@@ -4,6 +4,7 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use cirrus_client::v1::SqlMigrationFormat;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -87,6 +88,42 @@ pub(crate) struct Migration {
     pub(crate) name: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) generated_at_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "MigrationFormat::is_plain")]
+    pub(crate) format: MigrationFormat,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) format_is_guessed: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) in_transaction: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) foreign_keys: Option<bool>,
+}
+
+/// The tool for which a migration was written. It is exported by its name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub(crate) struct MigrationFormat(pub(crate) SqlMigrationFormat);
+
+impl MigrationFormat {
+    fn is_plain(&self) -> bool {
+        self.0 == SqlMigrationFormat::Unspecified
+    }
+}
+
+impl From<MigrationFormat> for String {
+    fn from(format: MigrationFormat) -> String {
+        format.0.name().to_owned()
+    }
+}
+
+impl TryFrom<String> for MigrationFormat {
+    type Error = String;
+
+    fn try_from(name: String) -> Result<Self, String> {
+        match SqlMigrationFormat::from_name(&name) {
+            Some(format) => Ok(MigrationFormat(format)),
+            None => Err(format!("{name:?} is no format of migrations")),
+        }
+    }
 }
 
 /// The version of a library that a source requires without naming a version.

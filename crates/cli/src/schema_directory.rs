@@ -2,7 +2,7 @@
 //!
 //! `schemas/orders.sql` contains the DDL of the dbname `orders`. `schemas/orders/3-split-names.sql`
 //! is its migration 3. If a migration's name ends in `.new.sql`, it also runs on new databases.
-//! Without `orders.sql`, the folder may also be one that Drizzle Kit or Prisma has generated.
+//! The folder may also be that of a tool, such as Prisma or goose: see [`MigrationFolder`].
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,10 @@ use cirrus_client::v1::{SqlMigration, SqlPutSchemaRequest, SqlSchema};
 use cirrus_evaluator::databases::SchemasByDbname;
 use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
-use cirrus_sql::Schema;
+use cirrus_sql::{FolderFiles, FolderRole, MigrationFolder, Schema};
 
 use crate::failure::CommandError;
-use crate::output::at;
+use crate::output::{self, at};
 
 /// Reads the schemas in a directory of libraries, sorted by file name. There may be none.
 pub(crate) fn read(libraries: &Path) -> Result<Vec<SqlPutSchemaRequest>, CommandError> {
@@ -27,9 +27,15 @@ pub(crate) fn read(libraries: &Path) -> Result<Vec<SqlPutSchemaRequest>, Command
     // A dbname may have a folder of migrations, a file of DDL, or both.
     let mut requests = BTreeMap::<String, SqlPutSchemaRequest>::new();
     for folder in entries(&schemas, Path::is_dir)? {
-        let request = migrations_folder(&folder)?;
+        let dbname = file_name(&folder);
+        let role = if schemas.join(format!("{dbname}.sql")).is_file() {
+            FolderRole::BesideDdl
+        } else {
+            FolderRole::WholeSchema
+        };
+        let request = migrations_folder(&folder, role)?;
         if !request.migrations.is_empty() {
-            requests.insert(folder_name(&folder), request);
+            requests.insert(dbname, request);
         }
     }
     for file in entries(&schemas, is_sql_file)? {
@@ -44,95 +50,61 @@ pub(crate) fn read(libraries: &Path) -> Result<Vec<SqlPutSchemaRequest>, Command
         .collect())
 }
 
-/// Reads a folder of migrations. Those of an ORM are numbered from 1 in its own order, and need
-/// foreign keys.
-pub(crate) fn migrations_folder(folder: &Path) -> Result<SqlPutSchemaRequest, CommandError> {
-    let generated = generated_files(folder)?;
-    let is_from_orm = !generated.is_empty();
+/// Reads a folder of migrations by the rules of its tool. Names the SQL files that the tool would
+/// ignore on standard error.
+pub(crate) fn migrations_folder(
+    folder: &Path,
+    role: FolderRole,
+) -> Result<SqlPutSchemaRequest, CommandError> {
+    let files = folder_files(folder)?;
+    let contents = MigrationFolder::read(&files, role)
+        .map_err(|failure| CommandError::local(at(folder, failure.message)))?;
 
-    let mut migrations = Vec::new();
-    for (number, file) in (1..).zip(generated) {
-        migrations.push(SqlMigration {
-            number,
-            sql: text(&file.path)?,
-            on_new: false,
-            name: file.name,
-            generated_at_ms: file.generated_at_ms,
-        });
+    for path in &contents.ignored {
+        let note = format!(
+            "ignored, since it is no migration in the format {}",
+            contents.format.name()
+        );
+        output::explain(at(&folder.join(path), note));
     }
-
-    // In the folder of an ORM, only the files above count.
-    let is_handwritten = |path: &Path| !is_from_orm && is_up_migration(path);
-    for path in entries(folder, is_handwritten)? {
-        migrations.push(SqlMigration {
-            number: number(&path)?,
-            sql: text(&path)?,
-            on_new: path.to_string_lossy().ends_with(".new.sql"),
-            ..Default::default()
-        });
-    }
-
-    migrations.sort_by_key(|migration| migration.number);
     Ok(SqlPutSchemaRequest {
-        migrations,
-        foreign_keys: is_from_orm.then_some(true),
+        foreign_keys: contents.foreign_keys(),
+        migrations: contents.migrations,
         ..Default::default()
     })
 }
 
-/// The file of a migration that an ORM has generated.
-struct GeneratedFile {
-    name: String,
-    /// 0 if the ORM does not record it.
-    generated_at_ms: u64,
-    path: PathBuf,
-}
+/// Returns the files in a folder and in its direct subfolders, except for hidden ones.
+fn folder_files(folder: &Path) -> Result<FolderFiles, CommandError> {
+    let is_visible = |path: &Path| !file_name(path).starts_with('.');
 
-/// Returns the migrations that an ORM has generated, in its order. Drizzle Kit lists them in a
-/// journal. Prisma, and Drizzle Kit from version 1 on, have a folder for each.
-fn generated_files(folder: &Path) -> Result<Vec<GeneratedFile>, CommandError> {
-    let journal_path = folder.join("meta/_journal.json");
-    if journal_path.is_file() {
-        return files_in_journal(folder, &journal_path);
+    let mut paths = BTreeMap::<String, PathBuf>::new();
+    for entry in entries(folder, is_visible)? {
+        if !entry.is_dir() {
+            paths.insert(file_name(&entry), entry);
+            continue;
+        }
+        for file in entries(&entry, |path| is_visible(path) && !path.is_dir())? {
+            paths.insert(format!("{}/{}", file_name(&entry), file_name(&file)), file);
+        }
     }
 
-    let mut files = Vec::new();
-    for subfolder in entries(folder, Path::is_dir)? {
-        let path = subfolder.join("migration.sql");
-        if path.is_file() {
-            files.push(GeneratedFile {
-                name: folder_name(&subfolder),
-                generated_at_ms: 0,
-                path,
-            });
-        }
+    let mut files = FolderFiles::new();
+    for (relative_path, path) in paths {
+        let contents = if MigrationFolder::needs_text(&relative_path) {
+            text(&path)?
+        } else {
+            String::new()
+        };
+        files.insert(relative_path, contents);
     }
     Ok(files)
 }
 
-fn files_in_journal(
-    folder: &Path,
-    journal_path: &Path,
-) -> Result<Vec<GeneratedFile>, CommandError> {
-    #[derive(serde::Deserialize)]
-    struct Journal {
-        entries: Vec<Entry>,
-    }
-    #[derive(serde::Deserialize)]
-    struct Entry {
-        tag: String,
-        #[serde(default)]
-        when: u64,
-    }
-
-    let journal: Journal = serde_json::from_str(&text(journal_path)?)
-        .map_err(|error| CommandError::local(at(journal_path, error)))?;
-    let files = journal.entries.into_iter().map(|entry| GeneratedFile {
-        path: folder.join(format!("{}.sql", entry.tag)),
-        name: entry.tag,
-        generated_at_ms: entry.when,
-    });
-    Ok(files.collect())
+/// Reads a single migration that belongs to no tool.
+pub(crate) fn migration_file(path: &Path) -> Result<SqlMigration, CommandError> {
+    cirrus_sql::plain_migration(&file_name(path), &text(path)?)
+        .map_err(|failure| CommandError::local(failure.message))
 }
 
 /// Returns the schemas for a test file, from the directory that contains the file.
@@ -172,14 +144,9 @@ pub(crate) fn declare(definition: SqlSchema) -> Result<Arc<Schema>, Failure> {
     Schema::load(stored, &SqlLimits::DEFAULT).map(Arc::new)
 }
 
-fn folder_name(folder: &Path) -> String {
-    let name = folder.file_name().unwrap_or_default();
+fn file_name(path: &Path) -> String {
+    let name = path.file_name().unwrap_or_default();
     name.to_string_lossy().into_owned()
-}
-
-/// Whether this is a migration, and not the `.down.sql` file that would undo one.
-fn is_up_migration(path: &Path) -> bool {
-    is_sql_file(path) && !path.to_string_lossy().ends_with(".down.sql")
 }
 
 fn is_sql_file(path: &Path) -> bool {
@@ -201,24 +168,6 @@ fn entries(
     paths.retain(|path| is_wanted(path));
     paths.sort();
     Ok(paths)
-}
-
-/// Returns the number at the beginning of a migration's file name.
-pub(crate) fn number(path: &Path) -> Result<u64, CommandError> {
-    let name = path
-        .file_name()
-        .and_then(|name| name.to_str())
-        .unwrap_or_default();
-    let digits = name
-        .split(|letter: char| !letter.is_ascii_digit())
-        .next()
-        .unwrap_or_default();
-    digits.parse().map_err(|_| {
-        CommandError::local(format!(
-            "{}: a migration's file begins with its number, as in 3-split-names.sql",
-            path.display()
-        ))
-    })
 }
 
 pub(crate) fn text(path: &Path) -> Result<String, CommandError> {

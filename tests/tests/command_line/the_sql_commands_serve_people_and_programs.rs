@@ -23,6 +23,7 @@ async fn in_a_session_on_the_command_line() -> TestResult {
     databases(&cirrus).await?;
     files(&cirrus, folder).await?;
     schemas(&cirrus, folder).await?;
+    folder_of_a_tool(&cirrus, folder).await?;
     sphivedbs_configuration(&cirrus, folder).await?;
     shell(&cirrus).await
 }
@@ -675,6 +676,36 @@ async fn schemas(cirrus: &CommandLine, folder: &Path) -> TestResult {
             "cirrus sql schema {arguments:?}: {error}"
         );
     }
+    Ok(())
+}
+
+async fn folder_of_a_tool(cirrus: &CommandLine, folder: &Path) -> TestResult {
+    let migrations = folder.join("diesel");
+    let first = migrations.join("2025-01-01-000000_first");
+    std::fs::create_dir_all(&first)?;
+    std::fs::write(first.join("up.sql"), "CREATE TABLE t AS SELECT 7 AS n;")?;
+    std::fs::write(first.join("down.sql"), "DROP TABLE t;")?;
+    // Hidden folders do not count, and files that are no SQL need not be text.
+    std::fs::create_dir(migrations.join(".idea"))?;
+    std::fs::write(migrations.join(".idea/scratch.sql"), "DROP TABLE t;")?;
+    std::fs::write(migrations.join("diagram.png"), b"\xff")?;
+
+    let path = migrations.to_str().context("a path in UTF-8")?;
+    let set = ["sql", "schema", "set", "tool", path];
+    cirrus.succeeds(&set).await?;
+    let found = cirrus
+        .json(&["sql", "exec", "ada/tool", "SELECT n FROM t"])
+        .await?;
+    assert_eq!(found["results"][0]["rows"], json!([[7]]), "{found}");
+    let shown = cirrus.json(&["sql", "schema", "show", "tool"]).await?;
+    assert_eq!(shown["migrations"][0]["format"], "diesel", "{shown}");
+
+    std::fs::write(migrations.join("2_stray.sql"), "DROP TABLE t;")?;
+    let error = cirrus.fails(&set).await?;
+    assert!(
+        error.contains("2_stray.sql") && error.contains("different formats"),
+        "{error}"
+    );
     Ok(())
 }
 

@@ -26,8 +26,9 @@ const SOURCE_EXTENSIONS: [&str; 8] = ["md", "patch", "proto", "py", "rs", "sh", 
 /// Tests are named by sentences. Shorter names are mostly those of settings, or of other programs'
 /// functions.
 const TEST_NAME_WORDS_MIN: usize = 4;
-/// Our metrics and crates, and SQLite's functions, have long names without being tests.
-const OTHER_PREFIXES: [&str; 2] = ["cirrus_", "sqlite3_"];
+/// Our metrics and crates, SQLite's functions, and the journals of migration tools have long names
+/// without being tests.
+const OTHER_PREFIXES: [&str; 3] = ["cirrus_", "sqlite3_", "__"];
 
 /// Something that a page says exists.
 enum Citation<'a> {

@@ -1,7 +1,7 @@
 //! Converts between a stored schema and what clients see of it.
 
 use crate::internal::v1::StoredSchema;
-use crate::v1::{SqlSchema, SqlWithdrawnVersion};
+use crate::v1::{SqlMigration, SqlMigrationFormat, SqlSchema, SqlWithdrawnVersion};
 
 impl StoredSchema {
     /// Returns the dbname's withdrawn versions, the oldest first.
@@ -65,13 +65,54 @@ impl From<SqlSchema> for StoredSchema {
     }
 }
 
+impl SqlMigrationFormat {
+    /// All formats.
+    pub const ALL: [SqlMigrationFormat; 8] = [
+        SqlMigrationFormat::Unspecified,
+        SqlMigrationFormat::Drizzle,
+        SqlMigrationFormat::Prisma,
+        SqlMigrationFormat::Sqlx,
+        SqlMigrationFormat::Goose,
+        SqlMigrationFormat::Dbmate,
+        SqlMigrationFormat::Diesel,
+        SqlMigrationFormat::GolangMigrate,
+    ];
+
+    /// Returns the name that people and exports use, such as "golang-migrate".
+    pub fn name(self) -> &'static str {
+        match self {
+            SqlMigrationFormat::Unspecified => "plain",
+            SqlMigrationFormat::Drizzle => "drizzle",
+            SqlMigrationFormat::Prisma => "prisma",
+            SqlMigrationFormat::Sqlx => "sqlx",
+            SqlMigrationFormat::Goose => "goose",
+            SqlMigrationFormat::Dbmate => "dbmate",
+            SqlMigrationFormat::Diesel => "diesel",
+            SqlMigrationFormat::GolangMigrate => "golang-migrate",
+        }
+    }
+
+    /// Returns the format that has this [name](Self::name).
+    pub fn from_name(name: &str) -> Option<SqlMigrationFormat> {
+        Self::ALL.into_iter().find(|format| format.name() == name)
+    }
+}
+
+impl SqlMigration {
+    /// Whether this runs by other rules than a plain file. Version 0.2 would ignore them.
+    pub fn has_own_rules(&self) -> bool {
+        self.format() != SqlMigrationFormat::Unspecified
+            || self.in_transaction
+            || self.foreign_keys.is_some()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use prost::Message as _;
 
     use super::*;
     use crate::internal::v1::SqlUpgradePlan;
-    use crate::v1::SqlMigration;
 
     /// Version 0.2 knows only the public message.
     #[test]

@@ -177,7 +177,8 @@ pub(crate) enum SchemaCommand {
 pub(crate) struct SetSchemaArguments {
     pub(crate) dbname: String,
     /// CREATE TABLE, INDEX, VIEW and TRIGGER statements, separated by semicolons, or a file that
-    /// contains them. Or a folder of migrations, such as one from Drizzle Kit or Prisma.
+    /// contains them. Or a folder of migrations: plain files, or those of Drizzle Kit, Prisma,
+    /// sqlx, goose, dbmate, Diesel or golang-migrate.
     #[arg(value_name = "SQL|FILE|FOLDER")]
     pub(crate) ddl: OsString,
     /// A file with a migration, for changes that DDL cannot express. The file's name begins with
@@ -187,8 +188,8 @@ pub(crate) struct SetSchemaArguments {
     /// Like --migration, but the migration also runs on new databases.
     #[arg(long = "migration-on-new", value_name = "FILE")]
     pub(crate) migrations_on_new: Vec<PathBuf>,
-    /// Whether all databases enforce foreign keys. Default: on for the folder of an ORM, and
-    /// otherwise as before.
+    /// Whether all databases enforce foreign keys. Default: on for a folder of Drizzle Kit, Prisma
+    /// or sqlx, and otherwise as before.
     #[arg(long, value_name = "on|off")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]

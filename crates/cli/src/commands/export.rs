@@ -20,7 +20,7 @@ use serde::Serialize;
 
 use crate::arguments::Global;
 use crate::collection_dump;
-use crate::export_format::{FORMAT, Line, Migration, Pin, Text};
+use crate::export_format::{FORMAT, Line, Migration, MigrationFormat, Pin, Text};
 use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
 use crate::output;
@@ -255,6 +255,10 @@ fn schema_line(schema: SqlSchema) -> Line {
     for migration in schema.migrations {
         let has_time = migration.generated_at_ms > 0;
         migrations.push(Migration {
+            format: MigrationFormat(migration.format()),
+            format_is_guessed: migration.format_is_guessed,
+            in_transaction: migration.in_transaction,
+            foreign_keys: migration.foreign_keys,
             number: migration.number,
             sql: migration.sql,
             on_new: migration.on_new,

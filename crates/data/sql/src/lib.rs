@@ -58,6 +58,7 @@ mod functions;
 pub mod json_rpc;
 mod limits;
 mod listing;
+mod migration_folder;
 mod prepared;
 mod removal;
 mod request;
@@ -81,6 +82,7 @@ pub use limits::spent::Spent;
 pub use listing::{
     DatabaseInfo, Description, ListFilter, ListPage, SchemaObject, UpgradeFailure, list,
 };
+pub use migration_folder::{FolderFiles, FolderRole, MigrationFolder, plain_migration};
 pub use prepared::Prepared;
 pub use removal::Removal;
 pub use request::{Request, Staging};

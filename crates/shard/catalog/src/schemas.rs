@@ -15,8 +15,8 @@ use cirrus_kv::Transaction;
 use cirrus_proto::internal::v1::{StoredSchema, StoredSphivedbSettings, Table, reply};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{
-    SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlSchema,
-    SqlWithdrawSchemaRequest, SqlWithdrawSchemaResponse,
+    SqlMigration, SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest,
+    SqlSchema, SqlWithdrawSchemaRequest, SqlWithdrawSchemaResponse,
 };
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_sql::{DatabaseId, NewVersion, SchemaVersions};
@@ -125,8 +125,9 @@ fn check_old_nodes_agree(
     };
     let needs_plan = has_unknown_step || plan.objects.is_empty();
     let has_new_options = schema.foreign_keys || request.rollout.is_some();
+    let has_own_rules = schema.migrations.iter().any(SqlMigration::has_own_rules);
 
-    if needs_plan || has_new_options {
+    if needs_plan || has_new_options || has_own_rules {
         let text = format!(
             "this schema needs feature level {}: see `cirrus upgrade status`",
             feature_level::TRANSACTIONS

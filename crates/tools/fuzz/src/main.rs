@@ -25,11 +25,12 @@ use prost::Message as _;
 
 type Target = fn(&[u8]);
 
-const TARGETS: [(&str, Target); 21] = [
+const TARGETS: [(&str, Target); 22] = [
     ("request", request),
     ("link", cirrus_replication::fuzz_link),
     ("http", http),
     ("sphivedb", sphivedb),
+    ("migrations", migrations),
     ("redis", cirrus_redis_commands::request::fuzz),
     ("memcached", cirrus_memcached::fuzz_line),
     ("position", cirrus_history::fuzz_position),
@@ -100,6 +101,15 @@ fn http(bytes: &[u8]) {
 fn sphivedb(bytes: &[u8]) {
     cirrus_sql::json_rpc::Incoming::parse(bytes).calls().count();
     cirrus_sql::SphivedbConfig::parse(&String::from_utf8_lossy(bytes));
+}
+
+/// Reads the bytes as each kind of file in a folder of migrations.
+fn migrations(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    for path in ["1_a.sql", "1_a.up.sql", "meta/_journal.json", "cirrus.toml"] {
+        let files = cirrus_sql::FolderFiles::from([(path.to_owned(), text.to_string())]);
+        cirrus_sql::MigrationFolder::read(&files, cirrus_sql::FolderRole::WholeSchema);
+    }
 }
 
 fn library(bytes: &[u8]) {

@@ -508,6 +508,10 @@ fn sql_migration(migration: Migration) -> SqlMigration {
         on_new: migration.on_new,
         name: migration.name,
         generated_at_ms: migration.generated_at_ms.unwrap_or(0),
+        format: migration.format.0.into(),
+        format_is_guessed: migration.format_is_guessed,
+        in_transaction: migration.in_transaction,
+        foreign_keys: migration.foreign_keys,
     }
 }
 

@@ -11,14 +11,14 @@ use cirrus_client::v1::{
     SqlPutSchemaResponse, SqlSchema, SqlSchemaStatusResponse, SqlTrySchemaRequest,
 };
 use cirrus_proto::counted;
-use cirrus_sql::SphivedbConfig;
+use cirrus_sql::{FolderRole, SphivedbConfig};
 use serde_json::{Value, json};
 
 use super::{databases, input, rollouts, withdrawals};
 use crate::arguments::{Format, Global, RolloutArguments, SchemaCommand, SetSchemaArguments};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, cell, time};
-use crate::schema_directory::{migrations_folder, number, text};
+use crate::schema_directory::{migration_file, migrations_folder, text};
 
 pub(super) async fn run(global: &Global, command: SchemaCommand) -> Outcome {
     match command {
@@ -85,7 +85,7 @@ fn put_request(arguments: &SetSchemaArguments) -> Result<SqlPutSchemaRequest, Co
     let ddl_path = Path::new(&arguments.ddl);
     let is_folder = ddl_path.is_dir();
     let mut request = if is_folder {
-        migrations_folder(ddl_path)?
+        migrations_folder(ddl_path, FolderRole::WholeSchema)?
     } else {
         SqlPutSchemaRequest {
             ddl: ddl_text(&arguments.ddl)?,
@@ -94,12 +94,16 @@ fn put_request(arguments: &SetSchemaArguments) -> Result<SqlPutSchemaRequest, Co
     };
 
     for path in &arguments.migrations {
-        request.migrations.push(read_migration(path)?);
+        request.migrations.push(SqlMigration {
+            on_new: false,
+            ..migration_file(path)?
+        });
     }
     for path in &arguments.migrations_on_new {
-        let mut migration = read_migration(path)?;
-        migration.on_new = true;
-        request.migrations.push(migration);
+        request.migrations.push(SqlMigration {
+            on_new: true,
+            ..migration_file(path)?
+        });
     }
     if is_folder && request.migrations.is_empty() {
         let problem = output::at(ddl_path, "the folder has no migrations");
@@ -117,14 +121,6 @@ fn put_request(arguments: &SetSchemaArguments) -> Result<SqlPutSchemaRequest, Co
         foreign_keys: arguments.foreign_keys.or(request.foreign_keys),
         amend: arguments.amend,
         ..request
-    })
-}
-
-fn read_migration(path: &Path) -> Result<SqlMigration, CommandError> {
-    Ok(SqlMigration {
-        number: number(path)?,
-        sql: text(path)?,
-        ..Default::default()
     })
 }
 
@@ -162,11 +158,16 @@ async fn show(global: &Global, dbname: String) -> Outcome {
 fn schema_object(schema: &SqlSchema) -> Value {
     let mut migrations = Vec::new();
     for migration in &schema.migrations {
-        migrations.push(json!({
+        let mut object = json!({
             "number": migration.number,
             "sql": migration.sql,
             "on_new": migration.on_new,
-        }));
+        });
+        if !migration.name.is_empty() {
+            object["name"] = json!(migration.name);
+            object["format"] = json!(migration.format().name());
+        }
+        migrations.push(object);
     }
 
     json!({
@@ -192,11 +193,13 @@ fn print_schema(schema: &SqlSchema) -> io::Result<()> {
     output::line(schema.ddl.trim_end())?;
 
     for migration in &schema.migrations {
-        let note = if migration.on_new {
-            ", on new databases as well"
-        } else {
-            ""
-        };
+        let mut note = String::new();
+        if !migration.name.is_empty() {
+            note += &format!(", {} ({})", migration.name, migration.format().name());
+        }
+        if migration.on_new {
+            note += ", on new databases as well";
+        }
         let sql = migration.sql.trim_end();
         output::line(format!("-- migration {}{note}\n{sql}", migration.number))?;
     }
@@ -406,19 +409,4 @@ async fn migrate(global: &Global, dbname: String, rate: u32) -> Outcome {
     } else {
         ExitCode::FAILURE
     })
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn a_migrations_number_begins_its_files_name() {
-        assert_eq!(number(Path::new("a/3-split-names.sql")).unwrap(), 3);
-        assert_eq!(number(Path::new("0012.sql")).unwrap(), 12);
-        for name in ["split.sql", "-3.sql", ""] {
-            assert!(number(Path::new(name)).is_err(), "{name:?}");
-        }
-    }
 }

@@ -19,19 +19,6 @@ use crate::text::{Token, tokens};
 /// Alembic cuts the name of its copy of a table to this many characters.
 const ALEMBIC_NAME_CHARACTERS: usize = 50;
 
-/// The actions of a foreign key that change the rows which refer to a deleted row. With the others,
-/// SQLite itself refuses to drop the table.
-const CHANGING_ACTIONS: &[&str] = &["CASCADE", "SET NULL", "SET DEFAULT"];
-
-/// One column of a foreign key.
-struct KeyColumn {
-    /// Tells the foreign keys of one table apart.
-    key_id: i64,
-    parent_table: String,
-    name: String,
-    on_delete: String,
-}
-
 /// Whether the statement's first word is DROP.
 pub(super) fn is_drop(sql: &str) -> bool {
     let first_word = tokens(sql).find(|token| *token != Token::Symbol(b';'));
@@ -87,9 +74,8 @@ fn is_being_rebuilt(session: &Session<'_>, table: &str) -> Result<bool, Failure>
 fn would_change(session: &Session<'_>, child: &str, parent: &str) -> Result<bool, Failure> {
     // A row refers to another one if none of the key's columns is NULL.
     let mut conditions_by_key: BTreeMap<i64, Vec<String>> = BTreeMap::new();
-    for column in key_columns(session, child)? {
-        let changes_child = CHANGING_ACTIONS.contains(&column.on_delete.as_str());
-        if changes_child && column.parent_table.eq_ignore_ascii_case(parent) {
+    for column in introspection::key_columns(session, child)? {
+        if column.deletion_changes_child() && column.parent_table.eq_ignore_ascii_case(parent) {
             let conditions = conditions_by_key.entry(column.key_id).or_default();
             conditions.push(format!("{} IS NOT NULL", quoted(&column.name)));
         }
@@ -107,18 +93,4 @@ fn would_change(session: &Session<'_>, child: &str, parent: &str) -> Result<bool
         }
     }
     Ok(false)
-}
-
-/// Returns the columns of all foreign keys of a table.
-fn key_columns(session: &Session<'_>, table: &str) -> Result<Vec<KeyColumn>, Failure> {
-    // The pragma's rows begin with `id, seq, table, from, to, on_update, on_delete`.
-    let pragma = format!("PRAGMA main.foreign_key_list({})", quoted(table));
-    session.rows(&pragma, [], |row| {
-        Ok(KeyColumn {
-            key_id: row.get(0)?,
-            parent_table: row.get(2)?,
-            name: row.get(3)?,
-            on_delete: row.get(6)?,
-        })
-    })
 }

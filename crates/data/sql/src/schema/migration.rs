@@ -1,38 +1,126 @@
-//! Runs a migration as SQLite's shell would run its file on a new connection.
+//! Runs a migration as its tool would on a new connection. A plain one runs as SQLite's shell would
+//! run its file.
 
+use cirrus_proto::v1::{SqlMigration, SqlMigrationFormat as Format};
 use cirrus_proto::{Failure, Reason};
 
 use super::alteration::{self, without_foreign_keys};
+use super::misreading::{self, MisreadingCheck};
 use crate::sqlite::authorizer::{CONNECTION_PRAGMAS, Mode};
 use crate::sqlite::connection::set_last_insert_rowid;
+use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::session::Session;
 use crate::text::ddl::{first_word, quoted};
 use crate::text::{StatementKind, statements};
 
-/// Runs a migration's statements. It may have transactions of its own, but must end them.
-pub(super) fn run(session: &Session<'_>, script: &str) -> Result<(), Failure> {
-    let was_autocommit = session.connection().is_autocommit();
-    for sql in statements(script) {
-        run_statement(session, sql)?;
-    }
+/// Drizzle cuts a file at this text, even where a statement has no semicolon.
+pub(crate) const DRIZZLE_BREAKPOINT: &str = "--> statement-breakpoint";
 
-    if session.connection().is_autocommit() != was_autocommit {
-        return Err(Failure::new(
-            Reason::SqlInvalid,
-            "its BEGIN and COMMIT do not match",
-        ));
-    }
+/// Runs a migration, and leaves foreign keys off. `schema_has_foreign_keys` is the schema's setting
+/// for requests.
+pub(super) fn run(
+    session: &Session<'_>,
+    migration: &SqlMigration,
+    schema_has_foreign_keys: bool,
+) -> Result<(), Failure> {
+    session.enforce_foreign_keys(begins_with_foreign_keys(migration, schema_has_foreign_keys))?;
+
+    let work = || run_in_its_transaction(session, migration);
+    let outcome = if may_have_double_quoted_strings(migration) {
+        session.with_double_quotes(DoubleQuotes::NamesOrStrings, work)
+    } else {
+        work()
+    };
+
+    session.enforce_foreign_keys(false)?;
+    outcome.map_err(|failure| misreading::mention_guess(migration, failure))?;
     reset_connection(session)
 }
 
-fn run_statement(session: &Session<'_>, sql: &str) -> Result<(), Failure> {
+/// Whether foreign keys are on when a migration begins.
+pub(super) fn begins_with_foreign_keys(
+    migration: &SqlMigration,
+    schema_has_foreign_keys: bool,
+) -> bool {
+    let default = match migration.format() {
+        Format::Prisma | Format::Sqlx => true,
+        Format::Unspecified | Format::Drizzle | Format::Diesel => false,
+        // These take the application's address of the database, which has the setting.
+        Format::Goose | Format::Dbmate | Format::GolangMigrate => schema_has_foreign_keys,
+    };
+    migration.foreign_keys.unwrap_or(default)
+}
+
+/// Whether the migration has double quotes, and its tool's build of SQLite takes them for a string
+/// where no column has that name.
+fn may_have_double_quoted_strings(migration: &SqlMigration) -> bool {
+    let tool_allows_them = match migration.format() {
+        Format::Unspecified | Format::Drizzle => false,
+        // The files may be plain ones instead.
+        Format::Sqlx => !migration.format_is_guessed,
+        Format::Prisma
+        | Format::Goose
+        | Format::Dbmate
+        | Format::Diesel
+        | Format::GolangMigrate => true,
+    };
+    tool_allows_them && migration.sql.contains('"')
+}
+
+fn run_in_its_transaction(session: &Session<'_>, migration: &SqlMigration) -> Result<(), Failure> {
+    // The first step of a schema with DDL is tried in a transaction, which then serves for this.
+    if migration.in_transaction && session.connection().is_autocommit() {
+        session.transaction(|| run_statements(session, migration))
+    } else {
+        run_statements(session, migration)
+    }
+}
+
+/// Runs a migration's statements. They may begin and end transactions, if in the end one is open
+/// just as at the start. To switch foreign keys, real files commit that of their tool, and begin
+/// another for it to commit.
+fn run_statements(session: &Session<'_>, migration: &SqlMigration) -> Result<(), Failure> {
+    let was_autocommit = session.connection().is_autocommit();
+
+    let mut check = MisreadingCheck::new(session, migration);
+    for sql in statements_of(migration) {
+        check.before_statement(sql)?;
+        if may_have_double_quoted_strings(migration) {
+            misreading::check_copies_no_missing_column(session, sql)?;
+        }
+        run_statement(session, migration.format(), sql)?;
+    }
+
+    if session.connection().is_autocommit() != was_autocommit {
+        let problem = if migration.in_transaction {
+            "its BEGIN and COMMIT do not match: it ends the transaction of its tool, and begins no \
+             other"
+        } else {
+            "its BEGIN and COMMIT do not match"
+        };
+        return Err(Failure::new(Reason::SqlInvalid, problem));
+    }
+    Ok(())
+}
+
+fn statements_of(migration: &SqlMigration) -> Vec<&str> {
+    if migration.format() == Format::Drizzle {
+        let pieces = migration.sql.split(DRIZZLE_BREAKPOINT);
+        pieces.flat_map(statements).collect()
+    } else {
+        statements(&migration.sql)
+    }
+}
+
+fn run_statement(session: &Session<'_>, format: Format, sql: &str) -> Result<(), Failure> {
     if StatementKind::of(sql) == StatementKind::Vacuum {
         return session.vacuum();
     }
 
-    // Drizzle Kit switches foreign keys on after the first table that it rebuilds, and its own
-    // migrator ignores that. Dropping the second table would delete all rows that refer to it.
-    if first_word(sql).eq_ignore_ascii_case("drop") {
+    // A plain file may be a copy of one from Drizzle Kit. That switches foreign keys on after the
+    // first table that it rebuilds, which has no effect in the transaction of its own migrator.
+    // Here, dropping the second table would delete all rows that refer to it.
+    if format == Format::Unspecified && first_word(sql).eq_ignore_ascii_case("drop") {
         return without_foreign_keys(session, || session.batch(sql, Mode::Connection));
     }
 

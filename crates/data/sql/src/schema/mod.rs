@@ -14,6 +14,7 @@ pub(crate) mod alteration;
 pub(crate) mod failure;
 mod journal;
 mod migration;
+mod misreading;
 mod planning;
 mod search;
 mod seeds;
@@ -27,6 +28,7 @@ use cirrus_proto::internal::v1::{StoredDatabase, StoredSchema};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest};
 
+pub(crate) use self::migration::DRIZZLE_BREAKPOINT;
 pub use self::planning::{in_stored_order, next_version};
 pub use self::search::fills_search_index;
 use self::upgrade::Upgrade;

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use cirrus_proto::internal::v1::{SqlUpgradePlan, SqlUpgradeStep, StoredSchema};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest, SqlSchemaObject};
+use cirrus_proto::v1::{SqlMigration, SqlMigrationFormat, SqlPutSchemaRequest, SqlSchemaObject};
 use cirrus_proto::{Failure, Reason};
 
+use super::migration::begins_with_foreign_keys;
 use super::upgrade::{Upgrade, declared_objects, last_migration};
-use super::{search, seeds};
+use super::{journal, search, seeds};
 use crate::limits::budget::Budget;
 use crate::limits::memory::Allowance;
 use crate::sqlite::authorizer::Mode;
@@ -57,6 +58,7 @@ pub fn next_version(
 
     let before = with_plan(before.clone(), limits)?;
     check_earlier_migrations(&before, &next.migrations, request.amend, limits)?;
+    check_new_migrations_come_last(&before, &next.migrations)?;
 
     let planner = Planner {
         before: &before,
@@ -192,7 +194,7 @@ fn adopt_column_order(declared: &mut [SqlSchemaObject], upgraded: &Objects) {
 
 /// Returns the given migrations with the numbers and the order in which they would be stored: known
 /// ones keep their numbers, and new ones follow. A merge of branches may put a new one before those
-/// that databases have run. ORMs then run it last, and so does Cirrus.
+/// that databases have run. Most tools then run it last, and so does Cirrus.
 pub fn in_stored_order(before: &StoredSchema, given: &[SqlMigration]) -> Vec<SqlMigration> {
     let mut ordered = given.to_vec();
 
@@ -212,7 +214,7 @@ pub fn in_stored_order(before: &StoredSchema, given: &[SqlMigration]) -> Vec<Sql
         if let Some(&number) = stored_numbers.get(&migration.name) {
             migration.number = number;
         } else {
-            last_number = last_number.saturating_add(1);
+            last_number = last_number.saturating_add(1).max(migration.number);
             migration.number = last_number;
         }
     }
@@ -431,6 +433,14 @@ fn check_fields(
         }
         previous_number = *number;
 
+        if SqlMigrationFormat::try_from(migration.format).is_err() {
+            let problem = format!(
+                "number {number} has the unknown format {}",
+                migration.format
+            );
+            return Err(Failure::invalid_field("migrations", problem));
+        }
+
         check_size(&format!("migration {number}"), sql, limits)?;
     }
     check_size("ddl", &request.ddl, limits)
@@ -461,10 +471,10 @@ fn check_earlier_migrations(
 
     let mut is_amended = false;
     for (index, earlier) in before.migrations.iter().enumerate() {
-        let number = earlier.number;
+        let label = label(earlier);
         let given = match next.get(index) {
-            Some(given) if given.number == number => given,
-            Some(given) if given.number < number => {
+            Some(given) if given.number == earlier.number => given,
+            Some(given) if given.number < earlier.number => {
                 return refuse(format!(
                     "number {} is new, and must come after {}",
                     given.number,
@@ -473,7 +483,7 @@ fn check_earlier_migrations(
             }
             _ => {
                 return refuse(format!(
-                    "number {number} of the version before is missing; to take it back, withdraw \
+                    "{label} of the version before is missing; to take it back, withdraw \
                      its version"
                 ));
             }
@@ -481,12 +491,21 @@ fn check_earlier_migrations(
 
         // Line endings, and white space around the text, may differ.
         let has_same_text = given.sql.trim().lines().eq(earlier.sql.trim().lines());
-        if has_same_text {
+        if has_same_text && runs_alike(before, earlier, given) {
             continue;
+        }
+        if !amend && has_same_text {
+            return refuse(format!(
+                "{label} would now run by other rules: its format ({}, now {}), its transaction or \
+                 its foreign keys have changed. Databases may have run it: if that is intended, \
+                 use `amend`",
+                earlier.format().name(),
+                given.format().name()
+            ));
         }
         if !amend {
             return refuse(format!(
-                "number {number} has changed, and databases may have run it: add another one, or \
+                "{label} has changed, and databases may have run it: add another one, or \
                  use `amend`"
             ));
         }
@@ -495,6 +514,54 @@ fn check_earlier_migrations(
 
     if is_amended {
         check_same_history(before, next, limits)?;
+    }
+    Ok(())
+}
+
+/// Returns the words by which messages refer to a migration.
+fn label(migration: &SqlMigration) -> String {
+    if migration.name.is_empty() {
+        format!("number {}", migration.number)
+    } else {
+        format!("number {} ({})", migration.number, migration.name)
+    }
+}
+
+/// Whether two migrations of a schema begin in the same state of their connection.
+fn runs_alike(schema: &StoredSchema, one: &SqlMigration, other: &SqlMigration) -> bool {
+    let foreign_keys = |migration| begins_with_foreign_keys(migration, schema.foreign_keys);
+    one.format == other.format
+        && one.in_transaction == other.in_transaction
+        && foreign_keys(one) == foreign_keys(other)
+}
+
+/// Refuses a new migration with a lower version than a stored one, if its tool would not run it:
+/// goose stops, and golang-migrate passes it over in all but new databases.
+fn check_new_migrations_come_last(
+    before: &StoredSchema,
+    next: &[SqlMigration],
+) -> Result<(), Failure> {
+    for new in next.iter().skip(before.migrations.len()) {
+        let format = new.format();
+        if !matches!(
+            format,
+            SqlMigrationFormat::Goose | SqlMigrationFormat::GolangMigrate
+        ) {
+            continue;
+        }
+
+        let is_later = |stored: &&SqlMigration| {
+            stored.format == new.format && journal::version_of(stored) > journal::version_of(new)
+        };
+        if let Some(stored) = before.migrations.iter().rfind(is_later) {
+            let problem = format!(
+                "{} is new, and {} would not run it after {}: give it a higher version",
+                new.name,
+                format.name(),
+                stored.name
+            );
+            return Err(Failure::invalid_field("migrations", problem));
+        }
     }
     Ok(())
 }

@@ -46,7 +46,7 @@ pub(super) struct Upgrade<'u, 's> {
     pub(super) steps: &'u [SqlUpgradeStep],
     /// The names of the steps' objects that the database did not have as they are.
     pub(super) changed: RefCell<Vec<String>>,
-    /// The numbers of the migrations that an ORM has run.
+    /// The numbers of the migrations that their tool has run.
     skipped: RefCell<Vec<u64>>,
     /// The full-text tables with external content that do not match this content yet.
     unfilled: RefCell<Vec<String>>,
@@ -80,7 +80,7 @@ impl<'u, 's> Upgrade<'u, 's> {
     }
 
     /// Upgrades a database that has this version and last migration. Foreign keys are off, as
-    /// SQLite recommends for schema changes.
+    /// SQLite recommends for schema changes, except in migrations whose tool has them on.
     pub(super) fn run(&self, version: u64, migrated: u64) -> Result<(), Failure> {
         let were_enforced = self.session.enforce_foreign_keys(false)?;
         let start = self.return_to_line(Position {
@@ -134,12 +134,12 @@ impl<'u, 's> Upgrade<'u, 's> {
         }
     }
 
-    /// Notes the migrations that an ORM has run in this database.
+    /// Notes the migrations that their tool has run in this database.
     fn read_journal(&self) -> Result<(), Failure> {
         if !self.has_ddl() {
-            let run_by_orm = journal::run_by_orm(self.session, &self.schema.migrations)
-                .map_err(|cause| self.failed("the ORM's journal", cause))?;
-            self.skipped.replace(run_by_orm);
+            let run_by_tool = journal::run_by_tool(self.session, &self.schema.migrations)
+                .map_err(|cause| self.failed("the tool's journal", cause))?;
+            self.skipped.replace(run_by_tool);
         }
         Ok(())
     }
@@ -402,7 +402,7 @@ impl<'u, 's> Upgrade<'u, 's> {
             .with_double_quotes(double_quotes, || self.session.batch(sql, Mode::Connection))
     }
 
-    /// Runs the selected migrations in order, except for those that an ORM has run.
+    /// Runs the selected migrations in order, except for those that their tool has run.
     fn migrate(&self, is_selected: impl Fn(&SqlMigration) -> bool) -> Result<(), Failure> {
         for candidate in &self.schema.migrations {
             if is_selected(candidate) && !self.skipped.borrow().contains(&candidate.number) {
@@ -413,9 +413,7 @@ impl<'u, 's> Upgrade<'u, 's> {
     }
 
     fn run_migration(&self, candidate: &SqlMigration) -> Result<(), Failure> {
-        let SqlMigration {
-            number, sql, name, ..
-        } = candidate;
+        let SqlMigration { number, name, .. } = candidate;
         let step = if name.is_empty() {
             format!("migration {number}")
         } else {
@@ -424,8 +422,9 @@ impl<'u, 's> Upgrade<'u, 's> {
         let may_have_strings = self.schema.migration_may_have_strings(*number);
         let double_quotes = DoubleQuotes::with_strings_if(may_have_strings);
         let run = || {
-            self.session
-                .with_double_quotes(double_quotes, || migration::run(self.session, sql))
+            self.session.with_double_quotes(double_quotes, || {
+                migration::run(self.session, candidate, self.schema.foreign_keys)
+            })
         };
 
         let outcome = match seeds::seed(self.schema, self.database, *number) {

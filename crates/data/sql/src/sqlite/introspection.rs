@@ -6,11 +6,31 @@ use cirrus_proto::Failure;
 use super::session::Session;
 use crate::text::ddl::quoted;
 
+/// The actions of a foreign key that change the rows which refer to a deleted row. With the others,
+/// SQLite itself refuses to drop the table.
+const CHANGING_ACTIONS: &[&str] = &["CASCADE", "SET NULL", "SET DEFAULT"];
+
 /// A column of a table.
 pub(crate) struct TableColumn {
     pub(crate) name: String,
     /// Whether the column is hidden or generated.
     pub(crate) is_hidden: bool,
+}
+
+/// One column of a foreign key.
+pub(crate) struct KeyColumn {
+    /// Tells the foreign keys of one table apart.
+    pub(crate) key_id: i64,
+    pub(crate) parent_table: String,
+    pub(crate) name: String,
+    pub(crate) on_delete: String,
+}
+
+impl KeyColumn {
+    /// Whether deleting a row of the parent deletes or changes the rows that refer to it.
+    pub(crate) fn deletion_changes_child(&self) -> bool {
+        CHANGING_ACTIONS.contains(&self.on_delete.as_str())
+    }
 }
 
 /// Returns the names of the database's tables that have one of these types: "table", "shadow",
@@ -38,6 +58,20 @@ pub(crate) fn columns(session: &Session<'_>, table: &str) -> Result<Vec<TableCol
         Ok(TableColumn {
             name: row.get(1)?,
             is_hidden: row.get(6)?,
+        })
+    })
+}
+
+/// Returns the columns of all foreign keys of a table.
+pub(crate) fn key_columns(session: &Session<'_>, table: &str) -> Result<Vec<KeyColumn>, Failure> {
+    // The pragma's rows begin with `id, seq, table, from, to, on_update, on_delete`.
+    let pragma = format!("PRAGMA main.foreign_key_list({})", quoted(table));
+    session.rows(&pragma, [], |row| {
+        Ok(KeyColumn {
+            key_id: row.get(0)?,
+            parent_table: row.get(2)?,
+            name: row.get(3)?,
+            on_delete: row.get(6)?,
         })
     })
 }

@@ -11,6 +11,7 @@ mod generated;
 mod hostile;
 mod json_rpc;
 mod limits;
+mod migration_folders;
 mod migrations;
 mod model;
 mod parts;

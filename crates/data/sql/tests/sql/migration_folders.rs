@@ -1,0 +1,809 @@
+//! A folder of migrations does what its own tool would do, or is refused.
+
+use cirrus_proto::internal::v1::StoredSchema;
+use cirrus_proto::v1::{SqlMigrationFormat as Format, SqlPutSchemaRequest};
+use cirrus_proto::{Failure, Reason};
+use cirrus_sql::{
+    Cell, DatabaseId, FolderFiles, FolderRole, MigrationFolder, Request, Schema, Statement,
+    next_version, plain_migration,
+};
+use proptest::prelude::*;
+use rusqlite::Connection;
+
+use crate::shard::{AMPLE, Shard};
+
+const TABLES: &str = "CREATE TABLE parent (id INTEGER PRIMARY KEY, n);
+CREATE TABLE child (parent REFERENCES parent (id) ON DELETE CASCADE);
+CREATE TABLE log (note);
+";
+const ROWS: &str = "INSERT INTO parent VALUES (1, 1), (2, 2), (3, 3), (4, 4);
+    INSERT INTO child (parent) VALUES (1), (2), (2), (4);";
+const REBUILD: &str = "CREATE TABLE new_parent (id INTEGER PRIMARY KEY, n);
+INSERT INTO new_parent SELECT * FROM parent;
+DROP TABLE parent;
+ALTER TABLE new_parent RENAME TO parent;
+";
+/// What stands in every part of a folder that must not run.
+const UNDO: &str = "DELETE FROM child;\nDROP TABLE log;\n";
+
+/// The statements that create the tables above and their triggers.
+const OBJECTS: &str = "SELECT sql || ';' FROM sqlite_schema \
+                       WHERE tbl_name IN ('parent', 'child', 'log') ORDER BY type, name";
+/// The statements that insert their rows. The columns that migrations add stay NULL.
+const INSERTS: &str = "SELECT format('INSERT INTO parent VALUES (%d, %d);', id, n) FROM parent \
+    UNION ALL SELECT format('INSERT INTO child (parent) VALUES (%d);', parent) FROM child \
+    UNION ALL SELECT format('INSERT INTO log (note) VALUES (%Q);', note) FROM log";
+
+/// A shard, and the current schema of its databases.
+struct Deployment {
+    shard: Shard,
+    current: Option<StoredSchema>,
+    /// As with `--foreign-keys`.
+    foreign_keys: Option<bool>,
+}
+
+impl Deployment {
+    fn new() -> Deployment {
+        Deployment {
+            shard: Shard::new(),
+            current: None,
+            foreign_keys: None,
+        }
+    }
+
+    fn store(&mut self, files: &FolderFiles) -> Result<(), Failure> {
+        let folder = MigrationFolder::read(files, FolderRole::WholeSchema)?;
+        let request = SqlPutSchemaRequest {
+            foreign_keys: self.foreign_keys.or(folder.foreign_keys()),
+            migrations: folder.migrations,
+            ..Default::default()
+        };
+        let before = self.current.as_ref();
+        let version = before.map_or(1, |before| before.version + 1);
+        self.current = Some(next_version(before, &request, version, &AMPLE)?);
+        Ok(())
+    }
+
+    /// Runs a script, and returns the texts in the first column of its first statement.
+    fn run(&mut self, user: &str, sql: &str) -> Result<Vec<String>, Failure> {
+        let id = id(user);
+        let statements = [Statement::script(sql)];
+        let schema = Schema::load(self.current.clone().unwrap(), &AMPLE)?;
+        let request = Request {
+            schema: Some(&schema),
+            ..Request::new(&id, &statements)
+        };
+        let mut executed = self
+            .shard
+            .commit(|databases, transaction| databases.execute(transaction, request))?;
+
+        let text = |row: &Vec<Cell>| match &row[0] {
+            Cell::Text(text) => text.clone(),
+            other => panic!("{sql} gives {other:?}"),
+        };
+        Ok(executed.results.remove(0).rows.iter().map(text).collect())
+    }
+
+    /// Creates a database that has not met the schema yet, like an imported one.
+    fn import(&mut self, user: &str, script: &str) {
+        let statements = [Statement::script(script)];
+        self.shard.execute(&id(user), &statements).unwrap();
+    }
+
+    fn dump(&mut self, user: &str) -> Vec<String> {
+        let mut lines = self.run(user, OBJECTS).unwrap();
+        lines.extend(self.run(user, INSERTS).unwrap());
+        lines
+    }
+}
+
+fn id(user: &str) -> DatabaseId {
+    DatabaseId::new(0, user.to_owned(), "d")
+}
+
+fn folder(files: &[(&str, &str)]) -> FolderFiles {
+    let owned = |(path, text): &(&str, &str)| ((*path).to_owned(), (*text).to_owned());
+    files.iter().map(owned).collect()
+}
+
+/// One thing that a generated migration does.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Action {
+    AddColumn,
+    /// Gives another result if it runs twice, or at another time.
+    Update,
+    DeleteParent,
+    RebuildParent,
+    CreateTrigger,
+    ForeignKeysOn,
+    ForeignKeysOff,
+}
+
+/// How a generated migration treats the transaction of its tool.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Style {
+    Ordinary,
+    /// Commits it first, and begins another at the end.
+    Leaves,
+    /// Asks for none, if the tool has a way to.
+    Without,
+}
+
+#[derive(Clone, Debug)]
+struct Step {
+    style: Style,
+    actions: Vec<Action>,
+}
+
+fn any_step() -> impl Strategy<Value = Step> {
+    let style = prop::sample::select(vec![Style::Ordinary, Style::Leaves, Style::Without]);
+    let action = prop::sample::select(vec![
+        Action::AddColumn,
+        Action::Update,
+        Action::DeleteParent,
+        Action::RebuildParent,
+        Action::CreateTrigger,
+        Action::ForeignKeysOn,
+        Action::ForeignKeysOff,
+    ]);
+    (style, prop::collection::vec(action, 1..5))
+        .prop_map(|(style, actions)| Step { style, actions })
+}
+
+/// A generated migration, apart from the form of its file.
+struct Migration {
+    version: usize,
+    in_transaction: bool,
+    /// Each ends with a semicolon and a line break.
+    statements: Vec<String>,
+}
+
+/// What a tool does, written down a second time: its files, its connection and its journal.
+#[derive(Clone, Copy)]
+struct Tool {
+    format: Format,
+    /// Whether the address of the database asks for foreign keys.
+    has_option: bool,
+}
+
+impl Tool {
+    fn migrations(self, steps: &[Step]) -> Vec<Migration> {
+        let wraps = !matches!(self.format, Format::Unspecified | Format::Prisma);
+        let mut migrations = vec![Migration {
+            version: 8,
+            in_transaction: wraps,
+            statements: TABLES.split_inclusive('\n').map(str::to_owned).collect(),
+        }];
+
+        // The versions get one more digit on the way, which a sort by names would get wrong.
+        for (version, step) in (9..).zip(steps) {
+            let mut statements = Vec::new();
+            for (index, action) in step.actions.iter().enumerate() {
+                statements.extend(action.statements(version * 10 + index));
+            }
+
+            let opts_out = step.style == Style::Without && self.format != Format::Drizzle;
+            if opts_out {
+                statements.push("VACUUM;\n".to_owned());
+            } else if step.style == Style::Leaves && wraps {
+                statements.insert(0, "COMMIT;\n".to_owned());
+                statements.push("BEGIN;\n".to_owned());
+            }
+            migrations.push(Migration {
+                version,
+                in_transaction: wraps && !opts_out,
+                statements,
+            });
+        }
+        migrations
+    }
+
+    fn folder(self, migrations: &[Migration]) -> FolderFiles {
+        let mut files = FolderFiles::new();
+        for migration in migrations {
+            files.extend(self.files(migration));
+        }
+
+        if self.format == Format::Drizzle {
+            let entry = |migration: &Migration| {
+                let version = migration.version;
+                serde_json::json!({ "tag": format!("{version}_x"), "when": version })
+            };
+            let entries: Vec<_> = migrations.iter().map(entry).collect();
+            let journal = serde_json::json!({ "entries": entries });
+            files.insert("meta/_journal.json".to_owned(), journal.to_string());
+        }
+        files
+    }
+
+    fn files(self, migration: &Migration) -> Vec<(String, String)> {
+        let version = migration.version;
+        let sql = migration.statements.concat();
+        let opt_out = |text: &'static str| if migration.in_transaction { "" } else { text };
+
+        match self.format {
+            Format::Unspecified => vec![(format!("{version}-x.sql"), sql)],
+            Format::Drizzle => {
+                let bare: Vec<&str> = migration
+                    .statements
+                    .iter()
+                    .map(|one| one.trim_end_matches([';', '\n']))
+                    .collect();
+                vec![(
+                    format!("{version}_x.sql"),
+                    bare.join("--> statement-breakpoint"),
+                )]
+            }
+            Format::Prisma => vec![(format!("{version:03}_x/migration.sql"), sql)],
+            Format::Sqlx => {
+                let text = format!("{}{sql}", opt_out("-- no-transaction\n"));
+                vec![(format!("{version}_x.sql"), text)]
+            }
+            Format::Goose => {
+                let mut text = format!("{}-- +goose Up\n", opt_out("-- +goose NO TRANSACTION\n"));
+                for statement in &migration.statements {
+                    if statement.contains("TRIGGER") {
+                        text += &format!(
+                            "-- +goose StatementBegin\n{statement}-- +goose StatementEnd\n"
+                        );
+                    } else {
+                        text += statement;
+                    }
+                }
+                vec![(
+                    format!("{version}_x.sql"),
+                    format!("{text}-- +goose Down\n{UNDO}"),
+                )]
+            }
+            Format::Dbmate => {
+                let option = opt_out(" transaction:false");
+                let text = format!("-- migrate:up{option}\n{sql}-- migrate:down\n{UNDO}");
+                vec![(format!("{version:03}_x.sql"), text)]
+            }
+            Format::Diesel => {
+                let metadata = format!("run_in_transaction = {}", migration.in_transaction);
+                vec![
+                    (format!("2025-{version:03}_x/up.sql"), sql),
+                    (format!("2025-{version:03}_x/down.sql"), UNDO.to_owned()),
+                    (format!("2025-{version:03}_x/metadata.toml"), metadata),
+                ]
+            }
+            Format::GolangMigrate => vec![
+                (format!("{version}_x.up.sql"), sql),
+                (format!("{version}_x.down.sql"), UNDO.to_owned()),
+            ],
+        }
+    }
+
+    fn has_foreign_keys(self) -> bool {
+        match self.format {
+            Format::Prisma | Format::Sqlx => true,
+            Format::Goose | Format::Dbmate | Format::GolangMigrate => self.has_option,
+            Format::Unspecified | Format::Drizzle | Format::Diesel => false,
+        }
+    }
+
+    /// Runs each migration on plain SQLite, as if the tool were started for each.
+    fn migrate(self, file: &Connection, migrations: &[Migration]) {
+        let run = |sql: &str| file.execute_batch(sql).unwrap();
+        for migration in migrations {
+            run(&format!(
+                "PRAGMA foreign_keys = {}",
+                self.has_foreign_keys()
+            ));
+            if migration.in_transaction {
+                run("BEGIN");
+            }
+            for statement in &migration.statements {
+                if self.format == Format::Unspecified && statement.starts_with("DROP") {
+                    let were_on: bool = file
+                        .query_row("PRAGMA foreign_keys", [], |row| row.get(0))
+                        .unwrap();
+                    run(&format!(
+                        "PRAGMA foreign_keys = 0; {statement} PRAGMA foreign_keys = {were_on}"
+                    ));
+                } else {
+                    run(statement);
+                }
+            }
+            if migration.in_transaction {
+                run("COMMIT");
+            }
+        }
+    }
+
+    /// Returns the statements that create the tool's journal. `None` for plain files.
+    fn journal(self, applied: &[Migration]) -> Option<String> {
+        let mut script = String::new();
+        for Migration { version, .. } in applied {
+            script += &match self.format {
+                Format::Unspecified => return None,
+                Format::Drizzle => format!(
+                    "CREATE TABLE IF NOT EXISTS __drizzle_migrations (id, hash, created_at);
+                     INSERT INTO __drizzle_migrations VALUES (NULL, 'hash', {version});"
+                ),
+                Format::Prisma => format!(
+                    "CREATE TABLE IF NOT EXISTS _prisma_migrations
+                         (checksum, migration_name, finished_at, rolled_back_at);
+                     INSERT INTO _prisma_migrations VALUES ('hash', '{version:03}_x', 1, NULL);"
+                ),
+                Format::Sqlx => format!(
+                    "CREATE TABLE IF NOT EXISTS _sqlx_migrations (version, success);
+                     INSERT INTO _sqlx_migrations VALUES ({version}, TRUE);"
+                ),
+                // The next version has run, too, but was undone.
+                Format::Goose => format!(
+                    "CREATE TABLE IF NOT EXISTS goose_db_version
+                         (id INTEGER PRIMARY KEY, version_id, is_applied);
+                     INSERT INTO goose_db_version (version_id, is_applied)
+                         VALUES ({version}, 1), ({version} + 1, 1), ({version} + 1, 0);"
+                ),
+                Format::Dbmate => format!(
+                    "CREATE TABLE IF NOT EXISTS schema_migrations (version);
+                     INSERT INTO schema_migrations VALUES ('{version:03}');"
+                ),
+                Format::Diesel => format!(
+                    "CREATE TABLE IF NOT EXISTS __diesel_schema_migrations (version, run_on);
+                     INSERT INTO __diesel_schema_migrations VALUES ('2025{version:03}', 1);"
+                ),
+                Format::GolangMigrate => format!(
+                    "DROP TABLE IF EXISTS schema_migrations;
+                     CREATE TABLE schema_migrations AS SELECT {version} AS version, 0 AS dirty;"
+                ),
+            };
+        }
+        Some(script)
+    }
+}
+
+impl Action {
+    /// `serial` differs from that of all other actions.
+    fn statements(self, serial: usize) -> Vec<String> {
+        let sql = match self {
+            Action::AddColumn => format!("ALTER TABLE log ADD COLUMN c{serial};\n"),
+            Action::Update => format!("UPDATE parent\nSET n = (n * 2 + {serial}) % 9973;\n"),
+            Action::DeleteParent => {
+                "DELETE FROM parent WHERE id = (SELECT min(id) FROM parent);\n".to_owned()
+            }
+            Action::RebuildParent => {
+                return REBUILD.split_inclusive('\n').map(str::to_owned).collect();
+            }
+            Action::CreateTrigger => format!(
+                "CREATE TRIGGER t{serial} AFTER DELETE ON child BEGIN\n\
+                 INSERT INTO log (note) VALUES ('gone; -- ' || old.parent);\nEND;\n"
+            ),
+            Action::ForeignKeysOn => "PRAGMA foreign_keys = ON;\n".to_owned(),
+            Action::ForeignKeysOff => "PRAGMA foreign_keys = OFF;\n".to_owned(),
+        };
+        vec![sql]
+    }
+}
+
+fn dump_file(file: &Connection) -> Vec<String> {
+    let mut lines = Vec::new();
+    for sql in [OBJECTS, INSERTS] {
+        let mut statement = file.prepare(sql).unwrap();
+        let rows = statement.query_map([], |row| row.get::<_, String>(0));
+        lines.extend(rows.unwrap().map(Result::unwrap));
+    }
+    lines
+}
+
+/// Compares a database that has stayed at an old version, and one that the tool has migrated that
+/// far, with a file that the tool migrates.
+fn check_folder(tool: Tool, steps: &[Step], old_count: usize, has_settings: bool) {
+    let migrations = tool.migrations(steps);
+    let (old, new) = migrations.split_at(old_count);
+    let files_of = |migrations: &[Migration]| {
+        let mut files = tool.folder(migrations);
+        if has_settings {
+            let name = tool.format.name();
+            let settings = format!(
+                "format = '{name}'\nforeign_keys = {}",
+                tool.has_foreign_keys()
+            );
+            files.insert("cirrus.toml".to_owned(), settings);
+        }
+        files
+    };
+
+    // This comes first, since SQLite can only be configured before its first connection.
+    let mut deployment = Deployment::new();
+    deployment.foreign_keys = tool.has_option.then_some(true);
+
+    let file = Connection::open_in_memory().unwrap();
+    tool.migrate(&file, old);
+    file.execute_batch(ROWS).unwrap();
+    let old_contents = dump_file(&file).concat();
+    tool.migrate(&file, new);
+
+    // Only a folder that leaves something open may be refused.
+    let may_be_unclear = !has_settings
+        && matches!(
+            tool.format,
+            Format::Sqlx | Format::Goose | Format::Dbmate | Format::GolangMigrate
+        );
+    let is_stored = |outcome: Result<(), Failure>| match outcome {
+        Ok(()) => true,
+        Err(failure) if may_be_unclear && failure.message.contains("depends on whether") => false,
+        Err(failure) => panic!("{failure}: {:#?}", files_of(&migrations)),
+    };
+
+    if !is_stored(deployment.store(&files_of(old))) {
+        return;
+    }
+    deployment.run("old", ROWS).unwrap();
+    if !is_stored(deployment.store(&files_of(&migrations))) {
+        return;
+    }
+    assert_eq!(deployment.dump("old"), dump_file(&file), "the old database");
+
+    if let Some(journal) = tool.journal(old) {
+        deployment.import("imported", &format!("{old_contents}{journal}"));
+        assert_eq!(
+            deployment.dump("imported"),
+            dump_file(&file),
+            "the imported database"
+        );
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(16))]
+
+    #[test]
+    fn databases_end_up_like_a_file_that_the_folders_tool_migrates(
+        steps in prop::collection::vec(any_step(), 1..6),
+        old_count: prop::sample::Index,
+        has_option: bool,
+        has_settings: bool,
+    ) {
+        let old_count = 1 + old_count.index(steps.len());
+        for format in Format::ALL {
+            check_folder(Tool { format, has_option }, &steps, old_count, has_settings);
+        }
+    }
+}
+
+#[test]
+fn a_folder_that_cannot_be_run_as_by_its_tool_is_refused_with_the_reason() {
+    const TABLE: &str = "CREATE TABLE t (a);\n";
+    const GOOSE: &str = "-- +goose Up\nCREATE TABLE g (a);\n";
+    const DBMATE: &str = "-- migrate:up\nCREATE TABLE d (a);\n-- migrate:down\n";
+    const JOURNAL: &str = r#"{"entries": [{"tag": "0_a", "when": 1}]}"#;
+
+    let refuses = |files: &[(&str, &str)], problem: &str| {
+        let failure = Deployment::new().store(&folder(files)).expect_err(problem);
+        assert_eq!(failure.reason, Reason::SchemaInvalid, "{failure}");
+        assert!(failure.message.contains(problem), "{files:?}: {failure}");
+    };
+
+    // Mixed formats, and stray files.
+    refuses(
+        &[("1_a.sql", GOOSE), ("2_b.sql", DBMATE)],
+        "different formats",
+    );
+    refuses(
+        &[("1_a.sql", TABLE), ("2_b.sql", GOOSE)],
+        "1_a.sql: line 1: the folder has",
+    );
+    refuses(
+        &[("1_a.sql", TABLE), ("2_b.sql", DBMATE)],
+        "1_a.sql: the folder has",
+    );
+    refuses(
+        &[("1_a.sql", TABLE), ("2_b.up.sql", "")],
+        "different formats",
+    );
+    refuses(
+        &[("1_a.sql", TABLE), ("2_b/migration.sql", "")],
+        "different formats",
+    );
+    refuses(
+        &[("1_a/up.sql", TABLE), ("2_b/migration.sql", "")],
+        "different formats",
+    );
+    refuses(
+        &[("1_a/up.sql", TABLE), ("2_b/down.sql", "")],
+        "2_b: each subfolder",
+    );
+    refuses(
+        &[("1_a.sql", TABLE), ("2_b/change.sql", "")],
+        "in a subfolder",
+    );
+    refuses(
+        &[("1_a.sql", TABLE), ("seed.sql", "")],
+        "seed.sql: a migration's file begins",
+    );
+    refuses(
+        &[("1_a.sql", TABLE), ("01_b.sql", "")],
+        "has the number 1, too",
+    );
+    refuses(
+        &[("sqlite/1_a.sql", TABLE)],
+        "no migration in any known format",
+    );
+    refuses(
+        &[("1_a.sql", GOOSE), ("2-b.sql", GOOSE)],
+        "goose only runs files",
+    );
+    refuses(
+        &[("1_a.sql", GOOSE), ("2_b.go", "")],
+        "2_b.go: this migration is a program",
+    );
+    refuses(
+        &[("meta/_journal.json", JOURNAL)],
+        "0_a.sql: the journal lists",
+    );
+    refuses(
+        &[("1_a.sql", TABLE), ("cirrus.toml", "format = 'flyway'")],
+        "none of plain, ",
+    );
+
+    // Other databases, and the sections of other tools.
+    let lock = ("migration_lock.toml", "provider = 'mysql'");
+    refuses(&[("1_a/migration.sql", TABLE), lock], "are for mysql");
+    for marker in [
+        "-- +migrate Down",
+        "-- Down",
+        "---- create above / drop below ----",
+    ] {
+        let text = format!("{TABLE}{marker}\nDROP TABLE t;");
+        refuses(&[("1_a.sql", &text)], "seem to undo");
+        refuses(&[("1-a.sql", &text)], "seem to undo");
+    }
+
+    // What the tool itself would refuse, and what only it can do.
+    let trigger = "CREATE TRIGGER x AFTER DELETE ON g BEGIN\nSELECT 1;\nEND;";
+    for (rest, problem) in [
+        (trigger, "line 4: goose would cut"),
+        ("DROP TABLE g", "needs a semicolon"),
+        (
+            "-- +goose StatementBegin\nDROP TABLE g;",
+            "StatementEnd` is missing",
+        ),
+        (
+            "-- +goose Dwon\nDROP TABLE g;",
+            "does not allow `+goose dwon`",
+        ),
+        (
+            "-- +goose ENVSUB ON\nINSERT INTO g VALUES ('${A}');",
+            "ENVSUB",
+        ),
+        ("-- >> +goose Down\nDROP TABLE g;", "no other text before"),
+        ("BEGIN;\nCOMMIT;", "within a transaction"),
+        ("COMMIT;", "begins no other"),
+    ] {
+        refuses(&[("1_a.sql", &format!("{GOOSE}{rest}"))], problem);
+    }
+    refuses(
+        &[("1_a.sql", "-- migrate:up\nSELECT 1;")],
+        "one `-- migrate:down`",
+    );
+}
+
+#[test]
+fn a_statement_that_would_spoil_rows_under_a_wrong_guess_waits_for_the_settings() {
+    let rebuild = format!("PRAGMA foreign_keys = OFF;\n{REBUILD}");
+    let late_rebuild = format!("PRAGMA foreign_keys = OFF; PRAGMA foreign_keys = ON;\n{REBUILD}");
+    let delete = "PRAGMA foreign_keys = OFF; DELETE FROM parent";
+    let replace = "PRAGMA foreign_keys = OFF; INSERT OR REPLACE INTO parent VALUES (2, 0)";
+    for (ending, sql, setting, child_count) in [
+        ("sql", late_rebuild.as_str(), "foreign_keys = false", "4"),
+        ("sql", delete, "foreign_keys = false", "4"),
+        ("sql", replace, "foreign_keys = false", "4"),
+        ("sql", rebuild.as_str(), "foreign_keys = false", "4"),
+        ("sql", rebuild.as_str(), "foreign_keys = true", "0"),
+        (
+            "up.sql",
+            "DELETE FROM main.parent",
+            "foreign_keys = false",
+            "4",
+        ),
+    ] {
+        let first = (format!("1_a.{ending}"), TABLES.to_owned());
+        let second = (format!("2_b.{ending}"), sql.to_owned());
+        let settings = ("cirrus.toml".to_owned(), setting.to_owned());
+
+        let unsettled = FolderFiles::from([first.clone(), second.clone()]);
+        let refusal = Deployment::new().store(&unsettled).unwrap_err();
+        assert!(refusal.message.contains("the rows of child"), "{refusal}");
+
+        let mut deployment = Deployment::new();
+        let mut files = FolderFiles::from([first, settings]);
+        deployment.store(&files).unwrap();
+        deployment.run("ada", ROWS).unwrap();
+        files.extend([second]);
+        deployment.store(&files).unwrap();
+
+        let count = deployment.run("ada", "SELECT concat(count(*)) FROM child");
+        assert_eq!(count.unwrap(), [child_count], "{setting}");
+    }
+}
+
+#[test]
+fn a_stored_migration_keeps_its_rules() {
+    let mut files = folder(&[("1_a.sql", TABLES)]);
+    let mut deployment = Deployment::new();
+    deployment.store(&files).unwrap();
+
+    for settings in ["format = 'plain'", "foreign_keys = false"] {
+        files.insert("cirrus.toml".to_owned(), settings.to_owned());
+        let refusal = deployment.store(&files).unwrap_err();
+        assert!(refusal.message.contains("by other rules"), "{refusal}");
+    }
+
+    // This only confirms the guess.
+    files.insert("cirrus.toml".to_owned(), "format = 'sqlx'".to_owned());
+    deployment.store(&files).unwrap();
+}
+
+#[test]
+fn a_merged_migration_runs_last_unless_its_tool_would_not_run_it() {
+    let migration = |version: usize, sql: &str| Migration {
+        version,
+        in_transaction: true,
+        statements: vec![format!("{sql};\n")],
+    };
+    let first = || migration(1, "CREATE TABLE t AS SELECT 'a' AS trace");
+    let merged = || migration(2, "UPDATE t SET trace = trace || 'b'");
+    let last = || migration(3, "UPDATE t SET trace = trace || 'c'");
+
+    for format in Format::ALL {
+        let tool = Tool {
+            format,
+            has_option: false,
+        };
+        let mut deployment = Deployment::new();
+        deployment.store(&tool.folder(&[first(), last()])).unwrap();
+        assert_eq!(deployment.run("old", "SELECT * FROM t").unwrap(), ["ac"]);
+
+        let outcome = deployment.store(&tool.folder(&[first(), merged(), last()]));
+        if matches!(format, Format::Goose | Format::GolangMigrate) {
+            assert!(outcome.unwrap_err().message.contains("a higher version"));
+            continue;
+        }
+        outcome.unwrap();
+        for user in ["old", "new"] {
+            let trace = deployment.run(user, "SELECT * FROM t").unwrap();
+            assert_eq!(trace, ["acb"], "{format:?}, {user}");
+        }
+    }
+}
+
+#[test]
+fn a_database_at_which_its_tool_would_stop_is_not_upgraded() {
+    for (path, text, journal) in [
+        (
+            "2_a.sql",
+            TABLES,
+            "_sqlx_migrations AS SELECT 2 AS version, 0 AS success",
+        ),
+        (
+            "2_a.up.sql",
+            TABLES,
+            "schema_migrations AS SELECT 2 AS version, 1 AS dirty",
+        ),
+        (
+            "2_a/migration.sql",
+            TABLES,
+            "_prisma_migrations AS SELECT '2_a' AS migration_name, '' AS checksum, \
+             NULL AS finished_at, NULL AS rolled_back_at",
+        ),
+        (
+            "2_a.sql",
+            "-- +goose Up\nCREATE TABLE t (a);",
+            "goose_db_version AS SELECT 1 AS id, 3 AS version_id, 1 AS is_applied",
+        ),
+    ] {
+        let mut deployment = Deployment::new();
+        deployment.store(&folder(&[(path, text)])).unwrap();
+        deployment.import("ada", &format!("CREATE TABLE {journal}"));
+
+        let failure = deployment.run("ada", "CREATE TABLE u (a)").unwrap_err();
+        assert_eq!(failure.reason, Reason::SchemaUpgradeFailed, "{journal}");
+        assert_eq!(failure.metadata["step"], "the tool's journal");
+    }
+}
+
+#[test]
+fn double_quotes_are_strings_where_the_tool_allows_it_but_never_a_columns_own_name() {
+    let copying = |value: &str| {
+        format!(
+            r#"CREATE TABLE "old" AS SELECT 1 AS "a"; CREATE TABLE "new" ("a", "b");
+               INSERT INTO "new" ("a", "b") SELECT "a", "{value}" FROM "old";"#
+        )
+    };
+    let store = |path: &str, value: &str| {
+        let mut deployment = Deployment::new();
+        deployment.store(&folder(&[(path, &copying(value))]))?;
+        deployment.run("ada", "SELECT b FROM new")
+    };
+
+    assert_eq!(store("1_a/migration.sql", "text").unwrap(), ["text"]);
+    for (path, value) in [
+        ("1_a/migration.sql", "b"),
+        ("1-a.sql", "text"),
+        ("1_a.sql", "text"),
+    ] {
+        let refusal = store(path, value).unwrap_err();
+        assert!(refusal.message.contains("no such column"), "{refusal}");
+    }
+}
+
+#[test]
+fn no_form_of_copying_fills_a_column_with_its_own_name() {
+    for copy in [
+        r#"INSERT INTO target ("a", "b") SELECT "text", "b" FROM source"#,
+        r#"INSERT INTO target SELECT "a", "b" FROM source"#,
+        r#"REPLACE INTO main.target AS t (a, b) SELECT "a", "B" FROM source"#,
+        r#"WITH s AS (SELECT "a", "b" FROM source) INSERT INTO target (a, b) SELECT * FROM s"#,
+    ] {
+        let store = |source_columns: &str| {
+            let sql = format!(
+                "CREATE TABLE source ({source_columns}); CREATE TABLE target (a, b); {copy}"
+            );
+            Deployment::new().store(&folder(&[("1_a/migration.sql", &sql)]))
+        };
+
+        store("a, b").expect(copy);
+        let refusal = store("a").expect_err(copy);
+        assert!(refusal.message.contains("no such column"), "{refusal}");
+    }
+}
+
+#[test]
+fn files_are_chosen_and_ordered_as_by_their_tool() {
+    let names = |files: &[(&str, &str)], role: FolderRole| {
+        let contents = MigrationFolder::read(&folder(files), role).unwrap();
+        let migrations = contents.migrations.iter();
+        let mut lines: Vec<String> = migrations
+            .map(|migration| format!("{} {}", migration.number, migration.name))
+            .collect();
+        lines.extend(contents.ignored);
+        lines
+    };
+    let dbmate = "-- migrate:up\n-- migrate:down";
+
+    let files = [
+        ("9_a.sql", dbmate),
+        ("10_b.sql", dbmate),
+        ("schema.sql", ""),
+    ];
+    assert_eq!(
+        names(&files, FolderRole::WholeSchema),
+        ["10 10_b", "11 9_a", "schema.sql"]
+    );
+
+    let files = [
+        ("0_a.up.sql", ""),
+        ("0_a.down.sql", ""),
+        ("1_b.up.sql", ""),
+        ("embed.go", ""),
+    ];
+    assert_eq!(names(&files, FolderRole::WholeSchema), ["1 0_a", "2 1_b"]);
+
+    // As Cirrus 0.2 has stored them.
+    let files = [("10_b.sql", ""), ("9_a.sql", ""), ("9_a.py", "")];
+    assert_eq!(names(&files, FolderRole::BesideDdl), ["9 ", "10 "]);
+}
+
+#[test]
+fn each_block_of_a_dbmate_file_has_its_own_transaction() {
+    let text =
+        "-- migrate:up\nCREATE TABLE t AS SELECT 'a' AS trace\n-- migrate:down\nDROP TABLE t;
+-- migrate:up transaction:false\nVACUUM; UPDATE t SET trace = trace || 'b'\n-- migrate:down";
+
+    let mut deployment = Deployment::new();
+    deployment.store(&folder(&[("1_a.sql", text)])).unwrap();
+    assert_eq!(deployment.run("ada", "SELECT * FROM t").unwrap(), ["ab"]);
+}
+
+#[test]
+fn a_plain_migrations_number_begins_its_files_name() {
+    assert_eq!(plain_migration("3-split-names.sql", "").unwrap().number, 3);
+    assert_eq!(plain_migration("0012.sql", "").unwrap().number, 12);
+    for name in ["split.sql", "-3.sql", ""] {
+        assert!(plain_migration(name, "").is_err(), "{name:?}");
+    }
+}
