@@ -16,9 +16,11 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::faults::FaultKind;
+use crate::host::Focus;
 use crate::observer::Observer;
 use crate::output;
 use crate::services::ServiceFault;
+use crate::workloads::user_restores;
 use crate::world::Outcome;
 
 /// The environment variable that makes a run print its trace.
@@ -30,6 +32,9 @@ const CPU_SECONDS_MAX: u64 = 300;
 
 /// One in this many seeds runs twice, to check that it repeats exactly.
 const REPEAT_EVERY: u64 = 100;
+
+/// A campaign of this many runs of restores fails unless they have reached each of their paths.
+const COVERING_SEEDS_MIN: u64 = 50;
 
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total`
 /// is not among them: openraft already refuses the proposals of a deposed leader, so that its fence
@@ -167,7 +172,7 @@ pub(crate) struct Campaign {
 #[derive(Clone, Copy)]
 pub(crate) struct RunKind {
     pub(crate) seconds: u64,
-    pub(crate) is_bank_only: bool,
+    pub(crate) focus: Focus,
 }
 
 #[derive(Default, Serialize)]
@@ -181,6 +186,8 @@ struct Report {
     faults: BTreeMap<String, u64>,
     rare_paths: BTreeMap<String, u64>,
     violations: BTreeMap<u64, String>,
+    /// The rare paths that the campaign had to reach, and has not.
+    missed_paths: Vec<&'static str>,
 }
 
 /// Returns a seed that was probably never used before.
@@ -278,8 +285,10 @@ fn arguments_of(seed: u64, kind: RunKind) -> Vec<String> {
         "--seconds".to_owned(),
         kind.seconds.to_string(),
     ];
-    if kind.is_bank_only {
-        arguments.push("--bank".to_owned());
+    match kind.focus {
+        Focus::Everything => {}
+        Focus::Bank => arguments.push("--bank".to_owned()),
+        Focus::Restores => arguments.push("--restores".to_owned()),
     }
     arguments
 }
@@ -322,6 +331,10 @@ impl Campaign {
         let mut report = report.into_inner();
         report.seconds = started.elapsed().as_secs_f64();
 
+        if self.kind.focus == Focus::Restores && report.seeds >= COVERING_SEEDS_MIN {
+            report.require_paths(&user_restores::RARE_PATHS);
+        }
+
         let mut smallest = None;
         if !self.until_failure
             && let Some(&seed) = report.violations.keys().next()
@@ -333,7 +346,8 @@ impl Campaign {
             Format::Json => output::line(&serde_json::to_string_pretty(&report)?),
             Format::Table => report.print(self, smallest),
         }
-        Ok(if report.violations.is_empty() {
+        let has_passed = report.violations.is_empty() && report.missed_paths.is_empty();
+        Ok(if has_passed {
             ExitCode::SUCCESS
         } else {
             ExitCode::FAILURE
@@ -357,7 +371,7 @@ impl Campaign {
             }
 
             let mut report = report.lock();
-            report.add(seed, result);
+            report.add(seed, self.kind.focus, result);
             show_progress(&report, self.seeds);
         }
     }
@@ -426,7 +440,7 @@ fn table_of_counts(heading: &str, counts: &BTreeMap<String, u64>) -> Table {
 }
 
 impl Report {
-    fn add(&mut self, seed: u64, result: Result<RunResult>) {
+    fn add(&mut self, seed: u64, focus: Focus, result: Result<RunResult>) {
         self.seeds += 1;
         let result = match result {
             Ok(result) => result,
@@ -444,12 +458,26 @@ impl Report {
             *self.faults.entry(name.to_owned()).or_default() +=
                 result.faults.get(name).copied().unwrap_or(0);
         }
-        for (counter, name) in RARE_PATHS {
+        let rare_paths: &[(&str, &str)] = match focus {
+            Focus::Everything | Focus::Bank => &RARE_PATHS,
+            Focus::Restores => &user_restores::RARE_PATHS,
+        };
+        for &(counter, name) in rare_paths {
             *self.rare_paths.entry(name.to_owned()).or_default() +=
                 result.counters.get(counter).copied().unwrap_or(0);
         }
         if let Some(violation) = result.violation {
             self.violations.insert(seed, violation);
+        }
+    }
+
+    /// Notes which of these paths no run has reached. Each is a counter, and its description.
+    fn require_paths(&mut self, paths: &[(&str, &'static str)]) {
+        for &(_, name) in paths {
+            let is_reached = self.rare_paths.get(name).is_some_and(|count| *count > 0);
+            if !is_reached {
+                self.missed_paths.push(name);
+            }
         }
     }
 
@@ -478,6 +506,9 @@ impl Report {
                 "To repeat it: ./scripts/ci/simulate {}",
                 arguments_of(*seed, campaign.kind).join(" ")
             ));
+        }
+        for name in &self.missed_paths {
+            output::line(&format!("The campaign FAILED, since it had no {name}."));
         }
         if let Some((seed, faults)) = smallest {
             let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();

@@ -11,7 +11,7 @@ use cirrus_storage::SimulatedDamage;
 use crate::broken_links::Breakage;
 use crate::network::CLIENTS;
 use crate::randomness::Dice;
-use crate::services::ServiceFault;
+use crate::services::{Outage, ServiceFault};
 use crate::wiretap::Message;
 
 /// The name of [`FaultKind::InterruptedDisk`].
@@ -83,6 +83,9 @@ pub(crate) enum FaultKind {
     Reset { hosts: (usize, usize) },
     /// A machine's clock jumps, and is set right later.
     WrongClock { node: usize, ahead_ms: i64 },
+    /// The clocks of all machines jump together, and are set right later. No node can notice that.
+    /// After a jump forwards, the shards that have written meanwhile stay ahead of the others.
+    JumpOfAllClocks { ahead_ms: i64 },
     /// The next fsync on the node's disk fails.
     FailedSync { node: usize },
     /// Fsyncs and most other work on the disk do not end for a while.
@@ -159,6 +162,7 @@ impl FaultKind {
             FaultKind::SlowNetwork => "slow network",
             FaultKind::Reset { .. } => "broken connections",
             FaultKind::WrongClock { .. } => "wrong clock",
+            FaultKind::JumpOfAllClocks { .. } => "jump of all clocks",
             FaultKind::FailedSync { .. } => "failed fsync",
             FaultKind::HungDisk { .. } => "hung disk",
             FaultKind::SlowDisks { .. } => "slow disks",
@@ -173,7 +177,7 @@ impl FaultKind {
     }
 
     /// All names of faults, except for those of the services.
-    pub(crate) const NAMES: [&str; 24] = [
+    pub(crate) const NAMES: [&str; 25] = [
         INTERRUPTED_DISK,
         "killed process",
         "power cut",
@@ -188,6 +192,7 @@ impl FaultKind {
         "slow network",
         "broken connections",
         "wrong clock",
+        "jump of all clocks",
         "failed fsync",
         "hung disk",
         "slow disks",
@@ -412,6 +417,83 @@ pub(crate) fn plan_for_bank(
         }
     }
     faults
+}
+
+/// Plans the faults of a run that restores users, in the order of their times. None of them loses
+/// data, so that the archive stays complete, and a restore has no reason to refuse for good.
+pub(crate) fn plan_for_restores(
+    seed: u64,
+    nodes: usize,
+    from: Duration,
+    to: Duration,
+) -> Vec<Fault> {
+    let mut dice = Dice::new(seed, "restores");
+    let outages = Series {
+        pause_ms: 300..=dice.one_of(&[3_000, 8_000]),
+        spacing: Spacing::FromEnd,
+    };
+    let mut faults = outages.plan(&mut dice, from, to, |dice, at| {
+        let kind = draw_outage(dice, nodes);
+        let lasts_ms_max = dice.one_of(&[300, 2_000]);
+        let lasts = Duration::from_millis(dice.within(10..=lasts_ms_max));
+        vec![Fault { at, kind, lasts }]
+    });
+
+    // Only while the clocks are right can the checker tell which state a time stands for.
+    let has_right_clocks = dice.once_in(4);
+    if !has_right_clocks {
+        let jumps = Series {
+            pause_ms: 200..=5_000,
+            spacing: Spacing::FromEnd,
+        };
+        faults.extend(jumps.plan(&mut dice, from, to, |dice, at| {
+            let kind = draw_clock_jump(dice, nodes);
+            let lasts = Duration::from_millis(dice.within(200..=1_500));
+            vec![Fault { at, kind, lasts }]
+        }));
+    }
+
+    faults.sort_by_key(|fault| fault.at);
+    faults
+}
+
+/// Draws a fault that interrupts work, and damages nothing.
+fn draw_outage(dice: &mut Dice, nodes: usize) -> FaultKind {
+    let node = dice.within(1..=nodes as u64) as usize;
+    match dice.within(1..=8) {
+        1..=3 => FaultKind::Kill { node },
+        4 => FaultKind::PowerCut {
+            nodes: (1..=nodes).collect(),
+        },
+        5 => FaultKind::Pause { node },
+        6 => FaultKind::Partition {
+            hosts: draw_some_hosts(dice, CLIENTS, nodes),
+            one_way: dice.once_in(3),
+        },
+        7 => FaultKind::Reset {
+            hosts: (CLIENTS, node),
+        },
+        _ => FaultKind::Service(ServiceFault::Store(Outage::Flaky)),
+    }
+}
+
+/// Draws a jump of one clock or of all, by seconds, minutes or hours. Most jumps go forwards, since
+/// these have lasting effects.
+fn draw_clock_jump(dice: &mut Dice, nodes: usize) -> FaultKind {
+    let distance_ms_max = dice.one_of(&[5_000, 300_000, 7_200_000]);
+    let distance_ms = dice.within(distance_ms_max / 10..=distance_ms_max) as i64;
+    let ahead_ms = if dice.once_in(4) {
+        -distance_ms
+    } else {
+        distance_ms
+    };
+
+    if nodes > 1 && dice.once_in(4) {
+        let node = dice.within(1..=nodes as u64) as usize;
+        FaultKind::WrongClock { node, ahead_ms }
+    } else {
+        FaultKind::JumpOfAllClocks { ahead_ms }
+    }
 }
 
 /// Draws some of the hosts from `first` to `last`, but neither none nor all.

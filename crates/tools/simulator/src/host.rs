@@ -99,6 +99,24 @@ impl Process {
     }
 }
 
+/// What a run tests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Focus {
+    /// All workloads and all faults.
+    Everything,
+    /// Transactions across shards. If the run has four nodes, an operator drains one.
+    Bank,
+    /// Restores of users with their partners, and the undoing of these.
+    Restores,
+}
+
+impl Focus {
+    /// Whether the run is a short one, on machines that are never overloaded.
+    pub(crate) fn is_narrow(self) -> bool {
+        self != Focus::Everything
+    }
+}
+
 /// The settings that all nodes of a run share.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
@@ -125,9 +143,7 @@ pub(crate) struct Settings {
     pub(crate) has_poison: bool,
     /// Whether a majority of the nodes is lost at the end.
     pub(crate) ends_in_disaster: bool,
-    /// Whether the run is a short one for transactions across shards, on machines that are never
-    /// overloaded. If it has four nodes, an operator drains one.
-    pub(crate) is_bank_only: bool,
+    pub(crate) focus: Focus,
     pub(crate) scrub_interval_seconds: u64,
     snapshot_log_entries: u64,
     idle_heartbeats: u32,
@@ -159,7 +175,7 @@ impl Settings {
             has_contention: false,
             has_poison: false,
             ends_in_disaster: false,
-            is_bank_only: false,
+            focus: Focus::Everything,
             scrub_interval_seconds: config.storage.scrub_interval_seconds,
             snapshot_log_entries: timing.snapshot_log_entries,
             idle_heartbeats: timing.idle_heartbeats,
@@ -206,14 +222,14 @@ impl Settings {
             has_contention: seed % 7 == 4,
             has_poison: seed % 5 == 2,
             ends_in_disaster: dice.once_in(3),
-            is_bank_only: false,
+            focus: Focus::Everything,
         }
     }
 
     pub(crate) fn draw_for_bank(seed: u64) -> Settings {
         let mut dice = Dice::new(seed, "settings of the bank");
         Settings {
-            is_bank_only: true,
+            focus: Focus::Bank,
             nodes: if seed.is_multiple_of(3) { 4 } else { 3 },
             resizes: false,
             awaits_init: false,
@@ -230,6 +246,21 @@ impl Settings {
             has_poison: false,
             ends_in_disaster: false,
             ..Settings::draw(seed)
+        }
+    }
+
+    pub(crate) fn draw_for_restores(seed: u64) -> Settings {
+        let mut dice = Dice::new(seed, "settings of restores");
+        Settings {
+            focus: Focus::Restores,
+            // A single node takes a third of the processor time, and restores in the same way.
+            nodes: if seed.is_multiple_of(5) { 3 } else { 1 },
+            shards: dice.within(2..=4) as u32,
+            archives: true,
+            // With less, a log would not wait for the archive, and leave a gap in it.
+            catch_up_log_bytes: Settings::defaults().catch_up_log_bytes,
+            has_roles: false,
+            ..Settings::draw_for_bank(seed)
         }
     }
 }

@@ -53,6 +53,7 @@ use std::time::Duration;
 use clap::Parser;
 
 use crate::campaign::{Campaign, RunKind};
+use crate::host::Focus;
 use crate::observer::Observer;
 use crate::world::Plan;
 
@@ -83,11 +84,16 @@ struct Arguments {
     until_failure: bool,
     /// How long faults happen in each run, in simulated seconds.
     #[arg(long, default_value_t = 60, default_value_if("bank", "true", "6"))]
+    #[arg(default_value_if("restores", "true", "8"))]
     seconds: u64,
     /// Run only the bank, whose transactions span shards, with faults that are aimed at them. Each
     /// run has 6 seconds of faults by default.
     #[arg(long, conflicts_with_all = ["timing", "cost"])]
     bank: bool,
+    /// Run only a bank whose customers are restored with their partners, while timers fire and
+    /// clocks jump. Each run has 8 seconds of faults by default.
+    #[arg(long, conflicts_with_all = ["bank", "timing", "cost"])]
+    restores: bool,
     /// Let only the faults with these numbers happen. Without a number: none.
     #[arg(long, value_delimiter = ',', num_args = 0..)]
     faults: Option<Vec<usize>>,
@@ -110,6 +116,18 @@ struct Arguments {
     child: bool,
 }
 
+impl Arguments {
+    fn focus(&self) -> Focus {
+        if self.bank {
+            Focus::Bank
+        } else if self.restores {
+            Focus::Restores
+        } else {
+            Focus::Everything
+        }
+    }
+}
+
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     let Some(seed) = arguments.seed else {
@@ -125,7 +143,7 @@ fn main() -> anyhow::Result<ExitCode> {
             until_failure: arguments.until_failure,
             kind: RunKind {
                 seconds: arguments.seconds,
-                is_bank_only: arguments.bank,
+                focus: arguments.focus(),
             },
         };
         return campaign.run(arguments.output);
@@ -140,7 +158,8 @@ fn main() -> anyhow::Result<ExitCode> {
 fn simulate(seed: u64, arguments: Arguments) -> anyhow::Result<ExitCode> {
     randomness::seed(seed);
     time::begin();
-    let is_steady = arguments.bank || arguments.timing.is_some() || arguments.cost.is_some();
+    let focus = arguments.focus();
+    let is_steady = focus.is_narrow() || arguments.timing.is_some() || arguments.cost.is_some();
     cirrus_platform::threads::simulate(if is_steady {
         time::of_steady_work
     } else {
@@ -173,7 +192,7 @@ fn simulate(seed: u64, arguments: Arguments) -> anyhow::Result<ExitCode> {
             seed,
             lasts: Duration::from_secs(arguments.seconds),
             only,
-            is_bank_only: arguments.bank,
+            focus,
         },
         &observer,
     )?;

@@ -15,10 +15,11 @@ use cirrus_tests::workload::{Access, COUNTER_LIBRARY, Mix, Workload};
 use tokio::time::Instant;
 
 use crate::expiry::{self, Expiring};
+use crate::host::Focus;
 use crate::progress::{PATIENCE, Progress};
 use crate::repeats::{self, Repeated};
 use crate::workloads::checks::{check_replicas, check_writes};
-use crate::workloads::{Site, Workloads};
+use crate::workloads::{Site, Workloads, user_restores};
 use crate::{operator, splits, time};
 
 /// How long the clients use the same keys. Checking the history of a key takes much longer if it
@@ -37,10 +38,10 @@ const TICKS_LIBRARY: &str = r#"
 
 /// Runs the clients until the world has healed, and then checks everything.
 pub(crate) async fn run(config: ClientConfig, site: Site) {
-    let ended = if site.settings.is_bank_only {
-        attend_bank(config, &site).await
-    } else {
-        attend(config, &site).await
+    let ended = match site.settings.focus {
+        Focus::Everything => attend(config, &site).await,
+        Focus::Bank => attend_bank(config, &site).await,
+        Focus::Restores => attend_restores(config, &site).await,
     };
     *site.progress.ended.lock() = Some(ended.map_err(|error| format!("{error:#}")));
 }
@@ -184,6 +185,23 @@ async fn attend_bank(config: ClientConfig, site: &Site) -> Result<()> {
     progress.is_ready.store(true, Ordering::Relaxed);
     operator::rearrange(&client, settings, progress).await;
     workloads.check().await
+}
+
+/// Restores the customers of a bank, while shards split.
+async fn attend_restores(config: ClientConfig, site: &Site) -> Result<()> {
+    let client = within(PATIENCE, "a client connects", async || {
+        Ok(Client::connect(config.clone()).await?)
+    })
+    .await?;
+    let bank = user_restores::RestoredBank::open(&client, site).await?;
+    site.progress.is_ready.store(true, Ordering::Relaxed);
+
+    let splitting = async {
+        operator::rearrange(&client, &site.settings, &site.progress).await;
+        Ok(())
+    };
+    tokio::try_join!(bank.run(), splitting)?;
+    Ok(())
 }
 
 /// Lets the clients work with new keys until the round is over or the world has healed. Returns the

@@ -22,7 +22,7 @@ use cirrus_node::ClusterNode;
 use self::injection::{Condition, Later};
 use crate::disk::DISK_ERROR;
 use crate::faults::{self, Fault};
-use crate::host::{NodeHost, Process, STEP, Settings, Started};
+use crate::host::{Focus, NodeHost, Process, STEP, Settings, Started};
 use crate::interference::Interference;
 use crate::network::{CLIENTS, Network, address};
 use crate::observer::{self, Observer};
@@ -45,9 +45,10 @@ const PATIENCE: Duration = Duration::from_secs(300);
 const OPERATIONS_MIN: usize = 1000;
 const FAULTS_MIN: u64 = 5;
 const LONGEST: u32 = 10;
-/// The same for a run of the bank alone.
+/// The same for the runs with a narrow [`Focus`].
 const BANK_OPERATIONS_MIN: usize = 60;
-const BANK_FAULTS_MIN: u64 = 2;
+const RESTORES_OPERATIONS_MIN: usize = 30;
+const NARROW_FAULTS_MIN: u64 = 2;
 /// How much longer the faults go on while the operator is not done.
 const OPERATOR_OVERTIME: Duration = Duration::from_secs(60);
 
@@ -59,8 +60,7 @@ pub(crate) struct Plan {
     pub(crate) lasts: Duration,
     /// The numbers of the faults that happen. `None`: all.
     pub(crate) only: Option<BTreeSet<usize>>,
-    /// See [`Settings::is_bank_only`].
-    pub(crate) is_bank_only: bool,
+    pub(crate) focus: Focus,
 }
 
 /// What happened in a run.
@@ -113,19 +113,19 @@ struct World {
 /// Runs a simulation to its end.
 pub(crate) fn run(plan: &Plan, observer: &Observer) -> Result<Outcome> {
     let seed = plan.seed;
-    let settings = if plan.is_bank_only {
-        Settings::draw_for_bank(seed)
-    } else {
-        Settings::draw(seed)
+    let settings = match plan.focus {
+        Focus::Everything => Settings::draw(seed),
+        Focus::Bank => Settings::draw_for_bank(seed),
+        Focus::Restores => Settings::draw_for_restores(seed),
     };
     observer.line(&format!("seed {seed}: {settings:?}"));
     let network = Network::new(Dice::new(seed, "network"));
     network.tap();
     let services = Services::default();
-    let (operations_min, faults_min) = if settings.is_bank_only {
-        (BANK_OPERATIONS_MIN, BANK_FAULTS_MIN)
-    } else {
-        (OPERATIONS_MIN, FAULTS_MIN)
+    let (operations_min, faults_min) = match settings.focus {
+        Focus::Everything => (OPERATIONS_MIN, FAULTS_MIN),
+        Focus::Bank => (BANK_OPERATIONS_MIN, NARROW_FAULTS_MIN),
+        Focus::Restores => (RESTORES_OPERATIONS_MIN, NARROW_FAULTS_MIN),
     };
     let nodes = (1..=settings.nodes)
         .map(|id| NodeHost::new(id, seed, settings.clone()).with(&services))
@@ -177,7 +177,7 @@ impl World {
 
         self.run_faults(plan)?;
         self.heal_all()?;
-        if self.settings.is_bank_only {
+        if self.settings.focus.is_narrow() {
             self.wait_for_disks()?;
         } else {
             self.recover(plan.seed)?;
@@ -202,7 +202,7 @@ impl World {
         } else {
             self.settings.nodes
         };
-        if self.settings.is_bank_only {
+        if self.settings.focus.is_narrow() {
             self.nodes.iter().for_each(|host| host.disk.make_steady());
         }
         self.progress.in_service.lock().extend(1..=founders);
@@ -267,10 +267,13 @@ impl World {
     /// Returns all faults between two moments, in the order of their times.
     fn plan_faults(&self, seed: u64, from: Duration, to: Duration) -> Vec<Fault> {
         let nodes = self.settings.nodes;
-        let is_bank_only = self.settings.is_bank_only;
+        let focus = self.settings.focus;
+        if focus == Focus::Restores {
+            return faults::plan_for_restores(seed, nodes, from, to);
+        }
 
         let mut planned = Vec::new();
-        if !is_bank_only {
+        if focus == Focus::Everything {
             let mut dice = Dice::new(seed, "faults");
             planned.extend(faults::plan(&mut dice, nodes, from, to));
             planned.extend(faults::plan_damage(seed, nodes, from, to));
@@ -278,7 +281,8 @@ impl World {
             planned.extend(faults::plan_starvation(seed, nodes, from, to));
             planned.extend(faults::plan_overload(seed, from, to));
         }
-        planned.extend(faults::plan_for_bank(seed, nodes, is_bank_only, from, to));
+        let is_bank_alone = focus == Focus::Bank;
+        planned.extend(faults::plan_for_bank(seed, nodes, is_bank_alone, from, to));
         planned.extend(services::plan(seed, &self.settings, from, to));
         planned.sort_by_key(|fault| fault.at);
         planned

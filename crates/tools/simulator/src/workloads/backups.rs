@@ -91,7 +91,7 @@ impl Backups {
             every_ms: rand::random_range(0..=1) * 25_000,
             keep,
         };
-        let pause_ms_max = if site.settings.is_bank_only {
+        let pause_ms_max = if site.settings.focus.is_narrow() {
             1000
         } else {
             4000
@@ -307,7 +307,8 @@ async fn begin_archive(client: &Client, interval_ms: u64, schedule: BackupSchedu
     Ok(())
 }
 
-async fn create(client: &Client) -> Result<()> {
+/// Begins a backup.
+pub(super) async fn create(client: &Client) -> Result<()> {
     let request = CreateBackupRequest {
         url: URL.to_owned(),
         full: rand::random_ratio(1, 4),

@@ -25,7 +25,7 @@ pub(super) struct ClosedBank {
 
 /// Opens the accounts. The task ends after the faults.
 pub(super) async fn start(client: &Client, site: &Site) -> Result<JoinHandle<Result<ClosedBank>>> {
-    let is_alone = site.settings.is_bank_only;
+    let is_alone = site.settings.focus.is_narrow();
     let (clients, pause_ms_max) = if is_alone {
         (rand::random_range(3..=6), 150)
     } else {

@@ -30,7 +30,7 @@ pub(super) struct KeyRingCopy {
 pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<KeyRingCopy> {
     let mut copy = None::<KeyRingCopy>;
     let mut changes = 0;
-    let (pause_ms_max, changes_one_in) = if site.settings.is_bank_only {
+    let (pause_ms_max, changes_one_in) = if site.settings.focus.is_narrow() {
         (1000, 3)
     } else {
         (4000, 10)

@@ -5,6 +5,7 @@
 //! | `ledger` | writes keys and SQL rows together, and remembers when | that a cluster has the state of a moment |
 //! | `bank` | moves money between shards | that transactions are atomic and strictly serializable, also in restores |
 //! | `backups` | makes backups, and asks what can be restored | that it can, in a new cluster (`spare`) |
+//! | `user_restores` | restores the customers of a bank with their partners, and undoes that | that the total is right, and each customer has a state that existed |
 //! | `key_ring` | copies the key ring, rotates keys, erases users | that only these destroy the copy's key |
 //! | `roles` | grants and revokes | that an acknowledged change is in force |
 //! | `watchers` | watches counters | that each change arrives once, in order |
@@ -34,6 +35,7 @@ mod post;
 mod redis;
 mod roles;
 mod spare;
+pub(crate) mod user_restores;
 mod watchers;
 
 use std::sync::Arc;
@@ -49,7 +51,7 @@ use self::bank::ClosedBank;
 use self::contention::Contenders;
 use self::key_ring::KeyRingCopy;
 use self::ledger::Ledger;
-use crate::host::{Controls, Settings};
+use crate::host::{Controls, Focus, Settings};
 use crate::network::Network;
 use crate::progress::Progress;
 use crate::services::Services;
@@ -106,13 +108,13 @@ impl Workloads {
         }
         let bank = bank::start(client, site).await?;
         // Beside the bank alone, the ledger only provides users to erase.
-        if !site.settings.is_bank_only || site.settings.encrypts {
+        if site.settings.focus == Focus::Everything || site.settings.encrypts {
             for _ in 0..2 {
                 let writer = ledger.clone().run(client.clone(), site.clone());
                 others.push(spawn_local(writer));
             }
         }
-        if !site.settings.is_bank_only {
+        if site.settings.focus == Focus::Everything {
             others.push(spawn_local(watchers::run(client.clone(), site.clone())));
             others.push(spawn_local(live::start(client, site).await?));
             others.push(spawn_local(connections::start(client, site).await?));

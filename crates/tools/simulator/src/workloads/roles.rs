@@ -115,7 +115,7 @@ pub(super) async fn enforce(client: &Client) -> Result<String> {
 /// Grants and revokes access repeatedly, and checks that both take effect at once. Each round has a
 /// new account, so that a request which arrives late cannot undo a later one.
 pub(super) async fn run(client: Client, config: ClientConfig, site: Site) -> Result<()> {
-    let pause_ms_max = if site.settings.is_bank_only {
+    let pause_ms_max = if site.settings.focus.is_narrow() {
         3000
     } else {
         12_000

@@ -141,7 +141,7 @@ impl World {
     }
 
     /// Begins a fault, and plans its end. Returns whether it changes anything.
-    pub(super) fn inflict(&mut self, Fault { kind, lasts, .. }: Fault) -> bool {
+    pub(super) fn inflict(&mut self, Fault { at, kind, lasts }: Fault) -> bool {
         match kind {
             FaultKind::Service(fault) => self.services.inflict(fault, lasts),
             FaultKind::Ambush(ambush) => {
@@ -244,6 +244,13 @@ impl World {
                 self.wrong_clocks
                     .insert(node, time::now() + lasts + CLOCK_SETTLE);
                 self.do_later(lasts, Later::End(Condition::WrongClock(node)));
+                true
+            }
+            FaultKind::JumpOfAllClocks { ahead_ms } => {
+                for node in 1..=self.nodes.len() {
+                    let kind = FaultKind::WrongClock { node, ahead_ms };
+                    self.inflict(Fault { at, kind, lasts });
+                }
                 true
             }
             FaultKind::FailedSync { node } => {

@@ -36,7 +36,7 @@ const HELD_ONCE_IN: u64 = 6;
 impl World {
     /// Whether to hold the faults after the one with this number.
     pub(super) fn holds_faults_after(&self, seed: u64, number: usize, kind: &FaultKind) -> bool {
-        if self.settings.is_bank_only {
+        if self.settings.focus.is_narrow() {
             return false;
         }
         let is_kill = matches!(kind, FaultKind::Kill { .. });

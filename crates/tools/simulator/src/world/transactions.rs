@@ -8,7 +8,7 @@ use cirrus_kv::ShardHead;
 use tokio::time::Instant;
 
 use super::{PATIENCE, World};
-use crate::host::Started;
+use crate::host::{Focus, Started};
 use crate::interference::Action;
 use crate::time;
 use crate::wiretap::Overheard;
@@ -63,7 +63,7 @@ impl World {
     /// Waits until no shard has a lock or a commit record. The faults must have ended, and the
     /// clients must begin no further requests.
     pub(super) fn wait_unlocked(&mut self) -> Result<()> {
-        let bound = if self.settings.is_bank_only {
+        let bound = if self.settings.focus == Focus::Bank {
             UNLOCKED_WITHIN
         } else {
             PATIENCE
