@@ -82,7 +82,7 @@ const SCHEMAS: Page = Page {
     nodes: 1,
     shards: 8,
     untyped: &[],
-    varying: &[],
+    varying: &["cirrus backup create"],
 };
 const HTTP: Page = Page {
     name: "docs/http.md",

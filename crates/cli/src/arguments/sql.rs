@@ -150,6 +150,16 @@ pub(crate) enum SchemaCommand {
         #[arg(long, value_name = "FILE")]
         undo: Option<PathBuf>,
     },
+    /// Return the databases that have run a withdrawn version to just before they did. This also
+    /// undoes their later changes.
+    Restore {
+        dbname: String,
+        #[arg(id = "number", value_name = "VERSION")]
+        version: u64,
+        /// Only show what would change.
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Print a dbname's DDL and migrations.
     Show { dbname: String },
     /// List the dbnames that have a schema.

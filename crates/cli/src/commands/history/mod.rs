@@ -5,6 +5,7 @@ mod search;
 mod timers;
 pub(crate) mod users;
 pub(super) mod watch;
+pub(super) mod withdrawn_databases;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -122,7 +123,7 @@ fn print_rows(mut rows: Vec<Vec<String>>) -> io::Result<()> {
 
 /// Calls `found` for each change from `since_ms` until now. If the history begins after `since_ms`,
 /// returns the time from which it is complete. Otherwise, returns 0.
-pub(crate) async fn read_since(
+async fn read_since(
     client: &Client,
     request: FollowRequest,
     since_ms: u64,

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use super::{databases, input, rollouts, withdrawals};
 use crate::arguments::{Format, Global, RolloutArguments, SchemaCommand, SetSchemaArguments};
+use crate::commands::history::withdrawn_databases;
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, cell, time};
 use crate::schema_directory::{migration_file, migrations_folder, text};
@@ -33,6 +34,11 @@ pub(super) async fn run(global: &Global, command: SchemaCommand) -> Outcome {
             version,
             undo,
         } => withdrawals::withdraw(global, dbname, version, undo).await,
+        SchemaCommand::Restore {
+            dbname,
+            version,
+            dry_run,
+        } => withdrawn_databases::restore(global, &dbname, version, dry_run).await,
         SchemaCommand::Show { dbname } => show(global, dbname).await,
         SchemaCommand::List => list(global).await,
         SchemaCommand::Import { file } => import(global, &file).await,

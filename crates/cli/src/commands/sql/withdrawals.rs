@@ -65,10 +65,9 @@ pub(super) fn print_withdrawn(dbname: &str, versions: &[u64]) -> io::Result<()> 
     for version in versions {
         output::line(format!("{dbname} version {version} is withdrawn"))?;
     }
-    output::explain(format!(
+    output::line(format!(
         "`cirrus sql schema status {dbname}` names the databases that have run it"
-    ));
-    Ok(())
+    ))
 }
 
 /// Names the databases that have a withdrawn version, and says what becomes of them.
