@@ -3,6 +3,8 @@
 use cirrus_proto::internal::v1::{StoredDatabase, StoredSchemaFailure};
 use cirrus_proto::{Failure, Reason};
 
+use crate::sqlite::authorizer::REFUSED_IN_QUERY;
+
 /// Maximum length of the stored message, in characters.
 const MESSAGE_CHARACTERS: usize = 300;
 /// A failure may have had a passing cause, such as a busy disk, so the upgrade is tried again after
@@ -79,7 +81,9 @@ pub(crate) fn recent(entry: &StoredDatabase, version: u64, now_ms: u64) -> Optio
 pub fn blame_upgrade(upgrade: Failure, statement: Failure) -> Failure {
     let lacks_object =
         statement.reason == Reason::SqlInvalid && !statement.message.contains("syntax error");
-    if statement.reason == Reason::SqlReadOnly || lacks_object {
+    let writes =
+        statement.reason == Reason::SqlReadOnly || statement.message.ends_with(REFUSED_IN_QUERY);
+    if writes || lacks_object {
         upgrade
     } else {
         statement

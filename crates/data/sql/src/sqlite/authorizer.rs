@@ -104,6 +104,9 @@ const MODULES: &[&str] = &[
 /// Functions that load code, or that use a memory address.
 pub(crate) const REFUSED_FUNCTIONS: &[&str] = &["load_extension", "fts3_tokenizer"];
 
+/// How the refusal of a pragma that writes ends, in a request that may not.
+pub(crate) const REFUSED_IN_QUERY: &str = "is refused in a query, which only reads";
+
 /// The source of the statements that are being compiled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
@@ -364,8 +367,7 @@ impl Authorizer {
         if WRITING_PRAGMAS.contains(&name) {
             let writes = has_argument || name == "optimize";
             let is_query = matches!(mode, Mode::Client { read_only: true });
-            return (writes && is_query)
-                .then(|| format!("PRAGMA {name} is refused in a query, which only reads"));
+            return (writes && is_query).then(|| format!("PRAGMA {name} {REFUSED_IN_QUERY}"));
         }
 
         if name == "foreign_keys" {

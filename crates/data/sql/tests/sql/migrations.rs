@@ -443,3 +443,16 @@ fn initial_rows_meet_the_same_triggers_in_old_and_new_databases() {
         [7, 7]
     );
 }
+
+#[test]
+fn a_pragma_that_writes_reports_the_failed_upgrade_like_any_other_write() {
+    let mut chain = Chain::new("", "CREATE TABLE t (a)");
+    chain.run("ada", "INSERT INTO t VALUES (1), (1)").unwrap();
+    chain.put("", "CREATE UNIQUE INDEX i ON t (a)").unwrap();
+    let upgrade = chain.run("ada", "SELECT 1").unwrap_err();
+
+    // After a failed upgrade, a request runs as a query on the old version.
+    let refusal = chain.shard.query(&id("ada"), "PRAGMA user_version = 1");
+    let reported = cirrus_sql::blame_upgrade(upgrade, refusal.unwrap_err());
+    assert_eq!(reported.reason, Reason::SchemaUpgradeFailed);
+}
