@@ -1,6 +1,5 @@
 //! `cirrus recover`: makes a cluster go on after it has lost a majority for good.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,6 +26,8 @@ enum Mode {
     Recovery,
 }
 
+/// Recovers the cluster, or previews that. The exit status is 1 if the recovery is complete, but
+/// may have harmed users whom it does not name.
 pub(super) async fn run(
     global: &Global,
     lost_node_ids: Vec<u64>,
@@ -52,10 +53,18 @@ pub(super) async fn run(
         Format::Json => output::json(&object(&answer, mode))?,
         Format::Table => print(&answer, mode)?,
     }
-    Ok(ExitCode::SUCCESS)
+    let is_complete = answer.torn.as_ref().is_none_or(names_all_users);
+    Ok(exit_code_of_list(is_complete))
 }
 
-/// Lists the torn transactions again. The exit status is 1 if there may be others.
+/// Whether the list surely has every harmed user. A lost commit takes the names of its
+/// transaction's users with it.
+fn names_all_users(torn: &TornTransactions) -> bool {
+    let has_lost_commit = torn.transactions.iter().any(|one| one.is_commit_lost);
+    torn.problem.is_empty() && !has_lost_commit
+}
+
+/// Lists the torn transactions again. The exit status is 1 if there may be other users.
 pub(super) async fn list_torn(global: &Global, lost_since_ms: u64) -> Outcome {
     let client = connect(global).await?;
     let first_page = ListTornTransactions {
@@ -69,7 +78,7 @@ pub(super) async fn list_torn(global: &Global, lost_since_ms: u64) -> Outcome {
         Format::Json => output::json(&json!({ "torn": torn_object(&torn) }))?,
         Format::Table => output::line(torn_lines(&torn).join("\n"))?,
     }
-    Ok(exit_code_of_list(torn.problem.is_empty()))
+    Ok(exit_code_of_list(names_all_users(&torn)))
 }
 
 async fn connect(global: &Global) -> Result<Client, CommandError> {
