@@ -268,8 +268,8 @@ pub(crate) enum Command {
     Scan(ScanArgs),
     /// Print the changes of keys as they happen, until you press Ctrl-C.
     Watch(WatchArgs),
-    /// Print all keys, databases, libraries, schemas and schedules as JSON lines, which
-    /// `cirrus import json` reads.
+    /// Print all keys, databases, libraries, schemas, timers, messages and schedules as JSON lines,
+    /// which `cirrus import json` reads.
     Export,
     /// Import data from Tokyo Tyrant, LightCloud, SPHiveDB, SQLite files, text, or another cluster.
     #[command(subcommand)]

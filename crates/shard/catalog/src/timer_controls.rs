@@ -13,6 +13,7 @@ use cirrus_kv::Transaction;
 use cirrus_kv::timers::{Holds, NAME_BYTES_MAX};
 use cirrus_proto::internal::v1::control_timers::Change;
 use cirrus_proto::internal::v1::{ControlTimers, StoredTimerJob, Table, TimersControlled, reply};
+use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
     ChangeMatchingTimersRequest, PauseTimersRequest, TimerAction, TimerPause, TimerState,
@@ -208,6 +209,12 @@ fn check_procedure(procedure: &str) -> Result<(), Failure> {
     check_size("procedure", procedure.len(), PROCEDURE_BYTES_MAX)?;
     if procedure.contains('@') {
         let problem = "must name no version, since a handler runs the active one";
+        return Err(Failure::invalid_field("procedure", problem));
+    }
+
+    // A name such as "orders." would select nothing, although it looks like a whole library.
+    if procedure.contains('.') && ProcedureName::parse(procedure).is_err() {
+        let problem = format!("must be \"library\" or \"library.function\", not {procedure:?}");
         return Err(Failure::invalid_field("procedure", problem));
     }
     Ok(())
@@ -421,6 +428,17 @@ mod tests {
         for users in mistakes {
             let failure = apply(&mut catalog, pause_of("p", users, 0)).unwrap_err();
             assert_eq!(failure.reason, Reason::InvalidField, "{users:?}");
+        }
+    }
+
+    #[test]
+    fn a_condition_names_a_library_or_one_of_its_functions() {
+        for procedure in ["", "orders", "orders.remind"] {
+            check_procedure(procedure).unwrap();
+        }
+        for procedure in ["orders.", ".remind", "orders@2.remind"] {
+            let failure = check_procedure(procedure).unwrap_err();
+            assert_eq!(failure.reason, Reason::InvalidField, "{procedure}");
         }
     }
 

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use cirrus_client::Client;
-use cirrus_client::v1::{PauseTimersRequest, TimerPause};
+use cirrus_client::v1::{Library, PauseTimersRequest, TimerPause};
 use serde_json::{Value, json};
 
 use crate::arguments::{Format, Global, TimerArguments};
@@ -25,7 +25,7 @@ pub(super) async fn pause(global: &Global, arguments: TimerArguments) -> Outcome
     let client = global.client().await?;
     check_name_is_free(&client, &pause).await?;
     if !pause.procedure.is_empty() {
-        warn_if_library_is_unknown(&client, &pause.procedure).await?;
+        warn_if_unknown(&client, &pause.procedure).await?;
     }
 
     let name = pause.name.clone();
@@ -149,18 +149,35 @@ async fn check_name_is_free(client: &Client, pause: &TimerPause) -> Result<(), C
     }
 }
 
-/// A library may be paused before it is uploaded, or after it was deleted. But its name may also be
-/// misspelt, and the real one would then go on.
-async fn warn_if_library_is_unknown(client: &Client, procedure: &str) -> Result<(), CommandError> {
-    let name = procedure.split('.').next().unwrap_or_default();
+/// A procedure may be paused before it is uploaded, or after it was deleted. But its name may also
+/// be misspelt, and the real one would then go on.
+async fn warn_if_unknown(client: &Client, procedure: &str) -> Result<(), CommandError> {
     let libraries = client.admin().list_libraries().await?;
-    if !libraries.iter().any(|library| library.name == name) {
+    if let Some(missing) = missing_part(&libraries, procedure) {
         output::explain(format!(
-            "the cluster has no library {}, so check that name",
-            on_one_line(name)
+            "the cluster has no {}, so check that name",
+            on_one_line(&missing)
         ));
     }
     Ok(())
+}
+
+/// Describes the library or the function that `procedure` names, if it does not exist.
+fn missing_part(libraries: &[Library], procedure: &str) -> Option<String> {
+    let (name, function) = procedure.split_once('.').unwrap_or((procedure, ""));
+    let Some(library) = libraries.iter().find(|library| library.name == name) else {
+        return Some(format!("library {name}"));
+    };
+
+    let is_callable = library.functions.iter().any(|other| other == function);
+    let is_declared = library
+        .declarations
+        .iter()
+        .any(|other| other.name == function);
+    if function.is_empty() || is_callable || is_declared {
+        return None;
+    }
+    Some(format!("function {procedure}"))
 }
 
 fn print_outcome(format: Format, verb: &str, name: &str) -> Outcome {
@@ -200,4 +217,27 @@ fn object(pause: &TimerPause) -> Value {
         "created_at_ms": pause.created_at_ms,
         "expires_at_ms": if_set(pause.expires_at_ms),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_misspelt_library_or_function_is_noticed() {
+        let libraries = [Library {
+            name: "orders".to_owned(),
+            functions: vec!["remind".to_owned()],
+            ..Library::default()
+        }];
+        let cases = [
+            ("orders", None),
+            ("orders.remind", None),
+            ("order.remind", Some("library order")),
+            ("orders.remnid", Some("function orders.remnid")),
+        ];
+        for (procedure, expected) in cases {
+            assert_eq!(missing_part(&libraries, procedure).as_deref(), expected);
+        }
+    }
 }
