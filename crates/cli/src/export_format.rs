@@ -55,6 +55,9 @@ pub(crate) enum Line {
         source: Text,
         uploaded_by: String,
         pins: Vec<Pin>,
+        /// Whether double quotes only stand for names. The exports of version 0.2 lack this.
+        #[serde(default)]
+        strict_quotes: bool,
     },
     Library {
         name: String,

@@ -144,3 +144,39 @@ async fn except_in_sphivedbs_protocol() -> TestResult {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn but_an_imported_library_keeps_the_rule_of_its_export() -> TestResult {
+    let cluster = TestCluster::start(ClusterOptions::default()).await?;
+    let cirrus = cluster.command_line();
+    let source = r#"function f() return sql.query('tasks', 'SELECT "text" AS v')[1].v end"#;
+    let client = cluster.client(true).await?;
+    client
+        .admin()
+        .upload_library("original", source.to_owned())
+        .await?;
+    let export = cirrus.run(&["export"]).await?;
+    assert_eq!(export.code, 0, "{export:?}");
+
+    // The exports of version 0.2 lack the field.
+    let current = export.output.replace("original", "current");
+    let old = export.output.replace("original", "old");
+    let old = old.replace(r#","strict_quotes":true"#, "");
+    let file = cluster.directory()?.join("export.jsonl");
+    let file = file.to_str().context("a path that is text")?;
+    for lines in [current, old] {
+        std::fs::write(file, lines)?;
+        let import = cirrus.run(&["import", "json", file]).await?;
+        assert_eq!(import.code, 0, "{import:?}");
+    }
+
+    let result = cirrus
+        .succeeds(&["proc", "call", "old.f", "--key", "ada"])
+        .await?;
+    assert_eq!(result.trim(), "text");
+    let error = cirrus
+        .fails(&["proc", "call", "current.f", "--key", "ada"])
+        .await?;
+    assert!(error.contains("no such column"), "{error}");
+    Ok(())
+}

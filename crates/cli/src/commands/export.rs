@@ -303,6 +303,7 @@ async fn version_line(client: &Client, library: Library) -> Result<Line, Command
         source: Text(answer.source),
         uploaded_by: library.uploaded_by,
         pins,
+        strict_quotes: library.strict_quotes,
     })
 }
 

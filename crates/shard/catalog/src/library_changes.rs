@@ -176,7 +176,7 @@ fn header_of(
         uploaded_by: request.uploaded_by.clone(),
         requires,
         declarations: inspected.declarations,
-        strict_quotes: true,
+        strict_quotes: !request.double_quoted_strings,
     }
 }
 

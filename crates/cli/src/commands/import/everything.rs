@@ -343,6 +343,7 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
             source: Text(source),
             uploaded_by,
             pins,
+            strict_quotes,
         } => {
             let request = UploadLibraryRequest {
                 name,
@@ -352,6 +353,7 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
                 uploaded_by,
                 pins: pins.into_iter().map(library_pin).collect(),
                 version,
+                double_quoted_strings: !strict_quotes,
                 request_id: None,
             };
             upload_version(client, request).await

@@ -124,8 +124,17 @@ impl<'s> AlterColumn<'s> {
         }
         let mut body = table_body(&stored_table.sql).ok_or_else(no_such_table)?;
 
-        let columns = introspection::columns(session, &stored_table.name)?;
+        check_no_temporary_objects(session, &stored_table.name)?;
+
+        let mut columns = introspection::columns(session, &stored_table.name)?;
         self.replace_definition(&columns, &mut body.definitions)?;
+
+        // A column that stops being generated keeps its values, so they must be copied.
+        for column in &mut columns {
+            if column.name.eq_ignore_ascii_case(&self.column) && !is_generated(self.definition) {
+                column.is_hidden = false;
+            }
+        }
 
         let table = quoted(&stored_table.name);
         let definitions = body.definitions.join(",");
@@ -220,6 +229,33 @@ fn objects_of_table(session: &Session<'_>, table: &str) -> Result<Vec<StoredObje
             sql: row.get(1)?,
         })
     })
+}
+
+/// Refuses a table whose rebuild temporary objects would disturb. A temporary trigger would be
+/// dropped with it, and a temporary table of the same name would get its indexes and triggers.
+fn check_no_temporary_objects(session: &Session<'_>, table: &str) -> Result<(), Failure> {
+    let sql = "SELECT name FROM sqlite_temp_schema WHERE tbl_name = ?1 COLLATE NOCASE";
+    let names: Vec<String> = session.rows(sql, [table], |row| row.get(0))?;
+    match names.first() {
+        Some(name) => Err(invalid(format!(
+            "ALTER COLUMN rebuilds the table {table}: first drop the temporary object {name}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Whether a column's definition has `AS (expression)`. An AS within parentheses is that of a CAST.
+fn is_generated(definition: &str) -> bool {
+    let mut depth = 0_usize;
+    for word in tokens(definition) {
+        match word {
+            Token::Symbol(b'(') => depth += 1,
+            Token::Symbol(b')') => depth = depth.saturating_sub(1),
+            _ if depth == 0 && word.is("as") => return true,
+            _ => {}
+        }
+    }
+    false
 }
 
 /// Returns the largest rowid that a table with AUTOINCREMENT has ever had. `None` for any other

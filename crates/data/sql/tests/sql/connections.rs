@@ -161,6 +161,28 @@ proptest! {
 }
 
 #[test]
+fn a_column_that_stops_being_generated_keeps_its_values() {
+    let mut stream = Stream::new("CREATE TABLE t (a, b AS (a * 2)); INSERT INTO t VALUES (2)");
+    stream.rows("ALTER TABLE t ALTER COLUMN b TO b AS (a * 3) STORED");
+    stream.rows("ALTER TABLE t ALTER COLUMN b TO b CHECK (CAST(b AS INTEGER) > 0)");
+    assert_eq!(stream.rows("SELECT b FROM t"), [[Cell::Integer(6)]]);
+}
+
+#[test]
+fn alter_column_refuses_a_table_whose_rebuild_temporary_objects_would_disturb() {
+    let stream = Stream::new("CREATE TABLE t (a, b); CREATE UNIQUE INDEX i ON t (a)");
+    let alteration = "ALTER TABLE main.t ALTER COLUMN b TO b TEXT";
+    for temporary in [
+        "CREATE TEMP TABLE T (a, b)",
+        "CREATE TEMP TRIGGER noted AFTER INSERT ON t BEGIN SELECT 1; END",
+    ] {
+        let script = ["BEGIN", temporary, alteration];
+        let failure = stream.shard.on_one_copy(&book(), &script).unwrap_err();
+        assert!(failure.message.contains("first drop"), "{failure}");
+    }
+}
+
+#[test]
 fn alter_column_reads_names_as_sqlite_does() {
     let mut stream = Stream::new(r#"CREATE TABLE [a"b] ([c`d] NOT NULL)"#);
     stream.rows(r#"ALTER TABLE main."a""b" ALTER COLUMN `c``d` TO "c`d" TEXT"#);
@@ -234,6 +256,7 @@ fn a_value_may_be_as_large_as_a_result_but_no_stored_row_may() {
         format!("INSERT INTO t VALUES (zeroblob({}))", AMPLE.value_bytes),
         format!("INSERT INTO k VALUES ({large})"),
         format!("CREATE TABLE copy AS SELECT {large}"),
+        format!("CREATE TEMP TABLE staged AS SELECT {large}"),
         format!("SELECT length(zeroblob({}))", AMPLE.reply_bytes + 1),
     ] {
         let failure = stream.run(&sql).unwrap_err();

@@ -97,6 +97,19 @@ impl Shard {
         Ok(result)
     }
 
+    /// Runs statements on one private copy, which keeps temporary objects, and stores nothing.
+    pub(crate) fn on_one_copy(&self, id: &DatabaseId, statements: &[&str]) -> Result<(), Failure> {
+        let snapshot = Arc::new(self.memory.view.clone());
+        let mut copy = PrivateCopy::open(snapshot, id.clone(), *self.databases.limits(), 0)?;
+        copy.resume(&SqlConnection::default(), None, None)?;
+
+        let read_only = false;
+        for sql in statements {
+            copy.run(&Statement::new(*sql), read_only, &AtomicBool::new(false))?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn stored_keys(&self) -> usize {
         self.memory.view.count(Table::Objects)
     }

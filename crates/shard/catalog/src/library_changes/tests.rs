@@ -47,6 +47,7 @@ impl Catalog {
             request_id: None,
             pins: pins.collect(),
             version: 0,
+            double_quoted_strings: false,
         };
         match self
             .memory
