@@ -111,6 +111,45 @@ async fn exactly_the_databases_that_have_run_it_are_restored() -> TestResult {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn undoing_the_restore_of_a_database_keeps_the_users_other_changes() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 1).await?;
+    let cirrus = cluster.command_line();
+    cluster.begin_archive().await?;
+    client.admin().put_schema(schema(&[TABLE])).await?;
+    client.database("ada", "notes").execute(INSERT, ()).await?;
+
+    let mistaken = schema(&[TABLE, "UPDATE t SET note = 0"]);
+    client.admin().put_schema(mistaken).await?;
+    client.database("ada", "notes").execute(INSERT, ()).await?;
+    client.database("ada", "notes").execute(INSERT, ()).await?;
+    let withdraw = ["sql", "schema", "withdraw", "notes", "2"];
+    cirrus.succeeds(&withdraw).await?;
+    let restore = ["sql", "schema", "restore", "notes", "2"];
+    let restored = cirrus.succeeds(&restore).await?;
+    assert_eq!(number(&client, "ada", "notes", NOTES).await?, 7);
+
+    cirrus.succeeds(&["put", "{ada}.mail", "later"]).await?;
+    client.database("ada", "other").execute(TABLE, ()).await?;
+    client.database("ada", "other").execute(INSERT, ()).await?;
+
+    // The last line ends with the restore's id.
+    let restore_id = restored.split_whitespace().last().unwrap_or_default();
+    let undo = ["restore-user", "--undo", restore_id];
+    cirrus.succeeds(&undo).await?;
+    assert_eq!(number(&client, "ada", "notes", NOTES).await?, 14);
+    assert_eq!(number(&client, "ada", "other", NOTES).await?, 7);
+    let mail = cirrus.succeeds(&["get", "{ada}.mail"]).await?;
+    assert_eq!(mail.trim(), "later");
+
+    // A repetition finds the restore undone, and so keeps what has been written since.
+    client.database("ada", "notes").execute(INSERT, ()).await?;
+    let repeated = cirrus.run(&undo).await?;
+    assert!(repeated.errors.contains("restored already"), "{repeated:?}");
+    assert_eq!(number(&client, "ada", "notes", NOTES).await?, 21);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_from_before_the_withdrawal_does_not_store_it() -> TestResult {
     let (cluster, client) = TestCluster::with_shape(1, 1).await?;
     client.admin().put_schema(schema(&[TABLE])).await?;

@@ -318,7 +318,8 @@ fn describe_change(
         routing_key: record.routing_key.clone(),
         keys,
         databases,
-        restored_to: record.restored_to,
+        // If only one database has returned, the user has not.
+        restored_to: record.restored_to.filter(|_| record.dbname.is_empty()),
         transaction_id: record.transaction_id,
     }
 }

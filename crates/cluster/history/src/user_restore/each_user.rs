@@ -168,10 +168,14 @@ impl Job<'_> {
             return service.describe_restore(desired, present).await;
         }
 
+        // The moment of a single database tells a search that its restore has been undone. Before
+        // restores have ids, a leader may be of version 0.2, and take it for the whole user's.
+        let has_id = self.restore_id != 0;
+        let records_moment = returns_to_own_past(user) || (user.only_database.is_some() && has_id);
         let command = RestoreUser {
             user: desired.user.clone(),
             erasures,
-            moment: user.moment.filter(|_| returns_to_own_past(user)),
+            moment: user.moment.filter(|_| records_moment),
             restore_id: self.restore_id,
             only_database: user.only_database.clone(),
             ..RestoreUser::default()

@@ -147,6 +147,12 @@ impl UserRestore {
             }
 
             let found = self.search(search).await?;
+            let has_single_databases = found.users.iter().any(|user| user.only_database.is_some());
+            if request.with_partners && has_single_databases {
+                let problem = "cannot be used to undo the restore of single databases";
+                return Err(Failure::invalid_field("with_partners", problem));
+            }
+
             let response = RestoreUsersResponse {
                 found: Some(found.result),
                 ..RestoreUsersResponse::default()

@@ -357,7 +357,9 @@ impl Window {
         }
 
         // A copy, or the return of one database, is an ordinary write to one user.
-        if let Some(moment) = record.restored_to {
+        if let Some(moment) = record.restored_to
+            && record.dbname.is_empty()
+        {
             for user in users {
                 let restored_to = self.locate(&user, moment);
                 let position = Position::of(command);

@@ -12,7 +12,7 @@ use cirrus_proto::internal::v1::{CommandRecord, LogCursor};
 use cirrus_proto::v1::change_search::MadeBy;
 use cirrus_proto::v1::{
     ChangeAddress, ChangeSearch, GetLibraryRequest, Moment, RequestId, SearchResult, SlotRange,
-    UserToRestore,
+    SqlDatabase, UserToRestore,
 };
 use cirrus_proto::{Failure, Reason, time_with_ms};
 use cirrus_routing::REQUEST_TIMEOUT;
@@ -70,6 +70,9 @@ impl Author {
 pub(super) struct Damage {
     /// The changes that have altered what [`Damage::begins_after`] returns, in their order.
     turns: Vec<Turn>,
+    /// Set if the change to be undone is the restore of this one database. The user's other data is
+    /// then not damaged, and must keep its changes.
+    only_database: Option<SqlDatabase>,
 }
 
 /// A change after which a user's damage begins at another moment, or is gone.
@@ -119,7 +122,14 @@ impl Damage {
         if self.begins_after().is_none() {
             let moment = Moment::exactly_before(command.address, command.at_ms);
             self.add_turn(command, Some(moment));
+            self.only_database = restored_database(command.record);
         }
+    }
+
+    /// Whether a restore has replaced all the data that is damaged.
+    fn is_covered_by(&self, restore: &CommandRecord) -> bool {
+        let database = restored_database(restore);
+        database.is_none() || database == self.only_database
     }
 
     /// Adds a restore. The data is as damaged as it was at the restored moment, and not at all if
@@ -157,6 +167,18 @@ impl Damage {
     }
 }
 
+/// Returns the database of a command that has restored only this one.
+fn restored_database(record: &CommandRecord) -> Option<SqlDatabase> {
+    if !is_published_restore(record) || record.dbname.is_empty() {
+        return None;
+    }
+    Some(SqlDatabase {
+        dbfile: record.dbfile,
+        user: Bytes::copy_from_slice(&record.routing_key),
+        dbname: record.dbname.clone(),
+    })
+}
+
 /// Collects the damage of each user from the log.
 struct Survey {
     author: Author,
@@ -178,8 +200,8 @@ impl Survey {
             }
         } else if self.heeds_restores()
             && is_published_restore(record)
-            && record.dbname.is_empty()
             && let Some(damage) = self.damages.get_mut(&record.routing_key)
+            && damage.is_covered_by(record)
         {
             match self.author {
                 Author::Restore(_) => damage.add_later_restore(command),
@@ -209,7 +231,8 @@ pub(super) struct Found {
     /// For the client.
     pub(super) result: SearchResult,
     pub(super) users: Vec<UserToRestore>,
-    /// Those of all users with valid names, including the ones who are left out.
+    /// Those of all users with valid names, including the ones who are left out. The damage of a
+    /// single database is not among them.
     pub(super) damages: BTreeMap<Bytes, Damage>,
 }
 
@@ -338,6 +361,7 @@ impl UserRestore {
             let user = UserToRestore {
                 user: name.clone(),
                 moment: damage.begins_after(),
+                only_database: damage.only_database.clone(),
                 ..UserToRestore::default()
             };
 
@@ -359,7 +383,11 @@ impl UserRestore {
                     result.restored_users.push(name.clone());
                 }
             }
-            found.damages.insert(name, damage);
+
+            // The return of one database is an ordinary write, for which no partners are sought.
+            if damage.only_database.is_none() {
+                found.damages.insert(name, damage);
+            }
         }
         found
     }
@@ -382,6 +410,8 @@ impl Found {
                 "must not be the name of the user who is copied",
             )),
             [user] => {
+                // A copy always has all of a user's data.
+                user.only_database = None;
                 user.as_user = name.clone();
                 Ok(())
             }
