@@ -16,8 +16,11 @@ use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::session::Session;
 use crate::text::ddl::{column_definitions, is_ordinary_table, normalized, quoted};
 
-/// An undo runs like a migration with this number, which is newer than all others.
-const UNDO_NUMBER: u64 = u64::MAX;
+/// Returns the number of the migration as which a withdrawn version's undo runs. It is above those
+/// of real migrations, and differs between versions, since random values depend on it.
+fn undo_number(withdrawn_version: u64) -> u64 {
+    u64::MAX - withdrawn_version
+}
 
 /// Returns the number of the last migration; 0 if there is none.
 pub(super) fn last_migration(schema: &StoredSchema) -> u64 {
@@ -120,7 +123,7 @@ impl<'u, 's> Upgrade<'u, 's> {
             }
             Some(WayBack::Undo(sql)) => {
                 self.run_migration(&SqlMigration {
-                    number: UNDO_NUMBER,
+                    number: undo_number(version),
                     name: format!("to undo version {version}"),
                     sql: sql.clone(),
                     ..Default::default()

@@ -63,6 +63,24 @@ fn an_undo_must_give_the_earlier_tables_with_their_order_of_columns() {
 }
 
 #[test]
+fn the_undos_of_two_versions_draw_different_random_values() {
+    let mut dbname = Versioned::new();
+    dbname.store("", &[TABLE]).unwrap();
+    for mistake in ["UPDATE t SET z = 1", "UPDATE t SET z = 2"] {
+        let version = dbname.store("", &[TABLE, mistake]).unwrap();
+        dbname
+            .execute("ada", "INSERT INTO t (z) VALUES (0)")
+            .unwrap();
+
+        dbname.withdraw(version).unwrap();
+        let undo = "INSERT INTO t (a) VALUES (randomblob(16))";
+        dbname.store_undo(version, undo).unwrap();
+        dbname.execute("ada", "SELECT 1").unwrap();
+    }
+    assert_eq!(dbname.number("ada", "SELECT count(DISTINCT a) FROM t"), 2);
+}
+
+#[test]
 fn a_migration_that_is_stored_again_does_not_run_twice() {
     let increment = "UPDATE t SET a = a + 1";
     let mut dbname = with_second_migration(increment);
