@@ -5,7 +5,7 @@ use cirrus_proto::v1::{SqlMigration, SqlMigrationFormat as Format};
 use cirrus_proto::{Failure, Reason};
 
 use super::alteration::{self, without_foreign_keys};
-use super::misreading::{self, MisreadingCheck};
+use super::misreading::{self, EarlierPragmas, MisreadingCheck};
 use crate::sqlite::authorizer::{CONNECTION_PRAGMAS, Mode};
 use crate::sqlite::connection::set_last_insert_rowid;
 use crate::sqlite::quotes::DoubleQuotes;
@@ -22,10 +22,11 @@ pub(super) fn run(
     session: &Session<'_>,
     migration: &SqlMigration,
     schema_has_foreign_keys: bool,
+    earlier_pragmas: &EarlierPragmas,
 ) -> Result<(), Failure> {
     session.enforce_foreign_keys(begins_with_foreign_keys(migration, schema_has_foreign_keys))?;
 
-    let work = || run_in_its_transaction(session, migration);
+    let work = || run_in_its_transaction(session, migration, earlier_pragmas);
     let outcome = if may_have_double_quoted_strings(migration) {
         session.with_double_quotes(DoubleQuotes::NamesOrStrings, work)
     } else {
@@ -67,22 +68,31 @@ fn may_have_double_quoted_strings(migration: &SqlMigration) -> bool {
     tool_allows_them && migration.sql.contains('"')
 }
 
-fn run_in_its_transaction(session: &Session<'_>, migration: &SqlMigration) -> Result<(), Failure> {
+fn run_in_its_transaction(
+    session: &Session<'_>,
+    migration: &SqlMigration,
+    earlier_pragmas: &EarlierPragmas,
+) -> Result<(), Failure> {
+    let check = MisreadingCheck::new(session, migration, earlier_pragmas);
+
     // The first step of a schema with DDL is tried in a transaction, which then serves for this.
     if migration.in_transaction && session.connection().is_autocommit() {
-        session.transaction(|| run_statements(session, migration))
+        session.transaction(|| run_statements(session, migration, check))
     } else {
-        run_statements(session, migration)
+        run_statements(session, migration, check)
     }
 }
 
 /// Runs a migration's statements. They may begin and end transactions, if in the end one is open
 /// just as at the start. To switch foreign keys, real files commit that of their tool, and begin
 /// another for it to commit.
-fn run_statements(session: &Session<'_>, migration: &SqlMigration) -> Result<(), Failure> {
+fn run_statements(
+    session: &Session<'_>,
+    migration: &SqlMigration,
+    mut check: MisreadingCheck<'_, '_>,
+) -> Result<(), Failure> {
     let was_autocommit = session.connection().is_autocommit();
 
-    let mut check = MisreadingCheck::new(session, migration);
     for sql in statements_of(migration) {
         check.before_statement(sql)?;
         if may_have_double_quoted_strings(migration) {

@@ -4,24 +4,49 @@
 //! assumes the usual, and only asks where it does. These checks look at tables, never at rows, so
 //! they fail when a version is stored, and not in some databases later.
 
+use std::cell::Cell;
+
 use cirrus_proto::v1::{SqlMigration, SqlMigrationFormat as Format};
 use cirrus_proto::{Failure, Reason};
 use rusqlite::config::DbConfig;
 
 use crate::migration_folder::SETTINGS_FILE;
-use crate::sqlite::authorizer::Mode;
+use crate::sqlite::authorizer::{Mode, WriteCounts};
 use crate::sqlite::introspection;
 use crate::sqlite::session::Session;
 use crate::text::{Token, Tokens, behind_comments, tokens};
 
-/// Follows the statements of a migration for which it is only assumed whether foreign keys are on.
+/// In SQLite's grammar, each statement that changes rows begins with one of these, apart from DROP.
+const MODIFYING_KEYWORDS: [&str; 5] = ["delete", "insert", "replace", "update", "with"];
+
+/// What the migrations so far would have left on their tool's connection, if it ran them all at
+/// once.
+#[derive(Default)]
+pub(super) struct EarlierPragmas {
+    have_left_foreign_keys_off: Cell<bool>,
+}
+
+/// Follows the statements of a migration, and refuses those that need to know whether its tool
+/// would have foreign keys on, if that is in doubt.
 pub(super) struct MisreadingCheck<'c, 's> {
     session: &'c Session<'s>,
     migration: &'c SqlMigration,
+    earlier_pragmas: &'c EarlierPragmas,
     /// What the last `PRAGMA foreign_keys` has asked for, even if a transaction made it do nothing.
     wanted_foreign_keys: Option<bool>,
     /// Whether any such pragma so far has asked for them to be off.
     has_wanted_them_off: bool,
+}
+
+/// Why a tool might run a statement with another setting of foreign keys than Cirrus.
+#[derive(Clone, Copy)]
+enum Doubt {
+    /// The folder does not say how the tool's connection begins.
+    Connection,
+    /// A pragma has done nothing, in a transaction that only the guessed tool would have begun.
+    Transaction,
+    /// An earlier migration has left them off.
+    EarlierPragma,
 }
 
 /// Where an `INSERT … SELECT` puts its rows.
@@ -31,89 +56,132 @@ struct InsertTarget<'s> {
     columns: Vec<&'s str>,
 }
 
-/// A foreign key to a certain table.
-struct Reference {
-    child: String,
-    /// Whether deleting a row deletes or changes the rows that refer to it.
-    has_action: bool,
+impl EarlierPragmas {
+    /// Goes on as if the tool were started again.
+    pub(super) fn forget(&self) {
+        self.have_left_foreign_keys_off.set(false);
+    }
 }
 
 impl<'c, 's> MisreadingCheck<'c, 's> {
-    pub(super) fn new(session: &'c Session<'s>, migration: &'c SqlMigration) -> Self {
+    pub(super) fn new(
+        session: &'c Session<'s>,
+        migration: &'c SqlMigration,
+        earlier_pragmas: &'c EarlierPragmas,
+    ) -> Self {
         MisreadingCheck {
             session,
             migration,
+            earlier_pragmas,
             wanted_foreign_keys: None,
             has_wanted_them_off: false,
         }
     }
 
-    /// Fails if the next statement does harm under the assumed setting, but not under the other.
+    /// Fails if the next statement would do something else under the tool's possible other setting.
     pub(super) fn before_statement(&mut self, sql: &str) -> Result<(), Failure> {
-        let is_known = self.migration.foreign_keys.is_some();
-        if is_known || self.migration.format() == Format::Unspecified {
+        // A plain file has no tool that could do otherwise.
+        if self.migration.format() == Format::Unspecified {
+            return Ok(());
+        }
+        if let Some(wanted) = foreign_keys_setting(sql) {
+            self.note_pragma(wanted);
             return Ok(());
         }
 
-        if let Some(wanted) = foreign_keys_setting(sql) {
-            self.wanted_foreign_keys = Some(wanted);
-            self.has_wanted_them_off |= !wanted;
-        } else if let Some(table) = table_after(sql, &["drop", "table"]) {
-            self.check_drop(table)?;
-        } else if let Some(table) = table_after(sql, &["delete", "from"]) {
-            self.check_delete(table)?;
-        } else if let Some(table) = table_with_replaced_rows(sql) {
-            self.check_replace(table)?;
+        match tokens(sql).next() {
+            Some(word) if word.is("drop") => self.check_drop(sql),
+            Some(word) if word.is_any(&MODIFYING_KEYWORDS) => self.check_modification(sql),
+            _ => Ok(()),
         }
-        Ok(())
+    }
+
+    fn note_pragma(&mut self, wanted: bool) {
+        self.wanted_foreign_keys = Some(wanted);
+        self.has_wanted_them_off |= !wanted;
+
+        let takes_effect = self.session.connection().is_autocommit();
+        if takes_effect {
+            self.note_switch(wanted);
+        }
+    }
+
+    /// Notes that a pragma has really switched foreign keys.
+    pub(super) fn note_switch(&self, enforced: bool) {
+        self.earlier_pragmas.have_left_foreign_keys_off.set(!enforced);
     }
 
     /// With foreign keys, the usual rebuild of a table loses the rows that refer to it.
-    fn check_drop(&self, table: &str) -> Result<(), Failure> {
-        // Drizzle Kit switches them on again after its first rebuild, and does not mean the others
-        // to delete rows.
-        let wants_them_on = self.wanted_foreign_keys == Some(true) && !self.has_wanted_them_off;
-        if !self.are_foreign_keys_on()? || wants_them_on {
+    fn check_drop(&self, sql: &str) -> Result<(), Failure> {
+        if !self.are_foreign_keys_on()? {
             return Ok(());
         }
-
-        let references = self.references_to(table)?;
-        let is_other = |reference: &&Reference| !reference.child.eq_ignore_ascii_case(table);
-        match references.iter().find(is_other) {
-            Some(reference) => Err(unclear(&format!("DROP TABLE {table}"), &reference.child)),
-            None => Ok(()),
-        }
-    }
-
-    fn check_delete(&self, table: &str) -> Result<(), Failure> {
-        let wants_them_off = self.wanted_foreign_keys == Some(false);
-        let is_unclear = if self.are_foreign_keys_on()? {
-            // The pragma has done nothing, in a transaction that its author may not have had.
-            wants_them_off
-        } else {
-            // The files of golang-migrate may be those of sqlx, whose DELETE cascades.
-            self.migration.format_is_guessed && !wants_them_off
+        let Some(doubt) = self.doubt_about_drop() else {
+            return Ok(());
         };
-        if is_unclear {
-            self.check_deletion_changes_no_child("DELETE FROM", table)?;
-        }
-        Ok(())
-    }
+        let Some(table) = self.session.table_dropped_by(sql)? else {
+            return Ok(());
+        };
 
-    /// REPLACE deletes the rows that are in its way, and that cascades, too.
-    fn check_replace(&self, table: &str) -> Result<(), Failure> {
-        if self.wanted_foreign_keys == Some(false) && self.are_foreign_keys_on()? {
-            self.check_deletion_changes_no_child("REPLACE INTO", table)?;
-        }
-        Ok(())
-    }
-
-    fn check_deletion_changes_no_child(&self, command: &str, table: &str) -> Result<(), Failure> {
-        let references = self.references_to(table)?;
-        match references.iter().find(|reference| reference.has_action) {
-            Some(reference) => Err(unclear(&format!("{command} {table}"), &reference.child)),
+        match other_table_that_refers_to(self.session, &table)? {
+            Some(child) => Err(doubt.refusal(&format!("DROP TABLE {table}"), &child)),
             None => Ok(()),
         }
+    }
+
+    fn check_modification(&self, sql: &str) -> Result<(), Failure> {
+        let Some(doubt) = self.doubt_about_modification(self.are_foreign_keys_on()?) else {
+            return Ok(());
+        };
+        match table_reached_by_cascade(self.session, sql)? {
+            Some(child) => Err(doubt.refusal(&format!("`{}`", excerpt(sql)), &child)),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the doubt about a DROP that would run with foreign keys, if there is one.
+    fn doubt_about_drop(&self) -> Option<Doubt> {
+        // Drizzle Kit switches them on again after its first rebuild, and does not mean the others
+        // to delete rows.
+        if self.wanted_foreign_keys == Some(true) && !self.has_wanted_them_off {
+            return None;
+        }
+
+        if self.earlier_pragmas.have_left_foreign_keys_off.get() {
+            Some(Doubt::EarlierPragma)
+        } else if self.migration.foreign_keys.is_none() {
+            Some(Doubt::Connection)
+        } else if self.migration.format_is_guessed && self.has_wanted_them_off {
+            Some(Doubt::Transaction)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the doubt about a statement that changes rows, if there is one.
+    fn doubt_about_modification(&self, are_foreign_keys_on: bool) -> Option<Doubt> {
+        if self.wanted_foreign_keys == Some(are_foreign_keys_on) {
+            return None;
+        }
+        if are_foreign_keys_on && self.earlier_pragmas.have_left_foreign_keys_off.get() {
+            return Some(Doubt::EarlierPragma);
+        }
+
+        // From here on, a pragma that there was has done nothing.
+        let has_lost_pragma = self.wanted_foreign_keys.is_some();
+        let is_guessed = self.migration.format_is_guessed;
+        if self.migration.foreign_keys.is_some() {
+            return (is_guessed && has_lost_pragma).then_some(Doubt::Transaction);
+        }
+
+        let is_unclear = if are_foreign_keys_on {
+            // Only for sqlx are they on by a guess. For the other tools, the schema asks for them.
+            has_lost_pragma || (is_guessed && self.migration.format() == Format::Sqlx)
+        } else {
+            // The files of golang-migrate may be those of sqlx, which has them on.
+            is_guessed
+        };
+        is_unclear.then_some(Doubt::Connection)
     }
 
     fn are_foreign_keys_on(&self) -> Result<bool, Failure> {
@@ -122,25 +190,82 @@ impl<'c, 's> MisreadingCheck<'c, 's> {
             .db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY)
             .map_err(|error| self.session.failure(&error))
     }
+}
 
-    fn references_to(&self, parent: &str) -> Result<Vec<Reference>, Failure> {
-        let mut references = Vec::new();
-        if !introspection::has_table(self.session, parent)? {
-            return Ok(references);
-        }
-
-        for child in introspection::tables(self.session, &["table"])? {
-            for column in introspection::key_columns(self.session, &child)? {
-                if column.parent_table.eq_ignore_ascii_case(parent) {
-                    references.push(Reference {
-                        child: child.clone(),
-                        has_action: column.deletion_changes_child(),
-                    });
-                }
-            }
-        }
-        Ok(references)
+impl Doubt {
+    /// Returns the failure of a statement whose effect on the table `child` is in doubt.
+    fn refusal(self, statement: &str, child: &str) -> Failure {
+        let question = match self {
+            Doubt::Connection => format!(
+                "the tool's connection enforces foreign keys: write `foreign_keys = true` or \
+                 `false` into the folder's {SETTINGS_FILE}"
+            ),
+            Doubt::Transaction => format!(
+                "the tool begins a transaction, in which PRAGMA foreign_keys does nothing: write \
+                 the `format` into the folder's {SETTINGS_FILE}"
+            ),
+            Doubt::EarlierPragma => "the tool runs it together with an earlier migration, which \
+                                     leaves foreign keys off: switch them off or on in this one"
+                .to_owned(),
+        };
+        let problem =
+            format!("what {statement} does to the rows of {child} depends on whether {question}");
+        Failure::new(Reason::SqlInvalid, problem)
     }
+}
+
+fn other_table_that_refers_to(
+    session: &Session<'_>,
+    parent: &str,
+) -> Result<Option<String>, Failure> {
+    for child in introspection::tables(session, &["table"])? {
+        let columns = introspection::key_columns(session, &child)?;
+        let refers = columns
+            .iter()
+            .any(|column| column.parent_table.eq_ignore_ascii_case(parent));
+        if refers && !child.eq_ignore_ascii_case(parent) {
+            return Ok(Some(child));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns a table that the action of a foreign key, such as CASCADE or SET NULL, may change if
+/// this statement runs with foreign keys.
+///
+/// SQLite compiles these actions into the statement, also those behind a trigger or a REPLACE. So
+/// they are the writes that it only has with foreign keys.
+fn table_reached_by_cascade(session: &Session<'_>, sql: &str) -> Result<Option<String>, Failure> {
+    // This order matters: the first use of a virtual table compiles that table's own writes, too.
+    let were_enforced = session.enforce_foreign_keys(false)?;
+    let without_keys = session.writes_of(sql);
+    session.enforce_foreign_keys(true)?;
+    let with_keys = session.writes_of(sql);
+    session.enforce_foreign_keys(were_enforced)?;
+
+    let without_keys: WriteCounts = without_keys?;
+    let with_keys: WriteCounts = match with_keys {
+        Ok(counts) => counts,
+        // If a key does not fit its parent, for example, no tool could run this with foreign keys.
+        Err(failure) if failure.reason == Reason::SqlInvalid => return Ok(None),
+        Err(failure) => return Err(failure),
+    };
+
+    for (table, count) in with_keys {
+        if count > without_keys.get(&table).copied().unwrap_or(0) {
+            return Ok(Some(table));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the beginning of a statement on one line, for a message.
+fn excerpt(sql: &str) -> String {
+    const CHARACTERS_MAX: usize = 40;
+
+    let beginning: String = behind_comments(sql).chars().take(CHARACTERS_MAX).collect();
+    let words: Vec<&str> = beginning.split_whitespace().collect();
+    words.join(" ")
 }
 
 /// Refuses `INSERT INTO new ("a") SELECT "a" FROM old` if `old` has no such column. Where double
@@ -215,15 +340,6 @@ pub(super) fn mention_guess(migration: &SqlMigration, failure: Failure) -> Failu
     Failure { message, ..failure }
 }
 
-fn unclear(statement: &str, child: &str) -> Failure {
-    let problem = format!(
-        "what {statement} does to the rows of {child} depends on whether the tool's connection \
-         enforces foreign keys: write `foreign_keys = true` or `false` into the folder's \
-         {SETTINGS_FILE}"
-    );
-    Failure::new(Reason::SqlInvalid, problem)
-}
-
 /// Returns the value of `PRAGMA foreign_keys = value`. `None` for any other statement.
 fn foreign_keys_setting(sql: &str) -> Option<bool> {
     let mut words = tokens(sql);
@@ -232,28 +348,6 @@ fn foreign_keys_setting(sql: &str) -> Option<bool> {
     }
     let value = words.find(|word| word.name().is_some())?;
     Some(["1", "on", "true", "yes"].iter().any(|on| value.names(on)))
-}
-
-/// Returns the table of a statement that begins with these keywords.
-fn table_after<'s>(sql: &'s str, keywords: &[&str]) -> Option<&'s str> {
-    let mut words = tokens(sql);
-    for keyword in keywords {
-        if !words.next()?.is(keyword) {
-            return None;
-        }
-    }
-
-    if tokens(words.rest).next()?.is("if") {
-        // The other word is EXISTS.
-        words.nth(1)?;
-    }
-    name_without_database(&mut words)?.name()
-}
-
-/// Returns the table of a REPLACE, in either of its spellings.
-fn table_with_replaced_rows(sql: &str) -> Option<&str> {
-    table_after(sql, &["replace", "into"])
-        .or_else(|| table_after(sql, &["insert", "or", "replace", "into"]))
 }
 
 /// Reads `name` or `database.name`.

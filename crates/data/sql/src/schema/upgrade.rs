@@ -7,6 +7,7 @@ use cirrus_proto::internal::v1::{SqlUpgradeStep, StoredSchema};
 use cirrus_proto::v1::{SqlMigration, SqlSchemaObject};
 use cirrus_proto::{Failure, Reason};
 
+use super::misreading::EarlierPragmas;
 use super::versions::{Position, branch_point, find_withdrawn};
 use super::{failure, journal, migration, search, seeds};
 use crate::DatabaseId;
@@ -53,6 +54,7 @@ pub(super) struct Upgrade<'u, 's> {
     skipped: RefCell<Vec<u64>>,
     /// The full-text tables with external content that do not match this content yet.
     unfilled: RefCell<Vec<String>>,
+    earlier_pragmas: EarlierPragmas,
 }
 
 impl<'u, 's> Upgrade<'u, 's> {
@@ -71,6 +73,7 @@ impl<'u, 's> Upgrade<'u, 's> {
             changed: RefCell::default(),
             skipped: RefCell::default(),
             unfilled: RefCell::default(),
+            earlier_pragmas: EarlierPragmas::default(),
         }
     }
 
@@ -218,6 +221,9 @@ impl<'u, 's> Upgrade<'u, 's> {
     /// Runs the step to one schema version: its migrations, and its changes to tables and other
     /// objects. `migrated` is the number of the database's last migration.
     pub(super) fn take(&self, step: &SqlUpgradeStep, migrated: u64) -> Result<(), Failure> {
+        // Whether a database can be upgraded must not depend on how many versions it has skipped.
+        self.earlier_pragmas.forget();
+
         if step.tables_first {
             for table in step.objects.iter().filter(|object| object.kind == "table") {
                 self.ensure(table)?;
@@ -422,11 +428,12 @@ impl<'u, 's> Upgrade<'u, 's> {
         } else {
             format!("migration {name}")
         };
+        let foreign_keys = self.schema.foreign_keys;
         let may_have_strings = self.schema.migration_may_have_strings(*number);
         let double_quotes = DoubleQuotes::with_strings_if(may_have_strings);
         let run = || {
             self.session.with_double_quotes(double_quotes, || {
-                migration::run(self.session, candidate, self.schema.foreign_keys)
+                migration::run(self.session, candidate, foreign_keys, &self.earlier_pragmas)
             })
         };
 

@@ -3,6 +3,7 @@
 //! While SQLite compiles a statement, it asks this module for permission for each action.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization, TransactionOperation};
 
@@ -120,6 +121,10 @@ pub(crate) enum Mode {
     Ddl,
 }
 
+/// How many places in a compiled statement write to each table, by the table's name. This includes
+/// its triggers and the actions of foreign keys.
+pub(crate) type WriteCounts = BTreeMap<String, usize>;
+
 /// Decides which actions the statements of one request may perform.
 #[derive(Debug)]
 pub(crate) struct Authorizer {
@@ -136,6 +141,8 @@ pub(crate) struct Authorizer {
     facts: Cell<StatementFacts>,
     /// The table of the main database that the last statement drops.
     dropped_table: RefCell<Option<String>>,
+    /// `None` unless writes are being counted.
+    write_counts: RefCell<Option<WriteCounts>>,
 }
 
 /// Facts about the statements that have been compiled so far.
@@ -166,6 +173,7 @@ impl Authorizer {
             is_running: Cell::new(false),
             facts: Cell::default(),
             dropped_table: RefCell::new(None),
+            write_counts: RefCell::new(None),
         }
     }
 
@@ -216,6 +224,16 @@ impl Authorizer {
         self.dropped_table.take()
     }
 
+    /// Begins to count the writes of the statements that are compiled in `Mode::Connection`.
+    pub(crate) fn begin_counting_writes(&self) {
+        self.write_counts.replace(Some(WriteCounts::new()));
+    }
+
+    /// Stops counting writes, and returns those since the beginning.
+    pub(crate) fn take_write_counts(&self) -> WriteCounts {
+        self.write_counts.take().unwrap_or_default()
+    }
+
     /// Records why a running statement is refused.
     pub(crate) fn refuse(&self, reason: String) {
         self.refused.replace(Some(reason));
@@ -239,10 +257,13 @@ impl Authorizer {
         let refusal = match self.mode.get() {
             Mode::Internal => None,
             Mode::Client { .. } => self.check(action),
-            Mode::Connection => match self.decide_for_connection(action) {
-                Some(decision) => return decision,
-                None => self.check(action),
-            },
+            Mode::Connection => {
+                if let Some(decision) = self.decide_for_connection(action) {
+                    return decision;
+                }
+                self.count_write(action);
+                self.check(action)
+            }
             // Temporary objects would not be stored.
             Mode::Ddl if creates_temporary(action) => {
                 Some("CREATE TEMP is refused in a schema's DDL".to_owned())
@@ -256,6 +277,19 @@ impl Authorizer {
         // If several actions of a statement are refused, the first one is reported.
         self.refused.borrow_mut().get_or_insert(reason);
         Authorization::Deny
+    }
+
+    /// Counts an action if it writes to a table, and writes are being counted.
+    fn count_write(&self, action: &AuthAction<'_>) {
+        let (AuthAction::Insert { table_name }
+        | AuthAction::Update { table_name, .. }
+        | AuthAction::Delete { table_name }) = *action
+        else {
+            return;
+        };
+        if let Some(counts) = self.write_counts.borrow_mut().as_mut() {
+            *counts.entry(table_name.to_owned()).or_default() += 1;
+        }
     }
 
     /// Decides about the actions that only `Mode::Connection` allows: transaction statements, and

@@ -15,7 +15,7 @@ use rusqlite::{Batch, CachedStatement, Connection, Error, Params, Row};
 
 use crate::limits::size::{Intent, SizeLimit};
 use crate::request::Request;
-use crate::sqlite::authorizer::Mode;
+use crate::sqlite::authorizer::{Mode, WriteCounts};
 use crate::sqlite::errors;
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::running::Running;
@@ -188,6 +188,18 @@ impl<'s> Session<'s> {
         self.running.authorizer.enter(Mode::Connection);
         self.compile_single(sql)?.discard();
         Ok(self.running.authorizer.take_dropped_table())
+    }
+
+    /// Returns where a statement may write, without running it. It must not be a pragma, which can
+    /// take effect when it is compiled. Fails if the statement is invalid.
+    pub(crate) fn writes_of(&self, sql: &str) -> Result<WriteCounts, Failure> {
+        let authorizer = &self.running.authorizer;
+        authorizer.enter(Mode::Connection);
+
+        authorizer.begin_counting_writes();
+        let outcome = self.for_each_statement(sql, |_| Ok(()));
+        let counts = authorizer.take_write_counts();
+        outcome.map(|()| counts)
     }
 
     /// Runs a statement of a client's connection, without a transaction around it.

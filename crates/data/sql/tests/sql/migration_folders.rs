@@ -423,9 +423,13 @@ fn check_folder(tool: Tool, steps: &[Step], old_count: usize, has_settings: bool
             tool.format,
             Format::Sqlx | Format::Goose | Format::Dbmate | Format::GolangMigrate
         );
+    let switches_off = steps
+        .iter()
+        .any(|step| step.actions.contains(&Action::ForeignKeysOff));
     let is_stored = |outcome: Result<(), Failure>| match outcome {
         Ok(()) => true,
         Err(failure) if may_be_unclear && failure.message.contains("depends on whether") => false,
+        Err(failure) if switches_off && failure.message.contains("an earlier migration") => false,
         Err(failure) => panic!("{failure}: {:#?}", files_of(&migrations)),
     };
 
@@ -593,7 +597,7 @@ fn a_statement_that_would_spoil_rows_under_a_wrong_guess_waits_for_the_settings(
         ("sql", delete, "foreign_keys = false", "4"),
         ("sql", replace, "foreign_keys = false", "4"),
         ("sql", rebuild.as_str(), "foreign_keys = false", "4"),
-        ("sql", rebuild.as_str(), "foreign_keys = true", "0"),
+        ("sql", rebuild.as_str(), "format = 'sqlx'", "0"),
         (
             "up.sql",
             "DELETE FROM main.parent",
@@ -618,6 +622,92 @@ fn a_statement_that_would_spoil_rows_under_a_wrong_guess_waits_for_the_settings(
 
         let count = deployment.run("ada", "SELECT concat(count(*)) FROM child");
         assert_eq!(count.unwrap(), [child_count], "{setting}");
+    }
+}
+
+/// Whether a statement cascades is decided here by running it on plain SQLite.
+#[test]
+fn under_a_guess_exactly_the_statements_that_cascade_are_refused() {
+    const SCHEMA: &str = "
+        CREATE TABLE parent (id INTEGER PRIMARY KEY, n UNIQUE ON CONFLICT REPLACE, note);
+        CREATE TABLE child (parent REFERENCES parent ON DELETE CASCADE ON UPDATE SET NULL);
+        CREATE TABLE tree (id INTEGER PRIMARY KEY, up REFERENCES tree ON DELETE CASCADE);
+        CREATE TABLE log (note);
+        CREATE VIEW doomed AS SELECT id FROM parent;
+        CREATE TRIGGER doom INSTEAD OF INSERT ON doomed BEGIN DELETE FROM parent; END;
+        INSERT OR ABORT INTO parent VALUES (1, 1, NULL), (2, 2, NULL);
+        INSERT INTO child VALUES (1);
+        INSERT INTO tree VALUES (1, NULL), (2, 1);";
+    const CHILDREN: &str = "SELECT (SELECT count(parent) FROM child) + (SELECT count(*) FROM tree)";
+
+    for sql in [
+        "DELETE FROM parent",
+        "WITH old AS (SELECT 1) DELETE FROM parent WHERE id IN old",
+        "/* c */ INSERT INTO doomed VALUES (1)",
+        "INSERT INTO parent VALUES (3, 1, NULL)",
+        "WITH new AS (SELECT 1, 9, 9) REPLACE INTO parent SELECT * FROM new",
+        "INSERT OR ABORT INTO parent (id) VALUES (1) ON CONFLICT (id) DO UPDATE SET id = 9",
+        "UPDATE OR REPLACE parent SET n = 1 WHERE id = 2",
+        "UPDATE OR ABORT parent SET id = id + 10",
+        "DELETE FROM tree WHERE id = 1",
+        "DELETE FROM child",
+        "UPDATE parent SET note = 'a'",
+        "INSERT OR ABORT INTO parent VALUES (3, 3, NULL)",
+        "INSERT INTO log SELECT value FROM json_each('[1]')",
+    ] {
+        let guessed_outcomes = ["sql", "up.sql"].map(|ending| {
+            let files = FolderFiles::from([
+                (format!("1_a.{ending}"), SCHEMA.to_owned()),
+                (format!("2_b.{ending}"), sql.to_owned()),
+            ]);
+            Deployment::new().store(&files)
+        });
+
+        let children_after = |foreign_keys: bool| -> i64 {
+            let file = Connection::open_in_memory().unwrap();
+            let script = format!("PRAGMA foreign_keys = {foreign_keys}; {SCHEMA} {sql}");
+            file.execute_batch(&script).unwrap();
+            file.query_row(CHILDREN, [], |row| row.get(0)).unwrap()
+        };
+        let cascades = children_after(true) != children_after(false);
+
+        for outcome in guessed_outcomes {
+            assert_eq!(outcome.is_err(), cascades, "{sql}: {outcome:?}");
+            if let Err(refusal) = outcome {
+                assert!(refusal.message.contains("2_b: what `"), "{refusal}");
+            }
+        }
+    }
+}
+
+#[test]
+fn no_rows_are_lost_with_a_pragma_that_the_tool_might_have_obeyed() {
+    const OFF: &str = "PRAGMA foreign_keys = OFF;\n";
+
+    for sql in ["DELETE FROM parent;", REBUILD] {
+        // Only the guessed tool would begin a transaction.
+        let files = folder(&[
+            ("1_a.sql", TABLES),
+            ("2_b.sql", &format!("{OFF}{sql}")),
+            ("cirrus.toml", "foreign_keys = true"),
+        ]);
+        let refusal = Deployment::new().store(&files).unwrap_err();
+        assert!(refusal.message.contains("write the `format`"), "{refusal}");
+
+        // The pragma reaches the next migration if the tool runs both at once.
+        let store = |second: &str, third: &str| {
+            Deployment::new().store(&folder(&[
+                ("1_a/migration.sql", TABLES),
+                ("2_b/migration.sql", second),
+                ("3_c/migration.sql", third),
+            ]))
+        };
+        let refusal = store(OFF, sql).unwrap_err();
+        assert!(refusal.message.contains("an earlier migration"), "{refusal}");
+
+        store(&format!("{OFF}PRAGMA foreign_keys = ON;"), sql).unwrap();
+        store(OFF, &format!("{OFF}{sql}")).unwrap();
+        store(OFF, &format!("PRAGMA foreign_keys = ON;{sql}")).unwrap();
     }
 }
 
