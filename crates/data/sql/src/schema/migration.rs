@@ -75,12 +75,46 @@ fn run_in_its_transaction(
 ) -> Result<(), Failure> {
     let check = MisreadingCheck::new(session, migration, earlier_pragmas);
 
-    // The first step of a schema with DDL is tried in a transaction, which then serves for this.
-    if migration.in_transaction && session.connection().is_autocommit() {
+    if !session.connection().is_autocommit() {
+        run_in_callers_transaction(session, migration, check)
+    } else if migration.in_transaction {
         session.transaction(|| run_statements(session, migration, check))
     } else {
         run_statements(session, migration, check)
     }
+}
+
+/// Runs a migration while the first step of a schema with DDL is tried. The transaction that can
+/// take this try back is not the tool's: it must neither end, nor silence a pragma.
+fn run_in_callers_transaction(
+    session: &Session<'_>,
+    migration: &SqlMigration,
+    mut check: MisreadingCheck<'_, '_>,
+) -> Result<(), Failure> {
+    for sql in statements_of(migration) {
+        let kind = StatementKind::of(sql);
+        if matches!(kind, StatementKind::Commit | StatementKind::Rollback) {
+            // A BEGIN before this would have failed.
+            let problem = if migration.in_transaction {
+                "it ends the transaction of its tool, so it must work before the DDL's tables and \
+                 columns are added"
+            } else {
+                "its BEGIN and COMMIT do not match"
+            };
+            return Err(Failure::new(Reason::SqlInvalid, problem));
+        }
+
+        check.before_statement(sql)?;
+        run_statement(session, migration, sql)?;
+
+        if !migration.in_transaction
+            && let Some(enforced) = misreading::foreign_keys_setting(sql)
+        {
+            session.enforce_foreign_keys(enforced)?;
+            check.note_switch(enforced);
+        }
+    }
+    Ok(())
 }
 
 /// Runs a migration's statements. They may begin and end transactions, if in the end one is open
@@ -95,10 +129,7 @@ fn run_statements(
 
     for sql in statements_of(migration) {
         check.before_statement(sql)?;
-        if may_have_double_quoted_strings(migration) {
-            misreading::check_copies_no_missing_column(session, sql)?;
-        }
-        run_statement(session, migration.format(), sql)?;
+        run_statement(session, migration, sql)?;
     }
 
     if session.connection().is_autocommit() != was_autocommit {
@@ -122,7 +153,14 @@ fn statements_of(migration: &SqlMigration) -> Vec<&str> {
     }
 }
 
-fn run_statement(session: &Session<'_>, format: Format, sql: &str) -> Result<(), Failure> {
+fn run_statement(
+    session: &Session<'_>,
+    migration: &SqlMigration,
+    sql: &str,
+) -> Result<(), Failure> {
+    if may_have_double_quoted_strings(migration) {
+        misreading::check_copies_no_missing_column(session, sql)?;
+    }
     if StatementKind::of(sql) == StatementKind::Vacuum {
         return session.vacuum();
     }
@@ -130,7 +168,8 @@ fn run_statement(session: &Session<'_>, format: Format, sql: &str) -> Result<(),
     // A plain file may be a copy of one from Drizzle Kit. That switches foreign keys on after the
     // first table that it rebuilds, which has no effect in the transaction of its own migrator.
     // Here, dropping the second table would delete all rows that refer to it.
-    if format == Format::Unspecified && first_word(sql).eq_ignore_ascii_case("drop") {
+    let is_plain = migration.format() == Format::Unspecified;
+    if is_plain && first_word(sql).eq_ignore_ascii_case("drop") {
         return without_foreign_keys(session, || session.batch(sql, Mode::Connection));
     }
 

@@ -108,7 +108,9 @@ impl<'c, 's> MisreadingCheck<'c, 's> {
 
     /// Notes that a pragma has really switched foreign keys.
     pub(super) fn note_switch(&self, enforced: bool) {
-        self.earlier_pragmas.have_left_foreign_keys_off.set(!enforced);
+        self.earlier_pragmas
+            .have_left_foreign_keys_off
+            .set(!enforced);
     }
 
     /// With foreign keys, the usual rebuild of a table loses the rows that refer to it.
@@ -341,7 +343,7 @@ pub(super) fn mention_guess(migration: &SqlMigration, failure: Failure) -> Failu
 }
 
 /// Returns the value of `PRAGMA foreign_keys = value`. `None` for any other statement.
-fn foreign_keys_setting(sql: &str) -> Option<bool> {
+pub(super) fn foreign_keys_setting(sql: &str) -> Option<bool> {
     let mut words = tokens(sql);
     if !words.next()?.is("pragma") || !name_without_database(&mut words)?.names("foreign_keys") {
         return None;

@@ -40,6 +40,8 @@ struct Deployment {
     current: Option<StoredSchema>,
     /// As with `--foreign-keys`.
     foreign_keys: Option<bool>,
+    /// The DDL beside the folder. Empty if the folder is the whole schema.
+    ddl: &'static str,
 }
 
 impl Deployment {
@@ -48,12 +50,19 @@ impl Deployment {
             shard: Shard::new(),
             current: None,
             foreign_keys: None,
+            ddl: "",
         }
     }
 
     fn store(&mut self, files: &FolderFiles) -> Result<(), Failure> {
-        let folder = MigrationFolder::read(files, FolderRole::WholeSchema)?;
+        let role = if self.ddl.is_empty() {
+            FolderRole::WholeSchema
+        } else {
+            FolderRole::BesideDdl
+        };
+        let folder = MigrationFolder::read(files, role)?;
         let request = SqlPutSchemaRequest {
+            ddl: self.ddl.to_owned(),
             foreign_keys: self.foreign_keys.or(folder.foreign_keys()),
             migrations: folder.migrations,
             ..Default::default()
@@ -709,6 +718,40 @@ fn no_rows_are_lost_with_a_pragma_that_the_tool_might_have_obeyed() {
         store(OFF, &format!("{OFF}{sql}")).unwrap();
         store(OFF, &format!("PRAGMA foreign_keys = ON;{sql}")).unwrap();
     }
+}
+
+/// Returns a deployment in which the database of `ada` is older than the first version, which has
+/// this DDL.
+fn before_first_version(ddl: &'static str) -> Deployment {
+    let mut deployment = Deployment::new();
+    deployment.ddl = ddl;
+    deployment.import("ada", &format!("{TABLES}{ROWS}"));
+    deployment
+}
+
+#[test]
+fn a_rebuild_beside_the_first_ddl_keeps_the_rows_that_refer_to_its_table() {
+    let rebuild = format!("PRAGMA foreign_keys = OFF;\n{REBUILD}PRAGMA foreign_keys = ON;");
+    let files = folder(&[("1_a/migration.sql", &rebuild)]);
+    let mut deployment = before_first_version(TABLES);
+    deployment.store(&files).unwrap();
+
+    let count = deployment.run("ada", "SELECT concat(count(*)) FROM child");
+    assert_eq!(count.unwrap(), ["4"]);
+}
+
+#[test]
+fn a_migration_beside_the_first_ddl_runs_once_though_it_commits() {
+    // The second one fails if the DDL's tables come first, so both orders are tried.
+    let files = folder(&[
+        ("1_a/up.sql", "UPDATE parent SET n = n + 1; COMMIT; BEGIN;"),
+        ("2_b/up.sql", "CREATE TABLE more (a);"),
+    ]);
+    let mut deployment = before_first_version("CREATE TABLE more (a);");
+    deployment.store(&files).unwrap();
+
+    let values = deployment.run("ada", "SELECT concat(n) FROM parent WHERE id = 1");
+    assert_eq!(values.unwrap(), ["2"]);
 }
 
 #[test]
