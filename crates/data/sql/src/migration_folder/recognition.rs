@@ -39,7 +39,8 @@ impl Recognition {
     }
 }
 
-/// Returns the format of a folder. Fails if it has files of several.
+/// Returns the format of a folder. Fails if it has files of several, or Drizzle's without their
+/// journal.
 pub(super) fn recognize(files: &FolderFiles, role: FolderRole) -> Result<Recognition, Failure> {
     let find = |ending: &str| {
         files
@@ -112,6 +113,14 @@ fn recognize_numbered(files: &FolderFiles, role: FolderRole) -> Result<Recogniti
     });
     if has_trace_of_sqlx {
         return Ok(Recognition::certain(Format::Sqlx));
+    }
+
+    if let Some(script) = scripts().find(|script| script.text.contains(DRIZZLE_BREAKPOINT)) {
+        let problem = format!(
+            "this is a file of Drizzle Kit, whose migrator needs {DRIZZLE_JOURNAL}: add that, or \
+             name the format of the tool that runs it in {SETTINGS_FILE}"
+        );
+        return Err(refused(script.path, problem));
     }
 
     // sqlx would run the files of both kinds, and golang-migrate only those of the first.

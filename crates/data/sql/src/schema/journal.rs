@@ -8,7 +8,7 @@ use cirrus_proto::v1::{SqlMigration, SqlMigrationFormat as Format};
 use cirrus_proto::{Failure, Reason};
 use sha2::{Digest as _, Sha256};
 
-use crate::migration_folder::{diesel_version, leading_digits};
+use crate::migration_folder::{SETTINGS_FILE, diesel_version, leading_digits};
 use crate::sqlite::introspection;
 use crate::sqlite::session::Session;
 
@@ -105,7 +105,7 @@ pub(super) fn run_by_tool(
             continue;
         }
 
-        numbers.extend(match format {
+        let mut of_tool = match format {
             Format::Unspecified => run_by_any_orm(session, &of_format)?,
             Format::Drizzle => run_by_drizzle(session, &of_format)?,
             Format::Prisma => match_by_id_or_hash(PRISMA.read_finished(session)?, &of_format),
@@ -114,9 +114,49 @@ pub(super) fn run_by_tool(
             Format::Dbmate => run_by_dbmate(session, &of_format)?,
             Format::Diesel => run_by_diesel(session, &of_format)?,
             Format::GolangMigrate => run_by_golang_migrate(session, &of_format)?,
-        });
+        };
+
+        // Drizzle Kit names its files as sqlx does.
+        if of_tool.is_empty() && of_format.iter().any(|one| one.format_is_guessed) {
+            of_tool = run_by_any_orm(session, &of_format)?;
+        }
+        numbers.extend(of_tool);
     }
     Ok(numbers)
+}
+
+/// Fails if the migrations' format is a guess, and only another tool than the guessed one has
+/// migrated the database: they may be that tool's, and would run twice. `recognized_count` of them
+/// are known to have run.
+pub(super) fn check_guess(
+    session: &Session<'_>,
+    migrations: &[SqlMigration],
+    recognized_count: usize,
+) -> Result<(), Failure> {
+    let Some(guessed) = migrations.iter().find(|one| one.format_is_guessed) else {
+        return Ok(());
+    };
+    let has_journal_of_guess = SQLX.applied_count(session)? > 0
+        || (guessed.format() == Format::GolangMigrate
+            && GOLANG_MIGRATE.applied_count(session)? > 0);
+    if has_journal_of_guess || recognized_count >= migrations.len() {
+        return Ok(());
+    }
+
+    // The journal of golang-migrate can be read as one of dbmate.
+    for journal in [DRIZZLE, PRISMA, GOOSE, DBMATE, DIESEL] {
+        if journal.applied_count(session)? > recognized_count {
+            let problem = format!(
+                "{} lists migrations that may be those of the folder, which was only taken for one \
+                 of {}: name its format in {SETTINGS_FILE}, or import the database with \
+                 --last-migration",
+                journal.table,
+                guessed.format().name()
+            );
+            return Err(Failure::new(Reason::SqlInvalid, problem));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the version with which a migration's name begins.
@@ -124,7 +164,7 @@ pub(super) fn version_of(migration: &SqlMigration) -> Option<u64> {
     leading_digits(&migration.name).parse().ok()
 }
 
-/// Plain migrations may be copies of an ORM's files.
+/// Returns the numbers of the migrations that are copies of files which an ORM has run.
 fn run_by_any_orm(
     session: &Session<'_>,
     migrations: &[&SqlMigration],
@@ -275,6 +315,10 @@ impl Journal {
             return Err(Failure::new(Reason::SqlInvalid, problem));
         }
         self.read(session, self.applied)
+    }
+
+    fn applied_count(&self, session: &Session<'_>) -> Result<usize, Failure> {
+        Ok(self.read(session, self.applied)?.len())
     }
 
     /// Returns the rows that meet a condition; none if the database does not have this journal.

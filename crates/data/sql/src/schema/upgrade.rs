@@ -120,7 +120,7 @@ impl<'u, 's> Upgrade<'u, 's> {
 
         match &withdrawn.way_back {
             Some(WayBack::Step(step)) => {
-                self.read_journal()?;
+                self.read_journal(position.last_migration)?;
                 self.take(step, position.last_migration)?;
                 Ok(Position::after(step))
             }
@@ -140,13 +140,20 @@ impl<'u, 's> Upgrade<'u, 's> {
         }
     }
 
-    /// Notes the migrations that their tool has run in this database.
-    fn read_journal(&self) -> Result<(), Failure> {
-        if !self.has_ddl() {
-            let run_by_tool = journal::run_by_tool(self.session, &self.schema.migrations)
-                .map_err(|cause| self.failed("the tool's journal", cause))?;
-            self.skipped.replace(run_by_tool);
+    /// Notes the migrations that their tool has run in this database. `migrated` is the number of
+    /// its last migration by Cirrus's own record.
+    fn read_journal(&self, migrated: u64) -> Result<(), Failure> {
+        if self.has_ddl() {
+            return Ok(());
         }
+        let migrations = &self.schema.migrations;
+        let failed = |cause: Failure| self.failed("the tool's journal", cause);
+
+        let run_by_tool = journal::run_by_tool(self.session, migrations).map_err(failed)?;
+        if migrated == 0 {
+            journal::check_guess(self.session, migrations, run_by_tool.len()).map_err(failed)?;
+        }
+        self.skipped.replace(run_by_tool);
         Ok(())
     }
 
@@ -169,7 +176,7 @@ impl<'u, 's> Upgrade<'u, 's> {
     /// Upgrades an existing database by running the steps of all schema versions after `version`.
     /// `migrated` is the number of the database's last migration.
     fn catch_up(&self, version: u64, mut migrated: u64) -> Result<(), Failure> {
-        self.read_journal()?;
+        self.read_journal(migrated)?;
 
         for (index, step) in self.steps.iter().enumerate() {
             // An imported database may have had later migrations than its version says.

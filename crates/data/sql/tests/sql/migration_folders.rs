@@ -9,6 +9,7 @@ use cirrus_sql::{
 };
 use proptest::prelude::*;
 use rusqlite::Connection;
+use sha2::{Digest as _, Sha256};
 
 use crate::shard::{AMPLE, Shard};
 
@@ -553,6 +554,11 @@ fn a_folder_that_cannot_be_run_as_by_its_tool_is_refused_with_the_reason() {
         "none of plain, ",
     );
 
+    refuses(
+        &[("0000_a.sql", "SELECT 1;--> statement-breakpoint\nSELECT 2;")],
+        "needs meta/_journal.json",
+    );
+
     // Other databases, and the sections of other tools.
     let lock = ("migration_lock.toml", "provider = 'mysql'");
     refuses(&[("1_a/migration.sql", TABLE), lock], "are for mysql");
@@ -837,6 +843,47 @@ fn a_database_at_which_its_tool_would_stop_is_not_upgraded() {
         assert_eq!(failure.reason, Reason::SchemaUpgradeFailed, "{journal}");
         assert_eq!(failure.metadata["step"], "the tool's journal");
     }
+}
+
+#[test]
+fn a_guessed_folder_does_not_repeat_what_another_tool_has_run() {
+    const FIRST: &str = "UPDATE t SET trace = trace || 'a';";
+    let mut files = folder(&[
+        ("0000_a.sql", "CREATE TABLE IF NOT EXISTS t (trace);"),
+        ("0001_b.sql", FIRST),
+        ("0002_c.sql", "UPDATE t SET trace = trace || 'b';"),
+    ]);
+    let of_drizzle = |second_text: &str| {
+        format!(
+            "CREATE TABLE __drizzle_migrations (hash, created_at);
+             INSERT INTO __drizzle_migrations VALUES ('{:x}', 1), ('{:x}', 2);",
+            Sha256::digest(&files["0000_a.sql"]),
+            Sha256::digest(second_text)
+        )
+    };
+    let same = of_drizzle(FIRST);
+    let edited = of_drizzle("another text");
+    let own = "CREATE TABLE schema_migrations AS SELECT '0001' AS version;";
+
+    let mut deployment = Deployment::new();
+    for (user, journal) in [("same", &*same), ("edited", &*edited), ("own", own)] {
+        let script = format!("CREATE TABLE t AS SELECT 'a' AS trace; {journal}");
+        deployment.import(user, &script);
+    }
+    deployment.store(&files).unwrap();
+
+    assert_eq!(deployment.run("same", "SELECT * FROM t").unwrap(), ["ab"]);
+    for user in ["edited", "own"] {
+        let failure = deployment.run(user, "CREATE TABLE u (a)").unwrap_err();
+        assert!(failure.message.contains("only taken for"), "{failure}");
+    }
+
+    // Once Cirrus has its own record, other rows in such a table are no reason to stop.
+    let more_rows = "INSERT INTO __drizzle_migrations VALUES ('x', 3), ('y', 4)";
+    deployment.run("same", more_rows).unwrap();
+    files.extend(folder(&[("0003_d.sql", FIRST)]));
+    deployment.store(&files).unwrap();
+    assert_eq!(deployment.run("same", "SELECT * FROM t").unwrap(), ["aba"]);
 }
 
 #[test]
