@@ -109,7 +109,12 @@ impl MigrationFolder {
         }
 
         let mut migrations = Vec::with_capacity(found.len());
-        for MigrationFile { mut migration, .. } in found {
+        for MigrationFile {
+            path,
+            mut migration,
+        } in found
+        {
+            migration.on_new = runs_on_new_databases(path);
             migration.foreign_keys = settings.foreign_keys.or(migration.foreign_keys);
             migrations.push(migration);
         }
@@ -162,6 +167,11 @@ fn ignored_paths(files: &FolderFiles, found: &[MigrationFile<'_>]) -> Vec<String
 fn is_forward_sql(path: &str) -> bool {
     let undoes = path.ends_with(".down.sql") || path.ends_with("/down.sql");
     path.ends_with(".sql") && !undoes
+}
+
+/// Whether a file's name asks that it also runs after the DDL of a new database.
+fn runs_on_new_databases(path: &str) -> bool {
+    path.ends_with(".new.sql")
 }
 
 /// Returns the digits with which a name begins. Most tools take them for the migration's version.

@@ -7,6 +7,7 @@ use cirrus_proto::v1::{SqlMigration, SqlMigrationFormat as Format};
 use super::recognition::Recognition;
 use super::{
     FolderFiles, FolderRole, MigrationFile, dbmate, goose, is_forward_sql, leading_digits, refused,
+    runs_on_new_databases,
 };
 use crate::text::ddl::first_word;
 use crate::text::{StatementKind, is_blank, statements};
@@ -67,7 +68,7 @@ pub fn plain_migration(file_name: &str, text: &str) -> Result<SqlMigration, Fail
     Ok(SqlMigration {
         number: script.version()?,
         sql: text.to_owned(),
-        on_new: file_name.ends_with(".new.sql"),
+        on_new: runs_on_new_databases(file_name),
         ..Default::default()
     })
 }

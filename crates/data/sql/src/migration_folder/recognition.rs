@@ -5,7 +5,10 @@ use cirrus_proto::v1::SqlMigrationFormat as Format;
 
 use super::numbered::{self, SQLX_NO_TRANSACTION};
 use super::orms::{DRIZZLE_JOURNAL, PRISMA_LOCK};
-use super::{FolderFiles, FolderRole, SETTINGS_FILE, dbmate, goose, leading_digits, refused};
+use super::{
+    FolderFiles, FolderRole, SETTINGS_FILE, dbmate, goose, leading_digits, refused,
+    runs_on_new_databases,
+};
 use crate::schema::DRIZZLE_BREAKPOINT;
 
 /// The first lines that only the files of sqlx have: those of its templates, and its option.
@@ -135,7 +138,7 @@ fn recognize_numbered(files: &FolderFiles, role: FolderRole) -> Result<Recogniti
 
 fn is_named_as_by_sqlx(path: &str) -> bool {
     let after_version = &path[leading_digits(path).len()..];
-    after_version.starts_with('_') && !path.ends_with(".new.sql")
+    after_version.starts_with('_') && !runs_on_new_databases(path)
 }
 
 fn mixed(one: &str, other: &str) -> Failure {

@@ -718,7 +718,10 @@ fn no_rows_are_lost_with_a_pragma_that_the_tool_might_have_obeyed() {
             ]))
         };
         let refusal = store(OFF, sql).unwrap_err();
-        assert!(refusal.message.contains("an earlier migration"), "{refusal}");
+        assert!(
+            refusal.message.contains("an earlier migration"),
+            "{refusal}"
+        );
 
         store(&format!("{OFF}PRAGMA foreign_keys = ON;"), sql).unwrap();
         store(OFF, &format!("{OFF}{sql}")).unwrap();
@@ -966,6 +969,24 @@ fn files_are_chosen_and_ordered_as_by_their_tool() {
     // As Cirrus 0.2 has stored them.
     let files = [("10_b.sql", ""), ("9_a.sql", ""), ("9_a.py", "")];
     assert_eq!(names(&files, FolderRole::BesideDdl), ["9 ", "10 "]);
+}
+
+#[test]
+fn in_all_formats_a_files_name_can_ask_for_new_databases() {
+    for (before, after) in [
+        ("", ""),
+        ("-- +goose Up\n", ""),
+        ("-- migrate:up\n", "-- migrate:down\n"),
+    ] {
+        let text = |note: &str| format!("{before}INSERT INTO log VALUES ('{note}');\n{after}");
+        let files = folder(&[("1_a.sql", &text("old")), ("2_b.new.sql", &text("all"))]);
+
+        let mut deployment = Deployment::new();
+        deployment.ddl = TABLES;
+        deployment.store(&files).unwrap();
+        let notes = deployment.run("ada", "SELECT note FROM log").unwrap();
+        assert_eq!(notes, ["all"], "{before}");
+    }
 }
 
 #[test]
