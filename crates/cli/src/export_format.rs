@@ -44,6 +44,10 @@ pub(crate) enum Line {
         /// Whether double quotes only stand for names. The exports of version 0.2 lack this.
         #[serde(default)]
         strict_quotes: bool,
+        /// Without `strict_quotes`, the last migration that may have double-quoted strings. `None`
+        /// if all may.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        last_migration_with_strings: Option<u64>,
     },
     Sphivedb {
         first_dbfile: u32,

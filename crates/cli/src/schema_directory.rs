@@ -118,6 +118,7 @@ pub(crate) fn beside(test_file: &Path) -> Result<SchemasByDbname, CommandError> 
             ddl: request.ddl,
             migrations: request.migrations,
             foreign_keys: request.foreign_keys == Some(true),
+            strict_quotes: true,
             ..Default::default()
         };
         let schema = declare(definition).map_err(|failure| {
@@ -137,7 +138,8 @@ pub(crate) fn declare(definition: SqlSchema) -> Result<Arc<Schema>, Failure> {
         ddl: definition.ddl,
         migrations: definition.migrations,
         foreign_keys: Some(definition.foreign_keys),
-        double_quoted_strings: definition.double_quoted_strings,
+        double_quoted_strings: !definition.strict_quotes,
+        last_migration_with_strings: definition.last_migration_with_strings,
         ..Default::default()
     };
     let stored = cirrus_sql::next_version(None, &request, FIRST_VERSION, &SqlLimits::DEFAULT)?;

@@ -2,6 +2,7 @@
 //! stored keep working through all others.
 
 use anyhow::{Context as _, Result, ensure};
+use cirrus_client::v1::{SqlMigration, SqlPutSchemaRequest};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use serde_json::json;
@@ -178,5 +179,50 @@ async fn but_an_imported_library_keeps_the_rule_of_its_export() -> TestResult {
         .fails(&["proc", "call", "current.f", "--key", "ada"])
         .await?;
     assert!(error.contains("no such column"), "{error}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn and_an_imported_schema_keeps_the_rule_of_each_migration() -> TestResult {
+    let cluster = TestCluster::start(ClusterOptions::default()).await?;
+    let cirrus = cluster.command_line();
+    let client = cluster.client(true).await?;
+    let migration = |number: u64, sql: &str| SqlMigration {
+        number,
+        sql: sql.to_owned(),
+        ..Default::default()
+    };
+
+    let mut request = SqlPutSchemaRequest {
+        dbname: "original".to_owned(),
+        migrations: vec![migration(1, r#"CREATE TABLE t AS SELECT "text" AS a"#)],
+        double_quoted_strings: true,
+        ..Default::default()
+    };
+    client.admin().put_schema(request.clone()).await?;
+    request.double_quoted_strings = false;
+    request
+        .migrations
+        .push(migration(2, "UPDATE t SET a = 'later'"));
+    client.admin().put_schema(request).await?;
+
+    let export = cirrus.run(&["export"]).await?;
+    assert_eq!(export.code, 0, "{export:?}");
+    let export = export.output;
+    let file = cluster.directory()?.join("export.jsonl");
+    let file = file.to_str().context("a path that is text")?;
+
+    std::fs::write(file, export.replace("original", "copy"))?;
+    let import = cirrus.run(&["import", "json", file]).await?;
+    assert_eq!(import.code, 0, "{import:?}");
+
+    let with_later_string = export.replace("'later'", r#"\"later\""#);
+    std::fs::write(file, with_later_string.replace("original", "spoilt"))?;
+    let import = cirrus.run(&["import", "json", file]).await?;
+    assert_ne!(import.code, 0, "{import:?}");
+    assert!(
+        format!("{import:?}").contains("no such column"),
+        "{import:?}"
+    );
     Ok(())
 }

@@ -37,7 +37,8 @@ impl StoredSchema {
 impl From<StoredSchema> for SqlSchema {
     fn from(stored: StoredSchema) -> Self {
         SqlSchema {
-            double_quoted_strings: stored.ddl_may_have_strings(),
+            strict_quotes: !stored.ddl_may_have_strings(),
+            last_migration_with_strings: stored.double_quoted_strings_up_to(),
             withdrawn_versions: stored.withdrawn_versions(),
             dbname: stored.dbname,
             version: stored.version,
@@ -127,6 +128,12 @@ mod tests {
             plan: Some(SqlUpgradePlan::default()),
         };
         let decoded = SqlSchema::decode(&stored.encode_to_vec()[..]).unwrap();
-        assert_eq!(decoded, SqlSchema::from(stored));
+
+        // Only the plan says what double quotes mean.
+        let expected = SqlSchema {
+            strict_quotes: false,
+            ..SqlSchema::from(stored)
+        };
+        assert_eq!(decoded, expected);
     }
 }

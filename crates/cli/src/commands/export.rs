@@ -272,7 +272,8 @@ fn schema_line(schema: SqlSchema) -> Line {
         ddl: schema.ddl,
         migrations,
         foreign_keys: schema.foreign_keys,
-        strict_quotes: !schema.double_quoted_strings,
+        strict_quotes: schema.strict_quotes,
+        last_migration_with_strings: schema.last_migration_with_strings,
     }
 }
 

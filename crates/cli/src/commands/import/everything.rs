@@ -316,6 +316,7 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
             migrations,
             foreign_keys,
             strict_quotes,
+            last_migration_with_strings,
         } => {
             let request = SqlPutSchemaRequest {
                 dbname,
@@ -323,6 +324,7 @@ async fn define(client: &Client, line: Line) -> Result<Effect, ClientError> {
                 migrations: migrations.into_iter().map(sql_migration).collect(),
                 foreign_keys: Some(foreign_keys),
                 double_quoted_strings: !strict_quotes,
+                last_migration_with_strings,
                 ..Default::default()
             };
             put_schema(client, request).await

@@ -41,7 +41,9 @@ pub fn next_version(
     check_fields(request, version, limits)?;
     let requested = requested_schema(before, request, version);
     let strings_up_to = if request.double_quoted_strings {
-        Some(last_migration(&requested))
+        // The numbers beyond the last one belong to the migrations of later versions.
+        let asked_number = request.last_migration_with_strings.unwrap_or(u64::MAX);
+        Some(asked_number.min(last_migration(&requested)))
     } else {
         before.and_then(StoredSchema::double_quoted_strings_up_to)
     };
