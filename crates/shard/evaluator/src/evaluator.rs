@@ -518,7 +518,7 @@ impl Evaluator for ShardEvaluator {
             && outcome.is_ok()
             && let Err(refusal) = self.fences.check_writes(command, transaction, start)
         {
-            outcome = Err(refusal.into());
+            outcome = fences::refuse(command, refusal, transaction, start);
         }
 
         if let Some(redis) = &mut self.redis

@@ -366,10 +366,8 @@ async fn attempt(shard: Arc<Shard>, id: TimerId, _permit: Permit) -> Result<Time
         Err(failure) if failure.reason == Reason::ShuttingDown => return Err(failure),
         // It may be only this user's share that is used up.
         Err(failure) if failure.reason == Reason::MailboxFull => return Ok(paused()),
-        // It would write to a user who is about to be restored, which is no fault of its own.
-        Err(failure) if failure.is_awaiting_restore() => return Ok(paused()),
         // The cause may be in another shard, or in this timer alone. It must make way for the
-        // others, so the failure is recorded as its attempt.
+        // others, so the shard gets the failure, and decides whether it counts as an attempt.
         Err(failure) => {
             let record_failure = RunTimer {
                 id: Some(id),

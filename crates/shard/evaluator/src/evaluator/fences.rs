@@ -22,7 +22,7 @@ use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Done, FenceUsers, TimerTurn, reply};
 use cirrus_proto::{Failure, Reason};
-use cirrus_replication::Outcome;
+use cirrus_replication::{Evaluated, Outcome};
 use tokio::time::Instant;
 
 use super::evaluated;
@@ -119,11 +119,7 @@ impl Fences {
 
         match &command.kind {
             Some(Kind::RunTimer(run)) if self.contains(&run.id.as_ref()?.user) => {
-                let turn = TimerTurn {
-                    pause_ms: PAUSE.as_millis() as u64,
-                    ..TimerTurn::default()
-                };
-                Some(Ok(evaluated(reply::Kind::TimerTurn(turn))))
+                Some(Ok(paused_turn()))
             }
             Some(Kind::Lock(lock)) => {
                 let user = lock.users.iter().find(|user| self.contains(user))?;
@@ -166,6 +162,32 @@ impl Fences {
         self.standing
             .values()
             .any(|fence| fence.users.contains(user))
+    }
+}
+
+/// Returns the reply for a timer or a message that has met a fence. That is no fault of its own, so
+/// it stays as it is, and its user waits for a moment.
+pub(super) fn paused_turn() -> Evaluated {
+    let turn = TimerTurn {
+        pause_ms: PAUSE.as_millis() as u64,
+        ..TimerTurn::default()
+    };
+    evaluated(reply::Kind::TimerTurn(turn))
+}
+
+/// Returns the outcome of a command that [`Fences::check_writes`] has refused, and takes back what
+/// it has written since `start`.
+#[cold]
+pub(super) fn refuse(
+    command: &Command,
+    refusal: Failure,
+    transaction: &mut Transaction<'_>,
+    start: Savepoint,
+) -> Outcome {
+    transaction.rollback_to(start);
+    match command.kind {
+        Some(Kind::RunTimer(_)) => Ok(paused_turn()),
+        _ => Err(refusal.into()),
     }
 }
 
@@ -239,6 +261,19 @@ mod tests {
         assert!(!may_write(&fences, &["bob", "{ada}.a"]));
         fences.lift(RESTORE_ID, b"ada");
         assert!(may_write(&fences, &["bob", "{ada}.a"]));
+    }
+
+    #[test]
+    fn a_timer_that_has_written_to_a_fenced_user_pauses_and_leaves_nothing() {
+        let shard = MemoryShard::default();
+        let mut transaction = shard.begin();
+        let start = transaction.savepoint();
+        transaction.put("ada".into(), Bytes::new(), 0, 0).unwrap();
+
+        let outcome = refuse(&run_timer("bob"), refusal(b"ada"), &mut transaction, start);
+        let reply = outcome.ok().and_then(|evaluated| evaluated.reply.kind);
+        assert!(matches!(reply, Some(reply::Kind::TimerTurn(turn)) if turn.pause_ms > 0));
+        assert_eq!(transaction.write_set_bytes(), 0);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use cirrus_quarantine::{Code, Suspect};
 use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 use tokio::time::Instant;
 
-use super::{ShardEvaluator, evaluated};
+use super::{ShardEvaluator, evaluated, fences};
 use crate::quotas::{Claim, Running};
 
 /// Runs the timer or message that the request names, if it is still due, is not held, and its user
@@ -41,6 +41,15 @@ pub(super) fn run(
     };
     if is_held(evaluator, &timer, transaction)? {
         return Ok(evaluated(reply::Kind::TimerTurn(TimerTurn::default())));
+    }
+
+    // Only another shard's fence ends an attempt with a failure, by refusing its lock.
+    let earlier_failure = request.failure.clone().map(Failure::from);
+    if earlier_failure
+        .as_ref()
+        .is_some_and(Failure::is_awaiting_restore)
+    {
+        return Ok(fences::paused_turn());
     }
 
     let began = Instant::now();
@@ -73,8 +82,8 @@ pub(super) fn run(
         principal: Principal::Cluster,
         user: &user,
     };
-    let handled = match &request.failure {
-        Some(failure) => Err(Stopped::Failed(failure.clone().into())),
+    let handled = match earlier_failure {
+        Some(failure) => Err(Stopped::Failed(failure)),
         None => {
             let handled = evaluator.supervised(&suspect, |evaluator| {
                 run_handler(evaluator, &timer, claim, transaction, before)
