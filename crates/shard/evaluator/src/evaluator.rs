@@ -518,7 +518,10 @@ impl Evaluator for ShardEvaluator {
             && outcome.is_ok()
             && let Err(refusal) = self.fences.check_writes(command, transaction, start)
         {
-            outcome = fences::refuse(command, refusal, transaction, start);
+            outcome = match self.uncount_stored(command, transaction, start) {
+                Ok(()) => fences::refuse(command, refusal, transaction, start),
+                Err(failure) => Err(failure.into()),
+            };
         }
 
         if let Some(redis) = &mut self.redis

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use cirrus_auth::{Action, Policy, Resource, needs};
 use cirrus_catalog::CATALOG_WAIT;
-use cirrus_kv::{Cost, Transaction, describe};
+use cirrus_kv::{Cost, Savepoint, Transaction, describe};
 use cirrus_proto::internal::v1::Command;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::{Principal, Reason};
+use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_replication::{Attempt, Deferral, Outcome, Stopped, ThreadKind};
 
 use super::ShardEvaluator;
@@ -61,6 +61,26 @@ impl ShardEvaluator {
             describe(command).redact(reply, &may_read);
         }
         Ok(evaluated)
+    }
+
+    /// Takes what a command has written since `start` off its users' quotas again, since it is
+    /// refused after all. Its retries would otherwise use them up.
+    #[cold]
+    pub(super) fn uncount_stored(
+        &self,
+        command: &Command,
+        transaction: &Transaction<'_>,
+        start: Savepoint,
+    ) -> Result<(), Failure> {
+        let counts_towards_quotas = matches!(command.principal(), Principal::Client(_))
+            || matches!(command.kind, Some(Kind::RunTimer(_)));
+        if !counts_towards_quotas || transaction.is_discarded() {
+            return Ok(());
+        }
+
+        let policy = self.rights.policy();
+        self.stored
+            .uncount(self.shard_id, &policy, transaction, start)
     }
 
     /// Returns a policy that is as new as the shard's log requires. Only the shard's own thread may

@@ -169,6 +169,7 @@ impl ShardEvaluator {
                 restoring::guard(&key_of_user(user), *token, *creations_only, transaction)
             }
             Step::Publish(restored) => {
+                let before = transaction.savepoint();
                 restoring::publish(user, *token, &restored.keys, transaction)?;
                 for database in &restored.databases {
                     self.sql.databases()?.switch(
@@ -183,6 +184,9 @@ impl ShardEvaluator {
 
                 // A run that has met a lock is repeated later.
                 if !transaction.is_discarded() {
+                    let policy = self.rights.policy();
+                    self.stored
+                        .count_committed(self.shard_id, &policy, transaction, before)?;
                     self.fences.lift(*restore_id, user);
                 }
             }

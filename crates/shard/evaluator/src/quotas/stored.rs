@@ -200,6 +200,25 @@ impl StoredBytes {
         Ok(())
     }
 
+    /// Takes back what [`Self::count`] has counted for a command that is refused afterwards.
+    pub(crate) fn uncount(
+        &self,
+        shard_id: u32,
+        policy: &Policy,
+        transaction: &Transaction<'_>,
+        since: Savepoint,
+    ) -> Result<(), Failure> {
+        let changes = changes(policy, transaction, since)?;
+        let mut shards = self.0.lock();
+        let sums = shards.entry(shard_id).or_default();
+        for (user, change) in &changes {
+            if change.stored_elsewhere.is_none() {
+                add(sums, user, -change.growth);
+            }
+        }
+        Ok(())
+    }
+
     /// Subtracts the pages of collections that a sweep has freed from their users' stored bytes.
     /// Pages of databases were already subtracted when they were replaced.
     pub(crate) fn count_swept(
@@ -227,7 +246,8 @@ impl StoredBytes {
         Ok(())
     }
 
-    /// Counts the writes of another shard's transaction, which has checked the quotas.
+    /// Counts writes that no quota may refuse: those of another shard's transaction, which has
+    /// checked the quotas, and those of a user's restore.
     pub(crate) fn count_committed(
         &self,
         shard_id: u32,
