@@ -35,6 +35,15 @@ function order(from, to, amount, delay_ms)
 end
 function settle(from, order)
     kv.incr(order.to, order.amount)
+end
+function subscribe(from, to)
+    timer.set('rent', now(), 'bank.pay_rent', to)
+    return 1
+end
+function pay_rent(from, to)
+    timer.set('receipt', now() + 1e9, 'bank.settle', {to = from, amount = 0})
+    timer.set('rent', now() + 1e9, 'bank.pay_rent', to)
+    pay(from, to, 1)
 end";
 
 /// With two shards, ada is in one of them, and the other three share the other.
@@ -75,6 +84,31 @@ impl Bank {
             .with_context(|| printed.to_owned())?;
         let arguments: Vec<&str> = command.split_whitespace().collect();
         self.restore(&arguments).await
+    }
+
+    /// Makes a call, and returns a moment at which its timers and messages had not run yet.
+    async fn moment_after_call(
+        &self,
+        procedure: &str,
+        user: &str,
+        arguments: &[&str],
+    ) -> Result<String> {
+        let cirrus = self.cluster.command_line();
+        cirrus.succeeds(&["proc", "timers", "pause", "--all"]).await?;
+        self.call(procedure, user, arguments).await?;
+        let waiting_at = moment().await?.to_string();
+        cirrus.succeeds(&["proc", "timers", "resume", "--all"]).await?;
+        Ok(waiting_at)
+    }
+
+    async fn await_balance(&self, user: &str, expected: i64) -> Result<()> {
+        eventually("a user has its money", async || {
+            let balance = self.balance(user).await?;
+            ensure!(balance == expected, "{user} has {balance}");
+            Ok(())
+        })
+        .await?;
+        Ok(())
     }
 
     async fn waiting_count(&self) -> Result<usize> {
@@ -253,5 +287,17 @@ async fn a_restore_with_partners_keeps_the_total_while_clients_and_messages_go_o
     writers.end().await?;
     let balances = bank.settled().await?;
     assert_eq!(balances.iter().sum::<i64>(), 0, "{balances:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_timer_that_sets_itself_again_is_said_to_run_twice() -> TestResult {
+    let bank = Bank::open().await?;
+    let waiting_at = bank.moment_after_call("bank.subscribe", "ada", &["bob"]).await?;
+    bank.await_balance("bob", 1).await?;
+
+    let printed = bank.restore(&["ada", "--at", &waiting_at, "--dry-run"]).await?;
+    let of_rent = printed.lines().find(|line| line.contains("timer rent"));
+    assert!(of_rent.is_some_and(|line| line.contains("it has run before")), "{printed}");
     Ok(())
 }

@@ -10,12 +10,12 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use cirrus_archive::usable_from_ms;
 use cirrus_encryption::{KeyRing, Keys};
-use cirrus_kv::tables::timer_keys::{id_of_record, is_timer_entry};
+use cirrus_kv::tables::timer_keys::{id_of_record, is_timer_entry, source_name};
 use cirrus_proto::change_json::transaction_text;
 use cirrus_proto::cipher::Sealer as _;
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{CommandRecord, LogCursor, LoggedProposal, StoredCommit};
-use cirrus_proto::v1::{Cause, ChangeAddress, Moment, SlotRange};
+use cirrus_proto::v1::{Cause, ChangeAddress, Moment, SlotRange, TimerId};
 use cirrus_proto::{Failure, Reason};
 
 use super::partners::{Findings, Goal, Treatment, find_partners};
@@ -537,19 +537,26 @@ impl Window {
 }
 
 /// Returns the timer or the message that a command has run, if it has run one.
-fn handler_of(command: &LoggedCommand<'_>) -> Option<HandlerRun> {
+pub(super) fn handler_of(command: &LoggedCommand<'_>) -> Option<HandlerRun> {
     let record = command.record;
     if !matches!(record.cause(), Cause::Timer | Cause::Message) || command.is_release() {
         return None;
     }
 
-    // Its record is deleted before the handler begins.
-    let deletion = command.effects.iter().find(|effect| {
+    // The handler may have stored the record again, and others before it. Of the messages in one
+    // queue, the delivered one is written first.
+    let has_run = |id: TimerId| {
+        let is_message = !id.receiver.is_empty();
+        id.user == record.routing_key
+            && is_message == (record.cause() == Cause::Message)
+            && *source_name(&id) == record.timer_source
+    };
+    let write = command.effects.iter().find(|effect| {
         is_timer_entry(effect.table(), &effect.key)
-            && id_of_record(&effect.key).is_some_and(|id| id.user == record.routing_key)
+            && id_of_record(&effect.key).is_some_and(has_run)
     })?;
     Some(HandlerRun {
         user: Bytes::copy_from_slice(&record.routing_key),
-        record_key: Bytes::copy_from_slice(&deletion.key),
+        record_key: Bytes::copy_from_slice(&write.key),
     })
 }

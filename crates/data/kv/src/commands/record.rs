@@ -3,10 +3,11 @@
 use cirrus_proto::Principal;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
-use cirrus_proto::internal::v1::{Command, CommandRecord, RestoreUser};
+use cirrus_proto::internal::v1::{Command, CommandRecord, RestoreUser, RunTimer};
 use cirrus_proto::routing::routing_key;
 
 use super::{databases, describe, keys};
+use crate::tables::timer_keys::source_name;
 
 /// Returns a command's record, without the procedure and the number of effects. It shares the
 /// command's memory.
@@ -44,6 +45,9 @@ pub fn record_of(command: &Command) -> CommandRecord {
 fn add_target(record: &mut CommandRecord, command: &Command) {
     if let Some(key) = keys(command).next() {
         record.routing_key = key.slice_ref(routing_key(key));
+        if let Some(Kind::RunTimer(RunTimer { id: Some(id), .. })) = &command.kind {
+            record.timer_source = source_name(id).clone();
+        }
     } else if let Some(database) = databases(command).next() {
         record.routing_key = database.user.clone();
         record.dbfile = database.dbfile;

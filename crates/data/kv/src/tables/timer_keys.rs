@@ -69,6 +69,15 @@ pub(crate) fn source_key(id: &TimerId) -> Bytes {
     key.into()
 }
 
+/// Returns the name of a timer, or the receiver of a message.
+pub fn source_name(id: &TimerId) -> &Bytes {
+    if id.receiver.is_empty() {
+        &id.name
+    } else {
+        &id.receiver
+    }
+}
+
 /// Returns the key of a timer or a message.
 pub fn record_key(id: &TimerId) -> Bytes {
     let source = source_key(id);
