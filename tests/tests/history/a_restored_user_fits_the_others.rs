@@ -7,7 +7,7 @@ use cirrus_proto::v1::{
     ListTimersRequest, Moment, RestoreUsersRequest, RestoreUsersResponse, UserToRestore,
 };
 use cirrus_tests::backups::moment;
-use cirrus_tests::cluster::TestCluster;
+use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::tier::size;
@@ -57,7 +57,12 @@ struct Bank {
 
 impl Bank {
     async fn open() -> Result<Bank> {
-        let (cluster, client) = TestCluster::with_shape(1, 2).await?;
+        let (cluster, _) = TestCluster::with_shape(1, 2).await?;
+        Bank::open_in(cluster).await
+    }
+
+    async fn open_in(cluster: TestCluster) -> Result<Bank> {
+        let client = cluster.client(true).await?;
         client.admin().upload_library("bank", BANK).await?;
         cluster.begin_archive().await?;
         Ok(Bank { cluster, client })
@@ -299,5 +304,46 @@ async fn a_timer_that_sets_itself_again_is_said_to_run_twice() -> TestResult {
     let printed = bank.restore(&["ada", "--at", &waiting_at, "--dry-run"]).await?;
     let of_rent = printed.lines().find(|line| line.contains("timer rent"));
     assert!(of_rent.is_some_and(|line| line.contains("it has run before")), "{printed}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_restored_timer_or_message_reaches_an_erased_user() -> TestResult {
+    let options = ClusterOptions {
+        nodes: 1,
+        shards: 2,
+        encrypted: true,
+        ..Default::default()
+    };
+    let bank = Bank::open_in(TestCluster::start(options).await?).await?;
+    let cirrus = bank.cluster.command_line();
+
+    // Ada reaches bob from another shard, and dan from the same.
+    cirrus.succeeds(&["proc", "timers", "pause", "--all"]).await?;
+    bank.call("bank.wire", "ada", &["bob", "1"]).await?;
+    bank.call("bank.wire", "ada", &["eve", "2"]).await?;
+    bank.call("bank.order", "ada", &["bob", "4", "0"]).await?;
+    bank.call("bank.order", "dan", &["bob", "8", "0"]).await?;
+    let waiting_at = moment().await?.to_string();
+    cirrus.succeeds(&["proc", "timers", "resume", "--all"]).await?;
+    assert_eq!(bank.settled().await?, [-7, 13, -8, 2]);
+    cirrus.json(&["erase-user", "bob", "--yes"]).await?;
+
+    let of_ada = bank.restore(&["ada", "--at", &waiting_at, "--dry-run"]).await?;
+    assert!(of_ada.contains("gets data again: 2 timers"), "{of_ada}");
+    let restore = ["ada", "dan", "--at", &waiting_at, "--with-partners"];
+    let printed = bank.restore(&restore).await?;
+    bank.await_balance("eve", 2).await?;
+    let dropped = cirrus
+        .succeeds(&["proc", "timers", "drop", "--state", "paused"])
+        .await?;
+    assert!(dropped.contains("dropped 3"), "{dropped}{printed}");
+    assert_eq!(bank.settled().await?, [-7, 0, -8, 2], "{printed}");
+
+    // A message to the name's next holder returns like any other.
+    let waiting_at = bank.moment_after_call("bank.wire", "ada", &["bob", "16"]).await?;
+    assert_eq!(bank.settled().await?, [-23, 16, -8, 2]);
+    bank.restore(&["ada", "--at", &waiting_at, "--with-partners"]).await?;
+    assert_eq!(bank.settled().await?, [-23, 16, -8, 2]);
     Ok(())
 }

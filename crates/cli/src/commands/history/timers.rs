@@ -36,6 +36,9 @@ fn detail_line(timer: &TimerDifference) -> String {
 
     let fate = match (timer.is_present, timer.is_restored) {
         (_, false) => "is dropped",
+        (_, true) if timer.reaches_erased_user => {
+            "is paused, since it could write to a user who was erased"
+        }
         (true, true) => "is as it was then",
         (false, true) => "returns",
     };
@@ -59,6 +62,10 @@ pub(super) fn warning_lines(difference: &UserDifference) -> Vec<String> {
             difference.repeated_timer_count,
         ),
         (
+            "paused, so that no erased user gets data again",
+            difference.paused_timer_count,
+        ),
+        (
             "not copied, since the original runs them",
             difference.uncopied_timer_count,
         ),
@@ -79,6 +86,7 @@ pub(super) fn insert_fields(object: &mut Map<String, Value>, difference: &UserDi
         ("timer_count", difference.timer_count),
         ("due_timer_count", difference.due_timer_count),
         ("repeated_timer_count", difference.repeated_timer_count),
+        ("paused_timer_count", difference.paused_timer_count),
         ("uncopied_timer_count", difference.uncopied_timer_count),
     ];
     for (name, count) in counts {
@@ -105,6 +113,7 @@ fn timer_object(timer: &TimerDifference) -> Value {
         ("is_restored", timer.is_restored),
         ("runs_at_once", timer.runs_at_once),
         ("runs_twice", timer.runs_twice),
+        ("reaches_erased_user", timer.reaches_erased_user),
     ];
     for (name, flag) in flags {
         object.insert(name.to_owned(), flag.into());

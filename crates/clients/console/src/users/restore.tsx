@@ -121,9 +121,10 @@ function linesOf({ database, isPresent, isRestored, tables, problem }: DatabaseD
   return isPresent && isRestored && !problem && lines.length > 0 ? lines : [whole, ...lines];
 }
 
-function lineOf({ id, procedure, isPresent, isRestored, runsAtOnce, runsTwice }: TimerDifference): Line {
+function lineOf({ id, procedure, isPresent, isRestored, runsAtOnce, runsTwice, reachesErasedUser }: TimerDifference): Line {
   const name = id!.receiver.length > 0 ? `message to ${escapeBytes(id!.receiver)}` : `timer ${escapeBytes(id!.name)}`;
-  const returning = `${escapeText(procedure)}${runsAtOnce ? ", runs at once" : ""}${runsTwice ? ", has run before" : ""}`;
+  const pause = reachesErasedUser ? ", paused since it could write to an erased user" : "";
+  const returning = `${escapeText(procedure)}${runsAtOnce ? ", runs at once" : ""}${runsTwice ? ", has run before" : ""}${pause}`;
   return [name, isPresent ? escapeText(procedure) : undefined, isRestored ? returning : undefined];
 }
 

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use cirrus_kv::MemoryView;
 use cirrus_kv::tables::timer_keys::id_of_record;
-use cirrus_kv::timers::Timer;
 use cirrus_kv::timers::restore::{Entries, entries_of, replacement, timer_in};
+use cirrus_kv::timers::{Timer, pause};
+use cirrus_kv::{MemoryView, effect};
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{TimerDifference, TimerState};
 
@@ -20,6 +20,8 @@ pub(super) struct DesiredTimers {
     entries: Entries,
     /// The keys of those that have run since, and whose effects a partner keeps.
     repeated_keys: BTreeSet<Bytes>,
+    /// The keys of those that are paused, since they lead to an erased user.
+    paused_keys: BTreeSet<Bytes>,
     /// Only for a copy: how many the original has.
     uncopied_count: u64,
 }
@@ -47,6 +49,7 @@ impl DesiredTimers {
             user: user.clone(),
             entries: entries_of(source, user),
             repeated_keys,
+            paused_keys: BTreeSet::new(),
             uncopied_count: 0,
         }
     }
@@ -57,8 +60,27 @@ impl DesiredTimers {
             user: user.clone(),
             entries: Entries::new(),
             repeated_keys: BTreeSet::new(),
+            paused_keys: BTreeSet::new(),
             uncopied_count: count_timers(source, original),
         }
+    }
+
+    /// Lets those with one of these keys wait until somebody retries or drops them.
+    pub(super) fn pause_among(&mut self, keys: &BTreeSet<Bytes>) -> Result<(), Failure> {
+        for (key, stored) in &mut self.entries {
+            let Some(id) = id_of_record(key).filter(|_| keys.contains(key)) else {
+                continue;
+            };
+            self.paused_keys.insert(key.clone());
+
+            // The other effects are on the indexes, which the leader builds from the records.
+            let effects = pause(&id, stored)?;
+            let on_record = effects.iter().find(|write| write.key == *key);
+            if let Some(paused) = on_record.and_then(effect::value_after) {
+                *stored = paused.clone();
+            }
+        }
+        Ok(())
     }
 
     /// Adds those that differ to the difference, and their replacement to the command.
@@ -89,8 +111,9 @@ impl DesiredTimers {
             difference.timer_count += 1;
             difference.due_timer_count += u64::from(timer.runs_at_once);
             difference.repeated_timer_count += u64::from(timer.runs_twice);
+            difference.paused_timer_count += u64::from(timer.reaches_erased_user);
         }
-        timers.sort_by_key(|timer| !timer.runs_at_once);
+        timers.sort_by_key(|timer| (!timer.runs_at_once, !timer.reaches_erased_user));
         timers.truncate(TIMERS_SHOWN);
         difference.timers = timers;
         Ok(())
@@ -112,11 +135,13 @@ impl DesiredTimers {
             previous_runs_at_once = runs_at_once;
 
             if present.get(key) != Some(stored) {
+                let is_paused = self.paused_keys.contains(key);
                 timers.push(TimerDifference {
                     is_present: present.contains_key(key),
                     is_restored: true,
                     runs_at_once,
-                    runs_twice: self.repeated_keys.contains(key),
+                    runs_twice: !is_paused && self.repeated_keys.contains(key),
+                    reaches_erased_user: is_paused,
                     ..describe(timer)
                 });
             }

@@ -9,8 +9,11 @@
 //!    leader has noticed a change, it begins again at step 2.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use cirrus_encryption::KeyRing;
 use cirrus_evaluator::databases::database_id;
 use cirrus_platform::retry::RetryPolicy;
 use cirrus_platform::threads;
@@ -25,8 +28,9 @@ use tokio::time::Instant;
 
 use super::desired_state::{DesiredState, has_data};
 use super::desired_timers::DesiredTimers;
+use super::erased_users::timers_reaching_erased_users;
 use super::job::{Job, RepeatedRuns};
-use super::{UserRestore, is_copy, returns_to_own_past, send, target};
+use super::{UserRestore, is_copy, own_moments, returns_to_own_past, send, target};
 use crate::past::excerpt::Excerpt;
 use crate::token::new_token;
 
@@ -39,6 +43,22 @@ const PRESENT: Moment = Moment {
     before: None,
     is_exact: false,
 };
+
+/// Users who need the same scans, with what these have found.
+struct Group {
+    users: Vec<UserToRestore>,
+    sources: Sources,
+    present: Present,
+}
+
+/// The data that a group's users are to get.
+struct Sources {
+    excerpt: Excerpt,
+    /// As it was before the data was read; `None` if the cluster does not encrypt.
+    key_ring: Option<Arc<KeyRing>>,
+    /// The keys of the timers and messages that lead to erased users.
+    paused_keys: BTreeSet<Bytes>,
+}
 
 /// The present data of the users who are changed.
 struct Present {
@@ -79,32 +99,16 @@ impl Job<'_> {
         users: &[UserToRestore],
         repeated_runs: &RepeatedRuns,
     ) -> Result<(), Failure> {
-        let service = self.service;
-        let mut groups = service.groups(users)?;
-        while let Some(mut users) = groups.pop() {
-            // The ring is taken before the data is read, so that an erasure in between is noticed.
-            let key_ring = service.keys.ring()?;
-            // Only a dry run compares rows, for which it needs the present pages.
-            let with_present_pages = self.dry_run;
-            let (sources, mut present) = match service.read_users(&users, with_present_pages).await
-            {
-                // The group's data does not fit into memory, so its halves are tried in turn.
-                Err(failure) if failure.reason == Reason::ResultTooLarge && users.len() > 1 => {
-                    let second_half = users.split_off(users.len() / 2);
-                    groups.extend([second_half, users]);
-                    continue;
-                }
-                other => other?,
-            };
-
-            for user in &users {
-                let desired = self.desired_state(user, &sources, repeated_runs)?;
-                let erasures = match &key_ring {
+        let mut unread = self.service.groups(users)?;
+        while let Some(mut group) = self.read_next_group(&mut unread).await? {
+            for user in &group.users {
+                let desired = self.desired_state(user, &group.sources, repeated_runs)?;
+                let erasures = match &group.sources.key_ring {
                     Some(ring) => ring.generation(ring.leaf(&desired.user)),
                     None => 0,
                 };
                 let difference = self
-                    .restore_one(user, desired, erasures, &mut present)
+                    .restore_one(user, desired, erasures, &mut group.present)
                     .await?;
 
                 let response = RestoreUsersResponse {
@@ -117,15 +121,62 @@ impl Job<'_> {
         Ok(())
     }
 
+    /// Takes the last group off a list, and reads its data. Returns `None` if the list is empty.
+    async fn read_next_group(
+        &self,
+        unread: &mut Vec<Vec<UserToRestore>>,
+    ) -> Result<Option<Group>, Failure> {
+        while let Some(mut users) = unread.pop() {
+            match self.read_group(&users).await {
+                Ok(group) => return Ok(Some(group)),
+                Err(failure) if failure.reason != Reason::ResultTooLarge => return Err(failure),
+                Err(failure) if users.len() == 1 => return Err(with_user(failure, &users[0].user)),
+                // The group's data does not fit into memory, so its halves are tried in turn.
+                Err(_) => {
+                    let second_half = users.split_off(users.len() / 2);
+                    unread.extend([second_half, users]);
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read_group(&self, users: &[UserToRestore]) -> Result<Group, Failure> {
+        let service = self.service;
+        // The ring is taken before the data is read, so that an erasure in between is noticed.
+        let key_ring = service.keys.ring()?;
+        // Only a dry run compares rows, for which it needs the present pages.
+        let with_present_pages = self.dry_run;
+        let (excerpt, present) = service.read_users(users, with_present_pages).await?;
+
+        let mut paused_keys = BTreeSet::new();
+        if let Some(ring) = &key_ring {
+            let moments = own_moments(users);
+            paused_keys =
+                timers_reaching_erased_users(&service.past, ring, moments, &excerpt).await?;
+        }
+
+        let sources = Sources {
+            excerpt,
+            key_ring,
+            paused_keys,
+        };
+        Ok(Group {
+            users: users.to_vec(),
+            sources,
+            present,
+        })
+    }
+
     /// Returns the data that the target of one of the request's users should have. Refuses to copy
     /// a user without data.
     fn desired_state(
         &self,
         user: &UserToRestore,
-        sources: &Excerpt,
+        sources: &Sources,
         repeated_runs: &RepeatedRuns,
     ) -> Result<DesiredState, Failure> {
-        let data = sources.data(&user.user)?;
+        let data = sources.excerpt.data(&user.user)?;
         if is_copy(user) && !has_data(data, self.service.cluster.now_ms()) {
             let text = format!(
                 "user {} has no keys and no databases at that moment",
@@ -141,7 +192,9 @@ impl Job<'_> {
             Some(DesiredTimers::of_copy(name, data, &user.user))
         } else {
             let repeated_keys = repeated_runs.get(name).cloned().unwrap_or_default();
-            Some(DesiredTimers::own(name, data, repeated_keys))
+            let mut own = DesiredTimers::own(name, data, repeated_keys);
+            own.pause_among(&sources.paused_keys)?;
+            Some(own)
         };
         let may_replace = !is_copy(user) || self.may_replace;
 

@@ -19,7 +19,7 @@ use super::fences::Fences;
 use super::partner_search::{PartnerSearch, by_slots};
 use super::partners::{Findings, Goal, Treatment};
 use super::search::Damage;
-use super::{UserRestore, returns_to_own_past, send};
+use super::{UserRestore, own_moments, send};
 
 const PARTNERS_SHOWN: usize = 1000;
 /// How often a restore takes late partners along, before it gives up.
@@ -68,14 +68,10 @@ impl Job<'_> {
     }
 
     fn goal_of(&self, users: &[UserToRestore]) -> Goal {
-        let mut goal = Goal::default();
-        for user in users {
-            if returns_to_own_past(user)
-                && let Some(moment) = user.moment
-            {
-                goal.moments.insert(user.user.clone(), moment);
-            }
-        }
+        let mut goal = Goal {
+            moments: own_moments(users),
+            ..Goal::default()
+        };
 
         // An earlier restore of the same damage may have left out partners, or was interrupted.
         for (user, damage) in &self.damages {

@@ -9,10 +9,12 @@
 //! | `fences` | what keeps the users out of new transactions meanwhile |
 //! | `each_user` | the steps that give one user its data |
 //! | `desired_state`, `desired_timers` | that data, and how it differs from the present |
+//! | `erased_users` | the timers and messages that lead to an erased user, and must not run |
 
 mod desired_state;
 mod desired_timers;
 mod each_user;
+mod erased_users;
 mod fences;
 mod job;
 mod partner_search;
@@ -29,7 +31,9 @@ use cirrus_control_plane::Definitions;
 use cirrus_encryption::Keys;
 use cirrus_kv::restoring::USERS_MAX;
 use cirrus_proto::v1::change_search::MadeBy;
-use cirrus_proto::v1::{ChangeSearch, RestoreUsersRequest, RestoreUsersResponse, UserToRestore};
+use cirrus_proto::v1::{
+    ChangeSearch, Moment, RestoreUsersRequest, RestoreUsersResponse, UserToRestore,
+};
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_quarantine::Quarantine;
 use cirrus_routing::{ClusterView, Router};
@@ -60,6 +64,19 @@ fn is_copy(user: &UserToRestore) -> bool {
 /// Whether all of a user's data goes back to what it was.
 fn returns_to_own_past(user: &UserToRestore) -> bool {
     !is_copy(user) && user.only_database.is_none()
+}
+
+/// Returns the moments of those among these users who [return to their past](returns_to_own_past).
+fn own_moments(users: &[UserToRestore]) -> BTreeMap<Bytes, Moment> {
+    let mut moments = BTreeMap::new();
+    for user in users {
+        if returns_to_own_past(user)
+            && let Some(moment) = user.moment
+        {
+            moments.insert(user.user.clone(), moment);
+        }
+    }
+    moments
 }
 
 /// Returns the id of the restore that a search undoes. A copy of what a restore has replaced undoes

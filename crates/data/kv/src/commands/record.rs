@@ -5,6 +5,7 @@ use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
 use cirrus_proto::internal::v1::{Command, CommandRecord, RestoreUser, RunTimer};
 use cirrus_proto::routing::routing_key;
+use cirrus_proto::v1::Cause;
 
 use super::{databases, describe, keys};
 use crate::tables::timer_keys::source_name;
@@ -25,6 +26,12 @@ pub fn record_of(command: &Command) -> CommandRecord {
         cause: description.properties().cause.into(),
         ..CommandRecord::default()
     };
+    // Readers of the log skip maintenance, but the restore of a user must see each erasure.
+    if let Some(Kind::RequireCatalog(required)) = &command.kind
+        && !required.erasures.is_empty()
+    {
+        record.cause = Cause::Delete.into();
+    }
     if let Principal::Client(caller) = command.principal()
         && !caller.is_anonymous()
     {
