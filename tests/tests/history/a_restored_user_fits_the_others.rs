@@ -99,10 +99,14 @@ impl Bank {
         arguments: &[&str],
     ) -> Result<String> {
         let cirrus = self.cluster.command_line();
-        cirrus.succeeds(&["proc", "timers", "pause", "--all"]).await?;
+        cirrus
+            .succeeds(&["proc", "timers", "pause", "--all"])
+            .await?;
         self.call(procedure, user, arguments).await?;
         let waiting_at = moment().await?.to_string();
-        cirrus.succeeds(&["proc", "timers", "resume", "--all"]).await?;
+        cirrus
+            .succeeds(&["proc", "timers", "resume", "--all"])
+            .await?;
         Ok(waiting_at)
     }
 
@@ -298,12 +302,19 @@ async fn a_restore_with_partners_keeps_the_total_while_clients_and_messages_go_o
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_timer_that_sets_itself_again_is_said_to_run_twice() -> TestResult {
     let bank = Bank::open().await?;
-    let waiting_at = bank.moment_after_call("bank.subscribe", "ada", &["bob"]).await?;
+    let waiting_at = bank
+        .moment_after_call("bank.subscribe", "ada", &["bob"])
+        .await?;
     bank.await_balance("bob", 1).await?;
 
-    let printed = bank.restore(&["ada", "--at", &waiting_at, "--dry-run"]).await?;
+    let printed = bank
+        .restore(&["ada", "--at", &waiting_at, "--dry-run"])
+        .await?;
     let of_rent = printed.lines().find(|line| line.contains("timer rent"));
-    assert!(of_rent.is_some_and(|line| line.contains("it has run before")), "{printed}");
+    assert!(
+        of_rent.is_some_and(|line| line.contains("it has run before")),
+        "{printed}"
+    );
     Ok(())
 }
 
@@ -319,17 +330,23 @@ async fn no_restored_timer_or_message_reaches_an_erased_user() -> TestResult {
     let cirrus = bank.cluster.command_line();
 
     // Ada reaches bob from another shard, and dan from the same.
-    cirrus.succeeds(&["proc", "timers", "pause", "--all"]).await?;
+    cirrus
+        .succeeds(&["proc", "timers", "pause", "--all"])
+        .await?;
     bank.call("bank.wire", "ada", &["bob", "1"]).await?;
     bank.call("bank.wire", "ada", &["eve", "2"]).await?;
     bank.call("bank.order", "ada", &["bob", "4", "0"]).await?;
     bank.call("bank.order", "dan", &["bob", "8", "0"]).await?;
     let waiting_at = moment().await?.to_string();
-    cirrus.succeeds(&["proc", "timers", "resume", "--all"]).await?;
+    cirrus
+        .succeeds(&["proc", "timers", "resume", "--all"])
+        .await?;
     assert_eq!(bank.settled().await?, [-7, 13, -8, 2]);
     cirrus.json(&["erase-user", "bob", "--yes"]).await?;
 
-    let of_ada = bank.restore(&["ada", "--at", &waiting_at, "--dry-run"]).await?;
+    let of_ada = bank
+        .restore(&["ada", "--at", &waiting_at, "--dry-run"])
+        .await?;
     assert!(of_ada.contains("gets data again: 2 timers"), "{of_ada}");
     let restore = ["ada", "dan", "--at", &waiting_at, "--with-partners"];
     let printed = bank.restore(&restore).await?;
@@ -341,9 +358,40 @@ async fn no_restored_timer_or_message_reaches_an_erased_user() -> TestResult {
     assert_eq!(bank.settled().await?, [-7, 0, -8, 2], "{printed}");
 
     // A message to the name's next holder returns like any other.
-    let waiting_at = bank.moment_after_call("bank.wire", "ada", &["bob", "16"]).await?;
+    let waiting_at = bank
+        .moment_after_call("bank.wire", "ada", &["bob", "16"])
+        .await?;
     assert_eq!(bank.settled().await?, [-23, 16, -8, 2]);
-    bank.restore(&["ada", "--at", &waiting_at, "--with-partners"]).await?;
+    bank.restore(&["ada", "--at", &waiting_at, "--with-partners"])
+        .await?;
     assert_eq!(bank.settled().await?, [-23, 16, -8, 2]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_partner_that_is_too_large_is_found_before_anybody_changes() -> TestResult {
+    let bank = Bank::open().await?;
+    let keys: Vec<String> = (0..17).map(|number| format!("{{eve}}.{number}")).collect();
+    for key in &keys {
+        bank.client.put(key.clone(), vec![0_u8; 1_000_000]).await?;
+    }
+    let at_first = moment().await?.to_string();
+    bank.call("bank.pay", "ada", &["bob", "30"]).await?;
+    bank.call("bank.pay", "bob", &["eve", "5"]).await?;
+    for key in keys {
+        bank.client.delete(key).await?;
+    }
+
+    for more in [
+        &["--with-partners"][..],
+        &["--with-partners", "--dry-run"],
+        &["bob", "eve"],
+    ] {
+        let arguments = [&["restore-user", "--at", &at_first, "ada"], more].concat();
+        let ended = bank.cluster.command_line().run(&arguments).await?;
+        assert_eq!(ended.code, 2, "{ended:?}");
+        assert!(ended.errors.contains("timers of eve"), "{ended:?}");
+        assert_eq!(bank.settled().await?, [-30, 25, 0, 5], "{ended:?}");
+    }
     Ok(())
 }

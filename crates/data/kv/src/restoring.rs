@@ -27,7 +27,7 @@ pub const USER_KEY_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of the write set of a user's restore. Twice the size of the keys and values leaves
 /// room for what is written with them: entries of the expiry index and of the due index, the
 /// records of page sets, and the entries of databases.
-const USER_WRITE_SET_BYTES_MAX: usize = 2 * USER_KEY_BYTES_MAX;
+pub const USER_WRITE_SET_BYTES_MAX: usize = 2 * USER_KEY_BYTES_MAX;
 
 /// Returns the value that an effect stores in `TABLE_DATA`; `None` if it removes the key.
 pub fn value_of(effect: &Effect) -> Result<Option<Value>, Failure> {

@@ -62,6 +62,8 @@ pub(super) struct Comparison {
     pub(super) difference: UserDifference,
     /// The command that removes the difference.
     pub(super) restored: RestoredUser,
+    /// The size of the entries of indexes that the leader writes with it.
+    pub(super) index_bytes: usize,
 }
 
 /// Returns the entries of a user's databases.
@@ -105,6 +107,14 @@ fn shown_value(value: Value) -> Bytes {
             value.value.slice(..length)
         }
         collection => format!("({})", collection.name()).into(),
+    }
+}
+
+/// Returns the size of a value's entry in the expiry index, which is its time and its key.
+fn expiry_index_bytes(key: &[u8], value: Option<&Value>) -> usize {
+    match value {
+        Some(value) if value.expires_at_ms != 0 => size_of::<u64>() + key.len(),
+        _ => 0,
     }
 }
 
@@ -329,6 +339,7 @@ impl DesiredState {
                 ..Default::default()
             },
             restored: RestoredUser::default(),
+            index_bytes: 0,
         };
         if self.only_database.is_none() {
             self.compare_keys(present, now_ms, &mut comparison)?;
@@ -336,7 +347,7 @@ impl DesiredState {
         if let Some(timers) = &self.timers {
             timers.compare(present, now_ms, &mut comparison)?;
         }
-        self.check_fits(&comparison.restored)?;
+        self.check_fits(&comparison)?;
         self.compare_databases(present, &mut comparison)?;
         Ok(comparison)
     }
@@ -350,6 +361,7 @@ impl DesiredState {
         let Comparison {
             difference,
             restored,
+            index_bytes,
         } = comparison;
         let sends_all = self.sends_all_keys();
         let present_keys = present.table(Table::Data);
@@ -367,6 +379,8 @@ impl DesiredState {
             };
 
             if differs {
+                *index_bytes += expiry_index_bytes(key, present_value.as_ref());
+                *index_bytes += expiry_index_bytes(key, desired_value.as_ref());
                 difference.key_count += 1;
                 if difference.keys.len() < KEYS_SHOWN {
                     difference.keys.push(KeyDifference {
@@ -386,27 +400,30 @@ impl DesiredState {
         Ok(())
     }
 
-    /// Fails with WRITE_SET_TOO_LARGE unless the keys and timers fit into one log entry.
-    fn check_fits(&self, restored: &RestoredUser) -> Result<(), Failure> {
+    /// Fails with WRITE_SET_TOO_LARGE unless the keys and timers fit into one log entry, both by
+    /// themselves and with their indexes.
+    fn check_fits(&self, comparison: &Comparison) -> Result<(), Failure> {
+        let restored = &comparison.restored;
         let write_bytes = |write: &Effect| {
             write.key.len() + effect::value_after(write).map_or(0, Bytes::len) + KEY_BYTES
         };
         let of_timers = restored.timers.iter().flat_map(|timers| &timers.entries);
         let bytes: usize = restored.keys.iter().chain(of_timers).map(write_bytes).sum();
-        if bytes <= restoring::USER_KEY_BYTES_MAX {
-            return Ok(());
-        }
+        self.check_size("keys and timers", bytes, restoring::USER_KEY_BYTES_MAX)?;
 
+        self.check_size(
+            "keys, timers and indexes",
+            bytes + comparison.index_bytes,
+            restoring::USER_WRITE_SET_BYTES_MAX,
+        )
+    }
+
+    fn check_size(&self, parts: &str, bytes: usize, bytes_max: usize) -> Result<(), Failure> {
         let field = format!(
-            "the difference in the keys and timers of {}",
+            "the difference in the {parts} of {}",
             self.user.escape_ascii()
         );
-        Err(Failure::too_large(
-            Reason::WriteSetTooLarge,
-            &field,
-            bytes,
-            restoring::USER_KEY_BYTES_MAX,
-        ))
+        Failure::check_size(Reason::WriteSetTooLarge, &field, bytes, bytes_max)
     }
 
     /// Adds the databases that differ to the difference, and all databases to the command.
@@ -474,6 +491,10 @@ impl DesiredState {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use cirrus_kv::MemoryShard;
+
     use super::*;
 
     #[test]
@@ -485,6 +506,31 @@ mod tests {
         ] {
             assert_eq!(renamed(&key.into(), b"bo"), expected);
         }
+    }
+
+    #[test]
+    fn keys_that_only_fit_without_the_expiry_index_are_found_too_large() {
+        let expiring_at = |expires_at_ms: u64| {
+            let mut shard = MemoryShard::default();
+            shard
+                .try_run(|transaction| {
+                    transaction.put("ada".into(), Bytes::new(), expires_at_ms, 0)
+                })
+                .unwrap();
+            let stored = shard.view.table(Table::Data)[b"ada".as_slice()].clone();
+
+            let mut data = MemoryView::new();
+            for number in 0..3500 {
+                let key = format!("{{ada}}{number:04000}");
+                data.apply(&[effect::put(Table::Data, key.into(), stored.clone())]);
+            }
+            data
+        };
+        let desired = DesiredState::new("ada".into(), expiring_at(1000), None, true).unwrap();
+
+        assert!(desired.compare(&MemoryView::new(), 0).is_ok());
+        let refusal = desired.compare(&expiring_at(2000), 0).err().unwrap();
+        assert_eq!(refusal.reason, Reason::WriteSetTooLarge);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use cirrus_kv::tables::timer_keys::id_of_record;
-use cirrus_kv::timers::restore::{Entries, entries_of, replacement, timer_in};
+use cirrus_kv::timers::restore::{Entries, entries_of, index_bytes, replacement, timer_in};
 use cirrus_kv::timers::{Timer, pause};
 use cirrus_kv::{MemoryView, effect};
 use cirrus_proto::Failure;
@@ -92,6 +92,7 @@ impl DesiredTimers {
     ) -> Result<(), Failure> {
         let present = entries_of(present_data, &self.user);
         comparison.restored.timers = Some(replacement(&present, &self.entries));
+        comparison.index_bytes += index_bytes(&present, &self.entries)?;
 
         let mut timers = self.returning(&present, now_ms)?;
         for (key, stored) in &present {

@@ -93,6 +93,28 @@ fn with_user(failure: Failure, user: &[u8]) -> Failure {
 }
 
 impl Job<'_> {
+    /// Fails if one of these users could not get its data, for example because of its size. That
+    /// must be known before the first one changes, although it means reading all of them twice.
+    pub(super) async fn check_each(&self, users: &[UserToRestore]) -> Result<(), Failure> {
+        // These cannot stop halfway, and find the same failures by themselves.
+        if self.dry_run || users.len() < 2 {
+            return Ok(());
+        }
+
+        let mut unread = self.service.groups(users)?;
+        while let Some(group) = self.read_next_group(&mut unread).await? {
+            for user in &group.users {
+                let desired = self.desired_state(user, &group.sources, &RepeatedRuns::new())?;
+                let present_data = group.present.excerpt.data(&desired.user)?;
+                let now_ms = self.service.cluster.now_ms();
+                desired.check_may_replace(present_data, now_ms)?;
+                desired.compare(present_data, now_ms)?;
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(())
+    }
+
     /// Restores or copies these users, and sends each one's difference when it is done.
     pub(super) async fn restore_each(
         &self,

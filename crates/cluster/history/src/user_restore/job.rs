@@ -6,6 +6,8 @@
 //!        ▲                   │                   ▲                      │
 //!        └── new partners ◄──┘                   └── late partners ◄────┘
 //! ```
+//!
+//! No user changes until all that were found at first are known to be within the limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,6 +57,7 @@ impl Job<'_> {
     pub(super) async fn run(&self, users: Vec<UserToRestore>) -> Result<(), Failure> {
         let goal = self.goal_of(&users);
         if goal.moments.is_empty() && goal.restored.is_empty() {
+            self.check_each(&users).await?;
             self.announce(&users).await?;
             return self.restore_each(&users, &BTreeMap::new()).await;
         }
@@ -87,7 +90,10 @@ impl Job<'_> {
         let mut search = PartnerSearch::begin(past, keys, self.treatment, &mut goal).await?;
         let mut plan = self.plan(&mut search, goal, &self.damages).await?;
         self.send_partners(summary_of(&plan.partners)).await?;
-        self.announce(&users_at(&plan.moments)).await?;
+
+        let users = users_at(&plan.moments);
+        self.check_each(&users).await?;
+        self.announce(&users).await?;
 
         for _ in 0..=LATE_ROUNDS_MAX {
             self.restore_each(&users_at(&plan.moments), &BTreeMap::new())
@@ -182,6 +188,7 @@ impl Job<'_> {
                 user.moment = Some(*moment);
             }
         }
+        self.check_each(&users).await?;
         self.announce(&users).await?;
         self.restore_each(&users, &findings.repeated_runs).await?;
 

@@ -62,6 +62,23 @@ pub fn replacement(present: &Entries, desired: &Entries) -> RestoredTimers {
     }
 }
 
+/// Returns the size of what [`replace`] writes to the indexes, at most, in bytes.
+///
+/// # Errors
+/// INTERNAL if a record is unreadable.
+pub fn index_bytes(present: &Entries, desired: &Entries) -> Result<usize, Failure> {
+    let mut bytes = 0;
+    for change in differences(present, desired) {
+        for (key, _) in index_entries(&change.key, present.get(&change.key))? {
+            bytes += key.len();
+        }
+        for (key, value) in index_entries(&change.key, effect::value_after(&change))? {
+            bytes += key.len() + value.len();
+        }
+    }
+    Ok(bytes)
+}
+
 /// Returns the effects that turn some entries into others.
 fn differences(from: &Entries, to: &Entries) -> Vec<Effect> {
     let mut effects = Vec::new();
