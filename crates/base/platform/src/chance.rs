@@ -118,11 +118,6 @@ impl Generator {
         }
     }
 
-    /// Fills a buffer with the next random bytes.
-    pub fn fill(&mut self, bytes: &mut [u8]) {
-        self.state().fill_bytes(bytes);
-    }
-
     fn state(&mut self) -> &mut StdRng {
         self.state.get_or_insert_with(|| {
             let key = match &self.origin {
@@ -144,7 +139,7 @@ impl RngCore for Generator {
     }
 
     fn fill_bytes(&mut self, bytes: &mut [u8]) {
-        self.fill(bytes);
+        self.state().fill_bytes(bytes);
     }
 }
 

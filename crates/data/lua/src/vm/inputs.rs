@@ -10,6 +10,7 @@ use cirrus_kv::Transaction;
 use cirrus_platform::chance::{Generator, Source};
 use mlua::{Buffer, Lua, Table};
 use parking_lot::Mutex;
+use rand::RngCore as _;
 
 use super::machine::run_prelude;
 use crate::platform::Platform;
@@ -91,7 +92,7 @@ impl Inputs {
     /// Returns the random bytes for the next UUID. `math.randomseed` has no effect on them.
     pub(crate) fn next_uuid_bytes(&self) -> [u8; 16] {
         let mut bytes = [0; 16];
-        self.state.lock().uuids.fill(&mut bytes);
+        self.state.lock().uuids.fill_bytes(&mut bytes);
         bytes
     }
 }
@@ -101,9 +102,8 @@ impl State {
     fn next_block(&mut self) -> [u8; BLOCK_BYTES] {
         let mut block = [0; BLOCK_BYTES];
         for number in block.chunks_exact_mut(size_of::<f64>()) {
-            let mut bits = [0; size_of::<u64>()];
-            self.numbers.fill(&mut bits);
-            number.copy_from_slice(&fraction(u64::from_le_bytes(bits)).to_le_bytes());
+            let bits = self.numbers.next_u64();
+            number.copy_from_slice(&fraction(bits).to_le_bytes());
         }
         block
     }

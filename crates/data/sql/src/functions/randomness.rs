@@ -4,6 +4,7 @@
 use std::ffi::{c_int, c_void};
 
 use cirrus_platform::chance::Generator;
+use rand::RngCore as _;
 use rusqlite::{Connection, Error, Result, ffi};
 
 use crate::sqlite::running::ask;
@@ -38,8 +39,8 @@ unsafe extern "C" fn draw(length: c_int, buffer: *mut u8) {
         std::slice::from_raw_parts_mut(buffer, length)
     };
 
-    let has_request = ask(|running| running.generator.borrow_mut().fill(bytes)).is_some();
+    let has_request = ask(|running| running.generator.borrow_mut().fill_bytes(bytes)).is_some();
     if !has_request {
-        Generator::default().fill(bytes);
+        Generator::default().fill_bytes(bytes);
     }
 }
