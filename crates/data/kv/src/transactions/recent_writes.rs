@@ -10,6 +10,9 @@ use super::footprint::lock_name;
 
 /// The number of users in one generation. At 100,000 writes a second, it covers 140 ms.
 const GENERATION_USERS_MAX: usize = 14_000;
+/// The writes are tracked for this long after a Lock has last asked for them. That is far longer
+/// than a transaction takes from fixing its time to its last lock.
+const UNUSED_MAX_MS: u64 = 10_000;
 
 /// The times of writes in Unix milliseconds, by the hashes of their users. Two users with the same
 /// hash only make each other's writes seem later.
@@ -25,6 +28,8 @@ pub struct RecentWrites {
     newer_since_ms: u64,
     /// No user who is in neither generation was written after this time.
     forgotten_until_ms: u64,
+    /// When a Lock has last asked.
+    asked_at_ms: u64,
 }
 
 impl RecentWrites {
@@ -35,7 +40,14 @@ impl RecentWrites {
             older: Generation::new(),
             newer_since_ms: now_ms,
             forgotten_until_ms: now_ms,
+            asked_at_ms: now_ms,
         }
+    }
+
+    /// Whether no Lock has asked for so long that tracking is no longer worth its cost. Dropping
+    /// this is always safe, since a new one takes all users for just written.
+    pub fn is_unused(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.asked_at_ms) > UNUSED_MAX_MS
     }
 
     /// Notes a command's effects. The time must never go backwards.
@@ -54,8 +66,10 @@ impl RecentWrites {
     }
 
     /// Returns the time of the last write to the users of a Lock, and to those whose keys it has
-    /// found in its ranges; 0 if there are none.
-    pub fn last_write_ms(&self, lock: &Lock, answer: &Locked) -> u64 {
+    /// found in its ranges; 0 if there are none. Notes the time of the question.
+    pub fn ask(&mut self, lock: &Lock, answer: &Locked) -> u64 {
+        self.asked_at_ms = answer.clock_ms;
+
         let mut latest_ms = 0;
         for user in &lock.users {
             latest_ms = latest_ms.max(self.written_at_ms(user));

@@ -450,9 +450,7 @@ impl Batcher {
         // read, under the sequence number that this batch's proposal will have.
         leading.head = head;
         leading.overlay.push(leading.sequence + 1, &effects);
-        if let Some(recent_writes) = &mut leading.recent_writes {
-            recent_writes.note(&effects, head.clock_ms);
-        }
+        leading.note_writes(&effects);
 
         let logged = sealed.unwrap_or(Sealed {
             effects,

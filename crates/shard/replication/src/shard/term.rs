@@ -6,7 +6,7 @@ use cirrus_kv::transactions::RecentWrites;
 use cirrus_kv::{Overlay, ShardHead};
 use cirrus_proto::cipher::{Cipher, Sealer};
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Reply, reply};
+use cirrus_proto::internal::v1::{Command, Effect, Reply, reply};
 use cirrus_storage::ShardState;
 
 /// The executor's state for a term in which this replica leads.
@@ -29,7 +29,7 @@ pub(crate) struct Leadership {
     /// it must be empty before another key ring is used: otherwise a command could read an erased
     /// user's value there, and store it under the new key.
     pub(crate) sealer: Option<Arc<dyn Sealer>>,
-    /// `None` until a Lock first asks for it, so that other shards' writes cost nothing more.
+    /// `None` unless a Lock has asked for it lately, so that writes usually cost nothing more.
     pub(crate) recent_writes: Option<Box<RecentWrites>>,
 }
 
@@ -45,7 +45,22 @@ impl Leadership {
             let recent_writes = self
                 .recent_writes
                 .get_or_insert_with(|| Box::new(RecentWrites::since(now_ms)));
-            locked.written_at_ms = recent_writes.last_write_ms(lock, locked);
+            locked.written_at_ms = recent_writes.ask(lock, locked);
+        }
+    }
+
+    /// Notes when a command's users were written, as long as Locks keep asking for that.
+    #[inline]
+    pub(crate) fn note_writes(&mut self, effects: &[Effect]) {
+        let Some(recent_writes) = &mut self.recent_writes else {
+            return;
+        };
+
+        let now_ms = self.head.clock_ms;
+        if recent_writes.is_unused(now_ms) {
+            self.recent_writes = None;
+        } else {
+            recent_writes.note(effects, now_ms);
         }
     }
 
@@ -55,5 +70,72 @@ impl Leadership {
         let address = |sealer: &Arc<dyn Sealer>| Arc::as_ptr(sealer).cast::<()>();
         let current = state.cipher().and_then(Cipher::sealer);
         current.as_ref().map(address) != self.sealer.as_ref().map(address)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use cirrus_kv::effect;
+    use cirrus_proto::internal::v1::{Lock, Locked, Table};
+
+    use super::*;
+
+    fn leadership() -> Leadership {
+        Leadership {
+            term: 1,
+            head: ShardHead::default(),
+            stored_clock_ms: 0,
+            overlay: Overlay::new(),
+            sequence: 0,
+            in_flight: 0,
+            split_sequence: None,
+            broken: false,
+            sealer: None,
+            recent_writes: None,
+        }
+    }
+
+    fn write_ada(leading: &mut Leadership, now_ms: u64) {
+        leading.head.clock_ms = now_ms;
+        leading.note_writes(&[effect::put(Table::Data, Bytes::from("ada"), Bytes::new())]);
+    }
+
+    /// Returns the time of ada's last write, as a Lock with a fixed time learns it.
+    fn lock_ada(leading: &mut Leadership, now_ms: u64) -> u64 {
+        leading.head.clock_ms = now_ms;
+        let command = Command::own(Kind::Lock(Lock {
+            users: vec![Bytes::from("ada")],
+            has_fixed_time: true,
+            ..Lock::default()
+        }));
+        let mut reply = Reply {
+            kind: Some(reply::Kind::Locked(Locked {
+                clock_ms: now_ms,
+                ..Locked::default()
+            })),
+        };
+
+        leading.report_last_write(&command, &mut reply);
+        match reply.kind {
+            Some(reply::Kind::Locked(locked)) => locked.written_at_ms,
+            other => panic!("the reply has become {other:?}"),
+        }
+    }
+
+    #[test]
+    fn writes_are_only_tracked_while_locks_ask_for_them() {
+        let mut leading = leadership();
+        assert_eq!(lock_ada(&mut leading, 1_000), 1_000);
+        for now_ms in (2_000..60_000).step_by(5_000) {
+            write_ada(&mut leading, now_ms);
+            assert_eq!(lock_ada(&mut leading, now_ms + 1), now_ms);
+        }
+
+        write_ada(&mut leading, 100_000);
+        assert!(leading.recent_writes.is_none());
+
+        // The write that was not tracked must not seem earlier than it was.
+        assert_eq!(lock_ada(&mut leading, 100_500), 100_500);
     }
 }
