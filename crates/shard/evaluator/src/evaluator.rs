@@ -535,8 +535,10 @@ impl Evaluator for ShardEvaluator {
         if let Some(gate) = &mut self.sql.gate
             && let Some(deferral) = gate.take_deferral(command, transaction)
         {
-            return Err(deferral.into());
+            outcome = Err(deferral.into());
         }
+
+        self.calls.end_command(&outcome, transaction);
         outcome
     }
 

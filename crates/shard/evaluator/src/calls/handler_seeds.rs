@@ -1,14 +1,16 @@
 //! Keeps the seeds of the timers, messages and ticks whose handlers have run, but not yet counted.
 //!
 //! A client's request keeps its seed in its command. But the command of a handler that waits for
-//! long is given up, and replaced by a new one. If that drew again, the handler's branches that
-//! must wait would be taken too seldom.
+//! long, or is refused for a while, is replaced by a new one. If that drew again, the handler's
+//! branches that meet the obstacle would be taken too seldom.
 
 use std::hash::{BuildHasher as _, Hash};
 
 use cirrus_kv::Transaction;
 use cirrus_limiter::{FairCache, Tenant};
 use cirrus_platform::chance::Seed;
+use cirrus_proto::internal::v1::{TimerOutcome, reply};
+use cirrus_replication::{Outcome, Stopped};
 use hashbrown::DefaultHashBuilder;
 
 /// Far more than a shard has under way. The others belong to timers that were cancelled meanwhile.
@@ -16,73 +18,144 @@ const SEEDS_MAX: usize = 16_384;
 const SEED_WEIGHT: usize = 1;
 
 /// The seeds of one shard's unfinished handlers. A seed leaves it for each run, and only comes back
-/// if the run is discarded. So no two runs that count can have the same one.
+/// if the run does not count. So no two runs that count can have the same one.
 #[derive(Default)]
 pub(super) struct HandlerSeeds {
     seeds: FairCache<Seed, SEEDS_MAX>,
     hasher: DefaultHashBuilder,
+    /// Set from the start of a handler to the end of its command.
+    loan: Option<Loan>,
 }
 
 /// A seed that a run is using.
-#[must_use]
-pub(super) struct Loan {
+struct Loan {
     handler_hash: u64,
+    tenant: Tenant,
     seed: Seed,
 }
 
 impl HandlerSeeds {
-    /// Gives a run the seed of its handler's discarded runs, or else a new one. `name` tells the
-    /// timer, message or schedule from all others.
-    pub(super) fn lend(&mut self, name: impl Hash, transaction: &mut Transaction<'_>) -> Loan {
+    /// Gives a run the seed of its handler's earlier runs that did not count, or else a new one.
+    /// `name` tells the timer, message or schedule from all others, and `user` is its owner.
+    pub(super) fn lend(&mut self, name: impl Hash, user: &[u8], transaction: &mut Transaction<'_>) {
         let handler_hash = self.hasher.hash_one(name);
         let kept = self.seeds.get(handler_hash).copied();
         self.seeds.remove(handler_hash);
 
         let seed = kept.unwrap_or_else(Seed::draw);
         transaction.set_seed(Some(seed));
-        Loan { handler_hash, seed }
+        self.loan = Some(Loan {
+            handler_hash,
+            tenant: Tenant::of_user(user),
+            seed,
+        });
     }
 
-    /// Keeps the seed of a run that has ended, if the handler will run again.
-    pub(super) fn end_run(&mut self, loan: Loan, user: &[u8], transaction: &Transaction<'_>) {
-        if !transaction.is_discarded() {
+    /// Takes back the seed of a handler that the command has run, unless the run counts. It needs
+    /// the command's outcome, since even a handler that has succeeded may still be refused.
+    #[inline]
+    pub(super) fn end_command(&mut self, outcome: &Outcome, transaction: &Transaction<'_>) {
+        if let Some(loan) = self.loan.take() {
+            self.end_loan(loan, outcome, transaction);
+        }
+    }
+
+    fn end_loan(&mut self, loan: Loan, outcome: &Outcome, transaction: &Transaction<'_>) {
+        if !transaction.is_discarded() && counts(outcome) {
             return;
         }
 
-        let Loan { handler_hash, seed } = loan;
-        let tenant = Tenant::of_user(user);
-        self.seeds.insert(
-            tenant,
+        let Loan {
             handler_hash,
+            tenant,
             seed,
-            SEED_WEIGHT,
-            transaction.now_ms(),
-        );
+        } = loan;
+        let now_ms = transaction.now_ms();
+        self.seeds
+            .insert(tenant, handler_hash, seed, SEED_WEIGHT, now_ms);
+    }
+}
+
+/// Whether a command has ended its handler's attempt. A failure of the handler's own does that,
+/// too: with the same seed, the next attempt would fail in the same way.
+fn counts(outcome: &Outcome) -> bool {
+    match outcome {
+        Ok(evaluated) => match &evaluated.reply.kind {
+            Some(reply::Kind::TimerTurn(turn)) => turn.outcome() != TimerOutcome::Postponed,
+            _ => true,
+        },
+        Err(Stopped::Failed(failure)) => failure.is_permanent(),
+        Err(Stopped::Deferred(_)) => false,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use cirrus_kv::MemoryShard;
+    use cirrus_proto::internal::v1::{Reply, TimerTurn};
+    use cirrus_proto::{Failure, Reason};
+    use cirrus_replication::{Deferral, Evaluated};
 
     use super::*;
 
+    fn turn(outcome: TimerOutcome) -> Evaluated {
+        let turn = TimerTurn {
+            outcome: outcome.into(),
+            ..TimerTurn::default()
+        };
+        Evaluated {
+            reply: Reply {
+                kind: Some(reply::Kind::TimerTurn(turn)),
+            },
+            procedure: None,
+        }
+    }
+
+    /// Returns the seed of a run whose command has this outcome.
+    fn run(seeds: &mut HandlerSeeds, name: &str, outcome: &Outcome) -> Option<Seed> {
+        let shard = MemoryShard::default();
+        let mut transaction = shard.begin();
+        seeds.lend(name, b"ada", &mut transaction);
+        seeds.end_command(outcome, &transaction);
+        transaction.seed()
+    }
+
     #[test]
-    fn a_handler_keeps_its_seed_until_a_run_counts_and_never_longer() {
+    fn a_handler_keeps_its_seed_while_it_is_discarded_deferred_fenced_or_postponed() {
         let shard = MemoryShard::default();
         let mut seeds = HandlerSeeds::default();
-        let mut run = |name: &str, end: fn(&mut Transaction<'_>)| {
-            let mut transaction = shard.begin();
-            let loan = seeds.lend(name, &mut transaction);
-            end(&mut transaction);
-            seeds.end_run(loan, b"ada", &transaction);
-            transaction.seed()
-        };
+        let done = Ok(turn(TimerOutcome::Done));
 
-        let first = run("reminder", |transaction| transaction.discard());
-        assert_ne!(run("invoice", |_| {}), first);
-        assert_eq!(run("reminder", |transaction| transaction.discard()), first);
-        assert_eq!(run("reminder", |_| {}), first);
-        assert_ne!(run("reminder", |_| {}), first);
+        let mut discarded = shard.begin();
+        seeds.lend("reminder", b"ada", &mut discarded);
+        discarded.discard();
+        seeds.end_command(&done, &discarded);
+        let first = discarded.seed();
+
+        assert_ne!(run(&mut seeds, "invoice", &done), first);
+        let outcomes: [Outcome; 4] = [
+            Err(Deferral::OwnThread.into()),
+            Err(Failure::awaits_restore(b"bob").into()),
+            Ok(turn(TimerOutcome::Postponed)),
+            done,
+        ];
+        for (index, outcome) in outcomes.iter().enumerate() {
+            assert_eq!(run(&mut seeds, "reminder", outcome), first, "run {index}");
+        }
+    }
+
+    #[test]
+    fn no_seed_outlasts_an_attempt_that_counts() {
+        let mut seeds = HandlerSeeds::default();
+        let outcomes: [Outcome; 4] = [
+            Ok(turn(TimerOutcome::Done)),
+            Ok(turn(TimerOutcome::Failed)),
+            Ok(turn(TimerOutcome::SetAside)),
+            Err(Failure::new(Reason::Quarantined, "it has crashed").into()),
+        ];
+        for (index, outcome) in outcomes.iter().enumerate() {
+            let first = run(&mut seeds, "reminder", outcome);
+            assert_ne!(run(&mut seeds, "reminder", outcome), first, "run {index}");
+        }
     }
 }

@@ -23,7 +23,7 @@ use cirrus_proto::v1::{
 };
 use cirrus_proto::{Advice, Failure, Principal, Reason};
 use cirrus_quarantine::{Leak, Quarantine};
-use cirrus_replication::{Deferral, Stopped, ThreadKind};
+use cirrus_replication::{Deferral, Outcome, Stopped, ThreadKind};
 use cirrus_sql::changed_databases;
 use prost::Message as _;
 use tokio::time::Instant;
@@ -175,9 +175,9 @@ impl CallRunner {
         let callee = self.resolve(Principal::Cluster, &lookup, transaction, ThreadKind::Own)?;
         let request = call_at(schedule, tick, callee.declaration());
 
-        let loan = self.handler_seeds.lend(&schedule.name, transaction);
+        self.handler_seeds
+            .lend(&schedule.name, callee.user, transaction);
         let answer = self.answer(&request, &callee, transaction, ThreadKind::Own, sql);
-        self.handler_seeds.end_run(loan, callee.user, transaction);
 
         let outcome = match answer {
             Ok(response) => Ok(response),
@@ -211,14 +211,17 @@ impl CallRunner {
         let mut request = lookup.clone();
         fit_arguments(&mut request, callee.declaration());
 
-        let loan = self
-            .handler_seeds
-            .lend(timer.id.encode_to_vec(), transaction);
-        let answer = self.answer(&request, &callee, transaction, ThreadKind::Own, sql);
-        self.handler_seeds.end_run(loan, callee.user, transaction);
-
-        answer?;
+        self.handler_seeds
+            .lend(timer.id.encode_to_vec(), callee.user, transaction);
+        self.answer(&request, &callee, transaction, ThreadKind::Own, sql)?;
         Ok(callee.library_version())
+    }
+
+    /// Must be called with the final outcome of each command, so that a handler whose run does not
+    /// count keeps its seed.
+    #[inline]
+    pub(crate) fn end_command(&mut self, outcome: &Outcome, transaction: &Transaction<'_>) {
+        self.handler_seeds.end_command(outcome, transaction);
     }
 
     /// Evaluates a call and reports what it would write.
