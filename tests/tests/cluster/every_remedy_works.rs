@@ -2,6 +2,7 @@
 //! each, and has those that fit nowhere else.
 
 use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -10,13 +11,14 @@ use cirrus_proto::Reason;
 use cirrus_proto::v1::{PutRequest, ReadConsistency, RedisExecuteRequest, RedisUnit};
 use cirrus_tests::cluster::{ClusterOptions, Fault, TestCluster};
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::wait::{eventually, eventually_with_backoff};
 
 use super::a_node_starts_only_on_its_own_data::copy;
 use super::operators_see_what_is_wrong::wait_for_warning;
 
 /// How each row of the page's table begins, and its test.
-const REMEDIES: [(&str, &str); 22] = [
+const REMEDIES: [(&str, &str); 23] = [
     (
         "A node dies",
         "writes_resume_and_nothing_acknowledged_is_lost",
@@ -35,6 +37,10 @@ const REMEDIES: [(&str, &str); 22] = [
         "a_node_with_a_slow_disk_is_named_and_leads_nothing",
     ),
     ("Lua or SQL crashes", "until_an_operator_lifts_it"),
+    (
+        "Most nodes' clocks were fast",
+        "calls_may_read_the_time_across_a_gap_once_the_operator_allows_it",
+    ),
     ("A node's clock is wrong", "a_wrong_clock_is_set"),
     ("A disk is nearly full", "freeing_space_needs_no_restart"),
     ("A disk fails", "a_node_whose_disk_failed_is_restarted"),
@@ -259,6 +265,53 @@ async fn a_wrong_clock_is_set() -> TestResult {
         .await?;
     }
     Ok(check_whole(&mut cluster, "value").await?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_may_read_the_time_across_a_gap_once_the_operator_allows_it() -> TestResult {
+    const NODE_ID: u64 = 1;
+    const LIBRARY: &str = "function stamp(key, other) kv.put(other, now()) end";
+    let mut cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 2,
+        faults: true,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let client = cluster.client(true).await?;
+    client.admin().upload_library("app", LIBRARY).await?;
+    let status = cluster.status().await?;
+    let ahead = keys_of_shard(&status, 1, "ahead", 1).remove(0);
+    let behind = keys_of_shard(&status, 2, "behind", 1).remove(0);
+
+    // Only the first shard is used while the clock is wrong.
+    let in_half_a_day = SystemTime::now().duration_since(UNIX_EPOCH)? + Duration::from_hours(12);
+    cluster.set_fault(NODE_ID, Fault::ClockIsADayAhead, true)?;
+    eventually("the first shard's time is ahead", async || {
+        client.call("app.stamp", &ahead, [ahead.as_str()]).await?;
+        let stamp = client.get(&ahead).await?.context("no stamp")?;
+        let stamp_ms: u128 = std::str::from_utf8(&stamp)?.parse()?;
+        ensure!(stamp_ms > in_half_a_day.as_millis(), "it is {stamp_ms}");
+        Ok(())
+    })
+    .await?;
+
+    // A running node would only notice the right time within a second.
+    cluster.kill9(NODE_ID).await?;
+    cluster.set_fault(NODE_ID, Fault::ClockIsADayAhead, false)?;
+    cluster.restart(NODE_ID).await?;
+    cluster.wait_ready().await?;
+
+    let stamp_across = async || client.call("app.stamp", &ahead, [behind.as_str()]).await;
+    let refusal = stamp_across().await.unwrap_err();
+    assert_eq!(refusal.reason(), Some(Reason::ClocksApart), "{refusal}");
+    assert_eq!(client.get(&behind).await?, None);
+
+    let remedy = ["cluster", "settings", "set", "wait_for_clocks", "0"];
+    cluster.command_line().succeeds(&remedy).await?;
+    eventually("the call goes on", async || Ok(stamp_across().await?)).await?;
+    assert!(client.get(&behind).await?.is_some());
+    Ok(())
 }
 
 /// Writes, stops all nodes, and copies the directories of `copied`.

@@ -89,6 +89,8 @@ reasons! {
     CrossShard = "CROSS_SHARD", InvalidArgument, FixRequest;
     /// A transaction needs too many shards, too much of their data, or too many runs.
     TransactionTooLarge = "TRANSACTION_TOO_LARGE", InvalidArgument, FixRequest;
+    /// A transaction reads the time, and the clocks of its shards are too far apart.
+    ClocksApart = "CLOCKS_APART", Unavailable, Retry;
     /// The value to increment is not a decimal signed 64-bit number.
     NotANumber = "NOT_A_NUMBER", FailedPrecondition, FixRequest;
     /// The key holds a collection, and the request needs bytes.

@@ -96,6 +96,14 @@ pub const ARCHIVE_INTERVAL_MS: Definition = Definition {
     default: Some(3000),
     meaning: "time between two writes of a shard's log to the archive",
 };
+/// Whether a transaction that reads the time is refused while its shards' clocks are far apart.
+/// It needs the feature level of transactions across shards.
+pub const WAIT_FOR_CLOCKS: Definition = Definition {
+    name: "wait_for_clocks",
+    range: 0..=1,
+    default: Some(1),
+    meaning: "0: calls may read the time across clocks that are far apart",
+};
 const VALUE_BYTES: Definition = Definition {
     name: "limits.value_bytes",
     range: 1024..=BYTES_MAX,
@@ -117,7 +125,7 @@ const LIBRARY_BYTES: Definition = Definition {
 };
 
 /// All settings.
-pub static ALL: [Definition; 11] = [
+pub static ALL: [Definition; 12] = [
     REPLICATION_FACTOR,
     REPLACE_AFTER_SECONDS,
     MOVES_MAX,
@@ -126,6 +134,7 @@ pub static ALL: [Definition; 11] = [
     SPLIT_BUSY_PERCENT,
     BACKUP_MIB_PER_SECOND,
     ARCHIVE_INTERVAL_MS,
+    WAIT_FOR_CLOCKS,
     VALUE_BYTES,
     WRITE_SET_BYTES,
     LIBRARY_BYTES,

@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_kv::transactions::{Clocks, Contested, Needs, RemoteData, Settling};
+use cirrus_kv::transactions::{Contested, FOLLOWED_GAP_MAX_MS, Needs, RemoteData, Settling};
 use cirrus_kv::{Cost, Space, describe};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Lock, LockReceipt, Locked, StoredCommit, reply};
 use cirrus_proto::limits::Limits;
+use cirrus_proto::settings::WAIT_FOR_CLOCKS;
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_replication::{CommandResult, Handover, OpenTransaction, RunOutcome, Shard};
-use cirrus_routing::{Router, unexpected};
+use cirrus_routing::{ClusterView, Router, unexpected};
 use futures::future::join_all;
 use tokio::time::Instant;
 
@@ -30,6 +31,8 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
 /// it, but at least the minimum.
 const ROUND_READ_BYTES: usize = 8 << 20;
 const SHARD_READ_BYTES_MIN: usize = 64 << 10;
+/// A request that is refused because of its shards' clocks should pause at least this long.
+const CLOCK_PAUSE_MIN: Duration = Duration::from_millis(100);
 
 /// How an attempt has ended.
 pub(crate) enum Ending {
@@ -96,19 +99,21 @@ impl<'a> Attempt<'a> {
         handover: &'a Handover,
         contested: &'a Contested,
         settling: Settling,
-        limits: Limits,
+        cluster: &ClusterView,
     ) -> Result<Self, Failure> {
         let transaction_id = rand::random::<u64>().max(1);
         let transaction = OpenTransaction::new(home, transaction_id)?;
+        let mut remote = RemoteData::new(transaction_id);
+        remote.ignores_clock_gaps = cluster.layout().setting(&WAIT_FOR_CLOCKS) == 0;
 
         Ok(Attempt {
             router,
             home,
             handover,
-            limits,
+            limits: cluster.limits(),
             contested,
             transaction,
-            remote: Arc::new(RemoteData::new(transaction_id)),
+            remote: Arc::new(remote),
             settling,
             shards: BTreeSet::from([home.id()]),
             receipts: Vec::new(),
@@ -145,6 +150,9 @@ impl<'a> Attempt<'a> {
                 Ok(needs) => needs,
                 Err(ending) => return ending,
             };
+            if let Some(gap) = needs.clock_gap {
+                return Ending::failed(clocks_apart(gap));
+            }
 
             discarded_cpu += needs.cpu;
             progress.step("run", || {
@@ -166,7 +174,7 @@ impl<'a> Attempt<'a> {
     /// says what else must be locked. Every other outcome ends the attempt, so even a commit is
     /// returned as `Err`.
     async fn run_once(&mut self) -> Result<Needs, Ending> {
-        self.set_times();
+        Arc::make_mut(&mut self.remote).fixed_time_ms = self.settling.fixed_time_ms();
         let remote = self.remote.clone();
         let deadline = self.round_deadline();
         let outcome = self
@@ -186,23 +194,6 @@ impl<'a> Attempt<'a> {
                 Err(Ending::Answered(result))
             }
         }
-    }
-
-    /// Decides which time the next run sees, and by which clocks other shards' values expire.
-    fn set_times(&mut self) {
-        let clock = self.home.clock();
-        let mut latest_ms = clock.now().now_ms;
-        for receipt in &self.receipts {
-            latest_ms = latest_ms.max(receipt.locked_at_ms);
-        }
-
-        let remote = Arc::make_mut(&mut self.remote);
-        remote.fixed_time_ms = self.settling.fixed_time_ms();
-        remote.clocks = if clock.is_followed_everywhere(latest_ms) {
-            Clocks::Shared
-        } else {
-            Clocks::Separate
-        };
     }
 
     /// Checks whether the run with this number may begin, after the earlier ones have taken this
@@ -429,6 +420,26 @@ impl<'a> Attempt<'a> {
             other => Err(unexpected(other)),
         }
     }
+}
+
+/// Returns the refusal of a request that reads the time, and whose shards' clocks are this far
+/// apart.
+fn clocks_apart(gap: Duration) -> Failure {
+    // The later clock runs at half speed, so the gap cannot close any sooner.
+    let excess = gap.saturating_sub(Duration::from_millis(FOLLOWED_GAP_MAX_MS));
+    let pause = (2 * excess).max(CLOCK_PAUSE_MIN);
+
+    let gap_ms = gap.as_millis() as u64;
+    let text = format!(
+        "the request reads the time, but the clocks of its shards are {gap_ms} ms apart, and a \
+         shard only follows one within {FOLLOWED_GAP_MAX_MS} ms; nothing was changed. Wait, or \
+         accept times that go backwards with `cirrus cluster settings set {} 0`",
+        WAIT_FOR_CLOCKS.name
+    );
+    Failure::new(Reason::ClocksApart, text)
+        .with("actual", gap_ms)
+        .with("limit", FOLLOWED_GAP_MAX_MS)
+        .retry_after(pause)
 }
 
 /// Returns how a transaction has ended, given the answer and the commit record of its last run.

@@ -162,9 +162,9 @@ impl Coordinator {
         let mut settling = Settling::after_run(&handover.needs);
         let mut retries = RETRY.start_until(handover.deadline());
         loop {
-            let limits = self.cluster.limits();
+            let cluster = &self.cluster;
             let mut attempt =
-                Attempt::open(&self.router, home, handover, &contested, settling, limits)?;
+                Attempt::open(&self.router, home, handover, &contested, settling, cluster)?;
             let ending = attempt.run(first_locks.clone(), progress).await;
             let mut closed = attempt.close();
 

@@ -7,7 +7,8 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_kv::transactions::{
-    Boundary, Footprint, Interruption, Isolation, Reach, RemoteData, commits, locks, participant,
+    Boundary, Clocks, FOLLOWED_GAP_MAX_MS, Footprint, Interruption, Isolation, Reach, RemoteData,
+    commits, locks, participant,
 };
 use cirrus_kv::{MemoryShard, Scope, ShardHead, Transaction};
 use cirrus_proto::ShardMap;
@@ -24,6 +25,7 @@ struct Cluster {
     last_token: u64,
     /// Small, so that scans need several rounds.
     read_bytes_max: u64,
+    clocks: Clocks,
 }
 
 impl Cluster {
@@ -38,6 +40,7 @@ impl Cluster {
             shards,
             last_token: 0,
             read_bytes_max: 40,
+            clocks: Clocks::Shared,
         }
     }
 
@@ -81,8 +84,8 @@ impl Cluster {
             is_open: true,
         };
         let shard = self.shards.get_mut(&shard_id).unwrap();
-        let isolation =
-            Isolation::new(&shard.view, &shard.head, boundary, Scope::Shard).with_remote(remote);
+        let isolation = Isolation::new(&shard.view, &shard.head, boundary, Scope::Shard)
+            .with_remote(remote, self.clocks);
         let raised = ShardHead {
             revision: shard.head.revision.max(remote.revision()),
             ..shard.head
@@ -388,4 +391,71 @@ fn a_run_with_a_fixed_time_locks_what_it_uses_at_home_and_passes_its_own_locks()
     remote.add(users, cluster.lock(HOME, lock));
     assert!(cluster.is_blocked(HOME, body));
     cluster.run(HOME, &remote, body).unwrap();
+}
+
+/// What a run does, besides reading a user of another shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TimedStep {
+    ReadTime,
+    WriteAtHome,
+    WriteElsewhere,
+}
+
+/// Runs the steps with a lock on a user of another shard, whose clock is this far ahead of the home
+/// shard's. Returns the gap for which the run is discarded, in milliseconds.
+fn refused_gap_ms(ahead_ms: i64, steps: &[TimedStep]) -> Option<u64> {
+    const HOME_MS: u64 = 1_000_000;
+    const OTHER: u32 = HOME + 1;
+
+    let mut cluster = Cluster::new(2);
+    cluster.clocks = Clocks::Separate;
+    cluster.shards.get_mut(&HOME).unwrap().head.clock_ms = HOME_MS;
+    cluster.shards.get_mut(&OTHER).unwrap().head.clock_ms = HOME_MS.saturating_add_signed(ahead_ms);
+
+    let ada = cluster.user_in(HOME);
+    let bob = cluster.user_in(OTHER);
+    let body = |tx: &mut Transaction<'_>| {
+        tx.get(&bob).unwrap();
+        for step in steps {
+            match step {
+                TimedStep::ReadTime => tx.note_time_read(),
+                TimedStep::WriteAtHome => {
+                    put(tx, &ada, "stamp");
+                }
+                TimedStep::WriteElsewhere => {
+                    put(tx, &bob, "stamp");
+                }
+            }
+        }
+    };
+
+    let mut remote = RemoteData::new(ID);
+    let Interruption::Incomplete(needs) = *cluster.run(HOME, &remote, body).unwrap_err() else {
+        panic!("nobody holds a lock");
+    };
+    let lock = needs.by_shard(&cluster.map).remove(&OTHER).unwrap();
+    remote.add(lock.users.clone(), cluster.lock(OTHER, lock));
+
+    let Interruption::Incomplete(needs) = *cluster.run(HOME, &remote, body).err()? else {
+        panic!("nobody else holds a lock");
+    };
+    Some(needs.clock_gap.unwrap().as_millis() as u64)
+}
+
+proptest! {
+    #[test]
+    fn a_run_is_only_refused_if_its_time_could_go_backwards(
+        ahead_ms in -5000_i64..5000,
+        steps in prop::collection::vec(
+            prop::sample::select(vec![TimedStep::ReadTime, TimedStep::WriteAtHome, TimedStep::WriteElsewhere]),
+            0..4,
+        ),
+    ) {
+        let gap_ms = ahead_ms.unsigned_abs();
+        let sees_future = ahead_ms > 0;
+        let leaves_future = gap_ms > FOLLOWED_GAP_MAX_MS && steps.contains(&TimedStep::WriteElsewhere);
+        let is_refused = steps.contains(&TimedStep::ReadTime) && (sees_future || leaves_future);
+
+        prop_assert_eq!(refused_gap_ms(ahead_ms, &steps), is_refused.then_some(gap_ms));
+    }
 }

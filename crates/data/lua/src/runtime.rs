@@ -279,6 +279,7 @@ impl Runtime {
         machine.take_inputs_from(access.transaction);
         let libraries = &mut self.libraries;
         let result = run_script(machine, libraries, invocation, &limits, &mut access);
+        machine.report_time_read(access.transaction);
         self.cpu = budget.used();
         self.memory_bytes = machine.taken_bytes();
 

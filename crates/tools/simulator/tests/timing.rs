@@ -261,6 +261,11 @@ fn calls_across_shards_settle_and_see_no_stamp_from_their_future() {
 }
 
 #[test]
+fn calls_that_read_the_time_wait_for_a_clock_that_is_far_ahead_and_others_go_on() {
+    holds("time-after-jump");
+}
+
+#[test]
 fn values_across_shards_expire_by_the_clock_of_their_own() {
     holds("expiry-across-shards");
 }

@@ -14,6 +14,7 @@ const ADVICE = new Map<string | undefined, Advice>([
   ["LIBRARY_BUSY", "retry"],
   ["LIBRARY_BUDGET_EXCEEDED", "retry"],
   ["DATABASE_BUSY", "retry"],
+  ["CLOCKS_APART", "retry"],
   ["DISK_FULL", "retry"],
   ["MAILBOX_FULL", "retry"],
   ["TOO_MANY_REQUESTS", "retry"],

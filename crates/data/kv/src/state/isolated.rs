@@ -29,6 +29,10 @@ pub trait IsolatedView: View {
     /// Returns the time that users' code must see instead of the shard's, in Unix milliseconds.
     fn fixed_time_ms(&self) -> Option<u64>;
 
+    /// Notes that users' code has read the time. That discards the run if its shards' clocks are
+    /// too far apart.
+    fn note_time_read(&self);
+
     /// Returns the limit that the transaction has exceeded, if any.
     fn refusal(&self) -> Option<&Failure>;
 

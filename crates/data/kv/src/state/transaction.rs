@@ -172,10 +172,20 @@ impl<'v> Transaction<'v> {
     }
 
     /// Returns the time that users' code sees, in Unix milliseconds. Expiry never uses it, since it
-    /// may be earlier than [`now_ms`](Self::now_ms).
+    /// may be earlier than [`now_ms`](Self::now_ms). Whoever shows it to such code must call
+    /// [`note_time_read`](Self::note_time_read).
     #[inline]
     pub fn request_time_ms(&self) -> u64 {
         self.fixed_time_ms().unwrap_or(self.head.clock_ms)
+    }
+
+    /// Notes that users' code has read the time. That discards a run across shards whose clocks are
+    /// too far apart.
+    #[inline]
+    pub fn note_time_read(&self) {
+        if let Some(isolation) = self.isolation {
+            isolation.note_time_read();
+        }
     }
 
     /// Returns the failure with which a procedure must end instead of running, since its

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
@@ -14,7 +15,9 @@ use cirrus_proto::v1::SlotRange;
 
 use super::footprint::{is_within, lock_name, only_user};
 use super::remote_data::RemoteValue;
-use super::{Clocks, Footprint, Needs, RemoteData, lock_name_of_user, locks, read_ahead};
+use super::{
+    Clocks, FOLLOWED_GAP_MAX_MS, Footprint, Needs, RemoteData, lock_name_of_user, locks, read_ahead,
+};
 use crate::state::encoding::convert_expiry;
 use crate::state::isolated::{IsolatedView, Reach};
 use crate::state::per_table::is_empty_range;
@@ -70,7 +73,8 @@ impl Blocked {
 pub enum Interruption {
     /// It has used data of this shard that is locked.
     Blocked(Blocked),
-    /// It has used data of other shards that it has not locked or read yet.
+    /// It has used data of other shards that it has not locked or read yet, or a time that they do
+    /// not share.
     Incomplete(Needs),
 }
 
@@ -89,6 +93,11 @@ pub struct Isolation<'v> {
     /// check.
     home_user: &'v [u8],
     remote: Option<&'v RemoteData>,
+    clocks: Clocks,
+    has_read_time: Cell<bool>,
+    /// How far this shard's time is ahead of a shard that the run has written to, and that will not
+    /// follow it; 0 if there is none.
+    lead_ms: Cell<u64>,
     is_discarded: Cell<bool>,
     /// See [`Needs::progress`].
     progress: Cell<u64>,
@@ -158,17 +167,22 @@ impl<'v> Isolation<'v> {
             scope,
             home_user,
             remote: None,
+            clocks: Clocks::Shared,
+            has_read_time: Cell::new(false),
+            lead_ms: Cell::new(0),
             is_discarded: Cell::new(false),
             progress: Cell::new(0),
             notes: RefCell::default(),
         }
     }
 
-    /// Adds what the request's transaction has locked.
+    /// Adds what the request's transaction has locked, and how those shards' clocks relate to this
+    /// one's.
     #[must_use]
-    pub fn with_remote(self, remote: &'v RemoteData) -> Self {
+    pub fn with_remote(self, remote: &'v RemoteData, clocks: Clocks) -> Self {
         Isolation {
             remote: Some(remote),
+            clocks,
             ..self
         }
     }
@@ -238,7 +252,7 @@ impl<'v> Isolation<'v> {
     /// Returns the time of the shard that has a key, if its values do not expire by this shard's.
     fn separate_clock_ms(&self, table: Table, key: &[u8]) -> Option<u64> {
         let remote = self.remote?;
-        if remote.clocks == Clocks::Shared || table != Table::Data {
+        if self.clocks == Clocks::Shared || table != Table::Data {
             return None;
         }
 
@@ -261,6 +275,48 @@ impl<'v> Isolation<'v> {
         let owners_ms = self.separate_clock_ms(write.table(), &write.key)?;
         let converted = convert_expiry(effect::value_after(write)?, self.now_ms, owners_ms)?;
         Some(effect::put(write.table(), write.key.clone(), converted))
+    }
+
+    /// Returns the transaction's data if its shards' clocks may be too far apart to read the time.
+    fn remote_with_separate_clocks(&self) -> Option<&'v RemoteData> {
+        let remote = self.remote?;
+        let must_check = self.clocks == Clocks::Separate && !remote.ignores_clock_gaps;
+        must_check.then_some(remote)
+    }
+
+    /// Notes a write to a locked user of another shard, which may not follow this shard's time.
+    fn note_remote_write(&self, user: &[u8]) {
+        let Some(remote) = self.remote_with_separate_clocks() else {
+            return;
+        };
+        let Some(owners_ms) = remote.locked_at_ms(user) else {
+            return;
+        };
+
+        let lead_ms = self.now_ms.saturating_sub(owners_ms);
+        if lead_ms > FOLLOWED_GAP_MAX_MS {
+            self.lead_ms.set(self.lead_ms.get().max(lead_ms));
+            self.check_clock_gap();
+        }
+    }
+
+    /// Discards a run that has read the time across a gap: see [`clocks`](super::clocks).
+    fn check_clock_gap(&self) {
+        let Some(remote) = self.remote_with_separate_clocks() else {
+            return;
+        };
+        // After a miss, the run may do what no complete one would.
+        if !self.has_read_time.get() || self.is_discarded.get() {
+            return;
+        }
+
+        // This shard has already followed the locks' clocks as far as it can.
+        let lag_ms = remote.latest_lock_ms().saturating_sub(self.now_ms);
+        let gap_ms = lag_ms.max(self.lead_ms.get());
+        if gap_ms > 0 {
+            self.is_discarded.set(true);
+            self.notes.borrow_mut().needs.clock_gap = Some(Duration::from_millis(gap_ms));
+        }
     }
 
     /// Counts a use of other shards' data, unless the run has missed some before.
@@ -420,6 +476,7 @@ impl<'v> Isolation<'v> {
             self.miss_key(table, key, user);
         }
         self.note_progress();
+        self.note_remote_write(user);
     }
 
     /// Checks this shard's locks for a scan, and returns what it needs of other shards. `only_user`
@@ -655,6 +712,11 @@ impl IsolatedView for Isolation<'_> {
 
     fn fixed_time_ms(&self) -> Option<u64> {
         self.remote?.fixed_time_ms
+    }
+
+    fn note_time_read(&self) {
+        self.has_read_time.set(true);
+        self.check_clock_gap();
     }
 
     fn refusal(&self) -> Option<&Failure> {

@@ -16,6 +16,7 @@
 //! - Only a Release drops a lock, and it applies its writes only if it finds a lock with one of its
 //!   tokens.
 
+mod clocks;
 pub mod commits;
 mod contested;
 mod footprint;
@@ -28,11 +29,12 @@ mod recent_writes;
 mod remote_data;
 mod settling;
 
+pub use self::clocks::{Clocks, FOLLOWED_GAP_MAX_MS};
 pub use self::contested::Contested;
 pub use self::footprint::{Footprint, lock_name_of_user};
 pub use self::isolation::{Blocked, Boundary, Interruption, Isolation};
 pub use self::needs::Needs;
 pub use self::recent_writes::RecentWrites;
-pub use self::remote_data::{Clocks, RemoteData};
+pub use self::remote_data::RemoteData;
 pub use self::settling::Settling;
 pub use crate::state::isolated::{IsolatedView, Reach};

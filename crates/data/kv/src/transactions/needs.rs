@@ -41,6 +41,9 @@ pub struct Needs {
     pub(super) progress: u64,
     /// The shard's time during the run, in Unix milliseconds.
     pub(super) now_ms: u64,
+    /// Set if the run has read the time although its shards' clocks are this far apart. No lock
+    /// helps it then.
+    pub clock_gap: Option<Duration>,
     /// The processor time that the run took, if it had locks.
     pub cpu: Duration,
 }

@@ -35,18 +35,6 @@ struct Coverage<'d> {
     last_slot: u32,
 }
 
-/// By which clock the values of other shards expire.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Clocks {
-    /// By that of the home shard. It has followed the other shards' clocks, and they will follow it
-    /// when their locks are released.
-    #[default]
-    Shared,
-    /// By the time at which their own shard was locked, since one of the clocks is so far ahead
-    /// that the others do not follow it.
-    Separate,
-}
-
 /// The answers to a transaction's Locks. Nobody else can change this data until the locks are
 /// released.
 #[derive(Clone, Debug, Default)]
@@ -55,8 +43,8 @@ pub struct RemoteData {
     /// The time that the next run sees instead of its shard's, in Unix milliseconds. Such a run may
     /// only use what is locked, even in its home shard.
     pub fixed_time_ms: Option<u64>,
-    /// By which clock the next run judges and sets expiries.
-    pub clocks: Clocks,
+    /// Whether a run may read the time even across a gap between the shards' clocks.
+    pub ignores_clock_gaps: bool,
     /// Set once the transaction has exceeded a limit. Its procedure then fails with this, so that
     /// the command can record the failure.
     pub refusal: Option<Failure>,
@@ -131,6 +119,13 @@ impl RemoteData {
     /// Returns the size of all answers, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Returns the latest time that a shard had when it was locked, in Unix milliseconds; 0 without
+    /// locks.
+    pub fn latest_lock_ms(&self) -> u64 {
+        let times_ms = self.receipts.iter().map(|receipt| receipt.locked_at_ms);
+        times_ms.max().unwrap_or(0)
     }
 
     pub(super) fn transaction_id(&self) -> u64 {

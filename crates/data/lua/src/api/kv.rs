@@ -337,6 +337,7 @@ fn push_pair(lua: &Lua, pairs: &Table, key: &[u8], value: &[u8]) -> mlua::Result
 
 /// `now()`: returns the request's time, in Unix milliseconds.
 fn now(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
+    access.transaction.note_time_read();
     one(Value::Number(access.transaction.request_time_ms() as f64))
 }
 

@@ -35,6 +35,7 @@ struct State {
     numbers: Generator,
     uuids: Generator,
     time: Time,
+    has_read_time: bool,
 }
 
 /// The random numbers and the time of the code that a virtual machine runs.
@@ -53,6 +54,7 @@ impl Inputs {
             numbers: Generator::new(seed, Source::Math, 0),
             uuids: Generator::new(seed, Source::Uuid, 0),
             time: Time::OfPlatform,
+            has_read_time: false,
         }));
 
         let shared = Arc::clone(&state);
@@ -63,7 +65,8 @@ impl Inputs {
         })?;
 
         let shared = Arc::clone(&state);
-        let now = lua.create_function(move |_, ()| Ok(shared.lock().now(&platform).as_secs()))?;
+        let now =
+            lua.create_function(move |_, ()| Ok(shared.lock().read_time(&platform).as_secs()))?;
 
         let shared = Arc::clone(&state);
         let fixed_now = lua.create_function(move |_, ()| Ok(shared.lock().fixed_seconds()))?;
@@ -85,8 +88,14 @@ impl Inputs {
             numbers: transaction.next_generator(Source::Math),
             uuids: transaction.next_generator(Source::Uuid),
             time,
+            has_read_time: false,
         };
         self.cursor.write_bytes(0, &FRESH_CURSOR);
+    }
+
+    /// Whether `os.time` or `os.date` has shown the running request's time.
+    pub(crate) fn has_read_time(&self) -> bool {
+        self.state.lock().has_read_time
     }
 
     /// Returns the random bytes for the next UUID. `math.randomseed` has no effect on them.
@@ -109,7 +118,8 @@ impl State {
     }
 
     /// Returns the time since 1970.
-    fn now(&self, platform: &Platform) -> Duration {
+    fn read_time(&mut self, platform: &Platform) -> Duration {
+        self.has_read_time = true;
         match self.time {
             Time::OfPlatform => platform.now(),
             Time::OfShard(now_ms) | Time::Fixed(now_ms) => Duration::from_millis(now_ms),

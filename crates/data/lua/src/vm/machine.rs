@@ -331,6 +331,15 @@ impl VirtualMachine {
         self.bounds.inputs.take_from(transaction);
     }
 
+    /// Tells a request across shards if its code has read the time through the library `os`, whose
+    /// functions do not reach the transaction themselves.
+    #[inline]
+    pub(crate) fn report_time_read(&self, transaction: &Transaction<'_>) {
+        if transaction.is_across_shards() && self.bounds.inputs.has_read_time() {
+            transaction.note_time_read();
+        }
+    }
+
     /// Loads bytecode from [`compile`](crate::library::compile). The returned function belongs to
     /// this virtual machine.
     pub fn load(&self, library: &str, bytecode: &[u8]) -> mlua::Result<Function> {

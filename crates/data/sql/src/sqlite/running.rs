@@ -30,6 +30,9 @@ pub(crate) trait Reads {
     fn next_generator(&self) -> Generator {
         Generator::default()
     }
+
+    /// Notes that a statement has read the time. That only matters to a request across shards.
+    fn note_time_read(&self) {}
 }
 
 impl Reads for Transaction<'_> {
@@ -43,6 +46,10 @@ impl Reads for Transaction<'_> {
 
     fn next_generator(&self) -> Generator {
         Transaction::next_generator(self, Source::Sql)
+    }
+
+    fn note_time_read(&self) {
+        Transaction::note_time_read(self);
     }
 }
 
@@ -85,6 +92,12 @@ impl<'a> Running<'a> {
             generator: RefCell::default(),
             spent: Cell::default(),
         }
+    }
+
+    /// Returns the time for a statement that asks for it, in Unix milliseconds.
+    pub(crate) fn read_time_ms(&self) -> u64 {
+        self.reads.note_time_read();
+        self.now_ms
     }
 }
 

@@ -152,7 +152,7 @@ unsafe extern "C" fn current_time(
     _: *mut ffi::sqlite3_vfs,
     time: *mut ffi::sqlite3_int64,
 ) -> c_int {
-    let Some(now_ms) = ask(|running| running.now_ms) else {
+    let Some(now_ms) = ask(|running| running.read_time_ms()) else {
         return vars::SQLITE_ERROR;
     };
     let Ok(julian_ms) = i64::try_from(now_ms.saturating_add(UNIX_EPOCH_JULIAN_MS)) else {

@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use cirrus_kv::transactions::{Clocks, FOLLOWED_GAP_MAX_MS, RemoteData};
 use cirrus_kv::{Moment, ShardHead, View};
 use cirrus_platform::SystemClock;
 use cirrus_proto::Failure;
@@ -29,6 +30,10 @@ use tokio::time::Instant;
 const SKEW_MAX_MS: u64 = 500;
 /// Two clocks that are both close enough to the median differ by at most this, in milliseconds.
 const DIFFERENCE_MAX_MS: u64 = 2 * SKEW_MAX_MS;
+const _: () = assert!(
+    2 * DIFFERENCE_MAX_MS <= FOLLOWED_GAP_MAX_MS,
+    "each node follows a time that another node finds plausible"
+);
 /// How often to compare the clocks.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 /// Readings that are older than this come from nodes that are down or unreachable.
@@ -264,13 +269,16 @@ impl ShardClock {
     }
 
     /// Advances this shard's time to `other_ms`, a time from another shard, so that the next
-    /// command here is ordered after what has happened there. Ignores a time that is so far ahead
-    /// that its clock must be wrong, since values would expire too early.
+    /// command here is ordered after what has happened there. Ignores a time that is far ahead of
+    /// this shard's, since values would expire too early. Shards that have gone ahead together thus
+    /// still follow each other.
     pub fn catch_up(&self, other_ms: u64) {
         let node_ms = self.node.now().now_ms;
         let mut reading = self.stored.lock();
-        let is_ahead = other_ms > reading.slowed_ms();
-        let is_plausible = other_ms <= node_ms.saturating_add(2 * DIFFERENCE_MAX_MS);
+        let stored_ms = reading.slowed_ms();
+
+        let is_ahead = other_ms > stored_ms;
+        let is_plausible = other_ms.saturating_sub(node_ms.max(stored_ms)) <= FOLLOWED_GAP_MAX_MS;
         if is_ahead && is_plausible {
             *reading = Reading {
                 at: Instant::now(),
@@ -279,9 +287,15 @@ impl ShardClock {
         }
     }
 
-    /// Whether every shard on every node would [follow](Self::catch_up) this time.
-    pub fn is_followed_everywhere(&self, unix_ms: u64) -> bool {
-        unix_ms <= self.node.now().now_ms.saturating_add(DIFFERENCE_MAX_MS)
+    /// Returns how the clocks relate in a run at the time of `head`. They are shared if every shard
+    /// on every node would [follow](Self::catch_up) the latest of them.
+    pub(crate) fn clocks_of_run(&self, head: &ShardHead, remote: &RemoteData) -> Clocks {
+        let latest_ms = head.clock_ms.max(remote.latest_lock_ms());
+        if latest_ms <= self.node.now().now_ms.saturating_add(DIFFERENCE_MAX_MS) {
+            Clocks::Shared
+        } else {
+            Clocks::Separate
+        }
     }
 
     /// Continues from the stored clock if that is ahead of the shard's time.
@@ -452,6 +466,23 @@ mod tests {
             (node_ms, node_ms),
             "it is right again"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shard_follows_only_a_time_near_its_own_even_if_both_are_far_ahead() {
+        for own_ms in [NOON_MS, NOON_MS + DAY_MS] {
+            let (node, _) = clock(NOON_MS);
+            let shard = ShardClock::new(node);
+            shard.follow(ShardHead {
+                clock_ms: own_ms,
+                ..ShardHead::default()
+            });
+
+            shard.catch_up(own_ms + FOLLOWED_GAP_MAX_MS + 1);
+            assert_eq!(shard.now().now_ms, own_ms);
+            shard.catch_up(own_ms + FOLLOWED_GAP_MAX_MS);
+            assert_eq!(shard.now().now_ms, own_ms + FOLLOWED_GAP_MAX_MS);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -129,6 +129,7 @@ struct CommandScheduling<'a> {
     memory: MemoryView<'a>,
     has_requested_thread: Cell<bool>,
     local_locks: &'a LocalLocks,
+    clock: &'a ShardClock,
 }
 
 impl Scheduling for CommandScheduling<'_> {
@@ -358,6 +359,7 @@ impl Batcher {
             memory: MemoryView::new(&self.state),
             has_requested_thread: Cell::new(false),
             local_locks,
+            clock: &self.clock,
         };
         let state = StateView(&self.state);
         let applied: &dyn View = match thread {
@@ -527,7 +529,8 @@ fn run_command(
     let mut isolation =
         boundary.map(|boundary| Isolation::new(view, &head, boundary, describe(command).scope()));
     if let Some(run) = &envelope.run {
-        isolation = isolation.map(|isolation| isolation.with_remote(&run.remote));
+        let clocks = scheduling.clock.clocks_of_run(&head, &run.remote);
+        isolation = isolation.map(|isolation| isolation.with_remote(&run.remote, clocks));
         head.revision = head.revision.max(run.remote.revision());
     }
 

@@ -63,6 +63,7 @@ impl EvaluationError {
 pub(crate) struct Evaluation {
     shard_id: u32,
     state: Arc<ShardState>,
+    clock: Arc<ShardClock>,
     limits: CurrentLimits,
     /// `None` while the shard's thread uses it, and also after an error has destroyed it
     /// ([`EvaluationError`]).
@@ -100,7 +101,7 @@ impl Evaluation {
             make_evaluator,
             evaluator: None,
             state: state.clone(),
-            clock,
+            clock: clock.clone(),
             limits: limits.clone(),
             open,
             needs_own_thread: false,
@@ -108,6 +109,7 @@ impl Evaluation {
         Evaluation {
             shard_id,
             state,
+            clock,
             limits,
             batcher: Some(Box::new(batcher)),
             own_thread: None,
@@ -131,6 +133,7 @@ impl Evaluation {
     pub(crate) fn prepare(&self, leading: &Leadership, job: PreparationJob, mailbox: Mailbox) {
         let shard = self.shard_id;
         let state = self.state.clone();
+        let clock = self.clock.clone();
         let limits = self.limits.get();
         let overlay = leading.overlay.clone();
         let head = leading.head;
@@ -141,7 +144,7 @@ impl Evaluation {
             let view = overlay.over(&applied);
             let place = job.place;
 
-            let outcome = catch_panic(|| run_preparation(job, &view, head, &limits));
+            let outcome = catch_panic(|| run_preparation(job, &view, head, &clock, &limits));
             let prepared = match outcome {
                 Ok(prepared) => prepared,
                 Err(panic) => {
@@ -257,6 +260,7 @@ fn run_preparation(
     job: PreparationJob,
     view: &dyn View,
     head: ShardHead,
+    clock: &ShardClock,
     limits: &Limits,
 ) -> Prepared {
     let PreparationJob {
@@ -276,7 +280,7 @@ fn run_preparation(
         ..head
     };
     let isolation = Isolation::new(view, &without_locks, boundary, describe(&command).scope())
-        .with_remote(&data);
+        .with_remote(&data, clock.clocks_of_run(&head, &data));
     preparation.run(&mut Transaction::isolated(&isolation, head, limits));
 
     match isolation.take_interruption() {

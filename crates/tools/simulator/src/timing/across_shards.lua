@@ -68,3 +68,40 @@ function work(_, other, milliseconds)
     end
     return kv.incr(other)
 end
+
+-- All ways to read the request's time, and some that do not read it.
+local READERS = {
+    now = function() return now() end,
+    os_time = function() return os.time() end,
+    os_date = function() return os.date("!%X") end,
+    redis = function() return redis.call("TIME")[1] end,
+    sql = function(home) return sql.query({ user = home, dbname = "d" }, "SELECT unixepoch() AS time")[1].time end,
+    constant = function() return os.date("!%X", 0) end,
+    constant_sql = function(home) return sql.query({ user = home, dbname = "d" }, "SELECT 1 AS time")[1].time end,
+}
+
+function create_database(home)
+    sql.exec({ user = home, dbname = "d" }, "CREATE TABLE t (n)")
+    return "done"
+end
+
+function write_beside_time(home, other, reader)
+    kv.put("{" .. other .. "}note", READERS[reader](home))
+    return "done"
+end
+
+function read_beside_time(home, other, reader)
+    kv.get("{" .. other .. "}stamp")
+    return READERS[reader](home)
+end
+
+function post(_, receiver)
+    send(receiver, "app.receive", "mail")
+    return "sent"
+end
+
+---@procedure receive
+---@on message
+function receive(receiver, name)
+    kv.put("{" .. receiver .. "}" .. name, stamp(receiver))
+end

@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use cirrus_proto::Reason;
 use cirrus_proto::v1::SetLibraryLimitsRequest;
 use cirrus_tests::node_client::{NodeClient, reason};
+use cirrus_tests::placement::set;
 use cirrus_tests::shards::keys_of_shard;
 use futures::future::try_join_all;
 use tokio::time::sleep;
@@ -33,6 +34,16 @@ const JUMP_MS: i64 = 600_000;
 const TTL_MS: u64 = 60_000;
 /// By how much a time to live may have shrunk when it is read back.
 const TTL_TOLERANCE_MS: u64 = 3000;
+
+/// The clock that has jumped this far needs twice as long to be right again.
+const SHORT_JUMP_MS: i64 = 30_000;
+/// By then, it is right, and a message that has waited for it has been tried again.
+const RECOVERY_TIME: Duration = Duration::from_secs(80);
+/// How long the nodes need to learn of a setting.
+const SETTING_TIME: Duration = Duration::from_secs(2);
+/// The names in `READERS` of the library that read the request's time, and those that do not.
+const TIME_READERS: [&str; 5] = ["now", "os_time", "os_date", "redis", "sql"];
+const CONSTANT_READERS: [&str; 2] = ["constant", "constant_sql"];
 
 /// The library, with a user in each of the shards 1, 2 and 3.
 #[derive(Clone)]
@@ -68,6 +79,17 @@ impl App {
 
     async fn number(&self, function: &str, key: &str, arguments: &[&str]) -> Result<u64> {
         Ok(self.call(function, key, arguments).await?.parse()?)
+    }
+
+    /// Fails unless the call is refused because of its shards' clocks.
+    async fn check_refused(&self, function: &str, key: &str, arguments: &[&str]) -> Result<()> {
+        let procedure = format!("app.{function}");
+        let result = self.client.call(&procedure, key, arguments).await;
+        ensure!(
+            result.as_ref().err().and_then(reason) == Some(Reason::ClocksApart),
+            "{function} for {key} with {arguments:?} is not refused: {result:?}"
+        );
+        Ok(())
     }
 }
 
@@ -127,14 +149,77 @@ async fn keep_users_busy(app: &App, is_done: &Cell<bool>) -> Result<()> {
     Ok(())
 }
 
-/// One shard's clock stays minutes ahead, since it took a write while all clocks were wrong. Values
-/// still live as long as they should, whichever shard sets or reads their time to live.
-pub(super) fn expiry_after_a_jump(cluster: &mut Cluster) -> Result<()> {
-    let app = App::deploy(cluster)?;
-    set_clocks(cluster, [JUMP_MS; 3])?;
+/// Leaves the clock of bob's shard ahead, by a write while all machines' clocks are wrong.
+fn send_bob_ahead(cluster: &mut Cluster, app: &App, jump_ms: i64) -> Result<()> {
+    set_clocks(cluster, [jump_ms; 3])?;
     let writer = app.clone();
     cluster.block_on(async move { writer.call("stamp", &writer.bob, &[]).await })??;
-    set_clocks(cluster, [0; 3])?;
+    set_clocks(cluster, [0; 3])
+}
+
+/// While one shard's clock is far ahead, exactly those calls are refused whose time could go
+/// backwards, unless the operator accepts that. A message waits, and arrives in the end.
+pub(super) fn time_after_a_jump(cluster: &mut Cluster) -> Result<()> {
+    let app = App::deploy(cluster)?;
+    let operator = cluster.connect()?;
+    let creator = app.clone();
+    cluster.block_on(async move {
+        creator.call("create_database", &creator.ada, &[]).await?;
+        creator.call("create_database", &creator.bob, &[]).await
+    })??;
+    send_bob_ahead(cluster, &app, SHORT_JUMP_MS)?;
+
+    cluster.block_on(async move {
+        check_calls_across_the_gap(&app).await?;
+
+        set(&operator, "wait_for_clocks", 0).await?;
+        sleep(SETTING_TIME).await;
+        app.call("write_beside_time", &app.bob, &[&app.ada, "now"])
+            .await?;
+        set(&operator, "wait_for_clocks", 1).await?;
+        sleep(SETTING_TIME).await;
+
+        check_message_across_the_gap(&app).await?;
+        app.call("follow", &app.ada, &[&app.bob]).await?;
+        anyhow::Ok(())
+    })?
+}
+
+async fn check_calls_across_the_gap(app: &App) -> Result<()> {
+    let App { ada, bob, eve, .. } = app;
+    for reader in TIME_READERS {
+        app.check_refused("read_beside_time", ada, &[bob, reader])
+            .await?;
+        app.check_refused("write_beside_time", bob, &[ada, reader])
+            .await?;
+        app.call("read_beside_time", bob, &[ada, reader]).await?;
+        app.call("write_beside_time", ada, &[eve, reader]).await?;
+    }
+    for reader in CONSTANT_READERS {
+        app.call("write_beside_time", ada, &[bob, reader]).await?;
+        app.call("write_beside_time", bob, &[ada, reader]).await?;
+    }
+    Ok(())
+}
+
+async fn check_message_across_the_gap(app: &App) -> Result<()> {
+    let mail_key = format!("{{{}}}mail", app.ada);
+    app.call("post", &app.bob, &[&app.ada]).await?;
+    sleep(Duration::from_secs(1)).await;
+    let early = app.client.value(&mail_key).await?;
+    ensure!(early.is_none(), "the message has crossed the gap");
+
+    sleep(RECOVERY_TIME).await;
+    let late = app.client.value(&mail_key).await?;
+    ensure!(late.is_some(), "the message has not arrived");
+    Ok(())
+}
+
+/// One shard's clock stays minutes ahead. Values still live as long as they should, whichever shard
+/// sets or reads their time to live.
+pub(super) fn expiry_after_a_jump(cluster: &mut Cluster) -> Result<()> {
+    let app = App::deploy(cluster)?;
+    send_bob_ahead(cluster, &app, JUMP_MS)?;
 
     cluster.block_on(async move {
         let right_ms = app.number("time", &app.ada, &[]).await?;

@@ -153,6 +153,8 @@ pub(crate) enum Scenario {
     TimeAcrossShards,
     /// Calls across shards set and read expiries, while one shard's clock is minutes ahead.
     ExpiryAcrossShards,
+    /// Calls and messages read the time across shards, while one shard's clock is far ahead.
+    TimeAfterJump,
     /// Each run of a call across shards takes more than its library's budget.
     BudgetAcrossShards,
 }
@@ -248,6 +250,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::OtherSeeds => same_answers::run(cluster, seed, Seeds::Other, observer),
             Scenario::TimeAcrossShards => across_shards::time_goes_forwards(cluster),
             Scenario::ExpiryAcrossShards => across_shards::expiry_after_a_jump(cluster),
+            Scenario::TimeAfterJump => across_shards::time_after_a_jump(cluster),
             Scenario::BudgetAcrossShards => across_shards::budget(cluster),
         }
     });

@@ -69,6 +69,7 @@ impl RestoredBank {
             })
             .await?;
         }
+        ignore_clock_gaps(client).await?;
         begin_archive(client).await?;
         upload(client, "promotion", include_str!("promotion.lua")).await?;
 
@@ -286,6 +287,15 @@ async fn upload(client: &Client, name: &str, source: &'static str) -> Result<()>
     eventually_with_backoff("a library is uploaded", async || {
         client.admin().upload_library(name, source).await?;
         Ok(())
+    })
+    .await
+}
+
+/// Lets payments go on between shards whose clocks are hours apart. Each of them reads the time,
+/// and they are the hardest ones to restore.
+async fn ignore_clock_gaps(client: &Client) -> Result<()> {
+    eventually_with_backoff("calls no longer wait for clocks", async || {
+        set(client, "wait_for_clocks", 0).await
     })
     .await
 }
