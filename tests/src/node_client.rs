@@ -8,6 +8,7 @@ use cirrus_platform::Connector;
 use cirrus_proto::v1::cluster_client::ClusterClient;
 use cirrus_proto::v1::key_value_client::KeyValueClient;
 use cirrus_proto::v1::procedures_client::ProceduresClient;
+use cirrus_proto::v1::redis_client::RedisClient;
 use cirrus_proto::v1::sql_client::SqlClient;
 use cirrus_proto::v1::{
     CallRequest, DeleteRequest, GetRequest, GetResponse, IncrementRequest, Library, PutRequest,
@@ -49,6 +50,8 @@ pub struct NodeClient {
     pub cluster: ClusterClient<Connection>,
     /// Client for the service `Sql`.
     pub sql: SqlClient<Connection>,
+    /// Client for the service `Redis`.
+    pub redis: RedisClient<Connection>,
 }
 
 impl NodeClient {
@@ -80,7 +83,8 @@ impl NodeClient {
             key_value: KeyValueClient::with_interceptor(channel.clone(), WithDeadline(timeout)),
             procedures: ProceduresClient::with_interceptor(channel.clone(), WithDeadline(timeout)),
             cluster: ClusterClient::with_interceptor(channel.clone(), WithDeadline(timeout)),
-            sql: SqlClient::with_interceptor(channel, WithDeadline(timeout)),
+            sql: SqlClient::with_interceptor(channel.clone(), WithDeadline(timeout)),
+            redis: RedisClient::with_interceptor(channel, WithDeadline(timeout)),
         })
     }
 

@@ -1,10 +1,13 @@
 //! Checks that a procedure means the same wherever its keys lie.
 //!
 //! Random procedures over keys, SQL, collections, time and chance run one after the other, first in
-//! a cluster with one shard, and then in one with eight. Each request gets the same seed in both.
-//! All answers, and the data at the end, must be equal.
+//! a cluster with one shard, and then in one with eight. Redis's scripts and transactions run
+//! between them. Each request gets the same seed in both clusters. All answers, and the data at the
+//! end, must be equal.
 
+mod grammar;
 mod procedures;
+mod redis_units;
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -13,7 +16,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use cirrus_platform::chance::{self, Seed};
 use cirrus_tests::node_client::NodeClient;
 
-use self::procedures::{LIBRARY_NAME, Procedure, Trigger, USERS};
+use self::grammar::{USERS, user};
+use self::procedures::{LIBRARY_NAME, Procedure, Trigger};
+use self::redis_units::Unit;
 use super::cluster::Cluster;
 use crate::host::Settings;
 use crate::observer::Observer;
@@ -22,7 +27,9 @@ use crate::randomness::Dice;
 
 const MANY_SHARDS: u32 = 8;
 const PROCEDURES: usize = 40;
-const REQUESTS: usize = 80;
+const CALLS: usize = 80;
+/// One of Redis's scripts and one of its transactions follow after this many calls.
+const CALLS_PER_REDIS_UNIT: usize = 5;
 const RECEIPT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What the seeds of a request are made of.
@@ -61,9 +68,32 @@ pub(super) enum Seeds {
     Other,
 }
 
-/// A call that both clusters get.
+/// What both clusters get.
 #[derive(Clone)]
-struct Request {
+enum Request {
+    Call(Call),
+    Redis(Unit),
+}
+
+impl Request {
+    async fn send(self, client: NodeClient) -> Result<String> {
+        match self {
+            Request::Call(call) => call.send(client).await,
+            Request::Redis(unit) => unit.send(client).await,
+        }
+    }
+
+    fn describe(&self) -> String {
+        match self {
+            Request::Call(call) => call.describe(),
+            Request::Redis(unit) => unit.describe(),
+        }
+    }
+}
+
+/// A call of a procedure.
+#[derive(Clone)]
+struct Call {
     function: String,
     key: String,
     arguments: Vec<String>,
@@ -73,9 +103,9 @@ struct Request {
     source: String,
 }
 
-impl Request {
-    fn new(function: &str, key: String) -> Request {
-        Request {
+impl Call {
+    fn new(function: &str, key: String) -> Call {
+        Call {
             function: function.to_owned(),
             key,
             arguments: Vec::new(),
@@ -84,23 +114,23 @@ impl Request {
         }
     }
 
-    /// Returns a request that runs a procedure for random users.
-    fn draw(dice: &mut Dice, procedure: &Procedure, receipt: String) -> Request {
+    /// Returns a call that runs a procedure for random users.
+    fn draw(dice: &mut Dice, procedure: &Procedure, receipt: String) -> Call {
         let function = match procedure.trigger {
             Trigger::Call | Trigger::ReadOnlyCall => procedure.name.as_str(),
             Trigger::Message => "post",
             Trigger::Timer => "arm",
         };
-        let mut request = Request::new(function, user(dice.within(0..=USERS - 1)));
-        request.source = procedure.source.clone();
+        let mut call = Call::new(function, user(dice.within(0..=USERS - 1)));
+        call.source = procedure.source.clone();
 
         if matches!(procedure.trigger, Trigger::Message | Trigger::Timer) {
             let handler = format!("{LIBRARY_NAME}.{}", procedure.name);
             let receiver = user(dice.within(0..=USERS - 1));
-            request.arguments = vec![handler, receiver, receipt.clone()];
-            request.receipt = Some(receipt);
+            call.arguments = vec![handler, receiver, receipt.clone()];
+            call.receipt = Some(receipt);
         }
-        request
+        call
     }
 
     /// Sends the call. Returns its result or that of its handler, or the procedure's own error.
@@ -127,7 +157,7 @@ impl Request {
     }
 
     fn describe(&self) -> String {
-        let Request {
+        let Call {
             function,
             key,
             arguments,
@@ -136,10 +166,6 @@ impl Request {
         } = self;
         format!("{function} for {key} with {arguments:?}{source}")
     }
-}
-
-fn user(number: u64) -> String {
-    format!("u{number}")
 }
 
 /// A library, and the requests that create the users, run its procedures, and read all data.
@@ -158,17 +184,22 @@ impl Plan {
 
         let mut requests = Vec::new();
         for number in 0..USERS {
-            requests.push(Request::new("set_up", user(number)));
+            requests.push(Request::Call(Call::new("set_up", user(number))));
         }
-        for number in 0..REQUESTS {
+        for number in 0..CALLS {
             let procedure = &procedures[number % PROCEDURES];
             let receipt = format!("receipt-{number}");
-            requests.push(Request::draw(&mut dice, procedure, receipt));
+            requests.push(Request::Call(Call::draw(&mut dice, procedure, receipt)));
+
+            if number.is_multiple_of(CALLS_PER_REDIS_UNIT) {
+                requests.push(Request::Redis(Unit::draw_script(&mut dice)));
+                requests.push(Request::Redis(Unit::draw_transaction(&mut dice)));
+            }
         }
         for number in 0..USERS {
-            requests.push(Request::new("dump", user(number)));
+            requests.push(Request::Call(Call::new("dump", user(number))));
         }
-        requests.push(Request::new("dump_created", user(0)));
+        requests.push(Request::Call(Call::new("dump_created", user(0))));
 
         Plan {
             library: procedures::library(&procedures),
@@ -237,7 +268,7 @@ pub(super) fn run(
         actual.len()
     ));
     ensure!(
-        transactions >= REQUESTS as u64 / 2,
+        transactions >= CALLS as u64 / 2,
         "only {transactions} requests needed several shards"
     );
     Ok(())

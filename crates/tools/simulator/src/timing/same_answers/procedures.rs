@@ -1,17 +1,20 @@
-//! Generates procedures from a small grammar.
-//!
-//! A rule is Lua code, in which a word such as `$user` stands for any rule of that name. The
-//! functions that the rules call are in `prelude.lua`.
+//! Generates procedures. The functions that the rules call are in `prelude.lua`.
 
+use super::grammar::Grammar;
 use crate::randomness::Dice;
 
 pub(super) const LIBRARY_NAME: &str = "random";
-/// As in `prelude.lua`.
-pub(super) const USERS: u64 = 12;
-
 const PRELUDE: &str = include_str!("prelude.lua");
-/// From this depth on, each name stands for its first rule, which must lead to an end.
-const DEPTH_MAX: usize = 5;
+
+const GRAMMAR: Grammar = Grammar(&[
+    ("user", USER_RULES),
+    ("key", KEY_RULES),
+    ("number", NUMBER_RULES),
+    ("token", TOKEN_RULES),
+    ("time", TIME_RULES),
+    ("read", READ_RULES),
+    ("statement", STATEMENT_RULES),
+]);
 
 const USER_RULES: &[&str] = &["user($literal)", "home", "user($number)", "user($number)"];
 const KEY_RULES: &[&str] = &["key($user, 'k' .. $number % 3)"];
@@ -118,7 +121,7 @@ impl Procedure {
             Trigger::Call | Trigger::Message | Trigger::Timer => "    $statement\n",
         };
         let lines = line.repeat(dice.within(2..=6) as usize);
-        let body = expand(dice, &lines, 0);
+        let body = GRAMMAR.expand(dice, &lines);
 
         let declaration = match trigger {
             Trigger::Call => "",
@@ -154,40 +157,4 @@ pub(super) fn library(procedures: &[Procedure]) -> String {
         source.push_str(&procedure.source);
     }
     source
-}
-
-/// Replaces each name in a rule with random code.
-fn expand(dice: &mut Dice, rule: &str, depth: usize) -> String {
-    let mut code = String::new();
-    let mut rest = rule;
-    while let Some((before, marked)) = rest.split_once('$') {
-        let name_bytes = marked.bytes().take_while(u8::is_ascii_lowercase).count();
-        let (name, after) = marked.split_at(name_bytes);
-
-        code.push_str(before);
-        code.push_str(&draw_code(dice, name, depth));
-        rest = after;
-    }
-    code + rest
-}
-
-fn draw_code(dice: &mut Dice, name: &str, depth: usize) -> String {
-    let rules = match name {
-        "literal" => return dice.within(0..=99).to_string(),
-        "user" => USER_RULES,
-        "key" => KEY_RULES,
-        "number" => NUMBER_RULES,
-        "token" => TOKEN_RULES,
-        "time" => TIME_RULES,
-        "read" => READ_RULES,
-        "statement" => STATEMENT_RULES,
-        _ => unreachable!("no rule is called {name}"),
-    };
-
-    let rule = if depth < DEPTH_MAX {
-        dice.one_of(rules)
-    } else {
-        rules[0]
-    };
-    expand(dice, rule, depth + 1)
 }
