@@ -288,10 +288,17 @@ impl SqlLimits {
         self.value_bytes.max(self.reply_bytes)
     }
 
+    /// Returns the size up to which upgrades, and transactions that only remove data, may take a
+    /// database: an eighth above `database_bytes`. Otherwise a full database could neither get a
+    /// new table, nor note a deleted row in its full-text index, and so could not make room.
+    pub fn ceiling_bytes(&self) -> usize {
+        self.database_bytes + self.database_bytes / 8
+    }
+
     /// Returns the maximum size of a database's file, with its free pages. A transaction may use
     /// this much while it rebuilds a table.
     pub fn file_bytes(&self) -> usize {
-        2 * self.database_bytes
+        2 * self.ceiling_bytes()
     }
 
     /// Returns the limits for work that may rewrite a whole database of this size: the time once

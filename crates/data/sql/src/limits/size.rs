@@ -1,23 +1,22 @@
 //! Limits the size of a database.
 //!
 //! The limit applies to the pages that are in use when a transaction has ended. Until then, SQLite
-//! may use twice as many, since a table that is rebuilt exists twice for a while. The pages that it
-//! frees again stay in the file, as zeros that take almost no space: to remove them would take a
-//! VACUUM, which renumbers rows.
+//! may use twice the ceiling, since a table that is rebuilt exists twice for a while. The pages
+//! that it frees again stay in the file, as zeros that take almost no space: to remove them would
+//! take a VACUUM, which renumbers rows.
 //!
-//! A database that is above the limit, for example because that was lowered, may do anything after
-//! which it is no larger.
+//! Upgrades, and transactions that only remove data, may go on to a ceiling above the limit. A
+//! database that is above the limit may also do anything after which it is no larger.
 
 use cirrus_proto::Failure;
+use cirrus_proto::limits::SqlLimits;
 
 use crate::sqlite::errors;
 use crate::sqlite::session::Session;
 use crate::text::{Token, statements, tokens};
 
-/// An upgrade, and a transaction that only removes data, may exceed the limit by this part of it.
-/// Otherwise a full database could neither get a new table, nor note a deleted row in its full-text
-/// index, and so could not make room.
-const ALLOWANCE_DIVISOR: usize = 8;
+/// The higher ceilings, for databases whose limit was lowered, are this part of the limit apart.
+const CEILING_STEP_DIVISOR: usize = 4;
 
 /// The first words of the statements that add no data by themselves.
 const REMOVING_OR_NEUTRAL: &[&str] = &[
@@ -37,6 +36,8 @@ const REMOVING_OR_NEUTRAL: &[&str] = &[
 #[derive(Clone, Copy)]
 pub(crate) struct SizeLimit {
     allowed_bytes: usize,
+    /// The same for a transaction that only removes data.
+    ceiling_bytes: usize,
 }
 
 /// What the statements of a transaction have asked for.
@@ -65,23 +66,33 @@ impl Intent {
 impl SizeLimit {
     /// Returns the limit for the transaction that is about to begin, and gives it its room.
     pub(crate) fn for_transaction(session: &Session<'_>) -> Result<SizeLimit, Failure> {
-        let mut allowed_bytes = session.limits().database_bytes;
+        let limits = session.limits();
 
         // A connection is opened with the room for a database that is within the limit.
-        if session.file_bytes() > allowed_bytes {
-            let usage = PageUsage::read(session)?;
-            allowed_bytes = allowed_bytes.max(usage.used_bytes());
-            let pages_max = 2 * allowed_bytes / usage.page_bytes;
-            session.internal(&format!("PRAGMA max_page_count = {pages_max}"))?;
+        if session.file_bytes() <= limits.database_bytes {
+            return Ok(SizeLimit {
+                allowed_bytes: limits.database_bytes,
+                ceiling_bytes: limits.ceiling_bytes(),
+            });
         }
-        Ok(SizeLimit { allowed_bytes })
+
+        let usage = PageUsage::read(session)?;
+        let ceiling_bytes = ceiling_above(usage.used_bytes(), limits);
+        let pages_max = 2 * ceiling_bytes / usage.page_bytes;
+        session.internal(&format!("PRAGMA max_page_count = {pages_max}"))?;
+        Ok(SizeLimit {
+            allowed_bytes: limits.database_bytes.max(usage.used_bytes()),
+            ceiling_bytes,
+        })
     }
 
     /// Like [`SizeLimit::for_transaction`], for all steps of an upgrade together.
     pub(crate) fn for_upgrade(session: &Session<'_>) -> Result<SizeLimit, Failure> {
-        let mut limit = SizeLimit::for_transaction(session)?;
-        limit.allowed_bytes += session.limits().database_bytes / ALLOWANCE_DIVISOR;
-        Ok(limit)
+        let limit = SizeLimit::for_transaction(session)?;
+        Ok(SizeLimit {
+            allowed_bytes: limit.ceiling_bytes,
+            ..limit
+        })
     }
 
     /// Checks the database after SQLite has committed, since full-text tables only write their
@@ -100,14 +111,23 @@ impl SizeLimit {
             return Ok(());
         }
 
-        // This bound does not move with the database, since a trigger can make any DELETE add rows.
-        let limit_bytes = session.limits().database_bytes;
-        let is_within_allowance = used_bytes <= limit_bytes + limit_bytes / ALLOWANCE_DIVISOR;
-        if is_within_allowance && intent() == Intent::OnlyRemoves {
+        // Even this has a bound, since a trigger can make any DELETE add rows.
+        if used_bytes <= self.ceiling_bytes && intent() == Intent::OnlyRemoves {
             return Ok(());
         }
         Err(errors::database_too_large(session.limits()).with("actual", used_bytes))
     }
+}
+
+/// Returns the lowest ceiling that a database of this size does not exceed. With a limit of 64 MiB,
+/// the ceilings are at 72, 88, 104 MiB and so on. Only a database whose limit was lowered can be
+/// above the first one.
+///
+/// They depend on the limit alone, so a database that grows up to its ceiling gets no higher one.
+fn ceiling_above(used_bytes: usize, limits: &SqlLimits) -> usize {
+    let step_bytes = (limits.database_bytes / CEILING_STEP_DIVISOR).max(1);
+    let excess_bytes = used_bytes.saturating_sub(limits.ceiling_bytes());
+    limits.ceiling_bytes() + excess_bytes.next_multiple_of(step_bytes)
 }
 
 /// The pages of a database's file.

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicBool;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::{Databases, PrivateCopy, Statement};
+use proptest::prelude::*;
 
 use crate::shard::AMPLE;
 use crate::versioned::{Versioned, database_of};
@@ -137,4 +138,46 @@ fn a_delete_may_need_room_but_gains_little() {
         .execute("ada", "DELETE FROM t WHERE rowid <= 50")
         .unwrap_err();
     assert_eq!(failure.reason, Reason::DatabaseTooLarge, "{failure}");
+}
+
+#[test]
+fn the_rebuild_of_a_full_database_may_end_above_the_limit() {
+    let mut dbname = with_full_database();
+    let rows = dbname.number("ada", COUNT);
+
+    let more_rows = ["INSERT INTO new_t SELECT * FROM t LIMIT 15"];
+    let growing = [&COPY[..], &more_rows[..], &REPLACE[..]].concat().join(";");
+    dbname.store("", &[TABLE, &growing]).unwrap();
+    assert_eq!(dbname.number("ada", COUNT), rows + 15);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(8))]
+
+    #[test]
+    fn no_series_of_upgrades_takes_a_database_past_its_ceiling(
+        limit_kib in prop_oneof![Just(200_usize), 40..200_usize],
+        rows_per_upgrade in 1..20_usize,
+    ) {
+        let mut dbname = with_full_database();
+        let lowered = SqlLimits {
+            database_bytes: limit_kib * 1024,
+            ..LIMITS
+        };
+        dbname.shard.databases = Databases::new(lowered).unwrap();
+
+        // Each row takes a page of 1 KiB, and no ceiling is more than a quarter of the limit away.
+        let growth = format!("INSERT INTO t SELECT * FROM t LIMIT {rows_per_upgrade}");
+        let mut migrations = vec![TABLE];
+        let failure = loop {
+            migrations.push(&growth);
+            dbname.store("", &migrations).unwrap();
+            if let Err(failure) = dbname.execute("ada", "SELECT 1") {
+                break failure;
+            }
+            let added_kib = (migrations.len() - 1) * rows_per_upgrade;
+            prop_assert!(added_kib <= limit_kib / 4 + 1, "{} KiB were added", added_kib);
+        };
+        prop_assert_eq!(failure.metadata["cause"].as_str(), "DATABASE_TOO_LARGE");
+    }
 }
