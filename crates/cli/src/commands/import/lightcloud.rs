@@ -120,7 +120,7 @@ fn list(elements: &[u8]) -> Bytes {
     for element in elements.split(|byte| *byte == b'~') {
         let is_new = seen.insert(element);
         if is_new && !element.is_empty() {
-            // The length fits in four bytes, since a source refuses records of more than 128 MiB.
+            // The length fits in four bytes, since a source refuses records of more than 200 MiB.
             encoded.extend((element.len() as u32).to_be_bytes());
             encoded.extend(element);
         }

@@ -5,9 +5,9 @@ use cirrus_client::ClientError;
 
 use crate::failure::CommandError;
 
-/// Maximum size of a line, record or file that is read into memory, in bytes. No cluster stores
-/// anything that large.
-pub(super) const ENTRY_BYTES_MAX: u64 = 128 * 1024 * 1024;
+/// Maximum size of a line, record or file that is read into memory, in bytes. With the default
+/// limits, the longest line of an export has 192 MiB: a full database after a rebuild, in Base64.
+pub(super) const ENTRY_BYTES_MAX: u64 = 200 * 1024 * 1024;
 
 /// Reads entries.
 pub(super) trait Source: Send + 'static {

@@ -31,7 +31,7 @@ pub(crate) fn convert(
 
     // Hence the factor 4: another page size may double the size of the file, and SQLite doubles the
     // memory of an in-memory file when it grows.
-    let _allowance = Allowance::begin(limits.memory_bytes + 4 * limits.database_bytes);
+    let _allowance = Allowance::begin(limits.memory_bytes + 4 * limits.ceiling_bytes());
     run(&running, || {
         let connection = open(limits.page_bytes, Purpose::Import, limits)
             .map_err(|error| errors::failure(&error, &running, limits))?;
@@ -45,14 +45,19 @@ pub(crate) fn convert(
         // Some rows waste much space in smaller pages. If the file has become too large, it keeps
         // its original page size instead.
         if file.len() > limits.database_bytes && page_bytes != limits.page_bytes {
-            file = copy(&session, page_bytes)?;
+            let in_original_pages = copy(&session, page_bytes)?;
+            if in_original_pages.len() < file.len() {
+                file = in_original_pages;
+            }
         }
-        if file.len() > limits.database_bytes {
+
+        // An upgrade may have taken the database up to the ceiling before it was exported.
+        if file.len() > limits.ceiling_bytes() {
             return Err(Failure::too_large(
                 Reason::DatabaseTooLarge,
                 "database",
                 file.len(),
-                limits.database_bytes,
+                limits.ceiling_bytes(),
             ));
         }
         Ok(file)

@@ -293,12 +293,12 @@ fn check_part(part: &ImportPart, limits: &SqlLimits) -> Result<(), Failure> {
     }
 
     let bytes = page_bytes * part.page_count as usize;
-    if bytes > limits.database_bytes {
+    if bytes > limits.ceiling_bytes() {
         return Err(Failure::too_large(
             Reason::DatabaseTooLarge,
             "database",
             bytes,
-            limits.database_bytes,
+            limits.ceiling_bytes(),
         ));
     }
 

@@ -151,6 +151,22 @@ fn the_rebuild_of_a_full_database_may_end_above_the_limit() {
     assert_eq!(dbname.number("ada", COUNT), rows + 15);
 }
 
+#[test]
+fn a_database_that_an_upgrade_took_above_the_limit_can_be_imported_again() {
+    let mut dbname = with_full_database();
+    let growth = "INSERT INTO t SELECT * FROM t LIMIT 15";
+    dbname.store("", &[TABLE, growth]).unwrap();
+    let rows = dbname.number("ada", COUNT);
+
+    let file = dbname.export("ada");
+    assert!(file.len() > LIMITS.database_bytes, "{}", file.len());
+    dbname.import("bob", &file, 2);
+    assert_eq!(dbname.number("bob", COUNT), rows);
+
+    let failure = dbname.execute("bob", INSERT).unwrap_err();
+    assert_eq!(failure.reason, Reason::DatabaseTooLarge, "{failure}");
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(8))]
 

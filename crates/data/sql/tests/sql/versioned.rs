@@ -1,9 +1,13 @@
 //! A shard whose databases share a schema, with all its versions.
 
+use std::ops::ControlFlow;
+
 use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest};
-use cirrus_sql::{Cell, DatabaseId, NewVersion, Request, Schema, SchemaVersions, Statement};
+use cirrus_sql::{
+    Cell, DatabaseId, Import, NewVersion, Request, Schema, SchemaVersions, Statement,
+};
 
 use crate::shard::{AMPLE, Shard};
 
@@ -103,6 +107,30 @@ impl Versioned {
         let Shard { memory, databases } = &mut self.shard;
         let mut results = databases.query(&memory.view, 0, request).unwrap();
         results.remove(0).rows
+    }
+
+    /// Returns the file of a user's database.
+    pub(crate) fn export(&self, user: &str) -> Vec<u8> {
+        let mut file = Vec::new();
+        let mut append = |page: &[u8]| {
+            file.extend_from_slice(page);
+            ControlFlow::Continue(())
+        };
+        let view = &self.shard.memory.view;
+        cirrus_sql::export(view, &database_of(user), &AMPLE, &mut append).unwrap();
+        file
+    }
+
+    /// Stores a file that has had the migrations up to this number as a user's database.
+    pub(crate) fn import(&mut self, user: &str, file: &[u8], migration: u64) {
+        let id = database_of(user);
+        let import = Import::prepare(file, self.shard.databases.limits()).unwrap();
+        for mut part in import.parts(file.len()) {
+            part.migration = migration;
+            self.shard
+                .commit(|databases, transaction| databases.import(transaction, &id, &part))
+                .unwrap();
+        }
     }
 
     /// Returns the one integer that a statement gives.
