@@ -22,7 +22,7 @@ use cirrus_proto::{Failure, Reason};
 use super::planning::{self, next_version, with_plan};
 use super::upgrade::last_migration;
 
-/// Number of versions that are kept besides the current one, withdrawn or not.
+/// Number of earlier versions that are kept, and also of withdrawn ones.
 const VERSIONS_KEPT: usize = 16;
 
 /// The current version of a dbname's schema, and the latest others.
@@ -286,8 +286,20 @@ impl SchemaVersions {
         if replaced.version > 0 {
             self.others.insert(replaced.version, replaced);
         }
-        while self.others.len() > VERSIONS_KEPT {
-            self.others.pop_first();
+        self.forget_oldest();
+    }
+
+    /// Removes the versions beyond [`VERSIONS_KEPT`]. The withdrawn ones are counted apart, or a
+    /// series of failed deployments would displace the version to which each of them returns.
+    fn forget_oldest(&mut self) {
+        let numbers = self.others.keys().copied();
+        let (withdrawn, on_line): (Vec<u64>, Vec<u64>) =
+            numbers.partition(|number| find_withdrawn(&self.current, *number).is_some());
+
+        for kept in [withdrawn, on_line] {
+            for number in kept.iter().rev().skip(VERSIONS_KEPT) {
+                self.others.remove(number);
+            }
         }
     }
 }

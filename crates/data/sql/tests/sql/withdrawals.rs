@@ -164,6 +164,19 @@ fn only_the_latest_versions_are_kept() {
     assert_eq!(dbname.number("ada", "SELECT * FROM v"), 4);
 }
 
+#[test]
+fn withdrawn_versions_do_not_displace_those_to_return_to() {
+    let mut dbname = with_second_migration(ADDITION);
+    for _ in 0..20 {
+        let version = dbname.store("", &[TABLE, ADDITION, MISTAKE]).unwrap();
+        assert_eq!(dbname.withdraw(version).unwrap(), [version]);
+    }
+
+    assert_eq!(dbname.withdraw(2).unwrap(), [2]);
+    assert_eq!(dbname.versions.current().version, 1);
+    assert_eq!(dbname.versions.others().len(), 16);
+}
+
 /// The migrations of the random test. They come from a small set, so that a withdrawn one is often
 /// stored again.
 #[derive(Clone, Copy, Debug, PartialEq)]
