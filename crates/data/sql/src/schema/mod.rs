@@ -24,6 +24,7 @@ mod versions;
 use std::sync::Arc;
 
 use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::withdrawn_version::WayBack;
 use cirrus_proto::internal::v1::{StoredDatabase, StoredSchema};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlMigration, SqlPutSchemaRequest};
@@ -107,6 +108,12 @@ impl Schema {
         versions::find_withdrawn(&self.stored, entry.schema_version).is_some()
     }
 
+    /// Whether a database's upgrade begins with the undo of its withdrawn version.
+    fn has_undo_for(&self, entry: &StoredDatabase) -> bool {
+        let withdrawn = versions::find_withdrawn(&self.stored, entry.schema_version);
+        withdrawn.is_some_and(|record| matches!(record.way_back, Some(WayBack::Undo(_))))
+    }
+
     /// Returns the names of the DDL's tables.
     pub fn tables(&self) -> impl Iterator<Item = &str> {
         let objects = upgrade::declared_objects(&self.stored).iter();
@@ -176,8 +183,8 @@ impl Schema {
 
     /// Notes in an entry that its database has this version.
     pub(crate) fn stamp(&self, entry: &mut StoredDatabase) {
-        // The numbers of withdrawn migrations may stand for other ones by now.
-        if self.is_on_side_branch(entry) {
+        // The numbers of undone migrations may stand for other ones by now.
+        if self.has_undo_for(entry) {
             entry.migration = 0;
         }
         entry.schema_version = self.version();

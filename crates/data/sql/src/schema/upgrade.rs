@@ -122,7 +122,12 @@ impl<'u, 's> Upgrade<'u, 's> {
             Some(WayBack::Step(step)) => {
                 self.read_journal(position.last_migration)?;
                 self.take(step, position.last_migration)?;
-                Ok(Position::after(step))
+
+                // An imported database may have had later migrations than its version says.
+                Ok(Position {
+                    version: step.version,
+                    last_migration: step.last_migration.max(position.last_migration),
+                })
             }
             Some(WayBack::Undo(sql)) => {
                 self.run_migration(&SqlMigration {

@@ -312,7 +312,7 @@ pub(super) struct Position {
 }
 
 impl Position {
-    pub(super) fn after(step: &SqlUpgradeStep) -> Position {
+    fn after(step: &SqlUpgradeStep) -> Position {
         Position {
             version: step.version,
             last_migration: step.last_migration,

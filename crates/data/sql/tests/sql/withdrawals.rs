@@ -92,6 +92,23 @@ fn a_migration_that_is_stored_again_does_not_run_twice() {
 }
 
 #[test]
+fn an_imported_database_that_is_ahead_repeats_no_migration_after_a_withdrawal() {
+    let increment = "UPDATE t SET a = a + 1";
+    let file = with_second_migration(increment).export("ada");
+
+    let mut dbname = Versioned::new();
+    dbname.store("", &[TABLE]).unwrap();
+    dbname.import("ada", &file, 2);
+    dbname.execute("ada", "SELECT 1").unwrap();
+    dbname.withdraw(1).unwrap();
+
+    dbname.store("", &[TABLE]).unwrap();
+    dbname.execute("ada", "SELECT 1").unwrap();
+    dbname.store("", &[TABLE, increment]).unwrap();
+    assert_eq!(dbname.number("ada", "SELECT a FROM t"), 2);
+}
+
+#[test]
 fn a_withdrawn_ddl_is_left_only_for_the_same_tables() {
     let with_column = "CREATE TABLE t (a, note, z, more)";
     let mut dbname = Versioned::new();
