@@ -10,7 +10,8 @@ use cirrus_proto::v1::SqlSchemaObject;
 
 use super::planning::invalid;
 use super::upgrade::{declared_objects, last_migration};
-use crate::text::{Token, tokens};
+use crate::sqlite::session::Session;
+use crate::text::{Token, statements, tokens};
 
 /// The modules that have the option `content`, and the command `rebuild`.
 const FULL_TEXT_MODULES: &[&str] = &["fts4", "fts5"];
@@ -47,8 +48,47 @@ pub fn fills_search_index(step: &SqlUpgradeStep) -> bool {
     objects.any(|object| content_of(&object.sql).is_some())
 }
 
-/// Whether statements insert rows into a table.
-pub(super) fn inserts_into(sql: &str, table: &str) -> bool {
+/// Whether statements have a name anywhere, even if it stands for something else there.
+pub(super) fn mentions(sql: &str, name: &str) -> bool {
+    tokens(sql).any(|token| token.names(name))
+}
+
+/// Returns the name of a view, and those of the database's views that may read it, directly or
+/// through others.
+pub(super) fn with_dependent_views(
+    session: &Session<'_>,
+    view: &str,
+) -> Result<Vec<String>, Failure> {
+    let other_views = "SELECT name, sql FROM sqlite_schema WHERE type = 'view' AND name <> ?1";
+    let mut remaining: Vec<(String, String)> =
+        session.rows(other_views, [view], |row| Ok((row.get(0)?, row.get(1)?)))?;
+
+    let mut found = Vec::new();
+    let mut pending = vec![view.to_owned()];
+    while let Some(name) = pending.pop() {
+        // A user may have added any number of views.
+        session.check_time()?;
+        for (reader, _) in remaining.extract_if(.., |(_, sql)| mentions(sql, &name)) {
+            pending.push(reader);
+        }
+        found.push(name);
+    }
+    Ok(found)
+}
+
+/// Whether a migration copies existing rows into a table, with INSERT … SELECT. An INSERT with
+/// VALUES only adds an initial row or a setting, and one in a trigger does not run yet.
+pub(super) fn fills(migration_sql: &str, table: &str) -> bool {
+    statements(migration_sql).into_iter().any(|statement| {
+        let first_token = tokens(statement).next();
+        let defines_object = first_token.is_some_and(|token| token.is("create"));
+        let selects = tokens(statement).any(|token| token.is("select"));
+        !defines_object && selects && inserts_into(statement, table)
+    })
+}
+
+/// Whether statements have an INSERT into a table.
+fn inserts_into(sql: &str, table: &str) -> bool {
     let all_tokens: Vec<Token<'_>> = tokens(sql).collect();
     let mut after_into = all_tokens.split(|token| token.is("into")).skip(1);
     after_into.any(|rest| match rest {
@@ -73,9 +113,10 @@ pub(super) fn check_old_rows_are_indexed(
             continue;
         };
 
-        let is_filled = next.migrations.iter().any(|migration| {
-            migration.number > migrated && inserts_into(&migration.sql, &added.name)
-        });
+        let is_filled = next
+            .migrations
+            .iter()
+            .any(|migration| migration.number > migrated && fills(&migration.sql, &added.name));
         if !is_filled {
             let name = &added.name;
             let problem = format!(

@@ -238,7 +238,9 @@ impl<'u, 's> Upgrade<'u, 's> {
 
         if step.tables_first {
             for table in step.objects.iter().filter(|object| object.kind == "table") {
-                self.ensure(table)?;
+                if !self.waits_for_migrations(table, step, migrated) {
+                    self.ensure(table)?;
+                }
             }
         }
 
@@ -252,6 +254,24 @@ impl<'u, 's> Upgrade<'u, 's> {
             }
         }
         self.fill_search_indexes()
+    }
+
+    /// Whether a table only changes after the step's migrations, although tables come first. That
+    /// is so for a search index that they do not use: if they change its content, the old triggers
+    /// fire, and need the old index with its rows.
+    fn waits_for_migrations(
+        &self,
+        table: &SqlSchemaObject,
+        step: &SqlUpgradeStep,
+        migrated: u64,
+    ) -> bool {
+        // The only tables that a step drops are search indexes.
+        let is_search_index = table.sql.is_empty() || search::content_of(&table.sql).is_some();
+        let uses_table = |migration: &SqlMigration| {
+            let is_pending = migrated < migration.number && migration.number <= step.last_migration;
+            is_pending && search::mentions(&migration.sql, &table.name)
+        };
+        is_search_index && !self.schema.migrations.iter().any(uses_table)
     }
 
     /// Runs the step's migrations after the number `migrated`. Those at the end that also run on
@@ -290,14 +310,14 @@ impl<'u, 's> Upgrade<'u, 's> {
     fn leave_search_indexes_to(&self, is_selected: impl Fn(&SqlMigration) -> bool) {
         let migrations = &self.schema.migrations;
         self.unfilled.borrow_mut().retain(|index| {
-            !migrations.iter().any(|migration| {
-                is_selected(migration) && search::inserts_into(&migration.sql, index)
-            })
+            !migrations
+                .iter()
+                .any(|migration| is_selected(migration) && search::fills(&migration.sql, index))
         });
     }
 
     /// Notes the search indexes that must be filled because an object is new or has changed: the
-    /// object itself, or those whose content is this view.
+    /// object itself, or those whose content depends on this view.
     fn note_unfilled(&self, changed: &SqlSchemaObject) -> Result<(), Failure> {
         if search::content_of(&changed.sql).is_some() {
             self.unfilled.borrow_mut().push(changed.name.clone());
@@ -306,13 +326,16 @@ impl<'u, 's> Upgrade<'u, 's> {
             return Ok(());
         }
 
+        let views = search::with_dependent_views(self.session, &changed.name)?;
         let all_tables = "SELECT name, sql FROM sqlite_schema WHERE type = 'table'";
         let tables: Vec<(String, String)> = self
             .session
             .rows(all_tables, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
         for (name, sql) in tables {
-            let content = search::content_of(&sql);
-            let reads_view = content.is_some_and(|view| view.eq_ignore_ascii_case(&changed.name));
+            let Some(content) = search::content_of(&sql) else {
+                continue;
+            };
+            let reads_view = views.iter().any(|view| view.eq_ignore_ascii_case(&content));
             if reads_view && !self.unfilled.borrow().contains(&name) {
                 self.unfilled.borrow_mut().push(name);
             }
