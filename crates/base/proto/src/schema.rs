@@ -10,6 +10,15 @@ impl StoredSchema {
         withdrawn.filter_map(|record| record.summary).collect()
     }
 
+    /// Returns the DDL with the order of columns that the databases have; `None` if that is the
+    /// order in the DDL itself.
+    fn reordered_ddl(&self) -> Option<String> {
+        let plan = self.plan.as_ref().filter(|plan| plan.reorders_columns)?;
+        let statements: Vec<&str> = plan.objects.iter().map(|object| &object.sql[..]).collect();
+        // A statement may end with a comment, which would include a semicolon on its line.
+        Some(statements.join("\n;\n"))
+    }
+
     /// Returns `None` if double quotes only stand for names in this schema. Otherwise they may also
     /// stand for strings in its DDL, and in its migrations up to the returned number.
     pub fn double_quoted_strings_up_to(&self) -> Option<u64> {
@@ -40,6 +49,7 @@ impl From<StoredSchema> for SqlSchema {
             strict_quotes: !stored.ddl_may_have_strings(),
             last_migration_with_strings: stored.double_quoted_strings_up_to(),
             withdrawn_versions: stored.withdrawn_versions(),
+            reordered_ddl: stored.reordered_ddl().unwrap_or_default(),
             dbname: stored.dbname,
             version: stored.version,
             ddl: stored.ddl,

@@ -267,9 +267,15 @@ fn schema_line(schema: SqlSchema) -> Line {
         });
     }
 
+    // The new cluster does not know the earlier versions, which have decided the order of columns.
+    let ddl = if schema.reordered_ddl.is_empty() {
+        schema.ddl
+    } else {
+        schema.reordered_ddl
+    };
     Line::Schema {
         dbname: schema.dbname,
-        ddl: schema.ddl,
+        ddl,
         migrations,
         foreign_keys: schema.foreign_keys,
         strict_quotes: schema.strict_quotes,

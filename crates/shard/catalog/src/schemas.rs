@@ -88,6 +88,7 @@ pub fn all(reads: &dyn Reads) -> Result<Vec<SqlSchema>, Failure> {
         let rollout = rollouts::stored(reads, &schema.dbname)?.rollout;
         schemas.push(SqlSchema {
             ddl: String::new(),
+            reordered_ddl: String::new(),
             migrations: Vec::new(),
             rollout,
             ..SqlSchema::from(schema)

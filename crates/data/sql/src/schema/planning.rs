@@ -74,6 +74,7 @@ pub fn next_version(
 
     let plan = next.plan.get_or_insert_default();
     adopt_column_order(&mut plan.objects, &upgraded);
+    plan.reorders_columns = column_order_difference(&upgraded, &new_database).is_some();
     plan.steps = before.plan.unwrap_or_default().steps;
     plan.steps.push(step);
     Ok(next)
