@@ -31,6 +31,9 @@ pub(crate) enum Line {
         dbname: String,
         dbfile: u32,
         migration: u64,
+        /// Set if the database has a version of its schema that is withdrawn.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        withdrawn_version: Option<u64>,
         file_base64: String,
     },
     /// The last line.

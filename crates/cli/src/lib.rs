@@ -17,6 +17,7 @@ mod collection_dump;
 mod commands;
 mod dev_socket;
 mod export_format;
+mod exported_database;
 mod failure;
 mod first_certificates;
 mod help;

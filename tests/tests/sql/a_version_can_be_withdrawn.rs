@@ -11,6 +11,7 @@ use cirrus_proto::v1::{
 use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::sql::{database, single_integer, statement};
+use serde_json::Value;
 
 const TABLE: &str = "CREATE TABLE t (a, note)";
 const MISTAKE: &str = "ALTER TABLE t DROP COLUMN note";
@@ -231,4 +232,60 @@ async fn initial_rows_keep_the_time_of_their_first_read() -> TestResult {
         "{streamed} and then {stored}"
     );
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_does_not_take_a_withdrawn_migration_for_its_correction() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 1).await?;
+    let cirrus = cluster.command_line();
+    client.admin().put_schema(schema(&[TABLE])).await?;
+    client.database("bob", "notes").execute(INSERT, ()).await?;
+    let mistaken = schema(&[TABLE, "UPDATE t SET note = 0"]);
+    client.admin().put_schema(mistaken).await?;
+    client.database("ada", "notes").execute(INSERT, ()).await?;
+    let withdraw = ["sql", "schema", "withdraw", "notes"];
+    cirrus
+        .succeeds(&[&withdraw[..], &["2"][..]].concat())
+        .await?;
+
+    let exported = cirrus.run(&["export"]).await?.output;
+    assert_eq!(users_with_withdrawn_versions(&exported)?, ["ada"]);
+    let path = cluster.directory()?.join("export.jsonl");
+    std::fs::write(&path, exported)?;
+    let file = path.display().to_string();
+    let imported = cirrus.run(&["import", "json", &file, "--dry-run"]).await?;
+    assert_ne!(imported.code, 0, "{imported:?}");
+    assert!(
+        imported
+            .errors
+            .contains("ada/notes has run the withdrawn version 2"),
+        "{imported:?}"
+    );
+
+    let file = cluster.directory()?.join("ada.db").display().to_string();
+    let exported = cirrus.run(&["sql", "export", "ada/notes", &file]).await?;
+    assert!(
+        exported.errors.contains("withdrawn version 2"),
+        "{exported:?}"
+    );
+
+    // Without any version left, the dbname is not among the schemas.
+    cirrus
+        .succeeds(&[&withdraw[..], &["1"][..]].concat())
+        .await?;
+    let exported = cirrus.run(&["export"]).await?.output;
+    assert_eq!(users_with_withdrawn_versions(&exported)?, ["ada", "bob"]);
+    Ok(())
+}
+
+/// Returns the users of the databases that an export has marked, in its order.
+fn users_with_withdrawn_versions(export: &str) -> Result<Vec<String>> {
+    let mut users = Vec::new();
+    for text in export.lines() {
+        let line: Value = serde_json::from_str(text)?;
+        if line.get("withdrawn_version").is_some() {
+            users.push(line["user"].as_str().unwrap_or_default().to_owned());
+        }
+    }
+    Ok(users)
 }

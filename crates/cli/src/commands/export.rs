@@ -6,11 +6,10 @@ use std::process::ExitCode;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
 use cirrus_client::json::{pair_to_json, to_json};
 use cirrus_client::v1::{
-    KeyValuePair, Library, ListTimersRequest, MissedTicks, ScanRequest, Schedule, SqlDatabase,
-    SqlDatabaseInfo, SqlExportRequest, SqlListRequest, SqlSchema, SqlWithdrawnVersion, ValueType,
+    KeyValuePair, Library, ListTimersRequest, MissedTicks, ScanRequest, Schedule,
+    SqlDatabaseInfo, SqlListRequest, SqlSchema, SqlWithdrawnVersion, ValueType,
 };
 use cirrus_client::{Client, ClientError, Reason};
 use cirrus_proto::feature_level;
@@ -21,6 +20,7 @@ use serde::Serialize;
 use crate::arguments::Global;
 use crate::collection_dump;
 use crate::export_format::{FORMAT, Line, Migration, MigrationFormat, Pin, Text};
+use crate::exported_database::{ExportedDatabase, withdrawn_versions};
 use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
 use crate::output;
@@ -161,16 +161,12 @@ impl Export {
         let mut request = SqlListRequest::default();
         loop {
             let page = client.admin().list_databases(request.clone()).await?;
-            for info in &page.databases {
-                self.warn_if_withdrawn(info);
-            }
-
-            let mut lines = stream::iter(page.databases)
-                .map(|info| database_line(&client, info))
+            let mut files = stream::iter(page.databases)
+                .map(|info| fetch_listed(&client, info))
                 .buffered(DATABASES_AT_ONCE);
-            while let Some(outcome) = lines.next().await {
-                if let Some(line) = outcome? {
-                    self.write(&line)?;
+            while let Some(outcome) = files.next().await {
+                if let Some(exported) = outcome? {
+                    self.database(exported).await?;
                 }
             }
 
@@ -181,22 +177,44 @@ impl Export {
         }
     }
 
-    /// Names a database that has a withdrawn version of its schema, of which an export has no
-    /// record.
-    fn warn_if_withdrawn(&self, info: &SqlDatabaseInfo) {
-        let Some(database) = &info.database else {
-            return;
-        };
-        let mut withdrawn = self.withdrawn.get(&database.dbname).into_iter().flatten();
-        if withdrawn.any(|summary| summary.version == info.schema_version) {
+    /// Writes a database. One with a withdrawn version of its schema is marked, since the number of
+    /// its last migration may stand for another one in the exported schema.
+    async fn database(&mut self, exported: ExportedDatabase) -> Result<(), CommandError> {
+        let database = exported.database;
+        let version = exported.schema_version;
+        let is_withdrawn = self.is_withdrawn(&database.dbname, version).await?;
+        if is_withdrawn {
             output::explain(format!(
-                "{} has the withdrawn version {} of its schema. An import takes it to have run the \
-                 current migrations up to number {}, so restore or upgrade it first.",
-                output::database_name(database),
-                info.schema_version,
-                info.migration
+                "{} has the withdrawn version {version} of its schema, so an import refuses it: \
+                 see `cirrus sql schema status {}`",
+                output::database_name(&database),
+                database.dbname
             ));
         }
+
+        self.write(&Line::Database {
+            user: Text(database.user),
+            dbname: database.dbname,
+            dbfile: database.dbfile,
+            migration: exported.migration,
+            withdrawn_version: is_withdrawn.then_some(version),
+            file_base64: BASE64_STANDARD.encode(exported.file),
+        })?;
+        Ok(())
+    }
+
+    async fn is_withdrawn(&mut self, dbname: &str, version: u64) -> Result<bool, ClientError> {
+        if version == 0 {
+            return Ok(false);
+        }
+
+        // A dbname whose versions are all withdrawn was not among the schemas.
+        if !self.withdrawn.contains_key(dbname) {
+            let withdrawn = withdrawn_versions(&self.client, dbname).await?;
+            self.withdrawn.insert(dbname.to_owned(), withdrawn);
+        }
+        let mut withdrawn = self.withdrawn[dbname].iter();
+        Ok(withdrawn.any(|summary| summary.version == version))
     }
 
     /// Writes the timers and the undelivered messages, those of each queue in their order.
@@ -359,78 +377,15 @@ async fn key_line(client: &Client, pair: KeyValuePair) -> Result<serde_json::Val
 }
 
 /// Fetches a database's file. Returns `None` if the database was removed after it was listed.
-async fn database_line(
+async fn fetch_listed(
     client: &Client,
     info: SqlDatabaseInfo,
-) -> Result<Option<Line>, CommandError> {
-    let database = info.database.unwrap_or_default();
-    match file_and_migration(client, &database, Some(info.migration)).await {
-        Ok((file, migration)) => Ok(Some(Line::Database {
-            user: Text(database.user),
-            dbname: database.dbname,
-            dbfile: database.dbfile,
-            migration,
-            file_base64: BASE64_STANDARD.encode(file),
-        })),
+) -> Result<Option<ExportedDatabase>, CommandError> {
+    let database = info.database.clone().unwrap_or_default();
+    match ExportedDatabase::fetch_since(client, &database, info).await {
+        Ok(exported) => Ok(Some(exported)),
         Err(error) if error.reason() == Some(Reason::DatabaseNotFound) => Ok(None),
         Err(error) => Err(CommandError::from(error)
             .map_message(|text| format!("{}: {text}", output::database_name(&database)))),
-    }
-}
-
-/// Returns the number of the last migration that a database has had.
-async fn last_migration(client: &Client, database: &SqlDatabase) -> Result<u64, ClientError> {
-    let refusal = match client.admin().describe_database(database.clone()).await {
-        Ok(description) => return Ok(description.info.unwrap_or_default().migration),
-        Err(error) if error.reason() == Some(Reason::Quarantined) => error,
-        Err(error) => return Err(error),
-    };
-
-    // A list opens no database, so it also works in quarantine. But older nodes cannot list a
-    // single user.
-    let SqlDatabase {
-        dbfile,
-        user,
-        dbname,
-    } = database.clone();
-    let request = SqlListRequest {
-        dbfile: Some(dbfile),
-        user,
-        dbname: Some(dbname),
-        ..Default::default()
-    };
-    let listed = client.admin().list_databases(request).await?.databases;
-    let info = listed
-        .iter()
-        .find(|info| info.database.as_ref() == Some(database));
-    info.map(|info| info.migration).ok_or(refusal)
-}
-
-/// Exports a database's file, and returns it with the number of the last migration that was applied
-/// to it. `earlier` is that number as the caller has read it before, if it has. Passing it saves a
-/// request.
-pub(super) async fn file_and_migration(
-    client: &Client,
-    database: &SqlDatabase,
-    earlier: Option<u64>,
-) -> Result<(Bytes, u64), ClientError> {
-    let mut migration = match earlier {
-        Some(migration) => migration,
-        None => last_migration(client, database).await?,
-    };
-    loop {
-        let request = SqlExportRequest {
-            database: Some(database.clone()),
-            ..Default::default()
-        };
-        let file = client.admin().export_database(request).await?;
-
-        // If the database was upgraded meanwhile, the number may not belong to the file, and an
-        // import would repeat a migration.
-        let migration_afterwards = last_migration(client, database).await?;
-        if migration_afterwards == migration {
-            return Ok((file, migration));
-        }
-        migration = migration_afterwards;
     }
 }

@@ -18,6 +18,7 @@ use super::source::{Entry, Progress, Source};
 use super::timers::Exports;
 use crate::collection_dump::Words;
 use crate::export_format::{FORMAT, Line, Text};
+use crate::output::cell;
 
 pub(super) struct JsonLines {
     lines: Lines,
@@ -115,8 +116,22 @@ impl JsonLines {
             Line::Database {
                 user: Text(user),
                 dbname,
+                migration,
+                withdrawn_version: Some(version),
+                ..
+            } => Err(format!(
+                "withdrawn_version: {}/{} has run the withdrawn version {version} of its schema, \
+                 so its migrations up to number {migration} may not be the exported ones. Take it \
+                 back in the old cluster, or remove this field to import it as it is",
+                cell(&user),
+                cell(dbname.as_bytes())
+            )),
+            Line::Database {
+                user: Text(user),
+                dbname,
                 dbfile,
                 migration,
+                withdrawn_version: None,
                 file_base64,
             } => {
                 let file = BASE64_STANDARD

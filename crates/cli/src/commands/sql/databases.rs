@@ -13,7 +13,7 @@ use cirrus_client::v1::{
 use serde_json::{Map, Value, json};
 
 use crate::arguments::{Consistency, Format, Global};
-use crate::commands::export::file_and_migration;
+use crate::exported_database::ExportedDatabase;
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, cell, insert_bytes, time};
 use crate::sqlite_file;
@@ -195,8 +195,11 @@ pub(super) async fn export(
     let consistency = ReadConsistency::from(consistency);
     let (file, last_migration) = match consistency {
         ReadConsistency::Linearizable => {
-            let (file, migration) = file_and_migration(&client, &database, None).await?;
-            (file, Some(migration))
+            let exported = ExportedDatabase::fetch(&client, &database).await?;
+            // The number of a withdrawn migration may stand for another one by now.
+            let is_withdrawn = exported.warn_if_withdrawn(&client).await.is_some();
+            let last_migration = (!is_withdrawn).then_some(exported.migration);
+            (exported.file, last_migration)
         }
         // Only the leader knows the number of the last migration, and a weaker read must work
         // without the leader.

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use super::{dump, input, load, results, statement};
 use crate::arguments::{Format, Global};
-use crate::commands::export::file_and_migration;
+use crate::exported_database::ExportedDatabase;
 use crate::failure::{CommandError, EXIT_ERROR, Outcome};
 use crate::output;
 
@@ -560,8 +560,7 @@ impl Shell {
     }
 
     async fn print_dump(&mut self) -> Result<(), CommandError> {
-        let exported = file_and_migration(&self.client, &self.database, None).await;
-        let (file, migration) = match exported {
+        let exported = match ExportedDatabase::fetch(&self.client, &self.database).await {
             Ok(exported) => exported,
             Err(error) => {
                 self.report(error.into());
@@ -569,7 +568,10 @@ impl Shell {
             }
         };
 
-        let written = dump::dump(&file, migration, &mut BufWriter::new(io::stdout().lock()));
+        exported.warn_if_withdrawn(&self.client).await;
+
+        let mut out = BufWriter::new(io::stdout().lock());
+        let written = dump::dump(&exported.file, exported.migration, &mut out);
         // An I/O error keeps its type, so that a closed pipe is recognised.
         written.map_err(|error| match error.downcast::<io::Error>() {
             Ok(io_error) => CommandError::from(io_error),
