@@ -289,3 +289,27 @@ fn users_with_withdrawn_versions(export: &str) -> Result<Vec<String>> {
     }
     Ok(users)
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_warns_of_a_canary_and_keeps_the_order_of_columns() -> TestResult {
+    let (cluster, client) = TestCluster::with_shape(1, 1).await?;
+    let from_ddl = |ddl: &str| SqlPutSchemaRequest {
+        ddl: ddl.to_owned(),
+        ..schema(&[])
+    };
+    client.admin().put_schema(from_ddl(TABLE)).await?;
+    let canary = SqlPutSchemaRequest {
+        rollout: Some(SqlRolloutOptions {
+            percent: Some(1),
+            ..Default::default()
+        }),
+        ..from_ddl("CREATE TABLE t (a, middle, note)")
+    };
+    client.admin().put_schema(canary).await?;
+
+    let cirrus = cluster.command_line();
+    let run = cirrus.run(&["export"]).await?;
+    assert!(run.errors.contains("version 2 is unfinished"), "{run:?}");
+    assert!(run.output.contains("t (a, note, middle)"), "{run:?}");
+    Ok(())
+}

@@ -8,8 +8,8 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use cirrus_client::json::{pair_to_json, to_json};
 use cirrus_client::v1::{
-    KeyValuePair, Library, ListTimersRequest, MissedTicks, ScanRequest, Schedule,
-    SqlDatabaseInfo, SqlListRequest, SqlSchema, SqlWithdrawnVersion, ValueType,
+    KeyValuePair, Library, ListTimersRequest, MissedTicks, ScanRequest, Schedule, SqlDatabaseInfo,
+    SqlListRequest, SqlRolloutState, SqlSchema, SqlWithdrawnVersion, ValueType,
 };
 use cirrus_client::{Client, ClientError, Reason};
 use cirrus_proto::feature_level;
@@ -92,6 +92,7 @@ impl Export {
     async fn schemas(&mut self) -> Result<(), CommandError> {
         let listing = self.client.admin().list_schemas_with_dbfiles().await?;
         for summary in listing.schemas {
+            warn_of_unfinished_rollout(&summary);
             let schema = self.client.admin().get_schema(summary.dbname).await?;
             self.withdrawn
                 .insert(schema.dbname.clone(), schema.withdrawn_versions.clone());
@@ -265,6 +266,18 @@ impl Export {
             }
         }
         Ok(())
+    }
+}
+
+/// Warns if a schema's version does not apply to all databases yet, since it will after an import.
+fn warn_of_unfinished_rollout(summary: &SqlSchema) {
+    let rollout = summary.rollout.as_ref();
+    if rollout.is_some_and(|rollout| rollout.state() != SqlRolloutState::Done) {
+        output::explain(format!(
+            "the rollout of {} version {} is unfinished. After an import, all databases run this \
+             version at once: if they should not, withdraw it, and export again.",
+            summary.dbname, summary.version
+        ));
     }
 }
 
