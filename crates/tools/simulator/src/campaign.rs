@@ -39,7 +39,7 @@ const COVERING_SEEDS_MIN: u64 = 50;
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total`
 /// is not among them: openraft already refuses the proposals of a deposed leader, so that its fence
 /// is only a second barrier.
-const RARE_PATHS: [(&str, &str); 41] = [
+const RARE_PATHS: [(&str, &str); 44] = [
     ("serving_majorities", "majorities that served during faults"),
     ("bank_transfers", "transfers in the bank"),
     ("bank_totals", "readings of the bank's total"),
@@ -48,6 +48,12 @@ const RARE_PATHS: [(&str, &str); 41] = [
     ("cirrus_requests_shed_total", "requests shed in overload"),
     ("sql_commits", "transactions that span requests"),
     ("sql_aborts", "such transactions that were aborted"),
+    ("schema_withdrawals", "schema versions that were withdrawn"),
+    ("repeated_withdrawals", "withdrawals that a fault held up"),
+    (
+        "withdrawn_databases",
+        "databases that had run such a version",
+    ),
     (
         "contention_rounds",
         "rounds in which overtaking was counted",

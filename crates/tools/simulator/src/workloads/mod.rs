@@ -11,6 +11,7 @@
 //! | `watchers` | watches counters | that each change arrives once, in order |
 //! | `live` | keeps live queries open | that their results are whole, never go back, and end up current |
 //! | `connections` | runs transactions that span requests, rollouts, and queries over all users | that each takes effect once, or not at all |
+//! | `withdrawals` | withdraws a schema's version while users write, and then undoes or repeats it | that no further database runs it, and that the status names exactly those that have |
 //! | `memcached` | counts through memcached's protocol | that the node's own retries count nothing twice |
 //! | `redis` | appends to lists in MULTI, and blocks a worker | that the history is strictly serializable, and the worker is woken |
 //! | `post` | sets timers and sends messages, pauses them, and drops some | that each takes effect once and in order, also in restores |
@@ -37,6 +38,7 @@ mod roles;
 mod spare;
 pub(crate) mod user_restores;
 mod watchers;
+mod withdrawals;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -118,6 +120,7 @@ impl Workloads {
             others.push(spawn_local(watchers::run(client.clone(), site.clone())));
             others.push(spawn_local(live::start(client, site).await?));
             others.push(spawn_local(connections::start(client, site).await?));
+            others.push(spawn_local(withdrawals::run(client.clone(), site.clone())));
             others.push(spawn_local(memcached::run(
                 config.connector.clone(),
                 site.clone(),
