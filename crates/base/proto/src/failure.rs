@@ -55,6 +55,23 @@ impl Failure {
         .with("limit", limit)
     }
 
+    /// Checks a size in bytes against its limit.
+    ///
+    /// # Errors
+    /// [`Self::too_large`] with this reason.
+    #[inline]
+    pub fn check_size(
+        reason: Reason,
+        field: &str,
+        actual: usize,
+        limit: usize,
+    ) -> Result<(), Failure> {
+        if actual > limit {
+            return Err(Failure::too_large(reason, field, actual, limit));
+        }
+        Ok(())
+    }
+
     /// Creates the failure for a batch or transaction with too many operations.
     pub fn too_many_operations(actual: usize, limit: usize) -> Self {
         Failure::new(

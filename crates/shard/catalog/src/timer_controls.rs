@@ -175,9 +175,24 @@ fn check_pause(pause: &TimerPause) -> Result<(), Failure> {
     if pause.name.is_empty() {
         return Err(Failure::invalid_field("name", "must not be empty"));
     }
-    check_size("name", pause.name.len(), PAUSE_NAME_BYTES_MAX)?;
-    check_size("reason", pause.reason.len(), REASON_BYTES_MAX)?;
-    check_size("pause", pause.encoded_len(), PAUSE_BYTES_MAX)?;
+    Failure::check_size(
+        Reason::InvalidField,
+        "name",
+        pause.name.len(),
+        PAUSE_NAME_BYTES_MAX,
+    )?;
+    Failure::check_size(
+        Reason::InvalidField,
+        "reason",
+        pause.reason.len(),
+        REASON_BYTES_MAX,
+    )?;
+    Failure::check_size(
+        Reason::InvalidField,
+        "pause",
+        pause.encoded_len(),
+        PAUSE_BYTES_MAX,
+    )?;
     check_procedure(&pause.procedure)?;
 
     let count = pause.users.len();
@@ -206,7 +221,12 @@ fn check_pause(pause: &TimerPause) -> Result<(), Failure> {
 
 /// Checks a condition on the procedure, which may be empty.
 fn check_procedure(procedure: &str) -> Result<(), Failure> {
-    check_size("procedure", procedure.len(), PROCEDURE_BYTES_MAX)?;
+    Failure::check_size(
+        Reason::InvalidField,
+        "procedure",
+        procedure.len(),
+        PROCEDURE_BYTES_MAX,
+    )?;
     if procedure.contains('@') {
         let problem = "must name no version, since a handler runs the active one";
         return Err(Failure::invalid_field("procedure", problem));
@@ -216,18 +236,6 @@ fn check_procedure(procedure: &str) -> Result<(), Failure> {
     if procedure.contains('.') && ProcedureName::parse(procedure).is_err() {
         let problem = format!("must be \"library\" or \"library.function\", not {procedure:?}");
         return Err(Failure::invalid_field("procedure", problem));
-    }
-    Ok(())
-}
-
-fn check_size(field: &str, actual: usize, limit: usize) -> Result<(), Failure> {
-    if actual > limit {
-        return Err(Failure::too_large(
-            Reason::InvalidField,
-            field,
-            actual,
-            limit,
-        ));
     }
     Ok(())
 }
@@ -277,10 +285,30 @@ fn check_job(request: &ChangeMatchingTimersRequest, key_bytes_max: usize) -> Res
         return Err(Failure::invalid_field("state", problem));
     }
 
-    check_size("job_id", request.job_id.len(), JOB_ID_BYTES_MAX)?;
-    check_size("user", request.user.len(), key_bytes_max)?;
-    check_size("receiver", request.receiver.len(), key_bytes_max)?;
-    check_size("name", request.name.len(), NAME_BYTES_MAX)?;
+    Failure::check_size(
+        Reason::InvalidField,
+        "job_id",
+        request.job_id.len(),
+        JOB_ID_BYTES_MAX,
+    )?;
+    Failure::check_size(
+        Reason::InvalidField,
+        "user",
+        request.user.len(),
+        key_bytes_max,
+    )?;
+    Failure::check_size(
+        Reason::InvalidField,
+        "receiver",
+        request.receiver.len(),
+        key_bytes_max,
+    )?;
+    Failure::check_size(
+        Reason::InvalidField,
+        "name",
+        request.name.len(),
+        NAME_BYTES_MAX,
+    )?;
     check_procedure(&request.procedure)
 }
 

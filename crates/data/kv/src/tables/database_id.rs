@@ -1,9 +1,8 @@
 //! The name of a database.
 
 use bytes::Bytes;
-use cirrus_proto::Failure;
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::routing;
+use cirrus_proto::{Failure, Reason, routing};
 
 /// Identifies a database by its user, dbname and dbfile.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -28,8 +27,25 @@ impl DatabaseId {
 
     /// Checks the lengths. Fails with `INVALID_FIELD`.
     pub fn check(&self, limits: &SqlLimits) -> Result<(), Failure> {
-        check_length("user", self.user.len(), limits.user_bytes)?;
-        check_length("dbname", self.dbname.len(), limits.dbname_bytes)
+        if self.user.is_empty() {
+            return Err(Failure::invalid_field("user", "must not be empty"));
+        }
+        Failure::check_size(
+            Reason::InvalidField,
+            "user",
+            self.user.len(),
+            limits.user_bytes,
+        )?;
+
+        if self.dbname.is_empty() {
+            return Err(Failure::invalid_field("dbname", "must not be empty"));
+        }
+        Failure::check_size(
+            Reason::InvalidField,
+            "dbname",
+            self.dbname.len(),
+            limits.dbname_bytes,
+        )
     }
 
     /// Returns the hash slot that determines the database's shard. It is the slot of all keys with
@@ -37,19 +53,6 @@ impl DatabaseId {
     pub fn slot(&self) -> u16 {
         routing::slot(&routing::key_of_user(&self.user))
     }
-}
-
-fn check_length(field: &str, actual: usize, limit: usize) -> Result<(), Failure> {
-    if actual == 0 {
-        return Err(Failure::invalid_field(field, "must not be empty"));
-    }
-    if actual > limit {
-        let problem = format!("is {actual} bytes, above the limit of {limit}");
-        return Err(Failure::invalid_field(field, problem)
-            .with("actual", actual)
-            .with("limit", limit));
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -54,10 +54,10 @@ pub fn check_imported(timer: &v1::Timer) -> Result<(), Failure> {
         return Err(Failure::invalid_field("id", problem));
     };
     check_owners(id, &timer.key)?;
-    check_size(Reason::InvalidField, "name", id.name.len(), NAME_BYTES_MAX)?;
+    Failure::check_size(Reason::InvalidField, "name", id.name.len(), NAME_BYTES_MAX)?;
 
     let procedure = &timer.procedure;
-    check_size(
+    Failure::check_size(
         Reason::InvalidField,
         "procedure",
         procedure.len(),
@@ -70,7 +70,7 @@ pub fn check_imported(timer: &v1::Timer) -> Result<(), Failure> {
     let Some(value) = &timer.value else {
         return Err(Failure::invalid_field("value", "must be set"));
     };
-    check_size(
+    Failure::check_size(
         Reason::ValueTooLarge,
         "value",
         value.encoded_len(),
@@ -100,13 +100,6 @@ fn check_owners(id: &TimerId, key: &[u8]) -> Result<(), Failure> {
     if routing_key(key) != &owner[..] {
         let problem = format!("must belong to the user {}", owner.escape_ascii());
         return Err(Failure::invalid_field("key", problem));
-    }
-    Ok(())
-}
-
-fn check_size(reason: Reason, field: &str, actual: usize, limit: usize) -> Result<(), Failure> {
-    if actual > limit {
-        return Err(Failure::too_large(reason, field, actual, limit));
     }
     Ok(())
 }
