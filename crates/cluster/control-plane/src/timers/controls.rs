@@ -11,12 +11,12 @@ use cirrus_kv::timers;
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::control_timers::Change;
 use cirrus_proto::internal::v1::{
-    Command, ControlTimers, RequireCatalog, StoredTimerJob, command, query, query_result, reply,
+    ControlTimers, StoredTimerJob, command, query, query_result, reply,
 };
 use cirrus_proto::v1::{
     ChangeMatchingTimersRequest, ChangeMatchingTimersResponse, ChangeTimersRequest,
     ListTimerPausesRequest, ListTimerPausesResponse, PauseTimersRequest, PauseTimersResponse,
-    ResumeTimersRequest, ResumeTimersResponse, SlotRange, TimerAction,
+    ResumeTimersRequest, ResumeTimersResponse, TimerAction,
 };
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_routing::unexpected;
@@ -163,22 +163,9 @@ impl Timers {
         }
 
         // One user's timers can be dropped even while another shard is down.
-        loop {
-            let map = self.router.shard_map()?;
-            let shard_id = self.router.shard_of(&request.user)?;
-            let fence = Command::own(command::Kind::RequireCatalog(RequireCatalog {
-                catalog_index,
-                slots: Some(SlotRange::of_key(&request.user)),
-                ..RequireCatalog::default()
-            }));
-            let may_forward = true;
-            let fencing = self.router.command(shard_id, fence, deadline, may_forward);
-            match fencing.await {
-                Ok(_) => return Ok(()),
-                Err(failure) if self.router.has_newer_map(&map, &failure) => {}
-                Err(failure) => return Err(failure),
-            }
-        }
+        self.router
+            .fence_key(&request.user, catalog_index, deadline)
+            .await
     }
 
     /// Counts and changes one page of a job. Returns the job for the next step.

@@ -2,7 +2,7 @@
 
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Command, Query, RequireCatalog, query, query_result, reply};
-use cirrus_proto::v1::ReadConsistency;
+use cirrus_proto::v1::{ReadConsistency, SlotRange};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::Executed;
 use tokio::time::Instant;
@@ -64,6 +64,31 @@ impl Router {
             ..Default::default()
         };
         self.fence_shards(fence, deadline).await
+    }
+
+    /// Like [`Self::fence`], but only for the shard of one key. Other shards may be down.
+    pub async fn fence_key(
+        &self,
+        key: &[u8],
+        catalog_index: u64,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        loop {
+            let map = self.shard_map()?;
+            let shard_id = self.shard_of(key)?;
+            let fence = Command::own(Kind::RequireCatalog(RequireCatalog {
+                catalog_index,
+                slots: Some(SlotRange::of_key(key)),
+                ..Default::default()
+            }));
+
+            match self.command(shard_id, fence, deadline, MAY_FORWARD).await {
+                Ok(_) => return Ok(()),
+                // A split has given the key to another shard.
+                Err(failure) if self.has_newer_map(&map, &failure) => {}
+                Err(failure) => return Err(failure),
+            }
+        }
     }
 
     /// Like [`Self::fence`], but sends this command to every data shard, each time with the shard's
