@@ -10,7 +10,7 @@ use cirrus_gateway::{
 };
 use cirrus_proto::codec::framing::OneMessage;
 use cirrus_proto::codec::{Shaped, decode_request};
-use cirrus_proto::{Failure, v1};
+use cirrus_proto::{Failure, Reason, v1};
 use futures::TryStreamExt as _;
 use futures::future::{BoxFuture, Either};
 use hashbrown::HashMap;
@@ -245,13 +245,25 @@ async fn read_single_message(body: &mut CallBody, bytes_max: usize) -> Result<By
         CallBody::Arriving(body) => {
             while let Some(frame) = body.frame().await {
                 if let Some(part) = frame?.data_ref() {
-                    message.push(part)?;
+                    add_part(&mut message, part, bytes_max)?;
                 }
             }
         }
-        CallBody::Whole(body) => message.push(body)?,
+        CallBody::Whole(body) => add_part(&mut message, body, bytes_max)?,
     }
     message.finish()
+}
+
+/// Adds a part to a request's message. One that is too large is refused with a reason, since a
+/// client cannot tell from a bare status code that its request has had no effect.
+#[inline]
+fn add_part(message: &mut OneMessage, part: &[u8], bytes_max: usize) -> Result<(), Status> {
+    let Err(status) = message.push(part) else {
+        return Ok(());
+    };
+    let bytes = message.announced_bytes().unwrap_or_default();
+    Failure::check_size(Reason::ValueTooLarge, "request", bytes, bytes_max)?;
+    Err(status)
 }
 
 /// Turns a body into a stream of requests. Large ones are decoded on other threads.

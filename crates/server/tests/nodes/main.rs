@@ -25,8 +25,8 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
@@ -261,7 +261,10 @@ async fn hostile_requests_get_a_clear_error_and_the_node_goes_on() {
         .put(put("k", vec![0; 20 << 20]))
         .await
         .unwrap_err();
-    assert_eq!(status.code(), Code::OutOfRange, "{status:?}");
+    let failure = Failure::from_status(&status).unwrap();
+    assert_eq!(failure.reason, Reason::ValueTooLarge);
+    assert_eq!(failure.metadata["field"], "request");
+    assert_eq!(failure.metadata["limit"], "16777216");
 
     let operation = |key: &'static str| {
         let put = write_operation::Operation::Put(put(key, "v"));

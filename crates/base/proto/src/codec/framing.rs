@@ -67,6 +67,11 @@ impl OneMessage {
         }
     }
 
+    /// Returns the length that the message's prefix announces, once that has arrived.
+    pub fn announced_bytes(&self) -> Option<usize> {
+        length(&self.framed)
+    }
+
     /// Adds the body's next part. Once the prefix is there, this allocates memory for the whole
     /// message.
     ///
