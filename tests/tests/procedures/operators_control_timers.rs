@@ -3,7 +3,15 @@
 
 use anyhow::{Result, ensure};
 use cirrus_client::Client;
-use cirrus_proto::v1::{ListTimersRequest, SplitShardsRequest};
+use cirrus_proto::CATALOG_SHARD;
+use cirrus_proto::internal::v1::control_timers::Change;
+use cirrus_proto::internal::v1::node_client::NodeClient;
+use cirrus_proto::internal::v1::{
+    Command, ControlTimers, ExecuteRequest, command, execute_request,
+};
+use cirrus_proto::v1::{
+    ChangeMatchingTimersRequest, ListTimersRequest, SplitShardsRequest, TimerAction,
+};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::post::{self, Obstacle, arm, mail, user};
@@ -154,6 +162,49 @@ async fn the_cluster_finishes_a_drop_whose_node_was_killed() -> TestResult {
     await_held(&client, 0).await?;
     assert!(!post::has_delivered_doomed(&client, "doomed").await?);
     assert_eq!(client.admin().change_matching_timers(job).await?, count);
+    Ok(())
+}
+
+/// Stores a drop of everything in the catalog of a single node, and does not work on it. It is then
+/// like one that waits for a shard. Returns the request that continues it.
+async fn begin_stalled_drop(cluster: &TestCluster) -> Result<ChangeMatchingTimersRequest> {
+    let job = ChangeMatchingTimersRequest {
+        job_id: "stalled".to_owned(),
+        action: TimerAction::Drop.into(),
+        ..ChangeMatchingTimersRequest::default()
+    };
+    let begin = command::Kind::ControlTimers(Box::new(ControlTimers {
+        change: Some(Change::BeginJob(job.clone())),
+    }));
+
+    let mut node = NodeClient::connect(format!("http://{}", cluster.endpoint(1)?)).await?;
+    node.execute(ExecuteRequest {
+        shard_id: CATALOG_SHARD,
+        kind: Some(execute_request::Kind::Command(Command::own(begin))),
+    })
+    .await?;
+    Ok(job)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drop_that_has_to_wait_takes_nothing_that_is_stored_meanwhile() -> TestResult {
+    let (cluster, client) = start(1).await?;
+    let cirrus = cluster.command_line();
+    let [ada, bob] = [0, 1].map(user);
+    post::doom(&client, "doomed", 7, Obstacle::FirstMessage).await?;
+    cirrus
+        .succeeds(&["proc", "timers", "pause", "--all"])
+        .await?;
+
+    let job = begin_stalled_drop(&cluster).await?;
+    arm(&client, &ada, (1, 2), 0).await?;
+    mail(&client, (&ada, &bob), 3, 0).await?;
+    assert_eq!(client.admin().change_matching_timers(job).await?, 7);
+
+    cirrus
+        .succeeds(&["proc", "timers", "resume", "--all"])
+        .await?;
+    assert_eq!(await_all_run(&client).await?, (2, 3));
     Ok(())
 }
 

@@ -120,10 +120,7 @@ fn change_timers(
     command: &ChangeUserTimers,
     transaction: &mut Transaction<'_>,
 ) -> Result<SweepOutcome, Failure> {
-    let changed = match &command.request {
-        Some(request) => timers::change(transaction, &command.user, request)?,
-        None => 0,
-    };
+    let changed = timers::change(transaction, command)?;
     Ok(SweepOutcome {
         removed: changed,
         more: false,

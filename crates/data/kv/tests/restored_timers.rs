@@ -41,6 +41,7 @@ fn call(key: &str, value: Bytes) -> HandlerCall {
         procedure: "l.f".to_owned(),
         key: key.to_owned().into(),
         value: value.into(),
+        spared_by: Vec::new(),
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! - What is held does not run, and everything else does, once and in order.
 //! - A drop deletes and counts all that it selects, wherever it is interrupted.
+//! - A drop neither holds nor deletes what is stored after it began, whatever the clock says.
 //! - Full queues do not wait for each other, and stay bounded.
 //! - An import stores each timer and message once, however often it is repeated.
 
@@ -12,8 +13,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_kv::MemoryShard;
-use cirrus_kv::timers::{self, DueScan, HandlerCall, Holds, Timer};
-use cirrus_proto::internal::v1::{ShardTimers, StoredTimerJob, Table, TimerOutcome};
+use cirrus_kv::timers::{self, DueScan, HandlerCall, Holds, NO_DROP, Timer};
+use cirrus_proto::internal::v1::{
+    ChangeUserTimers, ShardTimers, StoredTimerJob, Table, TimerOutcome,
+};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
     self, ChangeMatchingTimersRequest, ChangeTimersRequest, ImportTimersRequest, ListTimersRequest,
@@ -32,6 +35,7 @@ fn call(receiver: &str, library: &str, value: impl Into<LuaValue>) -> HandlerCal
         procedure: format!("{library}.handle"),
         key: Bytes::from(receiver.to_owned()),
         value: value.into(),
+        spared_by: Vec::new(),
     }
 }
 
@@ -98,32 +102,45 @@ impl Shard {
         }
     }
 
-    fn page(&self, request: ListTimersRequest) -> ListTimersResponse {
+    fn page(&self, drop_token: u64, request: ListTimersRequest) -> ListTimersResponse {
         let query = ShardTimers {
             request: Some(request),
             slots: None,
+            drop_token,
         };
         timers::list(&self.memory.view, &query).unwrap()
     }
 
     fn list(&self) -> Vec<v1::Timer> {
-        let page = self.page(ListTimersRequest {
-            page_size: 1000,
-            with_values: true,
-            ..ListTimersRequest::default()
-        });
+        let page = self.page(
+            NO_DROP,
+            ListTimersRequest {
+                page_size: 1000,
+                with_values: true,
+                ..ListTimersRequest::default()
+            },
+        );
         assert!(page.next_page_token.is_empty());
         page.timers
     }
 
     fn change(&mut self, action: TimerAction, listed: Vec<v1::Timer>) {
+        self.change_for(NO_DROP, action, listed);
+    }
+
+    fn change_for(&mut self, drop_token: u64, action: TimerAction, listed: Vec<v1::Timer>) {
         let request = ChangeTimersRequest {
             timers: listed,
             action: action.into(),
         };
         for user in USERS {
+            let command = ChangeUserTimers {
+                user: user.into(),
+                request: Some(request.clone()),
+                drop_token,
+            };
             self.memory
-                .try_run(|tx| timers::change(tx, user.as_bytes(), &request))
+                .try_run(|tx| timers::change(tx, &command))
                 .unwrap();
         }
     }
@@ -145,7 +162,10 @@ struct Planned {
 impl Planned {
     fn store(&self, shard: &mut Shard, number: usize) {
         let receiver = self.receiver.unwrap_or(self.user);
-        let call = call(receiver, self.library, number as i64);
+        let call = HandlerCall {
+            spared_by: shard.holds.drop_tokens(),
+            ..call(receiver, self.library, number as i64)
+        };
         if self.receiver.is_some() {
             shard.send(self.user, call).unwrap();
             return;
@@ -236,19 +256,121 @@ fn runnable(waiting: &BTreeMap<usize, Planned>, pauses: &[TimerPause]) -> Vec<us
 
 /// Makes one step of a job with small pages. An interrupted one ends after its page was counted.
 fn step(shard: &mut Shard, job: &StoredTimerJob, is_interrupted: bool) -> StoredTimerJob {
-    let page = shard.page(ListTimersRequest {
-        page_size: 3,
-        ..timers::next_page_request(job)
-    });
+    let drop_token = timers::drop_token(job);
+    let page = shard.page(
+        drop_token,
+        ListTimersRequest {
+            page_size: 3,
+            ..timers::next_page_request(job)
+        },
+    );
     let step = timers::plan_step(job, page);
     if is_interrupted {
         return step.counted;
     }
-    shard.change(TimerAction::Drop, step.timers.clone());
+    shard.change_for(drop_token, TimerAction::Drop, step.timers.clone());
     step.changed(step.counted.clone())
 }
 
+/// Returns a new job that drops everything.
+fn drop_of_all(job_id: &str) -> StoredTimerJob {
+    StoredTimerJob {
+        request: Some(ChangeMatchingTimersRequest {
+            job_id: job_id.to_owned(),
+            action: TimerAction::Drop.into(),
+            ..ChangeMatchingTimersRequest::default()
+        }),
+        ..StoredTimerJob::default()
+    }
+}
+
+/// Stores a timer or a message as an import does, with a time of creation from long ago.
+fn import_planned(shard: &mut Shard, planned: &Planned, number: usize) {
+    let mut old = Shard::new();
+    planned.store(&mut old, number);
+    let timer = v1::Timer {
+        created_at_ms: 1,
+        exported_at_ms: 1,
+        ..old.list().remove(0)
+    };
+    let request = ImportTimersRequest {
+        timers: vec![timer],
+        if_absent: false,
+    };
+
+    let holds = shard.holds.clone();
+    shard.memory.run(|tx| {
+        let before = tx.savepoint();
+        assert_eq!(timers::import(tx, &request).unwrap(), 1);
+        timers::spare_written_after(tx, before, &holds).unwrap();
+    });
+}
+
+#[test]
+fn a_drop_spares_a_timer_that_is_set_again_after_it_was_listed() {
+    let timer = Planned {
+        user: "ada",
+        receiver: None,
+        library: "bank",
+    };
+    let mut shard = Shard::new();
+    timer.store(&mut shard, 0);
+    let job = drop_of_all("first");
+    shard.holds = Arc::new(Holds::new(&[], std::slice::from_ref(&job)));
+    let listed = shard.list();
+
+    timer.store(&mut shard, 0);
+    shard.change_for(timers::drop_token(&job), TimerAction::Drop, listed);
+    assert_eq!(shard.list().len(), 1);
+
+    // A later drop owes it nothing.
+    let later = step(&mut shard, &drop_of_all("second"), false);
+    assert_eq!(later.changed, 1);
+    assert_eq!(shard.list(), []);
+}
+
 proptest! {
+    /// The shard's clock stands still, so no time could tell the earlier ones from the later ones.
+    #[test]
+    fn a_drop_takes_exactly_what_was_stored_before_it_began(
+        earlier in vec(any_planned(), 0..20),
+        later in vec((any_planned(), any::<bool>(), any::<bool>()), 0..20),
+    ) {
+        let mut shard = Shard::new();
+        for (number, planned) in earlier.iter().enumerate() {
+            planned.store(&mut shard, number);
+        }
+        let mut job = drop_of_all("job");
+        let later_numbers = earlier.len()..earlier.len() + later.len();
+
+        let mut ran = Vec::new();
+        for (number, (planned, is_imported, makes_step)) in later_numbers.clone().zip(later) {
+            shard.holds = Arc::new(Holds::new(&[], std::slice::from_ref(&job)));
+            if is_imported {
+                import_planned(&mut shard, &planned, number);
+            } else {
+                planned.store(&mut shard, number);
+            }
+            if makes_step && !job.is_done {
+                job = step(&mut shard, &job, false);
+            }
+
+            // Only a message can have to wait, behind one that is going to be dropped.
+            ran.extend(shard.run_all());
+            let has_run = ran.iter().any(|timer| number_of(timer) == number);
+            prop_assert!(has_run || planned.receiver.is_some());
+        }
+        while !job.is_done {
+            job = step(&mut shard, &job, false);
+        }
+
+        shard.holds = Arc::default();
+        ran.extend(shard.run_all());
+        prop_assert_eq!(job.changed, earlier.len() as u64);
+        prop_assert_eq!(sorted_numbers(&ran), Vec::from_iter(later_numbers));
+        assert_in_order(&ran);
+    }
+
     #[test]
     fn exactly_what_no_pause_holds_runs_once_and_in_order(
         mut rounds in vec((vec(any_planned(), 0..8), vec(any_pause(), 0..3), 0..3_u64), 1..10),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use cirrus_kv::tables::{owner_of, slot_of};
 use cirrus_kv::timers::{self, DueScan, HandlerCall, Holds, Timer};
 use cirrus_kv::{MemoryShard, effect, restoring};
-use cirrus_proto::internal::v1::{OwnSlots, ShardTimers, Table, TimerOutcome};
+use cirrus_proto::internal::v1::{ChangeUserTimers, OwnSlots, ShardTimers, Table, TimerOutcome};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
     self, ChangeTimersRequest, ListTimersRequest, SlotRange, TimerAction, TimerId, TimerState,
@@ -25,6 +25,7 @@ fn call(key: &'static str, value: impl Into<v1::LuaValue>) -> HandlerCall {
         procedure: "l.f".to_owned(),
         key: key.into(),
         value: value.into(),
+        spared_by: Vec::new(),
     }
 }
 
@@ -88,7 +89,7 @@ impl Shard {
                 &self.memory.view,
                 &ShardTimers {
                     request: Some(request.clone()),
-                    slots: None,
+                    ..ShardTimers::default()
                 },
             )
             .unwrap();
@@ -105,9 +106,12 @@ impl Shard {
             timers: listed.to_vec(),
             action: action.into(),
         };
-        self.memory
-            .run(|tx| timers::change(tx, b"ada", &request))
-            .unwrap()
+        let command = ChangeUserTimers {
+            user: "ada".into(),
+            request: Some(request),
+            ..ChangeUserTimers::default()
+        };
+        self.memory.run(|tx| timers::change(tx, &command)).unwrap()
     }
 
     fn assert_empty(&mut self) {

@@ -15,6 +15,12 @@ pub trait Handlers: std::fmt::Debug {
     fn check_feature_level(&self) -> Result<(), Failure> {
         Ok(())
     }
+
+    /// Returns the tokens of the operators' drops that are running, and must spare what the call
+    /// stores.
+    fn running_drops(&self) -> Result<Vec<u64>, Failure> {
+        Ok(Vec::new())
+    }
 }
 
 /// Checks that a function may be called by a timer, by a message or, with `Trigger::Unspecified`,

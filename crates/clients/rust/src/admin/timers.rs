@@ -4,6 +4,7 @@ use cirrus_proto::v1::{
     ChangeMatchingTimersRequest, ChangeTimersRequest, ImportTimersRequest, ListTimerPausesRequest,
     ListTimersRequest, ListTimersResponse, PauseTimersRequest, ResumeTimersRequest, TimerPause,
 };
+use tonic::Code;
 
 use super::Admin;
 use crate::ClientError;
@@ -28,8 +29,9 @@ impl Admin<'_> {
     /// Retries or drops all timers and messages that meet the request's conditions, and returns
     /// their number. An empty `job_id` is replaced by a random one.
     ///
-    /// If this fails or is cancelled, the cluster either changes nothing, or finishes the job by
-    /// itself. A repetition with the same `job_id` returns the number of the whole job.
+    /// If this fails or is dropped, the cluster either changes nothing, or finishes the job by
+    /// itself. A repetition with the same `job_id` returns the outcome of the whole job. If
+    /// somebody cancels the job halfway, this fails with the code `CANCELLED`.
     pub async fn change_matching_timers(
         self,
         mut request: ChangeMatchingTimersRequest,
@@ -41,6 +43,13 @@ impl Admin<'_> {
         // Each request works on the job, so no pause is needed between them.
         loop {
             let progress = self.raw.send(request.clone()).await?;
+            if progress.is_cancelled {
+                let message = format!(
+                    "the job was cancelled after it had changed up to {} timers and messages",
+                    progress.changed
+                );
+                return Err(ClientError::new(Code::Cancelled, message));
+            }
             if progress.is_done {
                 return Ok(progress.changed);
             }

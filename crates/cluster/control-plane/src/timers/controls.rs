@@ -3,11 +3,15 @@
 //!
 //! The node that gets the request for a job works on it. If the job stalls, because its client or
 //! that node has gone, the catalog's leader finishes it. It does no harm if both work at once.
+//!
+//! A drop first makes all its shards know of it, and only its own request may do that. A shard that
+//! returns much later could otherwise store new timers before it learns that it must spare them. So
+//! a drop that misses a shard at its beginning is cancelled, and has changed nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_kv::timers;
+use cirrus_kv::timers::{self, cancelled};
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::control_timers::Change;
 use cirrus_proto::internal::v1::{
@@ -28,6 +32,10 @@ use super::Timers;
 const OWN_CATALOG_WAIT: Duration = Duration::from_millis(250);
 /// A job that has made no step for this long is taken over by the catalog's leader.
 const STALLED_MS: u64 = 2000;
+/// A drop waits at most this long for its shards to learn of it, which is enough for a failover.
+const FENCE_WAIT: Duration = Duration::from_secs(10);
+/// A drop that its shards have not confirmed for this long has lost its request.
+const ABANDONED_MS: u64 = 12_000;
 /// The time that the catalog's leader has for one turn at a job.
 const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -99,36 +107,93 @@ impl Timers {
     /// Begins a job unless it exists, and works on it for a part of the time until the deadline.
     ///
     /// # Errors
-    /// INVALID_FIELD; CHANGE_REFUSED before feature level 3, or if too many jobs are running;
-    /// OUTCOME_UNKNOWN if the job has begun, and goes on without this request.
+    /// INVALID_FIELD; CHANGE_REFUSED before feature level 3, if too many jobs are running, or if
+    /// the job has ended early without any change; OUTCOME_UNKNOWN if it may go on without this
+    /// request.
     pub async fn change_matching(
         &self,
         request: ChangeMatchingTimersRequest,
         deadline: Instant,
     ) -> Result<ChangeMatchingTimersResponse, Failure> {
         let begun = self.control(Change::BeginJob(request), deadline).await?;
-        let job = self
-            .take_turn(begun.job, begun.catalog_index, deadline)
-            .await
-            .map_err(|failure| {
-                unfinished(
-                    "the job has begun, and the cluster will finish it by itself",
-                    failure,
-                )
-            })?;
+        let mut job = begun.job;
+        if awaits_fence(&job) {
+            job = self.fence_drop(job, begun.catalog_index, deadline).await?;
+        }
+
+        let job = self.take_turn(job, deadline).await.map_err(|failure| {
+            unfinished(
+                "the job has begun, and the cluster will finish it by itself",
+                failure,
+            )
+        })?;
+        if job.is_cancelled && job.changed == 0 {
+            let text =
+                "the job was cancelled, or could not reach its shards. It has changed nothing";
+            return Err(Failure::new(Reason::ChangeRefused, text));
+        }
 
         Ok(ChangeMatchingTimersResponse {
             changed: job.changed,
             is_done: job.is_done,
+            is_cancelled: job.is_cancelled,
         })
     }
 
-    /// Makes steps of a job, which the catalog has at this index, until it is done or a quarter of
-    /// the time has passed. The rest of the time is for the step that is running then.
+    /// Makes the shards of a drop, which the catalog has at this index, hold back what it selects.
+    /// Otherwise dropping the first messages of a queue would deliver the later ones. Returns the
+    /// job as the catalog has it afterwards.
+    ///
+    /// # Errors
+    /// CHANGE_REFUSED if a shard does not answer, and the drop is therefore cancelled.
+    async fn fence_drop(
+        &self,
+        job: StoredTimerJob,
+        catalog_index: u64,
+        deadline: Instant,
+    ) -> Result<StoredTimerJob, Failure> {
+        // The rest of the time is for storing the outcome.
+        let now = Instant::now();
+        let until = now + FENCE_WAIT.min(deadline.saturating_duration_since(now) * 3 / 4);
+
+        // One user's timers can be dropped even while another shard is down.
+        let user = job.request.clone().unwrap_or_default().user;
+        let fenced = if user.is_empty() {
+            self.router.fence(catalog_index, until).await
+        } else {
+            self.router.fence_key(&user, catalog_index, until).await
+        };
+
+        let updated = match fenced {
+            Ok(()) => StoredTimerJob {
+                is_fenced: true,
+                ..job
+            },
+            Err(_) => cancelled(job),
+        };
+        let updating = self.control(Change::UpdateJob(updated), deadline);
+        let stored = updating
+            .await
+            .map_err(|failure| unfinished("it is not known whether the drop has begun", failure))?;
+
+        // A repetition of the request may have reached all shards in the meantime.
+        match fenced {
+            Err(failure) if !stored.job.is_fenced => {
+                let text = format!(
+                    "nothing was dropped, since a shard does not answer. Try again later, or pause \
+                     these timers and messages until then. The cause is {failure}"
+                );
+                Err(Failure::new(Reason::ChangeRefused, text))
+            }
+            _ => Ok(stored.job),
+        }
+    }
+
+    /// Makes steps of a job until it is done or a quarter of the time has passed. The rest of the
+    /// time is for the step that is running then.
     async fn take_turn(
         &self,
         mut job: StoredTimerJob,
-        catalog_index: u64,
         deadline: Instant,
     ) -> Result<StoredTimerJob, Failure> {
         if job.is_done {
@@ -137,35 +202,13 @@ impl Timers {
         let began = Instant::now();
         let turn_ends = began + deadline.saturating_duration_since(began) / 4;
 
-        let request = job.request.clone().unwrap_or_default();
-        if request.action() == TimerAction::Drop {
-            self.fence_drop(&request, catalog_index, deadline).await?;
-        }
-
+        let action = job.request.clone().unwrap_or_default().action();
         loop {
-            job = self.step(job, request.action(), deadline).await?;
+            job = self.step(job, action, deadline).await?;
             if job.is_done || Instant::now() >= turn_ends {
                 return Ok(job);
             }
         }
-    }
-
-    /// Returns once all shards with something to drop hold it back. Otherwise dropping the first
-    /// messages of a queue would deliver the later ones.
-    async fn fence_drop(
-        &self,
-        request: &ChangeMatchingTimersRequest,
-        catalog_index: u64,
-        deadline: Instant,
-    ) -> Result<(), Failure> {
-        if request.user.is_empty() {
-            return self.router.fence(catalog_index, deadline).await;
-        }
-
-        // One user's timers can be dropped even while another shard is down.
-        self.router
-            .fence_key(&request.user, catalog_index, deadline)
-            .await
     }
 
     /// Counts and changes one page of a job. Returns the job for the next step.
@@ -176,7 +219,10 @@ impl Timers {
         deadline: Instant,
     ) -> Result<StoredTimerJob, Failure> {
         let page_request = timers::next_page_request(&job);
-        let page = self.merged_page(&page_request, deadline).await?;
+        let drop_token = timers::drop_token(&job);
+        let page = self
+            .merged_page(&page_request, drop_token, deadline)
+            .await?;
         let step = timers::plan_step(&job, page);
 
         let counting = Change::UpdateJob(step.counted.clone());
@@ -190,7 +236,7 @@ impl Timers {
             timers: step.timers.clone(),
             action: action.into(),
         };
-        self.change(change, deadline).await?;
+        self.change_listed(change, drop_token, deadline).await?;
 
         let changed = Change::UpdateJob(step.changed(counted.job));
         Ok(self.control(changed, deadline).await?.job)
@@ -226,6 +272,12 @@ impl Timers {
     }
 }
 
+/// Whether a job is a drop that its shards have not confirmed yet.
+fn awaits_fence(job: &StoredTimerJob) -> bool {
+    let is_drop = timers::drop_token(job) != timers::NO_DROP;
+    is_drop && !job.is_fenced && !job.is_done
+}
+
 /// Returns the failure of a request whose change is in the catalog already, and which therefore
 /// must not claim that nothing has happened.
 fn unfinished(state: &str, cause: Failure) -> Failure {
@@ -236,8 +288,8 @@ fn unfinished(state: &str, cause: Failure) -> Failure {
     }
 }
 
-/// The task with which the catalog's leader finishes stalled jobs, and deletes the pauses and jobs
-/// that have expired.
+/// The task with which the catalog's leader finishes stalled jobs, cancels the drops that have lost
+/// their request before they began, and deletes the pauses and jobs that have expired.
 pub struct TimerUpkeep {
     timers: Arc<Timers>,
 }
@@ -262,9 +314,7 @@ impl Task for TimerUpkeep {
         }
         cluster.check_not_restoring(None)?;
 
-        // The index is read after the jobs, so that it includes them.
         let controls = cluster.timer_controls()?;
-        let catalog_index = cluster.catalog_next().saturating_sub(1);
         let now_ms = cluster.now_ms();
         let deadline = Instant::now() + TURN_TIMEOUT;
 
@@ -276,9 +326,15 @@ impl Task for TimerUpkeep {
         // The jobs run side by side, so that one whose shard is down holds up no other. After the
         // clock was corrected, the time of a job's last step may lie in the future.
         let mut turns = Vec::new();
-        for job in &controls.jobs {
-            if !job.is_done && now_ms.abs_diff(job.updated_at_ms) >= STALLED_MS {
-                turns.push(self.timers.take_turn(job.clone(), catalog_index, deadline));
+        for job in controls.jobs.iter().filter(|job| !job.is_done) {
+            let idle_ms = now_ms.abs_diff(job.updated_at_ms);
+            if awaits_fence(job) {
+                if idle_ms >= ABANDONED_MS {
+                    let ending = Change::UpdateJob(cancelled(job.clone()));
+                    self.timers.control(ending, deadline).await?;
+                }
+            } else if idle_ms >= STALLED_MS {
+                turns.push(self.timers.take_turn(job.clone(), deadline));
             }
         }
         for outcome in futures::future::join_all(turns).await {

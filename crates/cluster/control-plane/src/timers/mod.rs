@@ -13,14 +13,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_kv::tables::timer_keys::record_key;
-use cirrus_kv::timers;
+use cirrus_kv::timers::{self, NO_DROP};
 use cirrus_proto::internal::v1::{
     ChangeUserTimers, Command, ImportUserTimers, Query, ShardTimers, StoredTimerSummary, command,
     query, query_result, reply,
 };
 use cirrus_proto::v1::{
     ChangeTimersRequest, ChangeTimersResponse, ImportTimersRequest, ImportTimersResponse,
-    ListTimersRequest, ListTimersResponse, ReadConsistency, SlotRange, Timer,
+    ListTimersRequest, ListTimersResponse, ReadConsistency, Timer,
 };
 use cirrus_proto::{Failure, feature_level};
 use cirrus_routing::{ClusterView, Router, unexpected};
@@ -60,7 +60,7 @@ impl Timers {
     ) -> Result<ListTimersResponse, Failure> {
         self.cluster
             .check_feature_level(feature_level::TRANSACTIONS)?;
-        let mut page = self.merged_page(&request, deadline).await?;
+        let mut page = self.merged_page(&request, NO_DROP, deadline).await?;
 
         let controls = self.cluster.timer_controls()?;
         for timer in &mut page.timers {
@@ -69,10 +69,12 @@ impl Timers {
         Ok(page)
     }
 
-    /// Merges the pages of all shards that may have what the request asks for.
+    /// Merges the pages of all shards that may have what the request asks for. Leaves out what the
+    /// drop with this token spares.
     async fn merged_page(
         &self,
         request: &ListTimersRequest,
+        drop_token: u64,
         deadline: Instant,
     ) -> Result<ListTimersResponse, Failure> {
         let size = timers::page_size(request)?;
@@ -84,7 +86,12 @@ impl Timers {
             for (shard_id, slots) in map.shards() {
                 let is_for_all_users = request.user.is_empty();
                 if is_for_all_users || slots.has_key(&request.user) {
-                    queries.push(self.page_of(shard_id, slots, request, deadline));
+                    let query = ShardTimers {
+                        request: Some(request.clone()),
+                        slots: Some(slots),
+                        drop_token,
+                    };
+                    queries.push(self.page_of(shard_id, query, deadline));
                 }
             }
 
@@ -101,14 +108,10 @@ impl Timers {
     async fn page_of(
         &self,
         shard_id: u32,
-        slots: SlotRange,
-        request: &ListTimersRequest,
+        query: ShardTimers,
         deadline: Instant,
     ) -> Result<ListTimersResponse, Failure> {
-        let kind = query::Kind::Timers(Box::new(ShardTimers {
-            request: Some(request.clone()),
-            slots: Some(slots),
-        }));
+        let kind = query::Kind::Timers(Box::new(query));
         let query = Query::own(kind, ReadConsistency::Linearizable);
         let may_forward = true;
         let answer = self
@@ -135,22 +138,32 @@ impl Timers {
             .check_feature_level(feature_level::TRANSACTIONS)?;
         timers::check_change(&request)?;
 
+        let changed = self.change_listed(request, NO_DROP, deadline).await?;
+        Ok(ChangeTimersResponse { changed })
+    }
+
+    /// Sends one command for each user, perhaps as a step of the drop with this token. Returns how
+    /// many timers and messages have changed.
+    async fn change_listed(
+        &self,
+        request: ChangeTimersRequest,
+        drop_token: u64,
+        deadline: Instant,
+    ) -> Result<u32, Failure> {
         let mut changes = Vec::new();
         for (user, timers) in group_by_user(request.timers) {
             let change = ChangeTimersRequest {
                 timers,
                 action: request.action,
             };
-            changes.push(self.change_user(user, change, deadline));
+            changes.push(self.change_user(user, change, drop_token, deadline));
         }
 
         let counts: Vec<u32> = futures::stream::iter(changes)
             .buffer_unordered(ASKED_AT_ONCE)
             .try_collect()
             .await?;
-        Ok(ChangeTimersResponse {
-            changed: counts.iter().sum(),
-        })
+        Ok(counts.iter().sum())
     }
 
     /// Changes one user's timers in one command. Returns how many have changed.
@@ -158,11 +171,13 @@ impl Timers {
         &self,
         user: Bytes,
         request: ChangeTimersRequest,
+        drop_token: u64,
         deadline: Instant,
     ) -> Result<u32, Failure> {
         let kind = command::Kind::ChangeTimers(ChangeUserTimers {
             user: user.clone(),
             request: Some(request),
+            drop_token,
         });
         self.execute_for(&user, kind, deadline).await
     }
@@ -223,6 +238,8 @@ fn pause_of(holds: &timers::Holds, timer: &Timer) -> String {
         attempts: timer.attempts,
         failing_since_ms: timer.failing_since_ms,
         exported_at_ms: timer.exported_at_ms,
+        // Only drops ask for this.
+        spared_by: Vec::new(),
     };
     holds.pause_of(id, &summary).unwrap_or_default().to_owned()
 }

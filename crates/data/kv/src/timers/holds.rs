@@ -10,13 +10,13 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::filter;
+use super::jobs::drop_token;
 
 /// All holds of a cluster at one moment. The default holds nothing.
 #[derive(Debug, Default)]
 pub struct Holds {
     pauses: Vec<Pause>,
-    /// The conditions of the running drops.
-    drops: Vec<ListTimersRequest>,
+    drops: Vec<RunningDrop>,
     fingerprint: u64,
 }
 
@@ -45,6 +45,34 @@ impl Pause {
     }
 }
 
+/// A drop that has not ended.
+#[derive(Debug)]
+struct RunningDrop {
+    token: u64,
+    conditions: ListTimersRequest,
+}
+
+impl RunningDrop {
+    /// Whether a timer or a message must wait for the end of this drop.
+    fn covers(&self, id: &TimerId, summary: &StoredTimerSummary) -> bool {
+        if summary.spared_by.contains(&self.token) {
+            return false;
+        }
+
+        // Dropping a message lets the next one run. If that one failed, the same drop could take it
+        // for one of those that were retrying, and so work its way through the whole queue.
+        let is_message = !id.receiver.is_empty();
+        if is_message && self.conditions.state() == TimerState::Retrying {
+            let after_failure = StoredTimerSummary {
+                state: TimerState::Retrying.into(),
+                ..summary.clone()
+            };
+            return filter::matches(&self.conditions, id, &after_failure);
+        }
+        filter::matches(&self.conditions, id, summary)
+    }
+}
+
 impl Holds {
     /// Returns the holds of these pauses, and of those of the jobs that are still dropping.
     pub fn new(pauses: &[TimerPause], jobs: &[StoredTimerJob]) -> Holds {
@@ -69,11 +97,16 @@ impl Holds {
             });
         }
 
-        let running = jobs.iter().filter(|job| !job.is_done);
-        for request in running.flat_map(|job| &job.request) {
-            if request.action() == TimerAction::Drop {
-                hasher.update(request.encode_length_delimited_to_vec());
-                holds.drops.push(filter::of_job(request));
+        for job in jobs.iter().filter(|job| !job.is_done) {
+            if let Some(request) = &job.request
+                && request.action() == TimerAction::Drop
+            {
+                let token = drop_token(job);
+                hasher.update(token.to_be_bytes());
+                holds.drops.push(RunningDrop {
+                    token,
+                    conditions: filter::of_job(request),
+                });
             }
         }
 
@@ -102,8 +135,13 @@ impl Holds {
 
     /// Whether a timer or a message must not run now.
     pub fn cover(&self, id: &TimerId, summary: &StoredTimerSummary) -> bool {
-        let is_held_by = |conditions| is_held_by_drop(conditions, id, summary);
-        self.pause_of(id, summary).is_some() || self.drops.iter().any(is_held_by)
+        let is_paused = self.pause_of(id, summary).is_some();
+        is_paused || self.drops.iter().any(|running| running.covers(id, summary))
+    }
+
+    /// Returns the tokens of the running drops, which must spare what is stored now.
+    pub fn drop_tokens(&self) -> Vec<u64> {
+        self.drops.iter().map(|running| running.token).collect()
     }
 
     /// Returns the name of the first pause that covers a timer or a message.
@@ -111,23 +149,4 @@ impl Holds {
         let pause = self.pauses.iter().find(|pause| pause.covers(id, summary))?;
         Some(&pause.name)
     }
-}
-
-/// Whether a timer or a message must wait for the end of a drop with these conditions.
-fn is_held_by_drop(
-    conditions: &ListTimersRequest,
-    id: &TimerId,
-    summary: &StoredTimerSummary,
-) -> bool {
-    // Dropping a message lets the next one run. If that one failed, the same drop could take it
-    // for one of those that were retrying, and so work its way through the whole queue.
-    let is_message = !id.receiver.is_empty();
-    if is_message && conditions.state() == TimerState::Retrying {
-        let after_failure = StoredTimerSummary {
-            state: TimerState::Retrying.into(),
-            ..summary.clone()
-        };
-        return filter::matches(conditions, id, &after_failure);
-    }
-    filter::matches(conditions, id, summary)
 }

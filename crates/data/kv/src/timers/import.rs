@@ -193,6 +193,7 @@ fn new_record(listed: &v1::Timer, now_ms: u64) -> Timer {
         failure: listed.failure.clone().map(shortened),
         failing_since_ms: listed.failing_since_ms,
         exported_at_ms: listed.exported_at_ms,
+        spared_by: Vec::new(),
     };
     Timer { id, stored }
 }

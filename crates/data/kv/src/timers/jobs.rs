@@ -7,13 +7,46 @@
 //!
 //! The page is counted before it is changed, since nobody could count it afterwards. A node that
 //! takes over lists the same page again, and counts nothing before `counted_until`.
+//!
+//! A drop takes only what existed when it began. Times cannot tell that, since each shard has its
+//! own clock, and imports and restores store old times. Instead, whatever is stored while drops are
+//! running notes their [tokens](drop_token), and a drop spares all that has its token.
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::StoredTimerJob;
 use cirrus_proto::v1::{self, ListTimersRequest, ListTimersResponse, TimerAction, TimerState};
+use sha2::{Digest as _, Sha256};
 
 use super::{PAGE_SIZE_MAX, filter};
 use crate::tables::timer_keys::record_key;
+
+/// Stands in place of a [token](drop_token) in what does not belong to a drop.
+pub const NO_DROP: u64 = 0;
+
+/// Returns the number that identifies a drop; [`NO_DROP`] for a retry. It differs from that of an
+/// earlier job with the same id.
+pub fn drop_token(job: &StoredTimerJob) -> u64 {
+    let request = match &job.request {
+        Some(request) if request.action() == TimerAction::Drop => request,
+        _ => return NO_DROP,
+    };
+
+    let mut hasher = Sha256::new();
+    hasher.update(job.began_at_ms.to_be_bytes());
+    hasher.update(request.job_id.as_bytes());
+    let mut first_bytes = [0; size_of::<u64>()];
+    first_bytes.copy_from_slice(&hasher.finalize()[..size_of::<u64>()]);
+    u64::from_be_bytes(first_bytes).max(NO_DROP + 1)
+}
+
+/// Returns a job after it has ended early.
+pub fn cancelled(job: StoredTimerJob) -> StoredTimerJob {
+    StoredTimerJob {
+        is_done: true,
+        is_cancelled: true,
+        ..job
+    }
+}
 
 /// What a job does with one page.
 #[derive(Clone, Debug)]

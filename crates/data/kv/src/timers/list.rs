@@ -64,7 +64,7 @@ pub fn list(view: &dyn View, query: &ShardTimers) -> Result<ListTimersResponse, 
         }
 
         read_bytes += key.len() + stored.len();
-        match listed_if_wanted(&request, slots, key, stored) {
+        match listed_if_wanted(&request, slots, query.drop_token, key, stored) {
             Ok(Some(timer)) => {
                 page_bytes += timer.encoded_len();
                 page.timers.push(timer);
@@ -80,10 +80,11 @@ pub fn list(view: &dyn View, query: &ShardTimers) -> Result<ListTimersResponse, 
 }
 
 /// Returns what the list shows of an entry; `None` unless it is a timer or a message in these slots
-/// that the request asks for.
+/// that the request asks for, and that the drop with this token does not spare.
 fn listed_if_wanted(
     request: &ListTimersRequest,
     slots: SlotRange,
+    drop_token: u64,
     key: &[u8],
     stored: &[u8],
 ) -> Result<Option<v1::Timer>, Failure> {
@@ -98,7 +99,8 @@ fn listed_if_wanted(
         id,
         stored: decode::<StoredTimer>(stored)?,
     };
-    if !filter::matches(request, &timer.id, &timer.summary()) {
+    let is_spared = timer.stored.spared_by.contains(&drop_token);
+    if is_spared || !filter::matches(request, &timer.id, &timer.summary()) {
         return Ok(None);
     }
 

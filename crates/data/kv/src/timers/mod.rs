@@ -40,7 +40,7 @@ pub mod restore;
 mod room;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{StoredMessageQueue, StoredTimer, Table};
+use cirrus_proto::internal::v1::{ChangeUserTimers, StoredMessageQueue, StoredTimer, Table};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{self, ChangeTimersRequest, LuaValue, TimerAction, TimerId, TimerState};
 use cirrus_proto::{Failure, Reason};
@@ -50,7 +50,7 @@ pub use self::census::census;
 pub use self::due_index::{DueScan, advance};
 pub use self::holds::Holds;
 pub use self::import::{check_import, check_imported, import};
-pub use self::jobs::{JobStep, next_page_request, plan_step};
+pub use self::jobs::{JobStep, NO_DROP, cancelled, drop_token, next_page_request, plan_step};
 pub use self::list::{list, page_size};
 pub use self::record::{Timer, pause};
 use self::record::{decode, read, write};
@@ -95,6 +95,8 @@ pub struct HandlerCall {
     pub key: Bytes,
     /// Its second argument.
     pub value: LuaValue,
+    /// The [drops that are running](Holds::drop_tokens), and must leave this call alone.
+    pub spared_by: Vec<u64>,
 }
 
 impl HandlerCall {
@@ -107,6 +109,7 @@ impl HandlerCall {
             state: TimerState::Waiting.into(),
             created_at_ms: now_ms,
             at_ms,
+            spared_by: self.spared_by,
             ..StoredTimer::default()
         }
     }
@@ -227,6 +230,33 @@ pub fn written_after(
     Ok((timers, deleted_ids))
 }
 
+/// Makes the running drops spare the timers and messages that an import or a restore has stored
+/// after a savepoint.
+///
+/// # Errors
+/// INTERNAL if a record is unreadable.
+pub fn spare_written_after(
+    transaction: &mut Transaction<'_>,
+    savepoint: Savepoint,
+    holds: &Holds,
+) -> Result<(), Failure> {
+    let drop_tokens = holds.drop_tokens();
+    if drop_tokens.is_empty() {
+        return Ok(());
+    }
+
+    let ids: Vec<TimerId> = transaction
+        .written_after(savepoint, Table::Objects)
+        .filter_map(|(key, _)| id_of_record(key))
+        .collect();
+    for id in ids {
+        if let Some(timer) = Timer::load(transaction, id)? {
+            timer.spare(transaction, drop_tokens.clone());
+        }
+    }
+    Ok(())
+}
+
 /// Checks a request to change timers.
 ///
 /// # Errors
@@ -261,24 +291,31 @@ fn is_valid_id(id: &TimerId) -> bool {
     !id.user.is_empty() && is_timer != is_message
 }
 
-/// Retries or drops those of the request's timers and messages that belong to the user. Returns how
+/// Retries or drops those of a command's timers and messages that belong to its user. Returns how
 /// many it has changed.
 ///
 /// # Errors
 /// INTERNAL if the state is unreadable.
 pub fn change(
     transaction: &mut Transaction<'_>,
-    user: &[u8],
-    request: &ChangeTimersRequest,
+    command: &ChangeUserTimers,
 ) -> Result<u32, Failure> {
+    let Some(request) = &command.request else {
+        return Ok(0);
+    };
+
     // No write-set limit is needed, since a request names at most `PAGE_SIZE_MAX` timers.
     transaction.raise_limits(usize::MAX);
 
     let mut changed = 0;
     for listed in &request.timers {
-        let Some(timer) = load_listed(transaction, user, listed)? else {
+        let Some(timer) = load_listed(transaction, &command.user, listed)? else {
             continue;
         };
+        // It was stored again after the drop had listed it, but with the same time of creation.
+        if timer.stored.spared_by.contains(&command.drop_token) {
+            continue;
+        }
 
         if request.action() == TimerAction::Drop {
             timer.remove(transaction)?;

@@ -296,6 +296,13 @@ impl Timer {
         Ok(())
     }
 
+    /// Notes that the drops with these tokens must leave it alone.
+    pub(super) fn spare(mut self, transaction: &mut Transaction<'_>, drop_tokens: Vec<u64>) {
+        // Its entries in the indexes keep their keys, so none has to be removed.
+        self.stored.spared_by = drop_tokens;
+        self.store(transaction);
+    }
+
     /// Converts this timer or message to the form in which lists show it, without its value.
     pub fn listed(self) -> v1::Timer {
         let StoredTimer {
@@ -310,6 +317,7 @@ impl Timer {
             failure,
             failing_since_ms,
             exported_at_ms,
+            spared_by: _,
         } = self.stored;
         // The key is copied, since a slice of the record would keep the value in memory, too.
         let key = Bytes::copy_from_slice(&key);
@@ -338,6 +346,7 @@ impl Timer {
             attempts: self.stored.attempts,
             failing_since_ms: self.stored.failing_since_ms,
             exported_at_ms: self.stored.exported_at_ms,
+            spared_by: self.stored.spared_by.clone(),
         }
     }
 

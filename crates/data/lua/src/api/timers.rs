@@ -118,6 +118,7 @@ fn handler_call(
         procedure,
         key,
         value,
+        spared_by: caller.handlers.running_drops()?,
     })
 }
 

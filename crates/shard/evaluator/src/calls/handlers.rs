@@ -29,6 +29,12 @@ impl Handlers for CatalogHandlers<'_> {
         catalog::check_level_has_timers(self.catalog.feature_level())
     }
 
+    fn running_drops(&self) -> Result<Vec<u64>, Failure> {
+        // The running call has already waited for the catalog that its shard requires.
+        let controls = self.catalog.timer_controls(ANY_INDEX, Duration::ZERO)?;
+        Ok(controls.holds.drop_tokens())
+    }
+
     fn check(&self, trigger: Trigger, procedure: &str, key: &[u8]) -> Result<(), Failure> {
         self.check_feature_level()?;
         if let Some(scope) = self.scope {

@@ -180,6 +180,7 @@ impl ShardEvaluator {
                 }
                 if let Some(restored_timers) = &restored.timers {
                     timers::restore::replace(user, restored_timers, transaction)?;
+                    super::timers::spare_from_drops(self, transaction, before)?;
                 }
 
                 // A run that has met a lock is repeated later.

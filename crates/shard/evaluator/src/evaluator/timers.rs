@@ -159,6 +159,7 @@ pub(super) fn import(
     };
     let before = transaction.savepoint();
     let stored_count = timers::import(transaction, request)?;
+    spare_from_drops(evaluator, transaction, before)?;
 
     let policy = evaluator.rights.policy();
     if policy.has_byte_quotas() && !transaction.is_discarded() {
@@ -169,6 +170,17 @@ pub(super) fn import(
         removed: stored_count,
         more: false,
     }))
+}
+
+/// Keeps the running drops from taking what an import or a restore has stored after a savepoint.
+pub(super) fn spare_from_drops(
+    evaluator: &ShardEvaluator,
+    transaction: &mut Transaction<'_>,
+    before: Savepoint,
+) -> Result<(), Failure> {
+    let index = transaction.head().catalog_index;
+    let controls = evaluator.catalog.timer_controls(index, CATALOG_WAIT)?;
+    timers::spare_written_after(transaction, before, &controls.holds)
 }
 
 /// Counts an attempt as a running request, unless its user is in debt or above its quota.
