@@ -209,6 +209,35 @@ async fn a_drop_that_has_to_wait_takes_nothing_that_is_stored_meanwhile() -> Tes
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_a_cancelled_drop_has_held_back_runs() -> TestResult {
+    let (cluster, client) = start(1).await?;
+    let cirrus = cluster.command_line();
+    let [ada, bob] = [0, 1].map(user);
+    cirrus
+        .succeeds(&["proc", "timers", "pause", "--all"])
+        .await?;
+    mail(&client, (&ada, &bob), 3, 0).await?;
+    let job = begin_stalled_drop(&cluster).await?;
+    cirrus
+        .succeeds(&["proc", "timers", "resume", "--all"])
+        .await?;
+
+    let listed = cirrus.json(&["proc", "timers", "jobs"]).await?;
+    assert_eq!(listed["jobs"][0]["id"], "stalled", "{listed}");
+    assert_eq!(listed["jobs"][0]["selects"], "all", "{listed}");
+    let cancel = ["proc", "timers", "cancel", "--job", "stalled"];
+    assert_eq!(cirrus.json(&cancel).await?["changed_at_most"], 0);
+
+    let Err(error) = client.admin().change_matching_timers(job).await else {
+        panic!("the cancelled drop has reported a success");
+    };
+    assert_eq!(error.reason_name(), "CHANGE_REFUSED", "{error}");
+    assert_eq!(client.admin().list_timer_jobs().await?, []);
+    assert_eq!(await_all_run(&client).await?, (0, 3));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_import_brings_them_back_once_and_only_when_it_is_complete() -> TestResult {
     let (old, old_client) = start(1).await?;
     let [ada, bob] = [0, 1].map(user);

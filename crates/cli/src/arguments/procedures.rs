@@ -274,6 +274,9 @@ pub(crate) struct TimerArguments {
     /// Why they are paused, for other operators.
     #[arg(long, value_name = "TEXT")]
     pub(crate) reason: Option<String>,
+    /// The retry or drop to cancel, as `jobs` lists it.
+    #[arg(long, value_name = "ID")]
+    pub(crate) job: Option<String>,
 }
 
 /// What `proc timers` does.
@@ -285,8 +288,12 @@ pub(crate) enum TimerVerb {
     Show,
     /// Forget their failures, and run them as soon as they are due.
     Retry,
-    /// Delete them. None of them runs in the meantime.
+    /// Delete those that exist now. None of them runs in the meantime.
     Drop,
+    /// List the retries and drops that have not ended.
+    Jobs,
+    /// End a retry or a drop early.
+    Cancel,
     /// Keep them, and later ones like them, from running.
     Pause,
     /// End a pause.

@@ -88,6 +88,7 @@ pub fn describe_query(query: &Query) -> QueryDescription<'_> {
             | Kind::ListLibraryVersions(_)
             | Kind::ListSchedules(_)
             | Kind::TimerPauses(_)
+            | Kind::TimerJobs(_)
             | Kind::SqlGetSchema(_)
             | Kind::SqlListSchemas(_)
             | Kind::SqlGetSphivedbSettings(_),

@@ -76,6 +76,7 @@ pub(super) fn all() -> HashMap<String, Method> {
             GetLibraryRequest, DeleteLibraryRequest, CallRequest, ListRunningCallsRequest,
             KillCallRequest, ScheduleProcedureRequest, ListSchedulesRequest, DeleteScheduleRequest,
             ListTimersRequest, ChangeTimersRequest, ChangeMatchingTimersRequest,
+            ListTimerJobsRequest, CancelTimerJobRequest,
             PauseTimersRequest, ResumeTimersRequest, ListTimerPausesRequest, ImportTimersRequest,
             LintLibraryRequest, TestLibraryRequest,
             // Sql

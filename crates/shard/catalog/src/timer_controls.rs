@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_kv::Transaction;
-use cirrus_kv::timers::{Holds, NAME_BYTES_MAX};
+use cirrus_kv::timers::{self, Holds, NAME_BYTES_MAX};
 use cirrus_proto::internal::v1::control_timers::Change;
 use cirrus_proto::internal::v1::{ControlTimers, StoredTimerJob, Table, TimersControlled, reply};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
-    ChangeMatchingTimersRequest, PauseTimersRequest, TimerAction, TimerPause, TimerState,
+    ChangeMatchingTimersRequest, PauseTimersRequest, TimerAction, TimerJob, TimerPause, TimerState,
 };
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
@@ -68,6 +68,12 @@ impl TimerControls {
         })
     }
 
+    /// Whether the drop with this token is known to have been cancelled.
+    pub fn is_cancelled(&self, drop_token: u64) -> bool {
+        let mut jobs = self.jobs.iter();
+        jobs.any(|job| job.is_cancelled && timers::drop_token(job) == drop_token)
+    }
+
     /// Whether there is a pause or a job that [`Change::RemoveExpired`] would delete.
     pub fn has_expired(&self, now_ms: u64) -> bool {
         let mut pauses = self.pauses.iter();
@@ -86,6 +92,20 @@ pub fn pauses(reads: &dyn Reads) -> Result<Vec<TimerPause>, Failure> {
     entries
         .map(|(_, stored)| decode("pause of timers", stored))
         .collect()
+}
+
+/// Returns the jobs that have not ended, by id.
+///
+/// # Errors
+/// INTERNAL if the stored data is unreadable.
+pub fn running_jobs(reads: &dyn Reads) -> Result<Vec<TimerJob>, Failure> {
+    let running = jobs(reads)?.into_iter().filter(|job| !job.is_done);
+    let listed = running.map(|job| TimerJob {
+        progress: Some(timers::progress_of(&job)),
+        began_at_ms: job.began_at_ms,
+        request: job.request,
+    });
+    Ok(listed.collect())
 }
 
 fn jobs(reads: &dyn Reads) -> Result<Vec<StoredTimerJob>, Failure> {
@@ -126,6 +146,7 @@ pub fn change(
         Some(Change::Resume(request)) => resume(&request.name, transaction)?,
         Some(Change::BeginJob(request)) => begin_job(request, transaction)?,
         Some(Change::UpdateJob(job)) => update_job(job, transaction)?,
+        Some(Change::CancelJob(request)) => cancel_job(&request.job_id, transaction)?,
         Some(Change::RemoveExpired(_)) => remove_expired(transaction)?,
         None => return Err(Failure::invalid_field("change", "must be set")),
     };
@@ -351,6 +372,28 @@ fn update_job(
     store_job(updated, transaction)
 }
 
+fn cancel_job(
+    job_id: &str,
+    transaction: &mut Transaction<'_>,
+) -> Result<TimersControlled, Failure> {
+    Failure::check_size(
+        Reason::InvalidField,
+        "job_id",
+        job_id.len(),
+        JOB_ID_BYTES_MAX,
+    )?;
+    let key = format!("{JOBS}{job_id}");
+    let Some(job) = find_job(transaction, key.as_bytes())? else {
+        let problem = format!("there is no retry or drop of timers with the id {job_id:?}");
+        return Err(Failure::invalid_field("job_id", problem));
+    };
+
+    if job.is_done {
+        return Ok(unchanged(job));
+    }
+    store_job(timers::cancelled(job), transaction)
+}
+
 fn find_job(reads: &dyn Reads, key: &[u8]) -> Result<Option<StoredTimerJob>, Failure> {
     let stored = reads.get(key)?;
     stored
@@ -494,5 +537,40 @@ mod tests {
         let repeated = apply(&mut catalog, begin).unwrap().job.unwrap();
         assert_eq!((repeated.is_done, repeated.changed), (true, 7));
         assert!(controls(&catalog).holds.is_empty());
+    }
+
+    fn drop_of(job_id: &str, user: &'static str) -> Change {
+        Change::BeginJob(ChangeMatchingTimersRequest {
+            job_id: job_id.to_owned(),
+            action: TimerAction::Drop.into(),
+            user: user.into(),
+            ..ChangeMatchingTimersRequest::default()
+        })
+    }
+
+    fn cancellation_of(job_id: &str) -> Change {
+        Change::CancelJob(cirrus_proto::v1::CancelTimerJobRequest {
+            job_id: job_id.to_owned(),
+        })
+    }
+
+    #[test]
+    fn a_cancelled_drop_holds_nothing_and_no_node_can_continue_it() {
+        let mut catalog = MemoryShard::starting_at(1000, Limits::DEFAULT);
+        let begun = apply(&mut catalog, drop_of("1", "ada")).unwrap();
+        let job = begun.job.unwrap();
+        let drop_token = timers::drop_token(&job);
+        assert!(!controls(&catalog).is_cancelled(drop_token));
+
+        apply(&mut catalog, cancellation_of("1")).unwrap();
+        for late in [Change::UpdateJob(job), drop_of("1", "ada")] {
+            let outcome = apply(&mut catalog, late).unwrap();
+            assert!(!outcome.has_changed && outcome.job.unwrap().is_cancelled);
+        }
+        assert!(controls(&catalog).holds.is_empty());
+        assert!(controls(&catalog).is_cancelled(drop_token));
+
+        let failure = apply(&mut catalog, cancellation_of("2")).unwrap_err();
+        assert_eq!(failure.reason, Reason::InvalidField);
     }
 }

@@ -234,6 +234,10 @@ impl ShardEvaluator {
         };
 
         let reply = match kind {
+            Kind::ChangeTimers(change) if timers::is_cancelled(self, change)? => {
+                reply::Kind::Sweep(pb::SweepOutcome::default())
+            }
+
             // These need neither Lua, SQL nor the catalog, except for a batch with statements.
             Kind::Batch(request) if has_sql(request) => self.sql.batch(request, transaction)?,
             Kind::Put(_)

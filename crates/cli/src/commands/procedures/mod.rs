@@ -9,6 +9,7 @@ mod new;
 mod running;
 mod schedules;
 mod test;
+mod timer_jobs;
 mod timer_pauses;
 mod timers;
 mod types;

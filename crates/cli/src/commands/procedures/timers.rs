@@ -13,7 +13,7 @@ use cirrus_client::v1::{
 use serde_json::{Map, Value, json};
 
 use super::call::failure_object;
-use super::timer_pauses;
+use super::{timer_jobs, timer_pauses};
 use crate::arguments::{Format, Global, TimerArguments, TimerVerb};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes, cell, insert_bytes, on_one_line};
@@ -26,14 +26,23 @@ pub(super) async fn run(global: &Global, arguments: TimerArguments) -> Outcome {
     let request = selection(&arguments)?;
     let has_filter = request != ListTimersRequest::default();
     let limit = arguments.limit;
+    let has_options = has_filter || arguments.all || limit.is_some();
 
     match arguments.verb {
+        verb if verb != TimerVerb::Cancel && arguments.job.is_some() => {
+            Err(CommandError::local("--job is only for `cancel`"))
+        }
         TimerVerb::Pause => timer_pauses::pause(global, arguments).await,
         TimerVerb::Resume => timer_pauses::resume(global, arguments).await,
         TimerVerb::Pauses => timer_pauses::list(global, arguments).await,
         _ if arguments.pause.is_some() || arguments.reason.is_some() => Err(CommandError::local(
             "--pause and --reason are only for `pause` and `resume`",
         )),
+        TimerVerb::Jobs | TimerVerb::Cancel if has_options => Err(CommandError::local(
+            "`jobs` and `cancel` select no timers: name the job to cancel with --job",
+        )),
+        TimerVerb::Jobs => timer_jobs::list(global).await,
+        TimerVerb::Cancel => timer_jobs::cancel(global, arguments.job).await,
         TimerVerb::List => list(global, request, limit.unwrap_or(LISTED_BY_DEFAULT)).await,
         TimerVerb::Show => show(global, request, limit.unwrap_or(SHOWN_BY_DEFAULT)).await,
         TimerVerb::Drop if !arguments.all && !has_filter => Err(CommandError::local(
@@ -200,10 +209,7 @@ async fn change(
         }
         Err(error) => {
             return Err(CommandError::from(error).map_message(|message| {
-                format!(
-                    "{message}. If the cluster has begun, it will finish by itself: see `cirrus \
-                     proc timers`"
-                )
+                format!("{message}. `cirrus proc timers jobs` shows whether the job goes on")
             }));
         }
     };
@@ -225,7 +231,11 @@ pub(super) fn is_message(id: &TimerId) -> bool {
 }
 
 fn state(timer: &Timer) -> &'static str {
-    match timer.state() {
+    state_name(timer.state())
+}
+
+pub(super) fn state_name(state: TimerState) -> &'static str {
+    match state {
         TimerState::Waiting => "waiting",
         TimerState::Retrying => "retrying",
         TimerState::Failed => "failed",

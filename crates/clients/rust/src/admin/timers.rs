@@ -1,8 +1,10 @@
 //! Timers and messages.
 
 use cirrus_proto::v1::{
-    ChangeMatchingTimersRequest, ChangeTimersRequest, ImportTimersRequest, ListTimerPausesRequest,
-    ListTimersRequest, ListTimersResponse, PauseTimersRequest, ResumeTimersRequest, TimerPause,
+    CancelTimerJobRequest, ChangeMatchingTimersRequest, ChangeMatchingTimersResponse,
+    ChangeTimersRequest, ImportTimersRequest, ListTimerJobsRequest, ListTimerPausesRequest,
+    ListTimersRequest, ListTimersResponse, PauseTimersRequest, ResumeTimersRequest, TimerJob,
+    TimerPause,
 };
 use tonic::Code;
 
@@ -54,6 +56,23 @@ impl Admin<'_> {
                 return Ok(progress.changed);
             }
         }
+    }
+
+    /// Returns the jobs of [`Admin::change_matching_timers`] that have not ended.
+    pub async fn list_timer_jobs(self) -> Result<Vec<TimerJob>, ClientError> {
+        Ok(self.raw.send(ListTimerJobsRequest {}).await?.jobs)
+    }
+
+    /// Ends such a job early, unless it has finished. Returns how far it has got. A step of up to
+    /// 1,000 timers and messages that is on its way may still take effect.
+    pub async fn cancel_timer_job(
+        self,
+        job_id: impl Into<String>,
+    ) -> Result<ChangeMatchingTimersResponse, ClientError> {
+        let request = CancelTimerJobRequest {
+            job_id: job_id.into(),
+        };
+        Ok(self.raw.send(request).await?.progress.unwrap_or_default())
     }
 
     /// Keeps timers and messages from running. Once this has returned, no handler that the pause

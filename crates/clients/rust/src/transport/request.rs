@@ -153,6 +153,11 @@ idempotent!(v1::ChangeTimersRequest => v1::ChangeTimersResponse,
 idempotent!(v1::ChangeMatchingTimersRequest => v1::ChangeMatchingTimersResponse,
     "/cirrus.v1.Procedures/ChangeMatchingTimers",
     route: Route::Any, is_slow: false, writes: |_| true);
+unary!(read v1::ListTimerJobsRequest => v1::ListTimerJobsResponse,
+    "/cirrus.v1.Procedures/ListTimerJobs", |_| Route::Catalog);
+idempotent!(v1::CancelTimerJobRequest => v1::CancelTimerJobResponse,
+    "/cirrus.v1.Procedures/CancelTimerJob",
+    route: Route::Catalog, is_slow: false, writes: |_| true);
 idempotent!(v1::PauseTimersRequest => v1::PauseTimersResponse,
     "/cirrus.v1.Procedures/PauseTimers",
     route: Route::Catalog, is_slow: false, writes: |_| true);

@@ -27,7 +27,8 @@ pub(super) fn timer_warnings(status: &StatusResponse) -> Vec<String> {
     if health.slow_jobs > 0 {
         warnings.push(
             "a retry or a drop of timers and messages has not finished yet. The cluster goes on \
-             with it while their shards have leaders"
+             with it while their shards have leaders: see `cirrus proc timers jobs`, and \
+             `cirrus proc timers cancel --job ID`"
                 .to_owned(),
         );
     }

@@ -18,7 +18,8 @@ use cirrus_proto::internal::v1::{
     ControlTimers, StoredTimerJob, command, query, query_result, reply,
 };
 use cirrus_proto::v1::{
-    ChangeMatchingTimersRequest, ChangeMatchingTimersResponse, ChangeTimersRequest,
+    CancelTimerJobRequest, CancelTimerJobResponse, ChangeMatchingTimersRequest,
+    ChangeMatchingTimersResponse, ChangeTimersRequest, ListTimerJobsRequest, ListTimerJobsResponse,
     ListTimerPausesRequest, ListTimerPausesResponse, PauseTimersRequest, PauseTimersResponse,
     ResumeTimersRequest, ResumeTimersResponse, TimerAction,
 };
@@ -133,10 +134,37 @@ impl Timers {
             return Err(Failure::new(Reason::ChangeRefused, text));
         }
 
-        Ok(ChangeMatchingTimersResponse {
-            changed: job.changed,
-            is_done: job.is_done,
-            is_cancelled: job.is_cancelled,
+        Ok(timers::progress_of(&job))
+    }
+
+    /// Returns the jobs that have not ended, according to the catalog's leader.
+    ///
+    /// # Errors
+    /// CHANGE_REFUSED before feature level 3, and those of a query of the catalog.
+    pub async fn list_jobs(&self, deadline: Instant) -> Result<ListTimerJobsResponse, Failure> {
+        self.cluster
+            .check_feature_level(feature_level::TRANSACTIONS)?;
+        let query = query::Kind::TimerJobs(ListTimerJobsRequest {});
+        match self.router.ask_catalog(query, deadline).await? {
+            Some(query_result::Kind::TimerJobs(jobs)) => Ok(jobs),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Ends a job early. This asks no data shard, since the job may be waiting for one.
+    ///
+    /// # Errors
+    /// INVALID_FIELD if there is no such job; CHANGE_REFUSED before feature level 3; those of a
+    /// change of the catalog.
+    pub async fn cancel_job(
+        &self,
+        request: CancelTimerJobRequest,
+        deadline: Instant,
+    ) -> Result<CancelTimerJobResponse, Failure> {
+        let controlled = self.control(Change::CancelJob(request), deadline).await?;
+        self.await_own_catalog(&controlled, deadline).await;
+        Ok(CancelTimerJobResponse {
+            progress: Some(timers::progress_of(&controlled.job)),
         })
     }
 

@@ -48,6 +48,15 @@ pub fn cancelled(job: StoredTimerJob) -> StoredTimerJob {
     }
 }
 
+/// Returns what clients learn of a job's progress.
+pub fn progress_of(job: &StoredTimerJob) -> v1::ChangeMatchingTimersResponse {
+    v1::ChangeMatchingTimersResponse {
+        changed: job.changed,
+        is_done: job.is_done,
+        is_cancelled: job.is_cancelled,
+    }
+}
+
 /// What a job does with one page.
 #[derive(Clone, Debug)]
 pub struct JobStep {

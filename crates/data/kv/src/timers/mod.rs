@@ -50,7 +50,9 @@ pub use self::census::census;
 pub use self::due_index::{DueScan, advance};
 pub use self::holds::Holds;
 pub use self::import::{check_import, check_imported, import};
-pub use self::jobs::{JobStep, NO_DROP, cancelled, drop_token, next_page_request, plan_step};
+pub use self::jobs::{
+    JobStep, NO_DROP, cancelled, drop_token, next_page_request, plan_step, progress_of,
+};
 pub use self::list::{list, page_size};
 pub use self::record::{Timer, pause};
 use self::record::{decode, read, write};

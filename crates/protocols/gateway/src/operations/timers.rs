@@ -24,6 +24,15 @@ operations! {
             audit(gateway, context, &describe_job(&request));
             gateway.node.timers().change_matching(request, context.deadline).await
         };
+    "Procedures/ListTimerJobs": v1::ListTimerJobsRequest => one v1::ListTimerJobsResponse,
+        Need::RightToLook(Action::Upload),
+        |gateway, context, _| gateway.node.timers().list_jobs(context.deadline).await;
+    "Procedures/CancelTimerJob": v1::CancelTimerJobRequest => one v1::CancelTimerJobResponse,
+        Need::Right(Action::Upload),
+        |gateway, context, request| {
+            audit(gateway, context, &format!("cancel job of timers: {}", request.job_id));
+            gateway.node.timers().cancel_job(request, context.deadline).await
+        };
     "Procedures/PauseTimers": v1::PauseTimersRequest => one v1::PauseTimersResponse,
         Need::Right(Action::Upload),
         |gateway, context, request| pause(gateway, context, request).await;

@@ -10,7 +10,8 @@ use cirrus_catalog::{ANY_INDEX, CATALOG_WAIT};
 use cirrus_kv::timers::{self, Timer};
 use cirrus_kv::{Savepoint, Transaction};
 use cirrus_proto::internal::v1::{
-    Caller, ImportUserTimers, RunTimer, SweepOutcome, TimerOutcome, TimerTurn, reply,
+    Caller, ChangeUserTimers, ImportUserTimers, RunTimer, SweepOutcome, TimerOutcome, TimerTurn,
+    reply,
 };
 use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Suspect};
@@ -132,6 +133,21 @@ fn is_held(
     let controls = evaluator.catalog.timer_controls(index, CATALOG_WAIT)?;
     let holds = &controls.holds;
     Ok(!holds.is_empty() && holds.cover(&timer.id, &timer.summary()))
+}
+
+/// Whether a command is the step of a drop that was cancelled while the command waited for this
+/// shard.
+pub(super) fn is_cancelled(
+    evaluator: &ShardEvaluator,
+    command: &ChangeUserTimers,
+) -> Result<bool, Failure> {
+    if command.drop_token == timers::NO_DROP {
+        return Ok(false);
+    }
+    let controls = evaluator
+        .catalog
+        .timer_controls(ANY_INDEX, Duration::ZERO)?;
+    Ok(controls.is_cancelled(command.drop_token))
 }
 
 /// Moves the head's time of the next timer. Outdated holds do no harm here, since the head notes

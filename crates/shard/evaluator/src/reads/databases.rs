@@ -359,6 +359,7 @@ fn answer(
         | query::Kind::Call(_)
         | query::Kind::ListSchedules(_)
         | query::Kind::TimerPauses(_)
+        | query::Kind::TimerJobs(_)
         | query::Kind::ScheduleProgress(_)
         | query::Kind::Timers(_)
         | query::Kind::SqlGetSchema(_)

@@ -302,6 +302,10 @@ fn query_state(
         Some(Kind::Timers(request)) => {
             query_result::Kind::Timers(cirrus_kv::timers::list(view, request)?)
         }
+        Some(Kind::TimerJobs(_)) if shard_id == CATALOG_SHARD => {
+            let jobs = cirrus_catalog::timer_controls::running_jobs(&Committed(view))?;
+            query_result::Kind::TimerJobs(cirrus_proto::v1::ListTimerJobsResponse { jobs })
+        }
         Some(Kind::TimerPauses(_)) if shard_id == CATALOG_SHARD => {
             let pauses = cirrus_catalog::timer_controls::pauses(&Committed(view))?;
             query_result::Kind::TimerPauses(cirrus_proto::v1::ListTimerPausesResponse { pauses })
@@ -341,6 +345,7 @@ fn query_state(
             | Kind::ListLibraryVersions(_)
             | Kind::ListSchedules(_)
             | Kind::TimerPauses(_)
+            | Kind::TimerJobs(_)
             | Kind::SqlGetSchema(_)
             | Kind::SqlListSchemas(_)
             | Kind::SqlGetSphivedbSettings(_),

@@ -317,6 +317,18 @@ impl Procedures for FakeNode {
     ) -> Answer<v1::ChangeMatchingTimersResponse> {
         unused()
     }
+    async fn list_timer_jobs(
+        &self,
+        _: Request<v1::ListTimerJobsRequest>,
+    ) -> Answer<v1::ListTimerJobsResponse> {
+        unused()
+    }
+    async fn cancel_timer_job(
+        &self,
+        _: Request<v1::CancelTimerJobRequest>,
+    ) -> Answer<v1::CancelTimerJobResponse> {
+        unused()
+    }
     async fn pause_timers(
         &self,
         _: Request<v1::PauseTimersRequest>,
