@@ -58,6 +58,12 @@ async fn fill(cluster: &TestCluster) -> Result<String> {
     Ok(url)
 }
 
+async fn pause_names(cluster: &TestCluster) -> Result<Vec<String>> {
+    let client = cluster.client(true).await?;
+    let pauses = client.admin().list_timer_pauses().await?;
+    Ok(pauses.into_iter().map(|pause| pause.name).collect())
+}
+
 fn copy(from: &Path, to: &Path) -> Result<()> {
     ensure!(
         std::process::Command::new("cp")
@@ -96,6 +102,10 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
     let mut cluster = TestCluster::start(options(3, true)).await?;
     let url = fill(&cluster).await?;
     let cirrus = cluster.command_line();
+    for user in ["ada", "bob"] {
+        let pause = ["proc", "timers", "pause", "--user", user];
+        cirrus.succeeds(&pause).await?;
+    }
     let before = cluster.contents().await?;
     let before_ms = moment().await?.to_string();
     assert_eq!(
@@ -144,6 +154,8 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
             .contains(&marker("ada"))
     );
     assert_eq!(files_with(cluster.directory()?, &marker("ada"))?, 0);
+
+    assert_eq!(pause_names(&cluster).await?, ["user:bob"]);
 
     // A restore of the user that began before the erasure does not bring the data back.
     let step = RestoreUser {
@@ -248,6 +260,7 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
         (0, others.clone()),
         "{restored:?}"
     );
+    assert_eq!(pause_names(&heir).await?, ["user:bob"]);
     let history = heir.command_line().run(&["history", "ada"]).await?;
     assert!(
         history.code == 0 && !history.output.contains("{ada}.value"),

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_control_plane::SecurityRecovery;
+use cirrus_control_plane::{SecurityRecovery, Timers};
 use cirrus_evaluator::Evaluators;
 use cirrus_kv::tables::{self, UserData, user_of_entry};
 use cirrus_kv::{ShardHead, effect, erasures};
@@ -43,6 +43,7 @@ pub struct Erasure {
     reader: Arc<ReplicaReader>,
     records: Arc<Records>,
     key_rings: Arc<KeyRings>,
+    timers: Arc<Timers>,
 }
 
 impl Erasure {
@@ -61,6 +62,7 @@ impl Erasure {
             reader: reader.clone(),
             records: records.clone(),
             key_rings: key_rings.clone(),
+            timers: Timers::new(cluster, router),
         })
     }
 
@@ -98,6 +100,10 @@ impl Erasure {
         };
         let done = "the keys are destroyed, but not all names are deleted";
         self.remove_names(&users, &mut response)
+            .await
+            .map_err(|failure| after_change(done, failure))?;
+        self.timers
+            .forget_users(&users, Instant::now() + REQUEST_TIMEOUT)
             .await
             .map_err(|failure| after_change(done, failure))?;
         Ok(response)

@@ -6,11 +6,12 @@
 //! | `timer-pause/NAME` | `TimerPause` |
 //! | `timer-job/ID` | `StoredTimerJob` |
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cirrus_kv::Transaction;
 use cirrus_kv::timers::{self, Holds, NAME_BYTES_MAX};
+use cirrus_kv::{Transaction, archiving};
 use cirrus_proto::internal::v1::control_timers::Change;
 use cirrus_proto::internal::v1::{ControlTimers, StoredTimerJob, Table, TimersControlled, reply};
 use cirrus_proto::name::ProcedureName;
@@ -136,7 +137,7 @@ fn has_job_expired(job: &StoredTimerJob, now_ms: u64) -> bool {
 ///
 /// # Errors
 /// INVALID_FIELD; CHANGE_REFUSED if the cluster has too many pauses or jobs, or has forgotten the
-/// job that is to be updated.
+/// job that is to be updated, or if a running job names an erased user.
 pub fn change(
     command: &ControlTimers,
     transaction: &mut Transaction<'_>,
@@ -147,6 +148,7 @@ pub fn change(
         Some(Change::BeginJob(request)) => begin_job(request, transaction)?,
         Some(Change::UpdateJob(job)) => update_job(job, transaction)?,
         Some(Change::CancelJob(request)) => cancel_job(&request.job_id, transaction)?,
+        Some(Change::ForgetUsers(erased)) => forget_users(&erased.users, transaction)?,
         Some(Change::RemoveExpired(_)) => remove_expired(transaction)?,
         None => return Err(Failure::invalid_field("change", "must be set")),
     };
@@ -282,7 +284,7 @@ fn begin_job(
     };
 
     if let Some(stored) = find_job(transaction, &job_key(&job))? {
-        if stored.request != job.request {
+        if stored.request != job.request && !stored.is_redacted {
             let problem = "belongs to a job with other contents";
             return Err(Failure::invalid_field("job_id", problem));
         }
@@ -412,12 +414,108 @@ fn store_job(
     mut job: StoredTimerJob,
     transaction: &mut Transaction<'_>,
 ) -> Result<TimersControlled, Failure> {
+    // Its keys begin with the name of some user, which an erasure would have to find.
+    if job.is_done {
+        job.position = Bytes::new();
+        job.counted_until = Bytes::new();
+    }
+
     job.updated_at_ms = transaction.now_ms();
     transaction.write(Table::Catalog, job_key(&job), job.encode_to_vec().into())?;
     Ok(TimersControlled {
         has_changed: true,
         job: Some(job),
     })
+}
+
+/// Removes erased users from all pauses and jobs.
+fn forget_users(
+    users: &[Bytes],
+    transaction: &mut Transaction<'_>,
+) -> Result<TimersControlled, Failure> {
+    let users: BTreeSet<&[u8]> = users.iter().map(|user| &user[..]).collect();
+    let is_erased = |user: &[u8]| users.contains(user);
+
+    // Ending such a job would deliver messages to the user that an operator wants to drop.
+    let is_obstacle = |job: &StoredTimerJob| !job.is_done && names_any(job, &is_erased);
+    if jobs(transaction)?.iter().any(is_obstacle) {
+        let text = "a retry or a drop of timers for an erased user is still running: wait for it, \
+                    or cancel it (see `cirrus proc timers jobs`)";
+        return Err(Failure::new(Reason::ChangeRefused, text));
+    }
+
+    let mut has_changed = false;
+    for prefix in [PAUSES, JOBS] {
+        for (name, stored) in transaction.entries(prefix.as_bytes())? {
+            let key = Bytes::from([prefix.as_bytes(), &name[..]].concat());
+            match without_users(&key, &stored, &is_erased)? {
+                Some(kept) if kept == stored => continue,
+                Some(kept) => transaction.write(Table::Catalog, key, kept)?,
+                None => transaction.remove(Table::Catalog, key)?,
+            }
+            has_changed = true;
+        }
+    }
+
+    // The archive's copy of the catalog may have the names even if the catalog had none left.
+    archiving::note_erasure(transaction)?;
+    Ok(without_job(has_changed))
+}
+
+/// Returns the value of an entry of the catalog without the names of erased users; `None` if
+/// nothing is left of it. Only pauses and jobs change.
+///
+/// # Errors
+/// INTERNAL if the entry is unreadable.
+pub fn without_users(
+    key: &[u8],
+    stored: &Bytes,
+    is_erased: &dyn Fn(&[u8]) -> bool,
+) -> Result<Option<Bytes>, Failure> {
+    if key.starts_with(PAUSES.as_bytes()) {
+        let mut pause: TimerPause = decode("pause of timers", stored.clone())?;
+        if pause.users.iter().any(|user| is_erased(user)) {
+            pause.users.retain(|user| !is_erased(user));
+            // A pause without users would hold those of everybody.
+            let has_users = !pause.users.is_empty();
+            return Ok(has_users.then(|| pause.encode_to_vec().into()));
+        }
+    }
+
+    if key.starts_with(JOBS.as_bytes()) {
+        let job: StoredTimerJob = decode("job for timers", stored.clone())?;
+        if names_any(&job, is_erased) {
+            return Ok(Some(redacted(job).encode_to_vec().into()));
+        }
+    }
+    Ok(Some(stored.clone()))
+}
+
+/// Whether a job's conditions name an erased user.
+fn names_any(job: &StoredTimerJob, is_erased: &dyn Fn(&[u8]) -> bool) -> bool {
+    let Some(request) = &job.request else {
+        return false;
+    };
+    let names = [&request.user, &request.receiver];
+    names.iter().any(|name| !name.is_empty() && is_erased(name))
+}
+
+/// Returns a job without its conditions. It ends if it has not, since it would now select all.
+fn redacted(job: StoredTimerJob) -> StoredTimerJob {
+    let request = job.request.map(|request| ChangeMatchingTimersRequest {
+        job_id: request.job_id,
+        action: request.action,
+        ..ChangeMatchingTimersRequest::default()
+    });
+    StoredTimerJob {
+        request,
+        position: Bytes::new(),
+        counted_until: Bytes::new(),
+        is_done: true,
+        is_cancelled: job.is_cancelled || !job.is_done,
+        is_redacted: true,
+        ..job
+    }
 }
 
 fn remove_expired(transaction: &mut Transaction<'_>) -> Result<TimersControlled, Failure> {
@@ -572,5 +670,39 @@ mod tests {
 
         let failure = apply(&mut catalog, cancellation_of("2")).unwrap_err();
         assert_eq!(failure.reason, Reason::InvalidField);
+    }
+
+    #[test]
+    fn an_erasure_removes_the_name_and_changes_nothing_for_others() {
+        let mut catalog = MemoryShard::starting_at(1000, Limits::DEFAULT);
+        apply(&mut catalog, pause_of("user:ada", &["ada"], 0)).unwrap();
+        apply(&mut catalog, pause_of("both", &["ada", "bob"], 0)).unwrap();
+        apply(&mut catalog, drop_of("1", "ada")).unwrap();
+
+        // This job names no user, but has ended at one of hers.
+        let of_all = apply(&mut catalog, drop_of("2", "")).unwrap().job.unwrap();
+        let ended = StoredTimerJob {
+            counted_until: "ada".into(),
+            is_done: true,
+            ..of_all
+        };
+        apply(&mut catalog, Change::UpdateJob(ended)).unwrap();
+
+        let erasure = Change::ForgetUsers(cirrus_proto::internal::v1::ErasedUsers {
+            users: vec!["ada".into()],
+        });
+        let failure = apply(&mut catalog, erasure.clone()).unwrap_err();
+        assert_eq!(failure.reason, Reason::ChangeRefused);
+        apply(&mut catalog, cancellation_of("1")).unwrap();
+        apply(&mut catalog, erasure).unwrap();
+
+        let TimerControls { pauses, jobs, .. } = controls(&catalog);
+        assert_eq!(pauses.len(), 1);
+        assert_eq!(pauses[0].users, ["bob"]);
+        assert!(!format!("{jobs:?}").contains("ada"), "{jobs:?}");
+
+        // A repeated request does not drop the timers of the name's next holder.
+        let repeated = apply(&mut catalog, drop_of("1", "ada")).unwrap();
+        assert!(repeated.job.unwrap().is_done);
     }
 }

@@ -11,11 +11,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use cirrus_kv::timers::{self, cancelled};
 use cirrus_platform::tasks::{Cadence, Next, Task};
 use cirrus_proto::internal::v1::control_timers::Change;
 use cirrus_proto::internal::v1::{
-    ControlTimers, StoredTimerJob, command, query, query_result, reply,
+    ControlTimers, ErasedUsers, StoredTimerJob, command, query, query_result, reply,
 };
 use cirrus_proto::v1::{
     CancelTimerJobRequest, CancelTimerJobResponse, ChangeMatchingTimersRequest,
@@ -166,6 +167,27 @@ impl Timers {
         Ok(CancelTimerJobResponse {
             progress: Some(timers::progress_of(&controlled.job)),
         })
+    }
+
+    /// Removes the names of erased users from all pauses and jobs.
+    ///
+    /// # Errors
+    /// CHANGE_REFUSED if a job for one of them is running, and those of a change of the catalog.
+    pub async fn forget_users(&self, users: &[Bytes], deadline: Instant) -> Result<(), Failure> {
+        // An older cluster has neither pauses nor jobs.
+        let level = self
+            .cluster
+            .check_feature_level(feature_level::TRANSACTIONS);
+        if level.is_err() {
+            return Ok(());
+        }
+
+        let erased = ErasedUsers {
+            users: users.to_vec(),
+        };
+        let controlled = self.control(Change::ForgetUsers(erased), deadline).await?;
+        self.await_own_catalog(&controlled, deadline).await;
+        Ok(())
     }
 
     /// Makes the shards of a drop, which the catalog has at this index, hold back what it selects.

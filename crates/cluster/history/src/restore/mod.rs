@@ -355,7 +355,7 @@ impl ClusterRestore {
         }
 
         let mut effects = sessions::merge([old_catalog.table(Table::Sessions)], become_anonymous)?;
-        effects.extend(definitions_in(old_catalog));
+        effects.extend(definitions_in(old_catalog, &self.keys)?);
         for effect in effects {
             loader.push(CATALOG_SHARD, effect).await?;
         }
@@ -605,14 +605,32 @@ fn sessions_for(old_shards: &[OldShard], slots: SlotRange) -> Vec<&BTreeMap<Byte
         .collect()
 }
 
-/// Returns the effects that store a catalog's definitions, and what holds back its timers.
-fn definitions_in(old_catalog: &MemoryView) -> Vec<Effect> {
-    old_catalog
-        .table(Table::Catalog)
-        .iter()
-        .filter(|(key, _)| tables::is_restored_in_catalog(key))
-        .map(|(key, stored)| effect::put(Table::Catalog, key.clone(), stored.clone()))
-        .collect()
+/// Returns the effects that store a catalog's definitions, and what holds back its timers. The
+/// latter loses the names of the users who were erased later.
+fn definitions_in(old_catalog: &MemoryView, keys: &Keys) -> Result<Vec<Effect>, Failure> {
+    let (old_record, _) = catalog::record::<StoredEncryption>(old_catalog)?;
+    let ring = keys.ring()?;
+    let is_erased = |user: &[u8]| {
+        // The erasures of another key ring are not those of the old cluster's users.
+        let own_ring = ring
+            .as_ref()
+            .filter(|ring| ring.id() == old_record.key_ring_id);
+        own_ring.is_some_and(|ring| {
+            let leaf = ring.leaf(user);
+            let old_generation = old_record.generations.get(&leaf).copied();
+            ring.generation(leaf) > old_generation.unwrap_or(0)
+        })
+    };
+
+    let mut effects = Vec::new();
+    for (key, stored) in old_catalog.table(Table::Catalog) {
+        if tables::is_restored_in_catalog(key)
+            && let Some(kept) = catalog::timer_controls::without_users(key, stored, &is_erased)?
+        {
+            effects.push(effect::put(Table::Catalog, key.clone(), kept));
+        }
+    }
+    Ok(effects)
 }
 
 /// Tells the operator why an effect could probably not be opened.
@@ -683,8 +701,10 @@ impl OldShard {
         }
 
         // The roles and accounts are not copied like definitions. They are collected because
-        // `load_collected` passes them to `restore_access`.
-        let is_access_record = effect.key == SecurityRecord::Access.key();
+        // `load_collected` passes them to `restore_access`. Nor is the record of erasures, from
+        // which `definitions_in` learns who was erased only after the restored moment.
+        let is_needed_record = effect.key == SecurityRecord::Access.key()
+            || effect.key == SecurityRecord::Encryption.key();
 
         Ok(match description.restore {
             Restore::BySlot => match tables::slot_of(effect.table(), &effect.key) {
@@ -694,7 +714,7 @@ impl OldShard {
             },
             Restore::Rebuilt => Destination::Nowhere,
             Restore::Merged => Destination::Collected,
-            Restore::IntoCatalog(_) if is_access_record => Destination::Collected,
+            Restore::IntoCatalog(_) if is_needed_record => Destination::Collected,
             Restore::IntoDataShards(selects) | Restore::IntoCatalog(selects) => {
                 if selects(&effect.key) {
                     Destination::Collected
