@@ -10,7 +10,7 @@ use cirrus_proto::internal::v1::{
     Command, ControlTimers, ExecuteRequest, command, execute_request,
 };
 use cirrus_proto::v1::{
-    ChangeMatchingTimersRequest, ListTimersRequest, SplitShardsRequest, TimerAction,
+    ChangeMatchingTimersRequest, ListTimersRequest, SplitShardsRequest, TimerAction, TimerState,
 };
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
@@ -165,12 +165,16 @@ async fn the_cluster_finishes_a_drop_whose_node_was_killed() -> TestResult {
     Ok(())
 }
 
-/// Stores a drop of everything in the catalog of a single node, and does not work on it. It is then
-/// like one that waits for a shard. Returns the request that continues it.
-async fn begin_stalled_drop(cluster: &TestCluster) -> Result<ChangeMatchingTimersRequest> {
+/// Stores a drop of all in a state in the catalog of a single node, and does not work on it. It is
+/// then like one that waits for a shard. Returns the request that continues it.
+async fn begin_stalled_drop(
+    cluster: &TestCluster,
+    state: TimerState,
+) -> Result<ChangeMatchingTimersRequest> {
     let job = ChangeMatchingTimersRequest {
         job_id: "stalled".to_owned(),
         action: TimerAction::Drop.into(),
+        state: state.into(),
         ..ChangeMatchingTimersRequest::default()
     };
     let begin = command::Kind::ControlTimers(Box::new(ControlTimers {
@@ -196,7 +200,7 @@ async fn a_drop_that_has_to_wait_takes_nothing_that_is_stored_meanwhile() -> Tes
         .succeeds(&["proc", "timers", "pause", "--all"])
         .await?;
 
-    let job = begin_stalled_drop(&cluster).await?;
+    let job = begin_stalled_drop(&cluster, TimerState::Unspecified).await?;
     arm(&client, &ada, (1, 2), 0).await?;
     mail(&client, (&ada, &bob), 3, 0).await?;
     assert_eq!(client.admin().change_matching_timers(job).await?, 7);
@@ -209,6 +213,34 @@ async fn a_drop_that_has_to_wait_takes_nothing_that_is_stored_meanwhile() -> Tes
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drop_of_retrying_timers_spares_one_that_fails_only_later() -> TestResult {
+    const LIBRARY: &str = "function arm(key) timer.set('once', 0, 'late.fail') return 1 end
+        function fail() error('FAILED_PRECONDITION', 'not yet') end";
+    let (cluster, client) = start(1).await?;
+    let cirrus = cluster.command_line();
+    client.admin().upload_library("late", LIBRARY).await?;
+    cirrus
+        .succeeds(&["proc", "timers", "pause", "--all"])
+        .await?;
+    cirrus
+        .succeeds(&["proc", "call", "late.arm", "--key", "ada"])
+        .await?;
+
+    let job = begin_stalled_drop(&cluster, TimerState::Retrying).await?;
+    cirrus
+        .succeeds(&["proc", "timers", "resume", "--all"])
+        .await?;
+    eventually("the timer has failed", async || {
+        let listed = cirrus.json(&["proc", "timers"]).await?;
+        ensure!(listed["timers"][0]["state"] == "retrying", "{listed}");
+        Ok(())
+    })
+    .await?;
+    assert_eq!(client.admin().change_matching_timers(job).await?, 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_cancelled_drop_has_held_back_runs() -> TestResult {
     let (cluster, client) = start(1).await?;
     let cirrus = cluster.command_line();
@@ -217,7 +249,7 @@ async fn what_a_cancelled_drop_has_held_back_runs() -> TestResult {
         .succeeds(&["proc", "timers", "pause", "--all"])
         .await?;
     mail(&client, (&ada, &bob), 3, 0).await?;
-    let job = begin_stalled_drop(&cluster).await?;
+    let job = begin_stalled_drop(&cluster, TimerState::Unspecified).await?;
     cirrus
         .succeeds(&["proc", "timers", "resume", "--all"])
         .await?;

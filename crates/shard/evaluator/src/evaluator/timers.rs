@@ -4,10 +4,11 @@
 //! A message is evaluated in its sender's shard. If the receiver is in another one, this is an
 //! ordinary transaction across shards.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_catalog::{ANY_INDEX, CATALOG_WAIT};
-use cirrus_kv::timers::{self, Timer};
+use cirrus_kv::timers::{self, Holds, Timer};
 use cirrus_kv::{Savepoint, Transaction};
 use cirrus_proto::internal::v1::{
     Caller, ChangeUserTimers, ImportUserTimers, RunTimer, SweepOutcome, TimerOutcome, TimerTurn,
@@ -37,10 +38,14 @@ pub(super) fn run(
         Some(id) => Timer::due(transaction, id)?,
         None => None,
     };
-    let Some(timer) = timer else {
+    let Some(mut timer) = timer else {
         return Ok(evaluated(reply::Kind::TimerTurn(TimerTurn::default())));
     };
-    if is_held(evaluator, &timer, transaction)? {
+
+    // Each run of a transaction across shards asks this, so none commits after the shard has learnt
+    // of a hold.
+    let holds = required_holds(evaluator, transaction)?;
+    if !holds.is_empty() && holds.cover(&timer.id, &timer.summary()) {
         return Ok(evaluated(reply::Kind::TimerTurn(TimerTurn::default())));
     }
 
@@ -103,6 +108,8 @@ pub(super) fn run(
         Ok(version) => (TimerOutcome::Done, Some((timer.stored.procedure, version))),
         Err(Stopped::Failed(failure)) => {
             transaction.rollback_to(before);
+            // No running drop has selected it, and its new state must not change that.
+            timer.stored.spared_by = holds.drop_tokens();
             (timer.fail(transaction, failure), None)
         }
         Err(stopped) => return Err(stopped),
@@ -122,17 +129,14 @@ pub(super) fn run(
     })
 }
 
-/// Whether a pause or a running drop keeps a timer or a message from running. Each run of a
-/// transaction across shards asks this, so none commits after the shard has learnt of the hold.
-fn is_held(
+/// Returns the pauses and the running drops, from a catalog that is as new as the shard requires.
+fn required_holds(
     evaluator: &ShardEvaluator,
-    timer: &Timer,
     transaction: &Transaction<'_>,
-) -> Result<bool, Failure> {
+) -> Result<Arc<Holds>, Failure> {
     let index = transaction.head().catalog_index;
     let controls = evaluator.catalog.timer_controls(index, CATALOG_WAIT)?;
-    let holds = &controls.holds;
-    Ok(!holds.is_empty() && holds.cover(&timer.id, &timer.summary()))
+    Ok(controls.holds.clone())
 }
 
 /// Whether a command is the step of a drop that was cancelled while the command waited for this
@@ -194,9 +198,8 @@ pub(super) fn spare_from_drops(
     transaction: &mut Transaction<'_>,
     before: Savepoint,
 ) -> Result<(), Failure> {
-    let index = transaction.head().catalog_index;
-    let controls = evaluator.catalog.timer_controls(index, CATALOG_WAIT)?;
-    timers::spare_written_after(transaction, before, &controls.holds)
+    let holds = required_holds(evaluator, transaction)?;
+    timers::spare_written_after(transaction, before, &holds)
 }
 
 /// Counts an attempt as a running request, unless its user is in debt or above its quota.
