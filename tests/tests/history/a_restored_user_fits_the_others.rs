@@ -371,6 +371,7 @@ async fn no_restored_timer_or_message_reaches_an_erased_user() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partner_that_is_too_large_is_found_before_anybody_changes() -> TestResult {
     let bank = Bank::open().await?;
+    let when_empty = moment().await?.to_string();
     let keys: Vec<String> = (0..17).map(|number| format!("{{eve}}.{number}")).collect();
     for key in &keys {
         bank.client.put(key.clone(), vec![0_u8; 1_000_000]).await?;
@@ -378,6 +379,11 @@ async fn a_partner_that_is_too_large_is_found_before_anybody_changes() -> TestRe
     let at_first = moment().await?.to_string();
     bank.call("bank.pay", "ada", &["bob", "30"]).await?;
     bank.call("bank.pay", "bob", &["eve", "5"]).await?;
+
+    let emptying = bank
+        .restore(&["eve", "--at", &when_empty, "--dry-run"])
+        .await?;
+    assert!(emptying.contains("too large to undo"), "{emptying}");
     for key in keys {
         bank.client.delete(key).await?;
     }

@@ -147,6 +147,8 @@ struct Report {
     /// The finished users whose data has changed, or would change in a dry run.
     changed_users: BTreeSet<Bytes>,
     has_received_partners: bool,
+    /// Whether one of the finished users is too large for an undo.
+    is_too_large_to_undo: bool,
     /// Why printing has failed. It is reported at the end, since a closed pipe must not stop the
     /// restore halfway.
     print_error: Option<io::Error>,
@@ -171,6 +173,7 @@ impl Report {
             finished_count: 0,
             changed_users: BTreeSet::new(),
             has_received_partners: false,
+            is_too_large_to_undo: false,
             print_error: None,
         }
     }
@@ -206,6 +209,7 @@ impl Report {
 
         if let Some(difference) = message.finished {
             self.finished_count += 1;
+            self.is_too_large_to_undo |= difference.is_too_large_to_undo;
             let has_changed = difference.key_count > 0
                 || difference.timer_count > 0
                 || !difference.databases.is_empty();
@@ -285,6 +289,8 @@ impl Report {
             "The copy is complete.".to_owned()
         } else if self.changed_users.is_empty() {
             format!("Nothing had to change. {WHAT_A_USER_IS}")
+        } else if self.is_too_large_to_undo {
+            format!("Restored {users}. What this has replaced is too large for an undo.")
         } else {
             format!("Restored {users}. To undo this: {}", self.undo_command())
         }
@@ -305,10 +311,20 @@ fn counts_text(difference: &UserDifference) -> String {
     text
 }
 
-/// Returns the counts, followed by what an operator must know about timers and messages.
+/// Returns a line for each consequence that an operator may not expect.
+fn warning_lines(difference: &UserDifference) -> Vec<String> {
+    let mut lines = timers::warning_lines(difference);
+    if difference.is_too_large_to_undo {
+        let warning = "  too large to undo: only `cirrus restore` brings back what is replaced";
+        lines.push(warning.to_owned());
+    }
+    lines
+}
+
+/// Returns the counts, followed by the warnings.
 fn brief_text(difference: &UserDifference) -> String {
     let mut lines = vec![counts_text(difference)];
-    lines.extend(timers::warning_lines(difference));
+    lines.extend(warning_lines(difference));
     lines.join("\n")
 }
 
@@ -335,7 +351,7 @@ fn detailed_text(difference: &UserDifference) -> String {
         lines.push(format!("  {name}: {}", database_text(database)));
     }
     lines.extend(timers::detail_lines(difference));
-    lines.extend(timers::warning_lines(difference));
+    lines.extend(warning_lines(difference));
     lines.join("\n")
 }
 
@@ -384,6 +400,8 @@ fn difference_object(difference: &UserDifference, dry_run: bool, restore_id: Opt
     object.insert("keys".to_owned(), keys);
     object.insert("databases".to_owned(), databases);
     timers::insert_fields(&mut object, difference);
+    let is_too_large = difference.is_too_large_to_undo;
+    object.insert("is_too_large_to_undo".to_owned(), is_too_large.into());
     object.insert("dry_run".to_owned(), dry_run.into());
     let restore_id = restore_id.map(transaction_text);
     object.insert("restore_id".to_owned(), restore_id.into());

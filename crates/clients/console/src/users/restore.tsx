@@ -48,7 +48,9 @@ export function Restore({ user, past, onRestored }: { user: string; past: PastMo
       ? `run: cirrus restore-user --undo ${restoreId}${withPartners ? " --with-partners" : ""}`
       : "choose the restore in the list of changes.";
     const late = partners?.areLate && !withPartners ? ` ${counted(partners.count, "user")} became partners during the restore.` : "";
-    onRestored(`Restored ${counted(users.length, "user")} to ${past.label}.${late} To undo this, ${undo}`);
+    const isTooLarge = users.some((one) => one.isTooLargeToUndo);
+    const wayBack = isTooLarge ? "What this has replaced is too large for an undo." : `To undo this, ${undo}`;
+    onRestored(`Restored ${counted(users.length, "user")} to ${past.label}.${late} ${wayBack}`);
   };
   return (
     <>
@@ -89,6 +91,7 @@ function Differences({ report: { users, partners }, withPartners }: { report: Re
         <Difference difference={difference} />
       ))}
       {users.length > USERS_SHOWN && <Notice tone="warning">And {counted(users.length - USERS_SHOWN, "more user")}.</Notice>}
+      {users.some((one) => one.isTooLargeToUndo) && <Notice tone="warning">What this replaces is too large for an undo.</Notice>}
       {partners?.problem && <Notice tone="warning">The user's partners are not known: {partners.problem}</Notice>}
       {partners && partners.count > 0 && !withPartners && (
         <Notice tone="warning">

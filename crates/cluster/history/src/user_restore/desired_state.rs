@@ -64,6 +64,8 @@ pub(super) struct Comparison {
     pub(super) restored: RestoredUser,
     /// The size of the entries of indexes that the leader writes with it.
     pub(super) index_bytes: usize,
+    /// The size of the keys and timers that an undo of the command would have to send.
+    pub(super) undo_bytes: usize,
 }
 
 /// Returns the entries of a user's databases.
@@ -108,6 +110,16 @@ fn shown_value(value: Value) -> Bytes {
         }
         collection => format!("({})", collection.name()).into(),
     }
+}
+
+/// Returns how much a key counts towards the limit, with its stored value or as a deletion.
+fn pair_bytes(key: &[u8], stored: Option<&Bytes>) -> usize {
+    key.len() + stored.map_or(0, Bytes::len) + KEY_BYTES
+}
+
+/// Returns how much a write counts towards the limit.
+pub(super) fn write_bytes(write: &Effect) -> usize {
+    pair_bytes(&write.key, effect::value_after(write))
 }
 
 /// Returns the size of a value's entry in the expiry index, which is its time and its key.
@@ -340,6 +352,7 @@ impl DesiredState {
             },
             restored: RestoredUser::default(),
             index_bytes: 0,
+            undo_bytes: 0,
         };
         if self.only_database.is_none() {
             self.compare_keys(present, now_ms, &mut comparison)?;
@@ -349,6 +362,10 @@ impl DesiredState {
         }
         self.check_fits(&comparison)?;
         self.compare_databases(present, &mut comparison)?;
+
+        let undo_bytes = comparison.undo_bytes;
+        comparison.difference.is_too_large_to_undo = undo_bytes > restoring::USER_KEY_BYTES_MAX
+            || undo_bytes + comparison.index_bytes > restoring::USER_WRITE_SET_BYTES_MAX;
         Ok(comparison)
     }
 
@@ -362,6 +379,7 @@ impl DesiredState {
             difference,
             restored,
             index_bytes,
+            undo_bytes,
         } = comparison;
         let sends_all = self.sends_all_keys();
         let present_keys = present.table(Table::Data);
@@ -381,6 +399,7 @@ impl DesiredState {
             if differs {
                 *index_bytes += expiry_index_bytes(key, present_value.as_ref());
                 *index_bytes += expiry_index_bytes(key, desired_value.as_ref());
+                *undo_bytes += pair_bytes(key, present_keys.get(key));
                 difference.key_count += 1;
                 if difference.keys.len() < KEYS_SHOWN {
                     difference.keys.push(KeyDifference {
@@ -404,9 +423,6 @@ impl DesiredState {
     /// themselves and with their indexes.
     fn check_fits(&self, comparison: &Comparison) -> Result<(), Failure> {
         let restored = &comparison.restored;
-        let write_bytes = |write: &Effect| {
-            write.key.len() + effect::value_after(write).map_or(0, Bytes::len) + KEY_BYTES
-        };
         let of_timers = restored.timers.iter().flat_map(|timers| &timers.entries);
         let bytes: usize = restored.keys.iter().chain(of_timers).map(write_bytes).sum();
         self.check_size("keys and timers", bytes, restoring::USER_KEY_BYTES_MAX)?;

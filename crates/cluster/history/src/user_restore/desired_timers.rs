@@ -11,7 +11,7 @@ use cirrus_kv::{MemoryView, effect};
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{TimerDifference, TimerState};
 
-use super::desired_state::Comparison;
+use super::desired_state::{Comparison, write_bytes};
 
 const TIMERS_SHOWN: usize = 100;
 
@@ -93,6 +93,8 @@ impl DesiredTimers {
         let present = entries_of(present_data, &self.user);
         comparison.restored.timers = Some(replacement(&present, &self.entries));
         comparison.index_bytes += index_bytes(&present, &self.entries)?;
+        let undo = replacement(&self.entries, &present);
+        comparison.undo_bytes += undo.entries.iter().map(write_bytes).sum::<usize>();
 
         let mut timers = self.returning(&present, now_ms)?;
         for (key, stored) in &present {
