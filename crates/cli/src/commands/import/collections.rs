@@ -14,6 +14,7 @@ use bytes::Bytes;
 use cirrus_client::v1::RedisWatch;
 use cirrus_client::{Client, ClientError, Failure, Reason};
 use cirrus_platform::retry::RetryPolicy;
+use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::{key_of_user, routing_key};
 use cirrus_redis_commands::Reply;
 use futures::{StreamExt as _, stream};
@@ -31,8 +32,6 @@ const AT_ONCE: usize = 64;
 const STAGING_LIFETIME: Duration = Duration::from_secs(5 * 60);
 /// A staging key repeats this much of its key, or the hash tag if that ends later.
 const STAGING_PREFIX_BYTES: usize = 1024;
-/// No larger request is sent to replace a key. It is what a request may write by default.
-const REPLACEMENT_BYTES_MAX: usize = 4 << 20;
 /// The attempts to write a key on the condition that it is still missing. The condition also fails
 /// if the shard gets another leader.
 const RETRY_IF_ABSENT: RetryPolicy =
@@ -105,6 +104,14 @@ impl Collection {
         commands.push(with_key(key, &self.expiry_command()));
         commands.concat().into()
     }
+
+    /// Returns the commands, in RESP, that give the staged parts the collection's key and expiry.
+    /// They fail if the parts are gone, also if these were staged under the key itself.
+    fn publication(&self, staging_key: &Bytes) -> Bytes {
+        let rename = with_key(staging_key, &["RENAME".into(), self.key.clone()]);
+        let set_expiry = with_key(&self.key, &self.expiry_command());
+        [rename, set_expiry].concat().into()
+    }
 }
 
 impl Sink<Collection> for Checks {
@@ -153,10 +160,11 @@ impl Collections {
         }
 
         let replacement = collection.replacement();
-        let refusal = if replacement.len() > REPLACEMENT_BYTES_MAX {
+        let limit_bytes = Limits::DEFAULT.write_set_bytes;
+        let refusal = if replacement.len() > limit_bytes {
             let problem = format!(
-                "have {} bytes, and only {REPLACEMENT_BYTES_MAX} can replace the value of a key \
-                 like this one; delete the key first",
+                "have {} bytes, and only {limit_bytes} can replace the value of a key like this \
+                 one; delete the key first",
                 replacement.len()
             );
             ClientError::from(Failure::invalid_field("commands", problem))
@@ -206,16 +214,12 @@ impl Collections {
             return Ok(Effect::Existing);
         }
 
-        let set_expiry = with_key(key, &collection.expiry_command());
-        let finish = [require_key(key), set_expiry].concat();
-        let outcome = match self.stage_later_parts(&parts[1..], key).await {
-            Ok(()) => self.run(key, finish.into(), None).await,
-            Err(error) => Err(error),
+        let building = async {
+            self.stage_later_parts(&parts[1..], key).await?;
+            self.run(key, collection.publication(key), None).await?;
+            Ok(Effect::Written)
         };
-        if outcome.as_ref().is_err_and(is_refused) {
-            self.discard(key).await;
-        }
-        outcome.map(|_reply| Effect::Written)
+        self.discard_unless_published(key, building).await
     }
 
     /// Builds the collection under the staging key, and then gives it its real name.
@@ -231,15 +235,33 @@ impl Collections {
             return Ok(Effect::Existing);
         }
 
-        let rename = with_key(staging_key, &["RENAME".into(), key.clone()]);
-        let set_expiry = with_key(key, &collection.expiry_command());
-        let outcome = match self.stage(parts, staging_key).await {
-            Ok(()) => {
-                self.publish(key, [rename, set_expiry].concat().into())
-                    .await
-            }
-            Err(error) => Err(error),
+        let building = async {
+            let first_part = staging_commands(staging_key, parts[0]);
+            self.run(staging_key, first_part, None).await?;
+            self.stage_later_parts(&parts[1..], staging_key).await?;
+            self.publish(key, collection.publication(staging_key)).await
         };
+        self.discard_unless_published(staging_key, building).await
+    }
+
+    /// Runs the parts that follow the first one. Fails if the key has expired or was flushed, since
+    /// a later part would create it anew, without the earlier ones.
+    async fn stage_later_parts(&self, parts: &[&[Words]], key: &Bytes) -> Result<(), ClientError> {
+        for part in parts {
+            let commands = [require_key(key), staging_commands(key, part)].concat();
+            self.run(key, commands.into(), None).await?;
+        }
+        Ok(())
+    }
+
+    /// Awaits the building of a collection, and deletes its parts if it is certain that they have
+    /// not been published.
+    async fn discard_unless_published(
+        &self,
+        staging_key: &Bytes,
+        building: impl Future<Output = Result<Effect, ClientError>>,
+    ) -> Result<Effect, ClientError> {
+        let outcome = building.await;
 
         // After any other error the cluster may not answer, and the staging key is left to expire.
         let is_abandoned = match &outcome {
@@ -251,23 +273,6 @@ impl Collections {
             self.discard(staging_key).await;
         }
         outcome
-    }
-
-    /// Runs each part on the staging key.
-    async fn stage(&self, parts: &[&[Words]], staging_key: &Bytes) -> Result<(), ClientError> {
-        let first_part = staging_commands(staging_key, parts[0]);
-        self.run(staging_key, first_part, None).await?;
-        self.stage_later_parts(&parts[1..], staging_key).await
-    }
-
-    /// Runs the parts that follow the first one. Fails if the key has expired or was flushed, since
-    /// a later part would create it anew, without the earlier ones.
-    async fn stage_later_parts(&self, parts: &[&[Words]], key: &Bytes) -> Result<(), ClientError> {
-        for part in parts {
-            let commands = [require_key(key), staging_commands(key, part)].concat();
-            self.run(key, commands.into(), None).await?;
-        }
-        Ok(())
     }
 
     /// Frees a staging key's space now, instead of when it expires.
