@@ -37,19 +37,27 @@ pub fn value_of(effect: &Effect) -> Result<Option<Value>, Failure> {
     }
 }
 
-/// Applies an effect that was evaluated elsewhere: in the cluster that is being restored, or in the
-/// home shard of a transaction. The value keeps its version. No limit applies, since another
-/// cluster may have had higher ones.
+/// Applies an effect of the cluster that is being restored. The value keeps its version. No limit
+/// applies, since that cluster may have had higher ones.
 pub fn load(effect: &Effect, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    // The values of erased users arrive as deletions, whose keys must not enter this cluster's
+    // history.
+    let is_deletion = effect::value_after(effect).is_none();
+    if is_deletion && transaction.read(effect.table(), &effect.key)?.is_none() {
+        return Ok(());
+    }
+    write_evaluated(effect, transaction)
+}
+
+/// Writes an effect that was evaluated elsewhere: in the cluster that is being restored, or in the
+/// home shard of a transaction. The value keeps its version, and no limit applies.
+pub(crate) fn write_evaluated(
+    effect: &Effect,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
     let table = effect.table();
     let key = effect.key.clone();
     let stored = effect::value_after(effect).cloned();
-
-    // The values of erased users arrive as deletions, whose keys must not enter this cluster's
-    // history.
-    if stored.is_none() && transaction.read(table, &key)?.is_none() {
-        return Ok(());
-    }
 
     if table == Table::Data {
         // A deletion counts as a value without a version, an expiry or pages.

@@ -459,3 +459,19 @@ proptest! {
         prop_assert_eq!(refused_gap_ms(ahead_ms, &steps), is_refused.then_some(gap_ms));
     }
 }
+
+#[test]
+fn a_release_logs_every_write_of_its_commit_even_if_it_changes_nothing() {
+    let mut cluster = Cluster::new(2);
+    let user = cluster.user_in(2);
+    let (_, commit) = cluster.commit(|tx| {
+        put(tx, &user, "for a moment");
+        tx.delete(&user).unwrap();
+    });
+    assert_eq!(commit.writes.len(), 1, "{commit:?}");
+
+    let slots = cluster.map.slots_of(2).unwrap();
+    cluster.release(2, &commits::release_of(&commit, slots));
+    let logged = &cluster.shards[&2].last_effects;
+    assert!(logged.contains(&commit.writes[0]), "{logged:?}");
+}

@@ -279,5 +279,7 @@ fn apply(write: &Effect, transaction: &mut Transaction<'_>) -> Result<(), Failur
         transaction.note_new_database(id.slot());
     }
 
-    restoring::load(write, transaction)
+    // Even the deletion of a missing key is logged, as it would be in the home shard. Otherwise the
+    // logs would look as if a recovery had lost this part of the transaction.
+    restoring::write_evaluated(write, transaction)
 }
