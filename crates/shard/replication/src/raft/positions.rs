@@ -2,7 +2,7 @@
 //! that are applied.
 //!
 //! A reader must skip the same proposals as the state machine, so it needs the fence at its first
-//! entry. Only the state machine knows it.
+//! entry. The state machine knows it for all that it has applied since it was opened.
 
 use std::collections::VecDeque;
 
@@ -104,6 +104,13 @@ impl Positions {
     /// Returns the position after the last applied entry.
     pub(crate) fn applied(&self) -> LogCursor {
         self.known.lock().applied
+    }
+
+    /// Whether the remembered positions begin at or before this index.
+    pub(crate) fn reach_back_to(&self, index: u64) -> bool {
+        let known = self.known.lock();
+        let oldest = known.earlier.front();
+        oldest.is_some_and(|oldest| oldest.index <= index)
     }
 
     /// Returns the first remembered position at or after `index`, from which a reader can begin to

@@ -1,11 +1,13 @@
 //! Reads the proposals that have taken effect: from a replica's log, or as they are applied.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use cirrus_kv::ShardHead;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{
-    CommandRecord, LogCursor, LogSegment, LoggedProposal, Proposal, SecurityRecord, effect, entry,
+    CommandRecord, LogCursor, LogSegment, LoggedProposal, Proposal, SecurityRecord, StoredFence,
+    effect, entry,
 };
 use cirrus_proto::v1::Cause;
 use cirrus_proto::{Failure, Reason};
@@ -13,6 +15,7 @@ use cirrus_storage::{EncodedEntry, ShardLog};
 use prost::Message as _;
 use tokio::sync::mpsc;
 
+use super::window::IN_FLIGHT_MAX;
 use crate::raft::positions::{AppliedBatch, Positions};
 use crate::raft::state_machine::admits;
 
@@ -23,6 +26,8 @@ const COMPARED_MAX: usize = 64;
 /// Replicas skip a proposal only if the one before it was rejected, so no log has this many in a
 /// row.
 const SKIPPED_MAX: usize = 16;
+/// At most this many entries are read to find a fence. The first few dozen usually decide.
+const SEARCHED_MAX: usize = 256;
 
 /// The applied part of a replica's log.
 #[derive(Clone)]
@@ -56,10 +61,9 @@ impl History {
             });
         };
 
-        // A reader needs the fence at its first entry, which only remembered positions have.
-        let remembered = LogCursor {
+        let earliest = LogCursor {
             slots: applied.slots,
-            ..self.positions.first_from(purged.index)
+            ..self.first_with_fence(purged.index).await?
         };
 
         let reading = threads::spawn_blocking(move || log.entry_id(purged.index + 1));
@@ -70,14 +74,32 @@ impl History {
         // earlier term says nothing about a later one. This is how the log of a shard that was
         // split off begins.
         let begins_term = first_entry.is_some_and(|first| first.term > purged.term);
-        if begins_term && remembered.index > purged.index {
+        if begins_term && earliest.index > purged.index {
             return Ok(LogCursor {
                 index: purged.index,
                 fence: None,
-                ..remembered
+                ..earliest
             });
         }
-        Ok(remembered)
+        Ok(earliest)
+    }
+
+    /// Returns an early position from `purged_index` on whose fence is known, since a reader needs
+    /// the fence at its first entry.
+    async fn first_with_fence(&self, purged_index: u64) -> Result<LogCursor, Failure> {
+        let remembered = self.positions.first_from(purged_index);
+        if self.positions.reach_back_to(purged_index) {
+            return Ok(remembered);
+        }
+
+        // A restart or a recovery has forgotten the positions, although the log has the entries.
+        let log = self.log.clone();
+        let indexes = purged_index + 1..remembered.index;
+        let searching = move || find_position(&log, remembered.shard_id, indexes);
+        let found = threads::spawn_blocking(searching)
+            .await
+            .map_err(Failure::internal)??;
+        Ok(found.unwrap_or(remembered))
     }
 
     pub(super) fn tail(&self) -> LogTail {
@@ -159,6 +181,66 @@ fn segment_after(cursor: &LogCursor, batch: AppliedBatch) -> Result<LogSegment, 
         }
     }
     Ok(segment)
+}
+
+/// Returns the position after the first of these applied entries that is certain to have taken
+/// effect; `None` if the first entries have none.
+///
+/// That is so for a proposal with the sequence number 1. It is also so for the first of more than
+/// [`IN_FLIGHT_MAX`] with consecutive numbers: had it been skipped, so would the others, and they
+/// would all have been in flight at once.
+fn find_position(
+    log: &ShardLog,
+    shard_id: u32,
+    indexes: Range<u64>,
+) -> Result<Option<LogCursor>, Failure> {
+    let mut candidate = LogCursor::default();
+    let mut last_fence = StoredFence::default();
+    let mut consecutive_count = 0;
+    let mut clock_ms = 0;
+
+    for index in indexes.take(SEARCHED_MAX) {
+        let entries = log.read(index..index + 1, 0).map_err(Failure::internal)?;
+        // The log may have been purged again.
+        let Some(encoded) = entries.first().filter(|encoded| encoded.index == index) else {
+            return Ok(None);
+        };
+        let Some(proposal) = proposal_in(encoded)? else {
+            continue;
+        };
+        // Those of another term have had no effect, and those of version 0.1 have no time.
+        if proposal.term != encoded.term || proposal.clock_ms == 0 {
+            continue;
+        }
+
+        let is_consecutive = admits(&last_fence, encoded.term, &proposal);
+        last_fence = StoredFence {
+            term: proposal.term,
+            sequence: proposal.sequence,
+        };
+        clock_ms = proposal.clock_ms.max(clock_ms);
+        let position = LogCursor {
+            shard_id,
+            index,
+            fence: Some(last_fence),
+            clock_ms,
+            ..LogCursor::default()
+        };
+        if proposal.sequence == 1 {
+            return Ok(Some(position));
+        }
+
+        if is_consecutive {
+            consecutive_count += 1;
+        } else {
+            candidate = position;
+            consecutive_count = 1;
+        }
+        if consecutive_count > IN_FLIGHT_MAX {
+            return Ok(Some(candidate));
+        }
+    }
+    Ok(None)
 }
 
 /// Whether a cursor belongs to this log's history: the entries up to the cursor must be the ones
@@ -322,7 +404,7 @@ fn describe_as_one_command(proposal: &mut Proposal) -> Result<(), Failure> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use cirrus_proto::internal::v1::{Effect, Entry, LogId, StoredFence};
+    use cirrus_proto::internal::v1::{Effect, Entry, LogId};
     use cirrus_storage::{LogConfig, NodeLog};
 
     use super::*;
@@ -391,6 +473,49 @@ mod tests {
                 .map(|command| (command.address.index, command.at_ms, command.effects.len()))
                 .collect();
             assert_eq!(found, [(1, 9, 1), (2, 9, 1), (4, 9, 1), (6, 9, 1)]);
+        }
+    }
+
+    /// Searches a log whose proposals have these sequence numbers, without its entry 0. Returns the
+    /// index of the position, and the sequence number in its fence.
+    fn position_among(sequences: impl Iterator<Item = u64>) -> Option<(u64, u64)> {
+        let directory = tempfile::tempdir().unwrap();
+        let log = Arc::new(NodeLog::open(directory.path(), LogConfig::default()).unwrap()).shard(1);
+        log.begin_replica(1, Box::new(drop)).unwrap();
+
+        let mut entries = Vec::new();
+        for (index, sequence) in (0..).zip(sequences) {
+            let proposal = Proposal {
+                term: 2,
+                sequence,
+                clock_ms: 100 + index,
+                ..Proposal::default()
+            };
+            let entry = Entry {
+                log_id: Some(LogId { term: 2, index }),
+                payload: Some(entry::Payload::Proposal(proposal.encode_to_vec().into())),
+            };
+            entries.push(Arc::new(EncodedEntry::encode(&entry).unwrap()));
+        }
+        let indexes = 1..entries.len() as u64;
+        log.append(entries, Box::new(drop)).unwrap();
+
+        let position = find_position(&log, 1, indexes).unwrap()?;
+        assert_eq!(position.clock_ms, 100 + position.index);
+        Some((position.index, position.fence.unwrap().sequence))
+    }
+
+    #[test]
+    fn a_restarted_replica_finds_a_fence_at_the_beginning_of_its_log() {
+        assert_eq!(position_among(500..600), Some((1, 501)));
+        assert_eq!(position_among(0..3), Some((1, 1)));
+        assert_eq!(position_among(500..510), None, "all may have been skipped");
+
+        // Proposal 501 is refused, and the others in flight are skipped.
+        for skipped_count in 0..IN_FLIGHT_MAX as u64 {
+            let skipped = 502..502 + skipped_count;
+            let sequences = (500..501).chain(skipped).chain(501..600);
+            assert_eq!(position_among(sequences), Some((skipped_count + 1, 501)));
         }
     }
 

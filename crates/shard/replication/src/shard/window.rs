@@ -24,6 +24,8 @@ use crate::transport::links::Links;
 pub(crate) const IN_FLIGHT_MIN: usize = 2;
 /// Maximum number of further ones. Each needs up to two of a follower's `APPENDS_IN_FLIGHT`.
 const FURTHER_MAX: u32 = 24;
+/// No leader ever has more proposals in flight.
+pub(super) const IN_FLIGHT_MAX: usize = IN_FLIGHT_MIN + FURTHER_MAX as usize;
 /// No further proposal leaves while the effects in flight have this many bytes.
 const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 /// Each proposal has a cost of its own on all replicas, so further ones leave at least this far
