@@ -652,15 +652,15 @@ async fn a_recovery_names_the_transactions_of_which_it_loses_one_side() -> TestR
         [-1, 11, 0, -100]
     );
 
-    // One of the two has lost its commit, which alone names all users.
-    assert_eq!(recovered.code, 1, "{recovered:?}");
+    // One of the two has lost its commit, but its release names all users.
+    assert_eq!(recovered.code, 0, "{recovered:?}");
 
     // The operator has lost the list, and asks for it again.
     let since = torn["lost_since_ms"].to_string();
     let run = cirrus
         .run(&["recover", "--list-torn-since", &since, "-o", "json"])
         .await?;
-    assert_eq!(run.code, 1, "{run:?}");
+    assert_eq!(run.code, 0, "{run:?}");
     let again: Value = serde_json::from_str(&run.output)?;
     assert_eq!(&again["torn"], torn);
     Ok(())

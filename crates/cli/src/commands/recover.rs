@@ -57,11 +57,10 @@ pub(super) async fn run(
     Ok(exit_code_of_list(is_complete))
 }
 
-/// Whether the list surely has every harmed user. A lost commit takes the names of its
-/// transaction's users with it.
+/// Whether the list surely has every harmed user.
 fn names_all_users(torn: &TornTransactions) -> bool {
-    let has_lost_commit = torn.transactions.iter().any(|one| one.is_commit_lost);
-    torn.problem.is_empty() && !has_lost_commit
+    let has_unnamed_users = torn.transactions.iter().any(|one| one.has_unnamed_users);
+    torn.problem.is_empty() && !has_unnamed_users
 }
 
 /// Lists the torn transactions again. The exit status is 1 if there may be other users.
@@ -343,7 +342,7 @@ fn transaction_line(transaction: &TornTransaction) -> String {
 
     let line =
         format!("  {id}  {time}  {procedure}  {request}  kept for: {kept}  lost for: {lost}");
-    if transaction.is_commit_lost {
+    if transaction.has_unnamed_users {
         return format!("{line}  AND PERHAPS FOR THE REQUEST'S OTHER USERS, whose names are lost");
     }
     line
@@ -371,7 +370,7 @@ fn transaction_object(transaction: &TornTransaction) -> Value {
         "request_id": transaction.request_id.as_ref().map(RequestId::to_text),
         "kept_users": names(&transaction.kept_users),
         "lost_users": names(&transaction.lost_users),
-        "is_commit_lost": transaction.is_commit_lost,
+        "has_unnamed_users": transaction.has_unnamed_users,
     })
 }
 

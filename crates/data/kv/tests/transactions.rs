@@ -10,9 +10,11 @@ use cirrus_kv::transactions::{
     Boundary, Clocks, FOLLOWED_GAP_MAX_MS, Footprint, Interruption, Isolation, Reach, RemoteData,
     commits, locks, participant,
 };
-use cirrus_kv::{MemoryShard, Scope, ShardHead, Transaction};
+use cirrus_kv::{MemoryShard, Scope, ShardHead, Transaction, effect};
 use cirrus_proto::ShardMap;
-use cirrus_proto::internal::v1::{Effect, KeyRange, Lock, Locked, Release, StoredCommit};
+use cirrus_proto::internal::v1::{
+    CommandRecord, Effect, KeyRange, Lock, Locked, Release, StoredCommit, Table,
+};
 use cirrus_proto::v1::SlotRange;
 use proptest::prelude::*;
 
@@ -474,4 +476,30 @@ fn a_release_logs_every_write_of_its_commit_even_if_it_changes_nothing() {
     cluster.release(2, &commits::release_of(&commit, slots));
     let logged = &cluster.shards[&2].last_effects;
     assert!(logged.contains(&commit.writes[0]), "{logged:?}");
+}
+
+#[test]
+fn a_release_names_the_users_of_all_shards_or_none() {
+    let writes_to = |users: &[Bytes]| -> Vec<Effect> {
+        let delete = |user: &Bytes| effect::delete(Table::Data, user.clone());
+        users.iter().map(delete).collect()
+    };
+    let named_users = |at_home: &[Bytes], elsewhere: &[Bytes]| {
+        let writes = writes_to(elsewhere);
+        let origin = commits::origin_of(&CommandRecord::default(), &writes_to(at_home), &writes);
+        let commit = StoredCommit {
+            origin: Some(origin),
+            writes,
+            ..StoredCommit::default()
+        };
+        let release = commits::release_of(&commit, SlotRange { first: 0, last: 9 });
+        release.origin.unwrap().written_users
+    };
+
+    // Each name has 1 KiB.
+    let users: Vec<Bytes> = (0..65)
+        .map(|number| format!("{number:01024}").into())
+        .collect();
+    assert_eq!(named_users(&users[..10], &users[5..64]), &users[..64]);
+    assert!(named_users(&users[..10], &users[10..]).is_empty());
 }

@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use cirrus_archive::{ArchivedLog, base_of};
+use cirrus_kv::tables::written_users;
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::LogCursor;
 use cirrus_proto::{Failure, Reason, counted};
 
 use super::plan::RestorePlan;
-use crate::transactions::ledger::commit_stored_by;
-use crate::transactions::users_with_timers_of;
+use crate::transactions::promised_users;
 
 /// For all names. It is half of what our clients accept in one message.
 const NAMES_BYTES_MAX: usize = 32 << 20;
@@ -24,19 +24,19 @@ const NAME_OVERHEAD_BYTES: usize = 3;
 #[derive(Default)]
 pub(super) struct TornUsers {
     pub(super) users: BTreeSet<Bytes>,
-    /// The transactions whose commits have not been found. Only a commit names all users.
-    without_commit: BTreeSet<u64>,
+    /// The transactions of which no part has been found that names all users.
+    incomplete_ids: BTreeSet<u64>,
     bytes: usize,
     /// Why a log was not read to its end.
     failure: Option<Failure>,
 }
 
 impl TornUsers {
-    /// Reads the logs from the backup on, until all commits are found. Reads nothing if there are
+    /// Reads the logs from the backup on, until all users are found. Reads nothing if there are
     /// no transactions.
     pub(super) async fn find(plan: &RestorePlan, transaction_ids: &BTreeSet<u64>) -> TornUsers {
         let mut found = TornUsers {
-            without_commit: transaction_ids.clone(),
+            incomplete_ids: transaction_ids.clone(),
             ..TornUsers::default()
         };
 
@@ -62,7 +62,7 @@ impl TornUsers {
         pending: &mut Vec<LogCursor>,
     ) -> Result<(), Failure> {
         let mut log = ArchivedLog::new(plan.archive.clone());
-        while !self.without_commit.is_empty() {
+        while !self.incomplete_ids.is_empty() {
             let Some(segment) = log.read(&cursor, 0).await? else {
                 break;
             };
@@ -80,16 +80,14 @@ impl TornUsers {
     /// Notes the users of a command, if it is a part of a transaction whose users are not known.
     fn add(&mut self, command: &LoggedCommand<'_>) -> Result<(), Failure> {
         let transaction_id = command.record.transaction_id;
-        if !self.without_commit.contains(&transaction_id) {
+        if !self.incomplete_ids.contains(&transaction_id) {
             return Ok(());
         }
 
-        self.add_users(users_with_timers_of(command.effects))?;
-        for effect in command.effects {
-            if let Some(commit) = commit_stored_by(effect)? {
-                self.add_users(users_with_timers_of(&commit.writes))?;
-                self.without_commit.remove(&transaction_id);
-            }
+        self.add_users(written_users(command.effects))?;
+        if let Some(promised) = promised_users(command)? {
+            self.add_users(promised)?;
+            self.incomplete_ids.remove(&transaction_id);
         }
         Ok(())
     }
@@ -115,10 +113,10 @@ impl TornUsers {
 
     /// Returns why there may be further users; `None` if all are known.
     pub(super) fn problem(&self) -> Option<String> {
-        if self.without_commit.is_empty() {
+        if self.incomplete_ids.is_empty() {
             return None;
         }
-        let transactions = counted(self.without_commit.len(), "transaction");
+        let transactions = counted(self.incomplete_ids.len(), "transaction");
         let problem = format!("not all users of {transactions} were found in the archived log");
         Some(match &self.failure {
             Some(failure) => format!("{problem}: {}", failure.message),
@@ -133,12 +131,12 @@ mod tests {
     use crate::transactions::examples::{ADA, BOB, Logs};
 
     #[test]
-    fn a_commit_names_all_users_and_a_release_only_its_own() {
+    fn a_commit_names_all_users_and_so_does_a_release_unless_they_are_too_many() {
         let mut logs = Logs::default();
         logs.transfer(7, [100, 101, 102, 103]);
-        let search = |transaction_id: u64, shard_id: u32| {
+        let search = |logs: &Logs, transaction_id: u64, shard_id: u32| {
             let mut found = TornUsers {
-                without_commit: BTreeSet::from([transaction_id]),
+                incomplete_ids: BTreeSet::from([transaction_id]),
                 ..TornUsers::default()
             };
             for command in logs.commands(shard_id) {
@@ -147,13 +145,16 @@ mod tests {
             found
         };
 
-        let at_home = search(7, 1);
-        assert_eq!(at_home.problem(), None);
-        assert_eq!(Vec::from_iter(at_home.users), [BOB, ADA]);
+        for shard_id in [1, 2] {
+            let found = search(&logs, 7, shard_id);
+            assert_eq!(found.problem(), None);
+            assert_eq!(Vec::from_iter(found.users), [BOB, ADA]);
+        }
+        assert!(search(&logs, 8, 1).users.is_empty());
 
-        let elsewhere = search(7, 2);
+        logs.set_written_users(&[]);
+        let elsewhere = search(&logs, 7, 2);
         assert!(elsewhere.problem().is_some());
         assert_eq!(Vec::from_iter(elsewhere.users), [BOB]);
-        assert!(search(8, 1).users.is_empty());
     }
 }

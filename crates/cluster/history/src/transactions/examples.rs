@@ -124,6 +124,7 @@ impl Logs {
         let token = id + 1000;
         let released = CommandRecord {
             committed_at_ms: commit_ms,
+            written_users: vec![BOB.into(), ADA.into()],
             ..origin.clone()
         };
         let commit = commit(id, token, lock_ms, commit_ms);
@@ -142,6 +143,18 @@ impl Logs {
             vec![write(BOB, id), effect::delete(Table::Meta, bucket())],
         );
         self.push(1, forget_ms, CommandRecord::default(), vec![forget]);
+    }
+
+    /// Replaces the list of users in all releases so far. An empty one stands for too many.
+    pub(crate) fn set_written_users(&mut self, users: &[&'static str]) {
+        let entries = self.0.values_mut().flatten();
+        for proposal in entries.filter_map(|entry| entry.proposal.as_mut()) {
+            for record in &mut proposal.commands {
+                if record.committed_at_ms != 0 {
+                    record.written_users = users.iter().copied().map(Bytes::from).collect();
+                }
+            }
+        }
     }
 
     pub(crate) fn commands(&self, shard_id: u32) -> impl Iterator<Item = LoggedCommand<'_>> {

@@ -17,10 +17,14 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use cirrus_kv::tables::owner_of;
 use cirrus_kv::tables::timer_keys::{id_of_record, is_timer_entry};
+use cirrus_kv::tables::{owner_of, written_users};
+use cirrus_proto::Failure;
+use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{CommandRecord, Effect};
 use cirrus_proto::v1::Cause;
+
+use self::ledger::commit_stored_by;
 
 /// Whether a command changes what clients see of its users. Sweeps only remove what nobody sees any
 /// more, and do not wait for locks.
@@ -42,11 +46,22 @@ pub(crate) fn users_of(effects: &[Effect]) -> BTreeSet<Bytes> {
     users.map(|user| Bytes::copy_from_slice(&user)).collect()
 }
 
-/// Like [`users_of`], but counts all that is stored like timers, such as Tokyo Tyrant's stash.
-pub(crate) fn users_with_timers_of(effects: &[Effect]) -> BTreeSet<Bytes> {
-    let owners = effects.iter().filter_map(|effect| {
-        let table = effect.table();
-        owner_of(table, &effect.key, is_timer_entry(table, &effect.key))
-    });
-    owners.map(|owner| Bytes::copy_from_slice(&owner)).collect()
+/// Returns the users to whom a command's transaction has written in other shards than its home, and
+/// perhaps those in its home. Only a commit knows them, and a release unless they are too many.
+pub(crate) fn promised_users(
+    command: &LoggedCommand<'_>,
+) -> Result<Option<BTreeSet<Bytes>>, Failure> {
+    let listed = &command.record.written_users;
+    if !listed.is_empty() {
+        // The copies keep no large buffer alive.
+        let copies = listed.iter().map(|user| Bytes::copy_from_slice(user));
+        return Ok(Some(copies.collect()));
+    }
+
+    for effect in command.effects {
+        if let Some(commit) = commit_stored_by(effect)? {
+            return Ok(Some(written_users(&commit.writes)));
+        }
+    }
+    Ok(None)
 }

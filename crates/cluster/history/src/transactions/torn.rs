@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cirrus_kv::tables::written_users;
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{Blank, LogCursor};
@@ -21,8 +22,8 @@ use cirrus_routing::ReplicaReader;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::ledger::{commit_stored_by, one_slot};
-use super::users_with_timers_of;
+use super::ledger::one_slot;
+use super::promised_users;
 use crate::past::Past;
 
 /// A page takes no further transaction once it has this size. gRPC's clients accept twice as much
@@ -155,7 +156,7 @@ struct Parts {
     /// Where the commit was, and whose request it was, according to a release.
     home_slot: u32,
     first_user: Bytes,
-    /// The users whom the commit record promises writes; `None` if the commit was not found.
+    /// The users whom the transaction promises writes; `None` if no part that was found has them.
     promised: Option<BTreeSet<Bytes>>,
     written: BTreeSet<Bytes>,
 }
@@ -177,7 +178,7 @@ impl Parts {
                 .filter(|user| log_reaches_back(SlotRange::of_key(user)))
                 .cloned()
                 .collect(),
-            // The commit itself is lost. Of its users, the releases only name the first.
+            // The commit is lost, and had so many users that the releases only name the first.
             None if log_reaches_back(one_slot(self.home_slot)) => vec![self.first_user.clone()],
             None => Vec::new(),
         }
@@ -206,18 +207,14 @@ impl Comparison {
             parts.home_slot = record.home_slot;
             parts.first_user = Bytes::copy_from_slice(&record.routing_key);
         }
-        for effect in command.effects {
-            if let Some(commit) = commit_stored_by(effect)? {
-                parts.promised = Some(users_with_timers_of(&commit.writes));
-            }
-        }
 
-        let mut written = users_with_timers_of(command.effects);
-        let names = written
-            .iter()
-            .chain(parts.promised.iter().flatten())
-            .chain([&record.routing_key]);
-        let name_bytes: usize = names.map(|name| name.len() + ENTRY_BYTES).sum();
+        let mut name_bytes = size_of_names([&record.routing_key]);
+        if parts.promised.is_none() {
+            parts.promised = promised_users(command)?;
+            name_bytes += size_of_names(parts.promised.iter().flatten());
+        }
+        let mut written = written_users(command.effects);
+        name_bytes += size_of_names(&written);
         parts.written.append(&mut written);
 
         self.bytes += name_bytes + record.procedure.len() + ENTRY_BYTES;
@@ -245,7 +242,7 @@ impl Comparison {
                 transactions.push(TornTransaction {
                     kept_users: parts.written.into_iter().collect(),
                     lost_users,
-                    is_commit_lost: parts.promised.is_none(),
+                    has_unnamed_users: parts.promised.is_none(),
                     ..parts.described
                 });
             }
@@ -257,6 +254,11 @@ impl Comparison {
             ..select_page(transactions, page)
         }
     }
+}
+
+/// Returns the memory that these names take in a comparison, in bytes.
+fn size_of_names<'n>(names: impl IntoIterator<Item = &'n Bytes>) -> usize {
+    names.into_iter().map(|name| name.len() + ENTRY_BYTES).sum()
 }
 
 /// Returns a transaction's place in the list: its time, and then its id.
@@ -341,8 +343,12 @@ mod tests {
     /// many of its commands.
     fn torn_after(kept: [usize; 2], starts_ms: [u64; 2]) -> TornTransactions {
         let mut logs = Logs::default();
-        let mut comparison = Comparison::default();
         logs.transfer(7, [100, 101, 102, 103]);
+        torn_in(&logs, kept, starts_ms)
+    }
+
+    fn torn_in(logs: &Logs, kept: [usize; 2], starts_ms: [u64; 2]) -> TornTransactions {
+        let mut comparison = Comparison::default();
         for (shard_id, kept) in (1..).zip(kept) {
             logs.commands(shard_id)
                 .take(kept)
@@ -416,9 +422,21 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_commit_is_marked_since_it_had_the_list_of_users() {
-        assert!(torn_after([0, 2], [0, 0]).transactions[0].is_commit_lost);
-        assert!(!torn_after([2, 1], [0, 0]).transactions[0].is_commit_lost);
+    fn all_users_of_a_lost_commit_are_named_or_the_list_says_that_they_are_not() {
+        let mut logs = Logs::default();
+        logs.transfer(7, [100, 101, 102, 103]);
+
+        // The transaction has also written to two users who are in no part that is left.
+        logs.set_written_users(&[BOB, ADA, "c", "d"]);
+        let named = torn_in(&logs, [0, 2], [0, 0]).transactions.remove(0);
+        assert_eq!(named.lost_users, [ADA, "c", "d"]);
+        assert!(!named.has_unnamed_users);
+
+        logs.set_written_users(&[]);
+        let unnamed = torn_in(&logs, [0, 2], [0, 0]).transactions.remove(0);
+        assert_eq!(unnamed.lost_users, [ADA]);
+        assert!(unnamed.has_unnamed_users);
+        assert!(!torn_in(&logs, [2, 1], [0, 0]).transactions[0].has_unnamed_users);
     }
 
     #[test]

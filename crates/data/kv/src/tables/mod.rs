@@ -10,7 +10,9 @@ pub(crate) mod stash_keys;
 pub mod timer_keys;
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use cirrus_proto::internal::v1::{Command, Effect, SecurityRecord, Table};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::SlotRange;
@@ -226,6 +228,22 @@ pub fn owner_of(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'_, [u
         }
         UserData::Databases => database_keys::user_of_key(key, with_pages),
     }
+}
+
+/// Returns the users whose keys or databases these effects change, or anything that is stored like
+/// timers, such as Tokyo Tyrant's stash. Pages do not count, since they never change alone.
+pub fn written_users<'e>(effects: impl IntoIterator<Item = &'e Effect>) -> BTreeSet<Bytes> {
+    let mut users = BTreeSet::<Bytes>::new();
+    for effect in effects {
+        let table = effect.table();
+        let is_like_timer = timer_keys::is_timer_entry(table, &effect.key);
+        if let Some(owner) = owner_of(table, &effect.key, is_like_timer)
+            && !users.contains(&owner[..])
+        {
+            users.insert(Bytes::copy_from_slice(&owner));
+        }
+    }
+    users
 }
 
 /// Like [`owner_of`], but also for the entries of indexes.

@@ -19,11 +19,14 @@ use prost::Message as _;
 
 use super::locks;
 use crate::tables::database_keys::past;
-use crate::tables::slot_of;
+use crate::tables::{slot_of, written_users};
 use crate::{Transaction, View};
 
 /// What all keys begin with.
 pub const PREFIX: &[u8] = b"commit/";
+
+/// Maximum size of the names that each release of a transaction carries.
+const NAMES_BYTES_MAX: usize = 64 << 10;
 
 fn record_key(transaction_id: u64) -> Bytes {
     [PREFIX, &transaction_id.to_be_bytes()].concat().into()
@@ -45,6 +48,25 @@ pub fn all(view: &dyn View) -> Result<Vec<StoredCommit>, Failure> {
     })?;
 
     records.into_iter().map(decode).collect()
+}
+
+/// Returns the record with which the other shards log their parts of a transaction. It names the
+/// users of all parts, unless their names have more than 64 KiB.
+pub fn origin_of(
+    record: &CommandRecord,
+    home_writes: &[Effect],
+    remote_writes: &[Effect],
+) -> CommandRecord {
+    let mut users = written_users(home_writes.iter().chain(remote_writes));
+    let names_bytes: usize = users.iter().map(Bytes::len).sum();
+    if names_bytes > NAMES_BYTES_MAX {
+        users.clear();
+    }
+
+    CommandRecord {
+        written_users: users.into_iter().collect(),
+        ..record.clone()
+    }
 }
 
 /// Stores the decision to commit.

@@ -435,7 +435,7 @@ impl Batcher {
                 Some(sealed) => sealed.effects,
                 None => remote_effects,
             };
-            let commit_effects = run.commit(remote_writes, record, &mut head);
+            let commit_effects = run.commit(&effects, remote_writes, record, &mut head);
             effects.extend(commit_effects);
         }
         let sealed = self.seal(sealer, command, &effects)?;

@@ -1,6 +1,7 @@
 //! What commits and releases say about the earlier steps of their transactions, which are in other
 //! shards' logs.
 
+use cirrus_kv::tables::written_users;
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::Effect;
 use cirrus_proto::v1::SlotRange;
@@ -8,7 +9,6 @@ use cirrus_proto::{Failure, Reason};
 
 use crate::restore::cut::TimedAddress;
 use crate::transactions::ledger::{LockId, commit_stored_by, one_slot};
-use crate::transactions::users_with_timers_of;
 
 /// Each takes a few hundred bytes. Only those near the wanted moment count, unless some shards are
 /// archived much further than others.
@@ -97,7 +97,7 @@ impl Needs {
         command: &LoggedCommand<'_>,
         by: Option<TimedAddress>,
     ) -> Result<(), Failure> {
-        if !command.is_release() || users_with_timers_of(command.effects).is_empty() {
+        if !command.is_release() || written_users(command.effects).is_empty() {
             return Ok(());
         }
         let step = Step::Commit(command.record.transaction_id);

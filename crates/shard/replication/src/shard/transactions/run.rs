@@ -104,18 +104,20 @@ impl Run {
     /// record.
     pub(crate) fn commit(
         &self,
-        writes: Vec<Effect>,
+        home_writes: &[Effect],
+        remote_writes: Vec<Effect>,
         record: &mut CommandRecord,
         head: &mut ShardHead,
     ) -> Vec<Effect> {
         record.transaction_id = self.transaction_id;
+        let origin = commits::origin_of(record, home_writes, &remote_writes);
         let commit = StoredCommit {
             transaction_id: self.transaction_id,
             home_slot: self.home_slot,
             committed_at_ms: head.clock_ms,
             receipts: self.remote.receipts().to_vec(),
-            writes,
-            origin: Some(record.clone()),
+            writes: remote_writes,
+            origin: Some(origin),
         };
 
         // Storing a record reads nothing, so an empty view will do.
