@@ -5,6 +5,7 @@
 //! applies, and a shard may have applied the writes of a commit that is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use bytes::Bytes;
 use cirrus_kv::tables::written_users;
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::history_request::Kind;
-use cirrus_proto::internal::v1::{Blank, LogCursor};
+use cirrus_proto::internal::v1::{Blank, LogCursor, LoggedProposal};
 use cirrus_proto::v1::{
     Cause, ListTornTransactions, RecoverResponse, RequestId, SlotRange, TornTransaction,
     TornTransactions,
@@ -118,18 +119,65 @@ impl TornSearch {
         }
 
         let mut comparison = Comparison::default();
-        let add = |command: &LoggedCommand<'_>, _: &LogCursor| {
-            let is_before_end = |end: &LogCursor| {
-                end.shard_id == command.address.shard_id && command.address.index <= end.index
-            };
-            let is_judged = ends.iter().any(is_before_end);
-            comparison.add(command, is_judged)
+        let mut splits = Vec::new();
+        let add = |entry: &LoggedProposal, cursor: &LogCursor| {
+            let is_judged = ends
+                .iter()
+                .any(|end| end.shard_id == cursor.shard_id && entry.index <= end.index);
+            for command in entry.commands(cursor.shard_id) {
+                comparison.add(&command, is_judged)?;
+            }
+            splits.extend(Split::in_entry(entry, cursor.shard_id));
+            Ok(ControlFlow::Continue(()))
         };
         self.past
             .log_reader()
-            .visit(starts.clone(), 0, |_| true, add)
+            .walk(starts.clone(), 0, |_| true, add)
             .await?;
+
+        extend_through_splits(&mut starts, splits);
         Ok(comparison.torn(&starts, page))
+    }
+}
+
+/// A split that the search has read in the old shard's log.
+struct Split {
+    old_shard_id: u32,
+    new_shard_id: u32,
+    /// The new shard's log continues after this entry.
+    index: u64,
+}
+
+impl Split {
+    fn in_entry(entry: &LoggedProposal, shard_id: u32) -> Option<Split> {
+        let proposal = entry.proposal.as_ref()?;
+        let is_split = proposal.new_shard_head.is_some();
+        let own_slots = proposal.own_slots.filter(|_| is_split)?;
+        Some(Split {
+            old_shard_id: shard_id,
+            // The new shard has the highest id, which is the number of data shards.
+            new_shard_id: own_slots.shard_count,
+            index: entry.index,
+        })
+    }
+}
+
+/// Gives a new shard's start the time of the old shard's, if no entry is missing between their
+/// logs. The old shard's log has the earlier changes of the new one's users.
+fn extend_through_splits(starts: &mut [LogCursor], mut splits: Vec<Split>) {
+    // A shard has a higher id than the one that it comes from, so this also covers its own splits.
+    splits.sort_by_key(|split| split.new_shard_id);
+
+    for split in splits {
+        let is_old = |start: &&LogCursor| start.shard_id == split.old_shard_id;
+        let Some(old_start) = starts.iter().find(is_old).copied() else {
+            continue;
+        };
+        for start in starts.iter_mut() {
+            if start.shard_id == split.new_shard_id && start.index <= split.index {
+                start.clock_ms = start.clock_ms.min(old_start.clock_ms);
+            }
+        }
     }
 }
 
@@ -437,6 +485,33 @@ mod tests {
         assert_eq!(unnamed.lost_users, [ADA]);
         assert!(unnamed.has_unnamed_users);
         assert!(!torn_in(&logs, [2, 1], [0, 0]).transactions[0].has_unnamed_users);
+    }
+
+    #[test]
+    fn the_log_of_a_new_shard_reaches_back_as_far_as_the_logs_that_it_continues() {
+        let start = |shard_id: u32, index: u64, clock_ms: u64| LogCursor {
+            shard_id,
+            index,
+            clock_ms,
+            ..LogCursor::default()
+        };
+        let split = |old_shard_id: u32, new_shard_id: u32, index: u64| Split {
+            old_shard_id,
+            new_shard_id,
+            index,
+        };
+        // Shard 4 has purged some of its own entries.
+        let mut starts = [
+            start(1, 5, 10),
+            start(2, 20, 60),
+            start(3, 30, 70),
+            start(4, 45, 80),
+        ];
+        let splits = vec![split(2, 3, 30), split(1, 4, 40), split(1, 2, 20)];
+
+        extend_through_splits(&mut starts, splits);
+        assert_eq!(starts.map(|start| start.clock_ms), [10, 10, 10, 80]);
+        assert_eq!(describe_short_log(&starts[..3], 50), None);
     }
 
     #[test]
