@@ -244,8 +244,7 @@ pub(crate) enum Command {
             requires = "accept_data_loss"
         )]
         lost: Vec<u64>,
-        /// Go on with the surviving replicas, although they may lack acknowledged writes. The exit
-        /// status is 1 if that has succeeded, but the list of harmed users may be incomplete.
+        /// Go on with the surviving replicas, although they may lack acknowledged writes.
         #[arg(long)]
         accept_data_loss: bool,
         /// Change nothing, and list again the transactions of which a recovery has lost a part.

@@ -170,9 +170,8 @@ async fn two_survivors_of_five_go_on_if_every_shard_has_a_replica() -> TestResul
         .join(",");
     let recover = ["recover", "--lost", &named, "--accept-data-loss"];
     let run = cluster.command_line().run(&recover).await?;
-    // A replica that has moved may have no log from before the other shard's last change.
-    let has_short_log = run.output.contains("only reaches back");
-    assert_eq!(run.code, i32::from(has_short_log), "{run:?}");
+    // Its list of harmed users may be incomplete, since a replica that has moved has a short log.
+    assert_eq!(run.code, 0, "{run:?}");
     assert_eq!(cluster.contents().await?, contents);
     cluster.add_node(6, &[]).await?;
     let client = cluster.client(true).await?;

@@ -654,6 +654,7 @@ async fn a_recovery_names_the_transactions_of_which_it_loses_one_side() -> TestR
 
     // One of the two has lost its commit, but its release names all users.
     assert_eq!(recovered.code, 0, "{recovered:?}");
+    assert_eq!(torn["is_complete"], true, "{torn}");
 
     // The operator has lost the list, and asks for it again.
     let since = torn["lost_since_ms"].to_string();

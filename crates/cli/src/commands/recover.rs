@@ -1,5 +1,6 @@
 //! `cirrus recover`: makes a cluster go on after it has lost a majority for good.
 
+use std::process::ExitCode;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,8 +27,8 @@ enum Mode {
     Recovery,
 }
 
-/// Recovers the cluster, or previews that. The exit status is 1 if the recovery is complete, but
-/// may have harmed users whom it does not name.
+/// Recovers the cluster, or previews that. The exit status only says whether that has succeeded,
+/// since scripts take any other than 0 for a cluster that is still down.
 pub(super) async fn run(
     global: &Global,
     lost_node_ids: Vec<u64>,
@@ -53,8 +54,14 @@ pub(super) async fn run(
         Format::Json => output::json(&object(&answer, mode))?,
         Format::Table => print(&answer, mode)?,
     }
-    let is_complete = answer.torn.as_ref().is_none_or(names_all_users);
-    Ok(exit_code_of_list(is_complete))
+
+    let is_list_complete = answer.torn.as_ref().is_none_or(names_all_users);
+    if !is_list_complete {
+        output::explain(
+            "warning: the cluster is recovered, but the list of harmed users may be incomplete",
+        );
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Whether the list surely has every harmed user.
@@ -355,6 +362,7 @@ fn names(users: &[Bytes]) -> Vec<String> {
 fn torn_object(torn: &TornTransactions) -> Value {
     let transactions: Value = torn.transactions.iter().map(transaction_object).collect();
     json!({
+        "is_complete": names_all_users(torn),
         "count": torn.count,
         "transactions": transactions,
         "problem": null_if_empty(&torn.problem),
