@@ -1,9 +1,9 @@
-//! Removes expired values and idle sessions.
+//! Removes expired values, idle sessions, and the expired marks of imports.
 //!
 //! Reads hide expired values immediately; a sweep frees their space. The shard's leader proposes a
 //! sweep from time to time, and another one immediately if the previous one left something to
-//! remove. A sweep removes expired values first, and then idle sessions. It removes at most `limit`
-//! entries, and no more bytes than fit into one write set.
+//! remove. A sweep removes expired values first, then idle sessions, and then marks. It removes at
+//! most `limit` entries, and no more bytes than fit into one write set.
 
 use std::ops::ControlFlow;
 
@@ -12,6 +12,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{SweepExpired, SweepOutcome, Table};
 
 use crate::state::encoding::decode_expiry_key;
+use crate::timers::import_marks;
 use crate::{Transaction, sessions};
 
 /// Limits how much a sweep removes.
@@ -39,7 +40,7 @@ impl Budget {
     }
 }
 
-/// Removes expired values and, if none of those are left, idle sessions.
+/// Removes expired values and, if none of those are left, idle sessions and expired marks.
 pub(crate) fn sweep(
     request: &SweepExpired,
     transaction: &mut Transaction<'_>,
@@ -52,6 +53,9 @@ pub(crate) fn sweep(
     let mut more = sweep_values(transaction, &mut budget)?;
     if !more {
         more = sessions::sweep(transaction, &mut budget)?;
+    }
+    if !more {
+        more = import_marks::sweep(transaction, &mut budget)?;
     }
 
     Ok(SweepOutcome {

@@ -8,10 +8,12 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_client::v1::{ImportTimersRequest, PauseTimersRequest, Timer, TimerPause};
 use cirrus_client::{Client, ClientError, Failure};
+use cirrus_kv::timers::IMPORT_MARK_LIFETIME;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 
@@ -20,6 +22,7 @@ use super::keys::is_refused;
 use super::source::{Content, Sink, Stored};
 use crate::arguments::Global;
 use crate::failure::{CommandError, Outcome};
+use crate::moments::now_ms;
 use crate::output::{self, cell};
 
 const USERS_AT_ONCE: usize = 16;
@@ -104,6 +107,19 @@ fn explain_pauses(names: &[String]) {
     }
 }
 
+/// Warns if the cluster may have forgotten an earlier import of this export.
+fn warn_if_old(exported_at_ms: u64) {
+    const DAY_SECONDS: u64 = 24 * 60 * 60;
+    let age = Duration::from_millis(now_ms().saturating_sub(exported_at_ms));
+    if age >= IMPORT_MARK_LIFETIME {
+        let days = IMPORT_MARK_LIFETIME.as_secs() / DAY_SECONDS;
+        output::explain(format!(
+            "warning: if this export was imported here more than {days} days ago, its timers and \
+             messages are stored and run again"
+        ));
+    }
+}
+
 /// Stores timers and messages in a cluster.
 pub(super) struct Timers {
     client: Client,
@@ -129,6 +145,7 @@ impl Timers {
         if self.paused.borrow().contains(&exported_at_ms) {
             return Ok(());
         }
+        warn_if_old(exported_at_ms);
 
         let pause = TimerPause {
             name: pause_name(exported_at_ms),

@@ -7,11 +7,12 @@
 //! 5, user, 2, receiver              StoredMessageQueue
 //! 5, user, 2, receiver, sequence    StoredTimer: a message
 //! 5, user, 3 and 4                  the stash (`stash_keys.rs`)
-//! 5, user, 5, hash                  without a value: the mark of an imported timer or message
+//! 5, user, 5, hash                  the mark of an imported timer or message, with its expiry
 //! 6, 0, user, 1, name               StoredTimerSummary, in the index of failures: a timer
 //! 6, 0, user, 2, receiver, sequence the same for a message
 //! 6, due time, user, 1, name        StoredTimerSummary, in the due index: a timer
 //! 6, due time, user, 2, receiver    the same for the first message of a queue
+//! 9, expiry, user, 5, hash          without a value: a mark, in the index of their expiries
 //! ```
 //!
 //! Users and receivers are routing keys, and are encoded like the strings in
@@ -23,10 +24,12 @@ use cirrus_proto::v1::TimerId;
 
 use super::database_keys::{KIND_BYTES, push_string, unescape};
 
-/// The first byte of all keys but those of the due index.
+/// The first byte of all keys but those of the indexes.
 pub const RECORDS: u8 = 5;
 /// The first byte of the keys of the due index.
 pub const DUE: u8 = 6;
+/// The first byte of the keys of the index of marks.
+const MARK_EXPIRIES: u8 = 9;
 const USAGE: u8 = 0;
 const TIMER: u8 = 1;
 const MESSAGES: u8 = 2;
@@ -36,13 +39,13 @@ const IMPORT_MARKS: u8 = 5;
 /// lies under this time.
 pub(crate) const NOT_DUE: u64 = 0;
 
-/// Length of the time in a key of the due index.
+/// Length of the time in a key of an index.
 const DUE_TIME_BYTES: usize = size_of::<u64>();
 
 /// Whether an entry belongs to timers and messages.
 #[inline]
 pub fn is_timer_entry(table: Table, key: &[u8]) -> bool {
-    table == Table::Objects && matches!(key.first(), Some(&(RECORDS | DUE)))
+    table == Table::Objects && matches!(key.first(), Some(&(RECORDS | DUE | MARK_EXPIRIES)))
 }
 
 /// Returns the common prefix of a user's records.
@@ -121,6 +124,31 @@ pub(crate) fn import_mark_key(user: &[u8], hash: &[u8]) -> Bytes {
     key.into()
 }
 
+/// Whether a key is one from [`import_mark_key`].
+pub(crate) fn is_import_mark(key: &[u8]) -> bool {
+    let parsed = key.strip_prefix(&[RECORDS]).and_then(unescape);
+    parsed.is_some_and(|(_, after_user)| after_user.first() == Some(&IMPORT_MARKS))
+}
+
+/// Returns the first key of the index of marks that has this expiry or a later one.
+pub(crate) fn mark_expiries_from(expires_at_ms: u64) -> Vec<u8> {
+    [&[MARK_EXPIRIES][..], &expires_at_ms.to_be_bytes()].concat()
+}
+
+/// Returns the key of a mark in the index of marks.
+pub(crate) fn mark_expiry_key(expires_at_ms: u64, mark_key: &[u8]) -> Bytes {
+    let mut key = mark_expiries_from(expires_at_ms);
+    key.extend_from_slice(&mark_key[KIND_BYTES..]);
+    key.into()
+}
+
+/// Returns the key of the mark that a key of the index of marks names.
+pub(crate) fn mark_of_expiry(key: &[u8]) -> Option<Bytes> {
+    let after_kind = key.strip_prefix(&[MARK_EXPIRIES])?;
+    let from_user = after_kind.get(DUE_TIME_BYTES..)?;
+    Some([&[RECORDS][..], from_user].concat().into())
+}
+
 /// Returns the time in a key of the due index; `None` for other keys.
 #[inline]
 pub(crate) fn due_time(key: &[u8]) -> Option<u64> {
@@ -152,7 +180,7 @@ pub fn id_of_record(key: &[u8]) -> Option<TimerId> {
 pub(crate) fn user_of_key(key: &[u8]) -> Option<Vec<u8>> {
     let from_user = match *key.first()? {
         RECORDS => &key[KIND_BYTES..],
-        DUE => key.get(KIND_BYTES + DUE_TIME_BYTES..)?,
+        DUE | MARK_EXPIRIES => key.get(KIND_BYTES + DUE_TIME_BYTES..)?,
         _ => return None,
     };
     let (user, _) = unescape(from_user)?;

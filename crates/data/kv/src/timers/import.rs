@@ -1,10 +1,9 @@
 //! Stores timers and messages from an export.
 //!
-//! Each leaves a mark with its user, so that a repeated import does not store it again, even after
-//! it has run. The mark is a hash of all that does not change while a timer waits. So a later
-//! export that still has the same timer does not store it again either.
+//! Each leaves a [mark](super::import_marks) with its user, so that a repeated import does not
+//! store it again, even after it has run. The mark is a hash of all that does not change while a
+//! timer waits. So a later export that still has the same timer does not store it again either.
 
-use bytes::Bytes;
 use cirrus_proto::internal::v1::{StoredTimer, Table};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
@@ -15,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::record::{Timer, is_set_aside, shortened};
 use super::room::Claimant;
-use super::{ATTEMPTS_MAX, NAME_BYTES_MAX, PAGE_SIZE_MAX, enqueue, is_valid_id};
+use super::{ATTEMPTS_MAX, NAME_BYTES_MAX, PAGE_SIZE_MAX, enqueue, import_marks, is_valid_id};
 use crate::tables::timer_keys::{NOT_DUE, import_mark_key, record_key};
 use crate::{Transaction, check_key};
 
@@ -128,7 +127,7 @@ pub fn import(
         if transaction.read(Table::Objects, &mark_key)?.is_some() {
             continue;
         }
-        transaction.write_unlimited(Table::Objects, mark_key, Some(Bytes::new()));
+        import_marks::add(transaction, mark_key);
 
         let was_stored = store(transaction, timer, request.if_absent)?;
         stored_count += u32::from(was_stored);

@@ -17,7 +17,7 @@
 //! | `due_index`, `holds` | what is due, and what a pause or a running drop keeps from running |
 //! | `filter`, `list`, `jobs` | the conditions of operators' requests, and their pages |
 //! | `census` | the count of those that have failed |
-//! | `import` | timers and messages from an export |
+//! | `import`, `import_marks` | timers and messages from an export, and how each is stored only once |
 //! | [`restore`] | those of a user's past |
 //!
 //! Invariants:
@@ -33,6 +33,7 @@ mod due_index;
 mod filter;
 mod holds;
 mod import;
+pub(crate) mod import_marks;
 mod jobs;
 mod list;
 mod record;
@@ -50,6 +51,7 @@ pub use self::census::census;
 pub use self::due_index::{DueScan, advance};
 pub use self::holds::Holds;
 pub use self::import::{check_import, check_imported, import};
+pub use self::import_marks::IMPORT_MARK_LIFETIME;
 pub use self::jobs::{
     JobStep, NO_DROP, cancelled, drop_token, next_page_request, plan_step, progress_of,
 };

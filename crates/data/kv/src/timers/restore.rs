@@ -13,6 +13,7 @@ use cirrus_proto::internal::v1::{Effect, RestoredTimers, Table};
 use cirrus_proto::{Failure, Reason};
 use sha2::{Digest as _, Sha256};
 
+use super::import_marks;
 use super::record::{Timer, decode};
 use crate::tables::database_keys::past;
 use crate::tables::timer_keys::{id_of_record, usage_key, user_prefix};
@@ -187,11 +188,14 @@ fn desired_entries(
     Ok(desired)
 }
 
-/// Returns what the indexes have for an entry. Only timers and messages are in them.
+/// Returns what the indexes have for an entry. Only timers, messages and marks are in them.
 fn index_entries(key: &[u8], stored: Option<&Bytes>) -> Result<Vec<(Bytes, Bytes)>, Failure> {
     let Some(stored) = stored else {
         return Ok(Vec::new());
     };
+    if let Some(index_key) = import_marks::index_key_of(key, stored)? {
+        return Ok(vec![(index_key, Bytes::new())]);
+    }
     match timer_in(key, stored)? {
         Some(timer) => Ok(timer.index_entries()),
         None => Ok(Vec::new()),
