@@ -554,6 +554,45 @@ async fn a_delivered_message_makes_its_sender_and_its_receiver_partners() -> Tes
     Ok(())
 }
 
+/// A recovery restarts the surviving replicas, and their logs have usually been purged before.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_search_for_lost_parts_reads_what_is_left_of_a_log_after_a_restart() -> TestResult {
+    let mut cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 2,
+        config: "[replication]\nsnapshot_log_entries = 20\nkeep_log_entries = 60\n".to_owned(),
+        ..Default::default()
+    })
+    .await?;
+    let client = cluster.client(true).await?;
+    let [ada, _, bob, _] = &four_users(&cluster).await?;
+
+    let long_ago = moment().await?.to_string();
+    for _ in 0..60 {
+        transfer(&client, ada, bob, 1).await?;
+    }
+    let recently = moment().await?.to_string();
+    for _ in 0..3 {
+        transfer(&client, ada, bob, 1).await?;
+    }
+    eventually_with_backoff("the logs are purged", async || {
+        let search = ["recover", "--list-torn-since", &long_ago];
+        let run = cluster.command_line().run(&search).await?;
+        let says_so = run.output.contains("only reaches back");
+        ensure!(run.code == 1 && says_so, "{run:?}");
+        Ok(())
+    })
+    .await?;
+
+    cluster.stop(1).await?;
+    cluster.restart(1).await?;
+    let search = ["recover", "--list-torn-since", &recently];
+    let answer = cluster.command_line().json(&search).await?;
+    assert_eq!(answer["torn"]["is_complete"], true, "{answer}");
+    assert_eq!(answer["torn"]["count"], 0, "{answer}");
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_recovery_names_the_transactions_of_which_it_loses_one_side() -> TestResult {
     let (mut cluster, client) = TestCluster::with_shape(5, 2).await?;
