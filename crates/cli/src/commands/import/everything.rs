@@ -6,8 +6,9 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use cirrus_client::json::from_json;
 use cirrus_client::v1::{
-    ActivateLibraryRequest, LibraryPin, MissedTicks, ScheduleProcedureRequest,
-    SetLibraryLimitsRequest, SqlMigration, SqlPutSchemaRequest, Timer, UploadLibraryRequest,
+    ActivateLibraryRequest, LibraryPin, ListLibraryVersionsResponse, MissedTicks,
+    ScheduleProcedureRequest, SetLibraryLimitsRequest, SqlMigration, SqlPutSchemaRequest, Timer,
+    UploadLibraryRequest,
 };
 use cirrus_client::{Client, ClientError, Failure, Reason};
 
@@ -18,7 +19,7 @@ use super::keys::{Keys, Pair, is_refused};
 use super::source::{Content, Effect, Sink, Stored};
 use super::timers::Timers;
 use crate::export_format::{Line, Migration, Pin, Text};
-use crate::output::on_one_line;
+use crate::output::{explain, on_one_line};
 
 /// The name under which an import activates libraries and sets their limits.
 const AUTHOR: &str = "cirrus import";
@@ -203,6 +204,12 @@ enum LibraryState {
     Imported,
     /// It stays as it is, because of `--if-absent`.
     Present,
+    /// It is present, but perhaps as the rest of an import that was interrupted: nobody has
+    /// activated a version. That is certain once the export has shown the same code for all its
+    /// versions. This many are left.
+    PerhapsUnfinished {
+        unmatched_count: usize,
+    },
     /// One of its versions was refused, so that number may name other code in this cluster.
     Refused,
 }
@@ -244,12 +251,42 @@ impl Definitions {
                 }
                 outcome
             }
-            LibraryState::Present => Ok(Effect::Existing),
+            LibraryState::Present => self.leave_library(name, line).await,
+            LibraryState::PerhapsUnfinished { unmatched_count } => {
+                let state = if !has_version(&self.client, line).await? {
+                    LibraryState::Present
+                } else if unmatched_count > 1 {
+                    LibraryState::PerhapsUnfinished {
+                        unmatched_count: unmatched_count - 1,
+                    }
+                } else {
+                    LibraryState::Imported
+                };
+                self.set_library_state(name, state);
+                self.leave_library(name, line).await
+            }
             LibraryState::Refused => {
                 let problem = "an earlier version of this library was refused";
                 Err(Failure::invalid_field("name", problem).into())
             }
         }
+    }
+
+    /// Passes over a line of a library, and warns if calls run another version than the export's.
+    async fn leave_library(&self, name: &str, line: &Line) -> Result<Effect, ClientError> {
+        let Line::Library { active_version, .. } = line else {
+            return Ok(Effect::Existing);
+        };
+
+        let listing = self.client.admin().list_library_versions(name).await?;
+        let present_version = listing.activation.unwrap_or_default().active_version;
+        if present_version != *active_version {
+            explain(format!(
+                "warning: library {name} stays at version {present_version} because of \
+                 --if-absent, although version {active_version} is active in the export"
+            ));
+        }
+        Ok(Effect::Existing)
     }
 
     /// Returns a library's state. Only its first line asks the cluster, since the later ones would
@@ -261,7 +298,8 @@ impl Definitions {
         }
 
         let state = if self.if_absent && has_library(&self.client, name).await? {
-            LibraryState::Present
+            let listing = self.client.admin().list_library_versions(name).await?;
+            state_of_present(&listing)
         } else {
             LibraryState::Imported
         };
@@ -271,6 +309,42 @@ impl Definitions {
 
     fn set_library_state(&self, name: &str, state: LibraryState) {
         self.libraries.borrow_mut().insert(name.to_owned(), state);
+    }
+}
+
+/// Returns the state of a library that the cluster had before this import. A complete import ends
+/// with an activation, whereas the first version is active from the moment of its upload.
+fn state_of_present(listing: &ListLibraryVersionsResponse) -> LibraryState {
+    let (Some(first), Some(activation)) = (listing.versions.first(), &listing.activation) else {
+        return LibraryState::Present;
+    };
+    let was_activated =
+        !listing.previous.is_empty() || activation.activated_at_ms != first.uploaded_at_ms;
+    if was_activated || listing.limits.is_some() {
+        return LibraryState::Present;
+    }
+    LibraryState::PerhapsUnfinished {
+        unmatched_count: listing.versions.len(),
+    }
+}
+
+/// Returns whether a line has a version of a library that the cluster has with the same source.
+async fn has_version(client: &Client, line: &Line) -> Result<bool, ClientError> {
+    let Line::LibraryVersion {
+        name,
+        version,
+        source: Text(source),
+        ..
+    } = line
+    else {
+        return Ok(false);
+    };
+
+    match client.admin().get_library(name, u64::from(*version)).await {
+        Ok(found) => Ok(found.source == *source),
+        // The cluster has no such version.
+        Err(error) if is_refused(&error) => Ok(false),
+        Err(error) => Err(error),
     }
 }
 
