@@ -50,11 +50,20 @@ pub fn statements(script: &str) -> Vec<&str> {
 /// semicolons, and ends only at "; END ;".
 #[derive(Default)]
 struct Words {
-    /// The number of words so far; only the first three matter.
-    count: usize,
-    creates: bool,
-    in_trigger: bool,
+    opening: Opening,
     last: Last,
+}
+
+/// What the first words of a statement have shown.
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Opening {
+    /// Nothing yet, or only EXPLAIN.
+    #[default]
+    Undecided,
+    /// CREATE, or CREATE TEMP.
+    Create,
+    CreateTrigger,
+    Other,
 }
 
 #[derive(Default, PartialEq)]
@@ -70,13 +79,17 @@ impl Words {
     /// read.
     fn word(&mut self, word: &str) {
         let is = |expected: &str| word.eq_ignore_ascii_case(expected);
-        match self.count {
-            0 if is("create") => self.creates = true,
-            // One word may come between CREATE and TRIGGER, as in CREATE TEMP TRIGGER.
-            1 | 2 if self.creates && is("trigger") => self.in_trigger = true,
-            _ => {}
-        }
-        self.count += 1;
+        let is_any = |expected: &[&str]| Token::Word(word).is_any(expected);
+
+        // Anywhere else, `trigger` is a name, as in `CREATE TABLE trigger`.
+        self.opening = match self.opening {
+            Opening::Undecided if is_any(&["explain", "query", "plan"]) => Opening::Undecided,
+            Opening::Undecided if is("create") => Opening::Create,
+            Opening::Create if is_any(&["temp", "temporary"]) => Opening::Create,
+            Opening::Create if is("trigger") => Opening::CreateTrigger,
+            Opening::CreateTrigger => Opening::CreateTrigger,
+            _ => Opening::Other,
+        };
         self.last = match self.last {
             Last::Semicolon if is("end") => Last::EndBehindSemicolon,
             _ => Last::Other,
@@ -85,13 +98,12 @@ impl Words {
 
     /// Processes a token that is neither a word nor a semicolon.
     fn other(&mut self) {
-        self.count += 1;
         self.last = Last::Other;
     }
 
     /// Processes a semicolon. Returns whether it ends the statement.
     fn semicolon(&mut self) -> bool {
-        if !self.in_trigger || self.last == Last::EndBehindSemicolon {
+        if self.opening != Opening::CreateTrigger || self.last == Last::EndBehindSemicolon {
             return true;
         }
         self.last = Last::Semicolon;
@@ -139,6 +151,16 @@ mod tests {
                      DELETE FROM b; END",
                     "SELECT 3",
                 ],
+                "",
+            ),
+            (
+                "CREATE TABLE trigger (a); DROP TABLE b;",
+                &["CREATE TABLE trigger (a)", "DROP TABLE b"],
+                "",
+            ),
+            (
+                "EXPLAIN CREATE TRIGGER t DELETE ON a BEGIN SELECT 1; END;",
+                &["EXPLAIN CREATE TRIGGER t DELETE ON a BEGIN SELECT 1; END"],
                 "",
             ),
             (
