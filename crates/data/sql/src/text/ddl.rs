@@ -4,6 +4,8 @@
 //! SQLite has no function that returns it. This module therefore splits the text at its commas. The
 //! text is valid SQL, since SQLite has already compiled it.
 
+use super::tokens::{Token, leading_tokens};
+
 /// Returns a column's type as it is spelled in CREATE TABLE, if the type is the single word
 /// `standard`, in upper or lower case. SQLite returns its standard types in capitals, however they
 /// were written.
@@ -167,11 +169,13 @@ pub(crate) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Returns the statement's first word, after comments and white space.
+/// Returns the statement's first word, after all that SQLite skips: comments, white space, a byte
+/// order mark and semicolons. Empty if the statement does not begin with a word.
 pub(crate) fn first_word(sql: &str) -> &str {
-    Tokens::new(sql)
-        .find(|token| !is_space(token))
-        .unwrap_or_default()
+    match leading_tokens(sql).next() {
+        Some(Token::Word(word)) => word,
+        _ => "",
+    }
 }
 
 /// Splits text into words, quoted names and strings, comments, white space, and single other

@@ -190,6 +190,13 @@ fn alter_column_reads_names_as_sqlite_does() {
 }
 
 #[test]
+fn a_byte_order_mark_does_not_hide_a_first_word() {
+    let statements = ["\u{feff}PRAGMA foreign_keys = ON", "PRAGMA foreign_keys"].map(Statement::new);
+    let executed = Shard::new().execute(&book(), &statements).unwrap();
+    assert_eq!(executed.results[1].rows, [[Cell::Integer(1)]]);
+}
+
+#[test]
 fn views_and_triggers_may_do_what_statements_may_do() {
     let mut stream = Stream::new(
         "CREATE VIRTUAL TABLE f5 USING fts5(body); INSERT INTO f5 VALUES ('red fox');
