@@ -269,7 +269,7 @@ impl PrivateCopy {
             } else {
                 Plan::for_writer(&statement.sql, kind, &state.remembered)
             };
-            let outcome = plan.run(&session, statement)?;
+            let outcome = plan.run(&session, statement);
 
             // A statement that has failed may have changed the connection's state, too.
             if kind == StatementKind::Modification && !is_non_constraint_failure(&outcome) {
@@ -306,6 +306,10 @@ impl PrivateCopy {
 
     /// Compiles a statement without running it, unless another thread sets `killed`.
     pub fn describe(&mut self, sql: &str, killed: &AtomicBool) -> Result<Described, Failure> {
+        if let Some(described) = plan::describe_without_sqlite(sql) {
+            return Ok(described);
+        }
+
         let limits = self.limits;
         self.with_connection(&limits, killed, |connection, running, _| {
             let session = Session::new(connection, running, &limits);

@@ -3,15 +3,15 @@
 use cirrus_proto::v1::SqlConnection;
 use cirrus_proto::{Failure, Reason};
 
-use super::table_drop;
-use crate::schema::alteration;
+use super::{Described, table_drop};
+use crate::schema::alteration::AlterColumn;
 use crate::sqlite::session::Session;
 use crate::statement::{ResultSet, Statement};
-use crate::text::{StatementKind, is_blank};
+use crate::text::{StatementKind, has_no_statement};
 
 pub(super) type StatementOutcome = Result<ResultSet, Failure>;
 
-pub(super) enum Plan {
+pub(super) enum Plan<'s> {
     /// The text has no statement.
     Skip,
     /// libSQL's `BEGIN TRANSACTION READONLY`, which runs as a plain BEGIN.
@@ -20,6 +20,8 @@ pub(super) enum Plan {
     BeginForReader,
     /// libSQL's ALTER COLUMN from a reader.
     RefuseAlteration,
+    /// The same from a writer.
+    Alter(AlterColumn<'s>),
     Read,
     Vacuum,
     /// A DROP on a connection whose client has not said whether it wants foreign keys.
@@ -27,14 +29,14 @@ pub(super) enum Plan {
     Write,
 }
 
-impl Plan {
+impl<'s> Plan<'s> {
     /// Returns the plan in a transaction that only reads.
-    pub(super) fn for_reader(sql: &str, kind: StatementKind) -> Plan {
-        if is_blank(sql) {
+    pub(super) fn for_reader(sql: &str, kind: StatementKind) -> Self {
+        if has_no_statement(sql) {
             Plan::Skip
         } else if kind == StatementKind::BeginReadOnly {
             Plan::BeginReadOnly
-        } else if alteration::alters_column(sql) {
+        } else if AlterColumn::parse(sql).is_some() {
             Plan::RefuseAlteration
         } else if kind == StatementKind::Begin {
             Plan::BeginForReader
@@ -44,9 +46,16 @@ impl Plan {
     }
 
     /// Returns the plan in a transaction that may write.
-    pub(super) fn for_writer(sql: &str, kind: StatementKind, connection: &SqlConnection) -> Plan {
-        if is_blank(sql) {
+    pub(super) fn for_writer(
+        sql: &'s str,
+        kind: StatementKind,
+        connection: &SqlConnection,
+    ) -> Self {
+        if has_no_statement(sql) {
             return Plan::Skip;
+        }
+        if let Some(alteration) = AlterColumn::parse(sql) {
+            return Plan::Alter(alteration);
         }
         match kind {
             StatementKind::BeginReadOnly => Plan::BeginReadOnly,
@@ -56,15 +65,10 @@ impl Plan {
         }
     }
 
-    /// Runs the statement. The outer error is that of [`alteration::run`], after which the
-    /// connection's state is not updated.
-    pub(super) fn run(
-        self,
-        session: &Session<'_>,
-        statement: &Statement,
-    ) -> Result<StatementOutcome, Failure> {
+    /// Runs the statement.
+    pub(super) fn run(self, session: &Session<'_>, statement: &Statement) -> StatementOutcome {
         let no_rows = |()| ResultSet::default();
-        let outcome = match self {
+        match self {
             Plan::Skip => Ok(ResultSet::default()),
             Plan::BeginReadOnly => session.internal("BEGIN").map(no_rows),
             Plan::BeginForReader => session.run_alone(statement, false),
@@ -72,15 +76,23 @@ impl Plan {
             Plan::Read => session.run_alone(statement, true),
             Plan::Vacuum => session.vacuum().map(no_rows),
             Plan::GuardedDrop => table_drop::run(session, statement),
-            Plan::Write => {
-                let has_run = alteration::run(session, &statement.sql)?;
-                if has_run {
-                    Ok(ResultSet::default())
-                } else {
-                    session.run_alone(statement, false)
-                }
-            }
-        };
-        Ok(outcome)
+            Plan::Alter(alteration) => alteration.run(session).map(no_rows),
+            Plan::Write => session.run_alone(statement, false),
+        }
     }
+}
+
+/// Describes a text that a connection runs, although SQLite cannot compile it. Returns `None` for
+/// any other. libSQL's native driver has each statement described before it sends it.
+pub(super) fn describe_without_sqlite(sql: &str) -> Option<Described> {
+    let is_read_only = match Plan::for_reader(sql, StatementKind::of(sql)) {
+        Plan::Skip | Plan::BeginReadOnly => true,
+        Plan::RefuseAlteration => false,
+        _ => return None,
+    };
+    Some(Described {
+        columns: Vec::new(),
+        parameters: Vec::new(),
+        is_read_only,
+    })
 }

@@ -7,7 +7,7 @@ use crate::sqlite::introspection::{self, TableColumn};
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::session::Session;
 use crate::text::ddl::{is_ordinary_table, quoted, table_body, unquoted};
-use crate::text::{Token, Tokens, behind_comments, tokens};
+use crate::text::{Token, Tokens, behind_comments, behind_empty_statements, has_no_statement, tokens};
 
 /// The table that holds the rows of another one while that is rebuilt.
 const HOLDING_TABLE: &str = "cirrus_before_alter_column";
@@ -23,29 +23,10 @@ struct StoredObject {
 
 /// libSQL's `ALTER TABLE table ALTER COLUMN column TO definition`, which Drizzle Kit generates for
 /// the dialect `turso`.
-struct AlterColumn<'s> {
+pub(crate) struct AlterColumn<'s> {
     table: String,
     column: String,
     definition: &'s str,
-}
-
-pub(crate) fn alters_column(sql: &str) -> bool {
-    AlterColumn::parse(sql).is_some()
-}
-
-/// Runs libSQL's ALTER COLUMN. Returns false, and runs nothing, for any other statement.
-pub(crate) fn run(session: &Session<'_>, sql: &str) -> Result<bool, Failure> {
-    let Some(alteration) = AlterColumn::parse(sql) else {
-        return Ok(false);
-    };
-
-    // The table, its indexes and its triggers are created again from their stored texts.
-    let double_quotes = DoubleQuotes::in_stored_sql(session.connection())
-        .map_err(|error| session.failure(&error))?;
-    without_foreign_keys(session, || {
-        session.with_double_quotes(double_quotes, || alteration.run(session))
-    })?;
-    Ok(true)
 }
 
 /// Runs `work` with foreign keys off. The setting is restored even if `work` fails.
@@ -61,8 +42,8 @@ pub(crate) fn without_foreign_keys(
 
 impl<'s> AlterColumn<'s> {
     /// Returns `None` unless the text is exactly one such statement.
-    fn parse(sql: &'s str) -> Option<Self> {
-        let mut words = tokens(sql);
+    pub(crate) fn parse(sql: &'s str) -> Option<Self> {
+        let mut words = tokens(behind_empty_statements(sql));
         let mut table = altered_name(&mut words, "table")?;
         let is_qualified = tokens(words.rest).next() == Some(Token::Symbol(b'.'));
         if is_qualified && table.eq_ignore_ascii_case("main") {
@@ -74,28 +55,30 @@ impl<'s> AlterColumn<'s> {
             return None;
         }
 
-        // The definition ends with its last token, before any comment or semicolon.
-        let from_definition = words.rest;
-        let mut definition_bytes = 0;
-        while let Some(word) = words.next()
-            && word != Token::Symbol(b';')
-        {
-            definition_bytes = from_definition.len() - words.rest.len();
-        }
-        if words.next().is_some() {
+        let definition = next_definition(&mut words)?;
+        if !has_no_statement(words.rest) {
             return None;
         }
-
         Some(AlterColumn {
             table,
             column,
-            definition: &from_definition[..definition_bytes],
+            definition,
+        })
+    }
+
+    /// Runs the statement. If it fails, the table is as it was.
+    pub(crate) fn run(&self, session: &Session<'_>) -> Result<(), Failure> {
+        // The table, its indexes and its triggers are created again from their stored texts.
+        let double_quotes = DoubleQuotes::in_stored_sql(session.connection())
+            .map_err(|error| session.failure(&error))?;
+        without_foreign_keys(session, || {
+            session.with_double_quotes(double_quotes, || self.rebuild_in_savepoint(session))
         })
     }
 
     /// Rebuilds the table, or leaves it as it was. libSQL only changes the table's text, and leaves
     /// rows and indexes that contradict it.
-    fn run(&self, session: &Session<'_>) -> Result<(), Failure> {
+    fn rebuild_in_savepoint(&self, session: &Session<'_>) -> Result<(), Failure> {
         let scripts = self.scripts(session)?;
 
         session.internal(&format!("SAVEPOINT {HOLDING_TABLE}"))?;
@@ -217,6 +200,25 @@ fn next_name(words: &mut Tokens<'_>) -> Option<String> {
     words.next()?.name()?;
     let written_bytes = from_name.len() - words.rest.len();
     Some(unquoted(&from_name[..written_bytes]))
+}
+
+/// Reads the definition of one column, up to a semicolon. It ends with its last token, before any
+/// comment. `None` if it would reach beyond its column in a CREATE TABLE.
+fn next_definition<'s>(words: &mut Tokens<'s>) -> Option<&'s str> {
+    let from_definition = words.rest;
+    let mut definition_bytes = 0;
+    let mut depth = 0_usize;
+    while !has_no_statement(words.rest) {
+        match words.next()? {
+            Token::Symbol(b';') => break,
+            Token::Symbol(b'(') => depth += 1,
+            Token::Symbol(b')') => depth = depth.checked_sub(1)?,
+            Token::Symbol(b',') if depth == 0 => return None,
+            _ => {}
+        }
+        definition_bytes = from_definition.len() - words.rest.len();
+    }
+    Some(&from_definition[..definition_bytes])
 }
 
 /// Returns a table, and then its indexes and triggers, except for those without a text.

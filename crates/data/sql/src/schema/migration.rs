@@ -4,7 +4,7 @@
 use cirrus_proto::v1::{SqlMigration, SqlMigrationFormat as Format};
 use cirrus_proto::{Failure, Reason};
 
-use super::alteration::{self, without_foreign_keys};
+use super::alteration::{AlterColumn, without_foreign_keys};
 use super::misreading::{self, EarlierPragmas, MisreadingCheck};
 use crate::sqlite::authorizer::{CONNECTION_PRAGMAS, Mode};
 use crate::sqlite::connection::set_last_insert_rowid;
@@ -173,9 +173,8 @@ fn run_statement(
         return without_foreign_keys(session, || session.batch(sql, Mode::Connection));
     }
 
-    let has_run = alteration::run(session, sql)?;
-    if has_run {
-        return Ok(());
+    if let Some(alteration) = AlterColumn::parse(sql) {
+        return alteration.run(session);
     }
     session.batch(sql, Mode::Connection)
 }

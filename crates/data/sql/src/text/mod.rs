@@ -8,5 +8,7 @@ mod tokens;
 
 pub use self::kind::StatementKind;
 pub use self::schema_changes::{may_change_schema, script_may_change_schema};
+pub(crate) use self::script::has_no_statement;
 pub use self::script::{is_blank, split, statements};
+pub(crate) use self::tokens::behind_empty_statements;
 pub use self::tokens::{Token, Tokens, behind_comments, tokens};

@@ -1,6 +1,6 @@
 //! Finds where each statement of a script ends, like SQLite's own shell.
 
-use super::tokens::{Token, behind_comments, tokens};
+use super::tokens::{Token, behind_comments, behind_empty_statements, tokens};
 
 /// Splits text into its complete statements, without their semicolons, and the text after the last
 /// one.
@@ -35,6 +35,13 @@ pub fn split(text: &str) -> (Vec<&str>, &str) {
 /// Whether the text contains only white space and comments.
 pub fn is_blank(text: &str) -> bool {
     behind_comments(text).is_empty()
+}
+
+/// Whether SQLite would find no statement in a text that is complete. Unlike a [blank](is_blank)
+/// one, it may have semicolons, and end within a comment.
+pub(crate) fn has_no_statement(text: &str) -> bool {
+    let rest = behind_empty_statements(text);
+    rest.is_empty() || rest.starts_with("/*")
 }
 
 /// Returns the statements of a whole script. The last one needs no semicolon.

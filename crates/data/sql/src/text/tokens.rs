@@ -130,7 +130,7 @@ pub fn behind_comments(text: &str) -> &str {
 }
 
 /// Like [`behind_comments`], but also skips semicolons.
-pub(super) fn behind_empty_statements(text: &str) -> &str {
+pub(crate) fn behind_empty_statements(text: &str) -> &str {
     let mut rest = skip_comments(text.as_bytes());
     while let [b';', behind @ ..] = rest {
         rest = skip_comments(behind);

@@ -1,9 +1,12 @@
 //! What works on a file with libSQL works on a client's connection, or fails without harm.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
 use cirrus_proto::v1::SqlConnection;
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::text::statements;
-use cirrus_sql::{Cell, Parameters, Statement};
+use cirrus_sql::{Cell, Parameters, PrivateCopy, Statement};
 use proptest::prelude::*;
 
 use crate::shard::{AMPLE, Shard, book, text};
@@ -194,6 +197,36 @@ fn a_byte_order_mark_does_not_hide_a_first_word() {
     let statements = ["\u{feff}PRAGMA foreign_keys = ON", "PRAGMA foreign_keys"].map(Statement::new);
     let executed = Shard::new().execute(&book(), &statements).unwrap();
     assert_eq!(executed.results[1].rows, [[Cell::Integer(1)]]);
+}
+
+#[test]
+fn what_a_connection_runs_can_be_described() {
+    let mut stream = Stream::new("CREATE TABLE t (a)");
+    let snapshot = Arc::new(stream.shard.memory.view.clone());
+    let mut copy = PrivateCopy::open(snapshot, book(), AMPLE, 0).unwrap();
+
+    for (sql, is_read_only) in [
+        ("ALTER TABLE t ALTER COLUMN a TO a DECIMAL(9, 2)", false),
+        ("; ALTER TABLE t ALTER COLUMN a TO a TEXT;; -- done", false),
+        ("ALTER TABLE t ALTER COLUMN a TO a INT /* open", false),
+        ("BEGIN READONLY", true),
+        ("-- nothing\n;", true),
+        ("/* open", true),
+    ] {
+        let described = copy.describe(sql, &AtomicBool::new(false));
+        assert_eq!(described.unwrap().is_read_only, is_read_only, "{sql}");
+        stream.rows(sql);
+    }
+}
+
+#[test]
+fn alter_column_defines_one_column() {
+    let mut stream = Stream::new("CREATE TABLE t (a, b)");
+    for definition in ["a INT, c", "a INT, CHECK (b > 0)", "a INT; DROP TABLE t"] {
+        let sql = format!("ALTER TABLE t ALTER COLUMN a TO {definition}");
+        let failure = stream.run(&sql).unwrap_err();
+        assert_eq!(failure.reason, Reason::SqlInvalid, "{sql}: {failure}");
+    }
 }
 
 #[test]
