@@ -7,10 +7,26 @@ use crate::sqlite::introspection::{self, TableColumn};
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::session::Session;
 use crate::text::ddl::{is_ordinary_table, quoted, table_body, unquoted};
-use crate::text::{Token, Tokens, behind_comments, behind_empty_statements, has_no_statement, tokens};
+use crate::text::{
+    Token, Tokens, behind_comments, behind_empty_statements, has_no_statement, tokens,
+};
 
 /// The table that holds the rows of another one while that is rebuilt.
 const HOLDING_TABLE: &str = "cirrus_before_alter_column";
+
+/// The table that shows what a column's new type makes of its values.
+const CONVERSION_TABLE: &str = "cirrus_after_alter_column";
+
+/// Whether the value `original` can be had back from the value `converted`. A text may have been
+/// that of an integer or of a real, whichever of the two it has become.
+const IS_REVERSIBLE: &str = "CASE typeof(original)
+    WHEN typeof(converted) THEN 1
+    WHEN 'text' THEN original IN (
+        CAST(converted AS TEXT),
+        CAST(CAST(converted AS INTEGER) AS TEXT),
+        CAST(CAST(converted AS REAL) AS TEXT))
+    ELSE original = CAST(converted AS NUMERIC)
+END";
 
 /// SQLite's names for the rowid. A column can take any of them for itself.
 const ROWID_NAMES: [&str; 3] = ["_rowid_", "rowid", "oid"];
@@ -79,12 +95,8 @@ impl<'s> AlterColumn<'s> {
     /// Rebuilds the table, or leaves it as it was. libSQL only changes the table's text, and leaves
     /// rows and indexes that contradict it.
     fn rebuild_in_savepoint(&self, session: &Session<'_>) -> Result<(), Failure> {
-        let scripts = self.scripts(session)?;
-
         session.internal(&format!("SAVEPOINT {HOLDING_TABLE}"))?;
-        let outcome = scripts
-            .iter()
-            .try_for_each(|script| session.batch(script, Mode::Connection));
+        let outcome = self.rebuild(session);
 
         let undo = if outcome.is_err() {
             format!("ROLLBACK TO {HOLDING_TABLE};")
@@ -95,10 +107,10 @@ impl<'s> AlterColumn<'s> {
         outcome.and(cleanup)
     }
 
-    /// Returns the statements that move the rows aside, drop the table, create it anew, move the
-    /// rows back, and create its indexes and triggers again. The table is never renamed, since its
-    /// name may appear in its own checks and indexes, and anywhere else in the schema.
-    fn scripts(&self, session: &Session<'_>) -> Result<Vec<String>, Failure> {
+    /// Moves the rows aside, drops the table, creates it anew, moves the rows back, and creates its
+    /// indexes and triggers again. The table is never renamed, since its name may appear in its own
+    /// checks and indexes, and anywhere else in the schema.
+    fn rebuild(&self, session: &Session<'_>) -> Result<(), Failure> {
         let no_such_table = || invalid(format!("no such table: {}", self.table));
         let objects = objects_of_table(session, &self.table)?;
         let (stored_table, dependents) = objects.split_first().ok_or_else(no_such_table)?;
@@ -119,6 +131,10 @@ impl<'s> AlterColumn<'s> {
             }
         }
 
+        // Dropping the table also deletes what SQLite's own tables say about it.
+        let counter = autoincrement_counter(session, stored_table)?;
+        let is_analyzed = has_statistics(session, &stored_table.name)?;
+
         let table = quoted(&stored_table.name);
         let definitions = body.definitions.join(",");
         let options = body.options;
@@ -127,32 +143,99 @@ impl<'s> AlterColumn<'s> {
             in_holding_table,
             declared,
         } = CopiedColumns::of(&columns, options);
-        let mut script = format!(
+        let run = |script: &str| session.batch(script, Mode::Connection);
+
+        run(&format!(
             "CREATE TABLE {HOLDING_TABLE} ({declared});
              INSERT INTO main.{HOLDING_TABLE} ({in_holding_table})
                  SELECT {in_table} FROM main.{table};
              DROP TABLE main.{table};
-             CREATE TABLE {table} ({definitions}){options};
-             INSERT OR ABORT INTO main.{table} ({in_table})
+             CREATE TABLE {table} ({definitions}){options};"
+        ))?;
+        self.check_conversion(session, &stored_table.name, &columns)?;
+        run(&format!(
+            "INSERT OR ABORT INTO main.{table} ({in_table})
                  SELECT {in_holding_table} FROM main.{HOLDING_TABLE};
              DROP TABLE main.{HOLDING_TABLE};"
-        );
+        ))?;
 
         // The new table takes over the old one's counter, which may be above all remaining rows.
         if has_keyword(&definitions, "autoincrement")
-            && let Some(counter) = autoincrement_counter(session, stored_table)?
+            && let Some(counter) = counter
         {
             let name = stored_table.name.replace('\'', "''");
-            script += &format!(
+            run(&format!(
                 "DELETE FROM main.sqlite_sequence WHERE name = '{name}';
                  INSERT INTO main.sqlite_sequence VALUES ('{name}', {counter});"
-            );
+            ))?;
         }
 
-        // A stored text may end with a comment, so nothing can follow it in the same script.
-        let mut scripts = vec![script];
-        scripts.extend(dependents.iter().map(|dependent| dependent.sql.clone()));
-        Ok(scripts)
+        for dependent in dependents {
+            run(&dependent.sql)?;
+        }
+        if is_analyzed {
+            run(&format!("ANALYZE main.{table}"))?;
+        }
+        Ok(())
+    }
+
+    /// Refuses a new type that would change a value for good, such as `'007'` to 7. libSQL leaves
+    /// all stored values as they are. Call this while the new table is empty, and the holding table
+    /// has the rows.
+    fn check_conversion(
+        &self,
+        session: &Session<'_>,
+        table: &str,
+        old_columns: &[TableColumn],
+    ) -> Result<(), Failure> {
+        let index = self.position_among(old_columns)?;
+        let old_column = &old_columns[index];
+        let new_columns = introspection::columns(session, table)?;
+        let new_type = &new_columns[index].declared_type;
+        if old_column.is_hidden || old_column.declared_type.eq_ignore_ascii_case(new_type) {
+            return Ok(());
+        }
+
+        // A table that is created from a query takes over the affinities of its columns.
+        let column = quoted(&old_column.name);
+        let held = holding_column(index);
+        session.internal(&format!(
+            "CREATE TABLE {CONVERSION_TABLE} AS SELECT {column} AS converted FROM main.{};
+             INSERT INTO main.{CONVERSION_TABLE} (rowid, converted)
+                 SELECT rowid, {held} FROM main.{HOLDING_TABLE};",
+            quoted(table)
+        ))?;
+        let query = format!(
+            "SELECT 1 FROM (
+                 SELECT +held.{held} AS original, +tried.converted AS converted
+                 FROM main.{HOLDING_TABLE} AS held
+                 JOIN main.{CONVERSION_TABLE} AS tried ON tried.rowid = held.rowid)
+             WHERE NOT ({IS_REVERSIBLE}) LIMIT 1"
+        );
+        let damaged_values = session.rows(&query, [], |_| Ok(()))?;
+        session.internal(&format!("DROP TABLE main.{CONVERSION_TABLE}"))?;
+
+        if damaged_values.is_empty() {
+            return Ok(());
+        }
+        let problem = format!(
+            "the type {new_type} would drop zeros, signs or digits from values of {table}.{}: if \
+             that is meant, first convert them with UPDATE and CAST",
+            self.column
+        );
+        Err(Failure::new(Reason::SqlConstraint, problem))
+    }
+
+    /// Returns the index of the altered column.
+    fn position_among(&self, columns: &[TableColumn]) -> Result<usize, Failure> {
+        columns
+            .iter()
+            .position(|column| column.name.eq_ignore_ascii_case(&self.column))
+            .ok_or_else(|| self.no_such_column())
+    }
+
+    fn no_such_column(&self) -> Failure {
+        invalid(format!("no such column: {}", self.column))
     }
 
     /// Replaces the column's text among a table's definitions, which begin with its `columns`.
@@ -161,11 +244,9 @@ impl<'s> AlterColumn<'s> {
         columns: &[TableColumn],
         definitions: &mut [String],
     ) -> Result<(), Failure> {
-        let index = columns
-            .iter()
-            .position(|column| column.name.eq_ignore_ascii_case(&self.column));
-        let Some(definition) = index.and_then(|index| definitions.get_mut(index)) else {
-            return Err(invalid(format!("no such column: {}", self.column)));
+        let index = self.position_among(columns)?;
+        let Some(definition) = definitions.get_mut(index) else {
+            return Err(self.no_such_column());
         };
 
         let new_name = next_name(&mut tokens(self.definition));
@@ -176,6 +257,14 @@ impl<'s> AlterColumn<'s> {
             return Err(invalid(
                 "ALTER COLUMN can change neither a name nor the primary key".to_owned(),
             ));
+        }
+
+        // As in libSQL, a definition that forgets UNIQUE must not let duplicates in.
+        if has_keyword(definition, "unique") && !has_keyword(self.definition, "unique") {
+            return Err(invalid(format!(
+                "ALTER COLUMN cannot remove the UNIQUE of {}: repeat it in the new definition",
+                self.column
+            )));
         }
 
         self.definition.clone_into(definition);
@@ -274,6 +363,16 @@ fn autoincrement_counter(
     Ok(counters.pop().flatten())
 }
 
+/// Whether ANALYZE has stored statistics about a table.
+fn has_statistics(session: &Session<'_>, table: &str) -> Result<bool, Failure> {
+    if !introspection::has_table(session, "sqlite_stat1")? {
+        return Ok(false);
+    }
+    let sql = "SELECT 1 FROM main.sqlite_stat1 WHERE tbl = ?1 LIMIT 1";
+    let rows = session.rows(sql, [table], |_| Ok(()))?;
+    Ok(!rows.is_empty())
+}
+
 /// The columns whose values a rebuilt table takes over, as lists with commas.
 struct CopiedColumns {
     /// Their names in the table, after that of the rowid.
@@ -288,9 +387,11 @@ impl CopiedColumns {
     fn of(columns: &[TableColumn], table_options: &str) -> CopiedColumns {
         let mut in_table = Vec::new();
         let mut declared = Vec::new();
-        for column in columns.iter().filter(|column| !column.is_hidden) {
-            in_table.push(quoted(&column.name));
-            declared.push(format!("c{}", declared.len()));
+        for (index, column) in columns.iter().enumerate() {
+            if !column.is_hidden {
+                in_table.push(quoted(&column.name));
+                declared.push(holding_column(index));
+            }
         }
         let mut in_holding_table = declared.clone();
 
@@ -311,6 +412,11 @@ impl CopiedColumns {
             declared: declared.join(", "),
         }
     }
+}
+
+/// Returns the name under which the holding table has the table's column with this index.
+fn holding_column(index: usize) -> String {
+    format!("c{index}")
 }
 
 fn has_keyword(text: &str, keyword: &str) -> bool {

@@ -13,6 +13,8 @@ const CHANGING_ACTIONS: &[&str] = &["CASCADE", "SET NULL", "SET DEFAULT"];
 /// A column of a table.
 pub(crate) struct TableColumn {
     pub(crate) name: String,
+    /// The type in its definition; empty if there is none.
+    pub(crate) declared_type: String,
     /// Whether the column is hidden or generated.
     pub(crate) is_hidden: bool,
 }
@@ -57,6 +59,7 @@ pub(crate) fn columns(session: &Session<'_>, table: &str) -> Result<Vec<TableCol
     session.rows(&pragma, [], |row| {
         Ok(TableColumn {
             name: row.get(1)?,
+            declared_type: row.get(2)?,
             is_hidden: row.get(6)?,
         })
     })

@@ -230,6 +230,53 @@ fn alter_column_defines_one_column() {
 }
 
 #[test]
+fn alter_column_converts_only_values_that_can_be_had_back() {
+    for (old_type, value, new_type, converted) in [
+        ("TEXT", "'7'", "INTEGER", Some("7")),
+        ("TEXT", "'7'", "REAL", Some("7.0")),
+        ("TEXT", "'7.0'", "INTEGER", Some("7")),
+        ("TEXT", "'0.1'", "REAL", Some("0.1")),
+        ("TEXT", "'seven'", "INTEGER", Some("'seven'")),
+        ("TEXT", "NULL", "INTEGER", Some("NULL")),
+        ("INTEGER", "7", "TEXT", Some("'7'")),
+        ("REAL", "7.0", "INTEGER", Some("7")),
+        ("TEXT", "'007'", "INTEGER", None),
+        ("", "'+4930123'", "NUMERIC", None),
+        ("TEXT", "'12345678901234567890123'", "INTEGER", None),
+        ("INTEGER", "9007199254740993", "REAL", None),
+    ] {
+        for options in ["", "WITHOUT ROWID"] {
+            let mut stream = Stream::new(&format!(
+                "CREATE TABLE t (id PRIMARY KEY, twice AS (id * 2), v {old_type}) {options};
+                 INSERT INTO t VALUES (1, {value})"
+            ));
+            let sql = format!("ALTER TABLE t ALTER COLUMN v TO v {new_type}");
+
+            let refusal = stream.run(&sql).err().map(|failure| failure.reason);
+
+            let expected_refusal = converted.is_none().then_some(Reason::SqlConstraint);
+            assert_eq!(refusal, expected_refusal, "{value}: {sql}");
+            let expected = text(converted.unwrap_or(value));
+            assert_eq!(stream.rows("SELECT quote(v) FROM t"), [[expected]], "{sql}");
+        }
+    }
+}
+
+#[test]
+fn alter_column_loses_neither_uniqueness_nor_statistics() {
+    let mut stream =
+        Stream::new("CREATE TABLE t (mail TEXT UNIQUE); INSERT INTO t VALUES ('a'); ANALYZE");
+    let statistics = stream.rows("SELECT * FROM sqlite_stat1");
+
+    let alteration = "ALTER TABLE t ALTER COLUMN mail TO mail TEXT NOT NULL";
+    let failure = stream.run(alteration).unwrap_err();
+    assert!(failure.message.contains("UNIQUE"), "{failure}");
+
+    stream.rows(&format!("{alteration} UNIQUE"));
+    assert_eq!(stream.rows("SELECT * FROM sqlite_stat1"), statistics);
+}
+
+#[test]
 fn views_and_triggers_may_do_what_statements_may_do() {
     let mut stream = Stream::new(
         "CREATE VIRTUAL TABLE f5 USING fts5(body); INSERT INTO f5 VALUES ('red fox');
