@@ -44,7 +44,7 @@ use crate::sqlite::running::{Committed, Running, run};
 use crate::sqlite::session::Session;
 use crate::statement::{Column, ResultSet, Statement};
 use crate::storage::stored::{live_entry, new_entry, size_bytes};
-use crate::text::StatementKind;
+use crate::text::{StatementKind, modifies_rows};
 
 /// A private copy of a database. Its methods block, and its limits grow with its size
 /// ([`SqlLimits::scaled_to`]).
@@ -269,10 +269,13 @@ impl PrivateCopy {
             } else {
                 Plan::for_writer(&statement.sql, kind, &state.remembered)
             };
+            let rebuilds_table = matches!(plan, Plan::Alter(_));
             let outcome = plan.run(&session, statement);
 
             // A statement that has failed may have changed the connection's state, too.
-            if kind == StatementKind::Modification && !is_non_constraint_failure(&outcome) {
+            if rebuilds_table {
+                state.disregard_changes(&session);
+            } else if modifies_rows(&statement.sql) && !is_non_constraint_failure(&outcome) {
                 state.forget_earlier_changes();
             }
             let updated = state.update(&session, running.authorizer.facts());

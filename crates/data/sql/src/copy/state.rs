@@ -2,7 +2,7 @@
 //! own, to which this is carried over.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 
 use cirrus_proto::Failure;
 use cirrus_proto::v1::SqlConnection;
@@ -43,10 +43,47 @@ pub(super) struct ConnectionState {
     may_have_temporary: bool,
     /// Whether foreign keys are on unless the client has set the pragma.
     default_foreign_keys: bool,
-    /// What `changes()` returns until SQLite has counted some itself.
-    earlier_changes: Arc<AtomicI64>,
-    /// What `total_changes()` adds to SQLite's own count.
-    earlier_total_changes: i64,
+    counts: Arc<ChangeCounts>,
+}
+
+/// Continues a client's counts of changed rows, since SQLite has no way to set its own.
+#[derive(Default)]
+struct ChangeCounts {
+    /// What `changes()` returned when the counts were set.
+    changes: AtomicI64,
+    /// What `total_changes()` returned then.
+    total_changes: AtomicI64,
+    /// SQLite's own total then.
+    sqlite_total: AtomicU64,
+}
+
+impl ChangeCounts {
+    /// Sets the counts to those that a client has seen last.
+    fn set(&self, connection: &Connection, remembered: &SqlConnection) {
+        self.changes.store(remembered.changes, Relaxed);
+        self.total_changes.store(remembered.total_changes, Relaxed);
+        self.sqlite_total.store(connection.total_changes(), Relaxed);
+    }
+
+    /// Implements `changes()`. Until SQLite has counted another change, the earlier count holds.
+    fn changes(&self, connection: &Connection) -> i64 {
+        if self.counted_since(connection) == 0 {
+            self.changes.load(Relaxed)
+        } else {
+            connection.changes() as i64
+        }
+    }
+
+    /// Implements `total_changes()`.
+    fn total_changes(&self, connection: &Connection) -> i64 {
+        let earlier = self.total_changes.load(Relaxed);
+        earlier.saturating_add_unsigned(self.counted_since(connection))
+    }
+
+    /// Returns the number of rows that have changed since the counts were set.
+    fn counted_since(&self, connection: &Connection) -> u64 {
+        connection.total_changes() - self.sqlite_total.load(Relaxed)
+    }
 }
 
 impl ConnectionState {
@@ -62,15 +99,16 @@ impl ConnectionState {
         restore_pragmas(session, remembered)?;
         set_last_insert_rowid(session.connection(), remembered.last_insert_rowid);
 
-        let earlier_changes = Arc::new(AtomicI64::new(remembered.changes));
-        let shared_changes = earlier_changes.clone();
-        redefine(session, "changes", move |connection| {
-            changes(connection, &shared_changes)
-        })?;
+        let counts = Arc::new(ChangeCounts::default());
+        counts.set(session.connection(), remembered);
 
-        let earlier_total_changes = remembered.total_changes;
+        let shared_counts = counts.clone();
+        redefine(session, "changes", move |connection| {
+            shared_counts.changes(connection)
+        })?;
+        let shared_counts = counts.clone();
         redefine(session, "total_changes", move |connection| {
-            total_changes(connection, earlier_total_changes)
+            shared_counts.total_changes(connection)
         })?;
 
         Ok(ConnectionState {
@@ -78,15 +116,19 @@ impl ConnectionState {
             has_temporary,
             may_have_temporary: has_temporary,
             default_foreign_keys,
-            earlier_changes,
-            earlier_total_changes,
+            counts,
         })
     }
 
     /// Call this after an INSERT, UPDATE or DELETE. If that has changed no row, SQLite has still
     /// counted nothing, but `changes()` must now return 0.
     pub(super) fn forget_earlier_changes(&self) {
-        self.earlier_changes.store(0, Relaxed);
+        self.counts.changes.store(0, Relaxed);
+    }
+
+    /// Call this after a statement that has only copied rows for its own purposes.
+    pub(super) fn disregard_changes(&self, session: &Session<'_>) {
+        self.counts.set(session.connection(), &self.remembered);
     }
 
     /// Notes what a statement has left.
@@ -97,8 +139,8 @@ impl ConnectionState {
     ) -> Result<(), Failure> {
         let connection = session.connection();
         self.remembered.last_insert_rowid = connection.last_insert_rowid();
-        self.remembered.changes = changes(connection, &self.earlier_changes);
-        self.remembered.total_changes = total_changes(connection, self.earlier_total_changes);
+        self.remembered.changes = self.counts.changes(connection);
+        self.remembered.total_changes = self.counts.total_changes(connection);
 
         // Within a transaction, SQLite ignores the pragma.
         if facts.switches_foreign_keys && connection.is_autocommit() {
@@ -152,20 +194,6 @@ fn has_temporary_objects(session: &Session<'_>) -> Result<bool, Failure> {
     let query = "SELECT 1 FROM temp.sqlite_schema WHERE name NOT GLOB 'sqlite_*' LIMIT 1";
     let rows = session.rows(query, [], |_| Ok(()))?;
     Ok(!rows.is_empty())
-}
-
-/// Implements `changes()`. Until SQLite has counted a change on this connection, the count of an
-/// earlier transaction still holds.
-fn changes(connection: &Connection, earlier: &AtomicI64) -> i64 {
-    if connection.total_changes() == 0 {
-        earlier.load(Relaxed)
-    } else {
-        connection.changes() as i64
-    }
-}
-
-fn total_changes(connection: &Connection, earlier: i64) -> i64 {
-    earlier.saturating_add_unsigned(connection.total_changes())
 }
 
 /// Replaces one of SQLite's functions that count changes, since it has no way to set the counts.

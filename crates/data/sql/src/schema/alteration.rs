@@ -3,6 +3,7 @@
 use cirrus_proto::{Failure, Reason};
 
 use crate::sqlite::authorizer::Mode;
+use crate::sqlite::connection::set_last_insert_rowid;
 use crate::sqlite::introspection::{self, TableColumn};
 use crate::sqlite::quotes::DoubleQuotes;
 use crate::sqlite::session::Session;
@@ -87,9 +88,14 @@ impl<'s> AlterColumn<'s> {
         // The table, its indexes and its triggers are created again from their stored texts.
         let double_quotes = DoubleQuotes::in_stored_sql(session.connection())
             .map_err(|error| session.failure(&error))?;
-        without_foreign_keys(session, || {
+        let last_insert_rowid = session.connection().last_insert_rowid();
+
+        let outcome = without_foreign_keys(session, || {
             session.with_double_quotes(double_quotes, || self.rebuild_in_savepoint(session))
-        })
+        });
+
+        set_last_insert_rowid(session.connection(), last_insert_rowid);
+        outcome
     }
 
     /// Rebuilds the table, or leaves it as it was. libSQL only changes the table's text, and leaves

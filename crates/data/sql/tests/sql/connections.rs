@@ -277,6 +277,21 @@ fn alter_column_loses_neither_uniqueness_nor_statistics() {
 }
 
 #[test]
+fn a_connection_counts_the_changes_of_its_client_and_no_others() {
+    let mut stream = Stream::new("CREATE TABLE t (a); INSERT INTO t (rowid) VALUES (9), (4), (5)");
+    for (sql, counts) in [
+        ("DELETE FROM t WHERE rowid = 5", [1, 4, 5]),
+        ("ALTER TABLE t ALTER COLUMN a TO a TEXT", [1, 4, 5]),
+        ("WITH replace(x) AS (SELECT 1) SELECT 2", [1, 4, 5]),
+        ("WITH n(x) AS (SELECT 1) DELETE FROM t WHERE a", [0, 4, 5]),
+    ] {
+        stream.rows(sql);
+        let seen = stream.rows("SELECT changes(), total_changes(), last_insert_rowid()");
+        assert_eq!(seen, [counts.map(Cell::Integer)], "{sql}");
+    }
+}
+
+#[test]
 fn views_and_triggers_may_do_what_statements_may_do() {
     let mut stream = Stream::new(
         "CREATE VIRTUAL TABLE f5 USING fts5(body); INSERT INTO f5 VALUES ('red fox');
