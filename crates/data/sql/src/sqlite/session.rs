@@ -25,8 +25,8 @@ use crate::text::ddl::{first_word, type_as_written};
 /// The declared types that SQLite stores as a code, not as text, and therefore returns in capitals.
 const STANDARD_TYPES: &[&str] = &["ANY", "BLOB", "INT", "INTEGER", "REAL", "TEXT"];
 
-/// The characters with which the name of a parameter can begin.
-const PARAMETER_SIGNS: [char; 3] = [':', '@', '$'];
+/// The characters with which the name of a parameter can begin. `?1` counts as a name, too.
+const PARAMETER_SIGNS: [char; 4] = [':', '@', '$', '?'];
 
 /// Maximum length of CREATE VIRTUAL TABLE. Tokenizers take quadratic time to read their options,
 /// and cannot be stopped while they do.

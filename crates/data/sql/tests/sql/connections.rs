@@ -194,7 +194,8 @@ fn alter_column_reads_names_as_sqlite_does() {
 
 #[test]
 fn a_byte_order_mark_does_not_hide_a_first_word() {
-    let statements = ["\u{feff}PRAGMA foreign_keys = ON", "PRAGMA foreign_keys"].map(Statement::new);
+    let statements =
+        ["\u{feff}PRAGMA foreign_keys = ON", "PRAGMA foreign_keys"].map(Statement::new);
     let executed = Shard::new().execute(&book(), &statements).unwrap();
     assert_eq!(executed.results[1].rows, [[Cell::Integer(1)]]);
 }
@@ -368,16 +369,21 @@ fn a_value_may_be_as_large_as_a_result_but_no_stored_row_may() {
 
 #[test]
 fn a_name_without_a_sign_gives_its_value_to_each_parameter_that_has_none_of_its_own() {
-    let cells = [("$a", "exact"), ("a", "any"), ("unused", "")];
+    let cells = [
+        ("$a", "exact"),
+        ("a", "any"),
+        ("1", "first"),
+        ("unused", ""),
+    ];
     let named = cells.map(|(name, value)| (name.to_owned(), text(value)));
     let statement = Statement {
         parameters: Parameters::Named(named.into()),
-        ..Statement::new("SELECT :a, @a, $a")
+        ..Statement::new("SELECT ?1, :a, @a, $a")
     };
     let executed = Shard::new().execute(&book(), &[statement]).unwrap();
     assert_eq!(
         executed.results[0].rows,
-        [["any", "any", "exact"].map(text)]
+        [["first", "any", "any", "exact"].map(text)]
     );
 }
 
