@@ -81,7 +81,11 @@ impl HandlerSeeds {
 fn counts(outcome: &Outcome) -> bool {
     match outcome {
         Ok(evaluated) => match &evaluated.reply.kind {
-            Some(reply::Kind::TimerTurn(turn)) => turn.outcome() != TimerOutcome::Postponed,
+            // A turn that a restore's fence has paused has no outcome.
+            Some(reply::Kind::TimerTurn(turn)) => !matches!(
+                turn.outcome(),
+                TimerOutcome::Unspecified | TimerOutcome::Postponed
+            ),
             _ => true,
         },
         Err(Stopped::Failed(failure)) => failure.is_permanent(),
@@ -133,8 +137,9 @@ mod tests {
         let first = discarded.seed();
 
         assert_ne!(run(&mut seeds, "invoice", &done), first);
-        let outcomes: [Outcome; 4] = [
+        let outcomes: [Outcome; 5] = [
             Err(Deferral::OwnThread.into()),
+            Ok(turn(TimerOutcome::Unspecified)),
             Err(Failure::awaits_restore(b"bob").into()),
             Ok(turn(TimerOutcome::Postponed)),
             done,
