@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_kv::tables::written_users;
+use cirrus_kv::transactions::FOLLOWED_GAP_MAX_MS;
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{Blank, LogCursor, LoggedProposal};
@@ -18,12 +19,12 @@ use cirrus_proto::v1::{
     Cause, ListTornTransactions, RecoverResponse, RequestId, SlotRange, TornTransaction,
     TornTransactions,
 };
-use cirrus_proto::{CATALOG_SHARD, Failure, Reason, time_with_ms};
+use cirrus_proto::{CATALOG_SHARD, Failure, Reason, counted, time_with_ms};
 use cirrus_routing::ReplicaReader;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::ledger::one_slot;
+use super::ledger::{commit_stored_by, one_slot};
 use super::promised_users;
 use crate::past::Past;
 
@@ -207,17 +208,41 @@ struct Parts {
     /// The users whom the transaction promises writes; `None` if no part that was found has them.
     promised: Option<BTreeSet<Bytes>>,
     written: BTreeSet<Bytes>,
+    /// The earliest time of a shard that may not have followed the commit's clock, since that was
+    /// far ahead. Such a shard logs its part before the time of the commit.
+    lagging_ms: Option<u64>,
 }
 
 impl Parts {
-    /// Returns the users whose parts are lost. `starts` has the places at which the logs
-    /// begin. A part that belongs before them was purged, and not lost.
-    fn lost_users(&self, starts: &[LogCursor]) -> Vec<Bytes> {
-        let committed_at_ms = self.described.committed_at_ms;
+    /// Notes what a part shows of shards whose clocks were far behind that of the commit.
+    fn note_lagging_clocks(&mut self, command: &LoggedCommand<'_>) -> Result<(), Failure> {
+        let committed_at_ms = command.committed_at_ms();
+        let mut times_ms = Vec::from_iter(self.lagging_ms);
+        if command.at_ms < committed_at_ms {
+            times_ms.push(command.at_ms);
+        }
+
+        for effect in command.effects {
+            let Some(commit) = commit_stored_by(effect)? else {
+                continue;
+            };
+            for receipt in commit.receipts {
+                if committed_at_ms.saturating_sub(receipt.locked_at_ms) > FOLLOWED_GAP_MAX_MS {
+                    times_ms.push(receipt.locked_at_ms);
+                }
+            }
+        }
+        self.lagging_ms = times_ms.into_iter().min();
+        Ok(())
+    }
+
+    /// Returns the users whose parts are missing, although their logs begin before `before_ms`.
+    /// `starts` has the places at which the logs begin.
+    fn missing_users(&self, starts: &[LogCursor], before_ms: u64) -> Vec<Bytes> {
         let log_reaches_back = |slot: SlotRange| {
             starts
                 .iter()
-                .any(|start| start.follows(slot) && start.clock_ms < committed_at_ms)
+                .any(|start| start.follows(slot) && start.clock_ms < before_ms)
         };
 
         match &self.promised {
@@ -251,6 +276,7 @@ impl Comparison {
         let parts = self.transactions.entry(record.transaction_id).or_default();
         parts.described = describe_transaction(command);
         parts.is_judged |= is_judged;
+        parts.note_lagging_clocks(command)?;
         if command.is_release() {
             parts.home_slot = record.home_slot;
             parts.first_user = Bytes::copy_from_slice(&record.routing_key);
@@ -281,11 +307,21 @@ impl Comparison {
     /// `starts` has the places at which the logs begin.
     fn torn(self, starts: &[LogCursor], page: &ListTornTransactions) -> TornTransactions {
         let mut transactions = Vec::new();
+        let mut undecided_count = 0;
         for parts in self.transactions.into_values() {
             if !parts.is_judged || parts.written.is_empty() {
                 continue;
             }
-            let lost_users = parts.lost_users(starts);
+
+            // A part that belongs before the start of its log was purged, and not lost. With a gap
+            // between the clocks, it can belong anywhere between these two times.
+            let latest_ms = parts.described.committed_at_ms;
+            let earliest_ms = parts.lagging_ms.unwrap_or(latest_ms);
+            let lost_users = parts.missing_users(starts, earliest_ms);
+            if parts.missing_users(starts, latest_ms) != lost_users {
+                undecided_count += 1;
+            }
+
             if !lost_users.is_empty() {
                 transactions.push(TornTransaction {
                     kept_users: parts.written.into_iter().collect(),
@@ -297,8 +333,10 @@ impl Comparison {
         }
 
         transactions.sort_by_key(position);
+        let problem = describe_short_log(starts, page.lost_since_ms)
+            .or_else(|| describe_undecided(undecided_count));
         TornTransactions {
-            problem: describe_short_log(starts, page.lost_since_ms).unwrap_or_default(),
+            problem: problem.unwrap_or_default(),
             ..select_page(transactions, page)
         }
     }
@@ -367,6 +405,18 @@ fn describe_short_log(starts: &[LogCursor], lost_since_ms: u64) -> Option<String
         "the log of shard {} only reaches back to {}",
         latest_start.shard_id,
         time_with_ms(latest_start.clock_ms)
+    ))
+}
+
+/// Says that the missing parts of this many transactions may be either lost or purged.
+fn describe_undecided(count: usize) -> Option<String> {
+    if count == 0 {
+        return None;
+    }
+    let transactions = counted(count, "transaction");
+    Some(format!(
+        "the logs do not show whether parts of {transactions} are lost or only purged, since the \
+         shards' clocks were far apart"
     ))
 }
 
@@ -456,6 +506,20 @@ mod tests {
                 .lost_users,
             [BOB]
         );
+    }
+
+    #[test]
+    fn a_purged_part_is_not_taken_for_lost_because_the_commits_clock_was_ahead() {
+        let mut logs = Logs::default();
+        logs.transfer(7, [30, 9000, 32, 9001]);
+
+        let purged = torn_in(&logs, [2, 0], [0, 40]);
+        assert_eq!(purged.count, 0);
+        assert!(purged.problem.contains("1 transaction"), "{purged:?}");
+
+        let lost = torn_in(&logs, [2, 1], [0, 20]);
+        assert_eq!(lost.transactions[0].lost_users, [BOB]);
+        assert_eq!(lost.problem, "");
     }
 
     #[test]
