@@ -23,9 +23,9 @@ use crate::raft::state_machine::admits;
 const READ_BYTES: usize = 1 << 20;
 /// At most this many entries are compared with a cursor. The first one usually decides.
 const COMPARED_MAX: usize = 64;
-/// Replicas skip a proposal only if the one before it was rejected, so no log has this many in a
-/// row.
-const SKIPPED_MAX: usize = 16;
+/// Replicas only skip the proposals that were in flight behind a rejected one, so no log has this
+/// many in a row.
+const SKIPPED_MAX: usize = IN_FLIGHT_MAX;
 /// At most this many entries are read to find a fence. The first few dozen usually decide.
 const SEARCHED_MAX: usize = 256;
 
@@ -584,7 +584,8 @@ mod tests {
                 "the same, behind an entry that readers do not see",
             ),
             (25, (2, 22), 250, false, "an earlier sequence"),
-            (25, (2, 40), 250, false, "a later sequence"),
+            // More than `SKIPPED_MAX` entries come before this one.
+            (29, (2, 40), 290, false, "a later sequence"),
             (5, (1, 5), 250, false, "an earlier term"),
             (25, (3, 25), 250, false, "a later term"),
         ] {
