@@ -13,7 +13,7 @@ use cirrus_proto::internal::v1::LogCursor;
 use cirrus_proto::{Failure, Reason, counted};
 
 use super::plan::RestorePlan;
-use crate::transactions::promised_users;
+use crate::transactions::{commit_of, promised_users};
 
 /// For all names. It is half of what our clients accept in one message.
 const NAMES_BYTES_MAX: usize = 32 << 20;
@@ -85,7 +85,8 @@ impl TornUsers {
         }
 
         self.add_users(written_users(command.effects))?;
-        if let Some(promised) = promised_users(command)? {
+        let commit = commit_of(command)?;
+        if let Some(promised) = promised_users(command.record, commit.as_ref()) {
             self.add_users(promised)?;
             self.incomplete_ids.remove(&transaction_id);
         }

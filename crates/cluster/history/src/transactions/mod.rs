@@ -21,7 +21,7 @@ use cirrus_kv::tables::timer_keys::{id_of_record, is_timer_entry};
 use cirrus_kv::tables::{owner_of, written_users};
 use cirrus_proto::Failure;
 use cirrus_proto::history::LoggedCommand;
-use cirrus_proto::internal::v1::{CommandRecord, Effect};
+use cirrus_proto::internal::v1::{CommandRecord, Effect, StoredCommit};
 use cirrus_proto::v1::Cause;
 
 use self::ledger::commit_stored_by;
@@ -46,22 +46,29 @@ pub(crate) fn users_of(effects: &[Effect]) -> BTreeSet<Bytes> {
     users.map(|user| Bytes::copy_from_slice(&user)).collect()
 }
 
-/// Returns the users to whom a command's transaction has written in other shards than its home, and
-/// perhaps those in its home. Only a commit knows them, and a release unless they are too many.
-pub(crate) fn promised_users(
-    command: &LoggedCommand<'_>,
-) -> Result<Option<BTreeSet<Bytes>>, Failure> {
-    let listed = &command.record.written_users;
-    if !listed.is_empty() {
-        // The copies keep no large buffer alive.
-        let copies = listed.iter().map(|user| Bytes::copy_from_slice(user));
-        return Ok(Some(copies.collect()));
-    }
-
+/// Returns the commit record that a command stores, if it is the commit of a transaction.
+pub(crate) fn commit_of(command: &LoggedCommand<'_>) -> Result<Option<StoredCommit>, Failure> {
     for effect in command.effects {
         if let Some(commit) = commit_stored_by(effect)? {
-            return Ok(Some(written_users(&commit.writes)));
+            return Ok(Some(commit));
         }
     }
     Ok(None)
+}
+
+/// Returns the users to whom a command's transaction has written in other shards than its home, and
+/// perhaps those in its home. Only a [commit](commit_of) knows them, and a release unless they are
+/// too many.
+pub(crate) fn promised_users(
+    record: &CommandRecord,
+    commit: Option<&StoredCommit>,
+) -> Option<BTreeSet<Bytes>> {
+    let listed = &record.written_users;
+    if listed.is_empty() {
+        return commit.map(|commit| written_users(&commit.writes));
+    }
+
+    // The copies keep no large buffer alive.
+    let copies = listed.iter().map(|user| Bytes::copy_from_slice(user));
+    Some(copies.collect())
 }

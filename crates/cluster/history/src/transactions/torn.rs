@@ -14,7 +14,7 @@ use cirrus_kv::tables::written_users;
 use cirrus_kv::transactions::FOLLOWED_GAP_MAX_MS;
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::history_request::Kind;
-use cirrus_proto::internal::v1::{Blank, LogCursor, LoggedProposal};
+use cirrus_proto::internal::v1::{Blank, LogCursor, LoggedProposal, StoredCommit};
 use cirrus_proto::v1::{
     Cause, ListTornTransactions, RecoverResponse, RequestId, SlotRange, TornTransaction,
     TornTransactions,
@@ -24,8 +24,8 @@ use cirrus_routing::ReplicaReader;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::ledger::{commit_stored_by, one_slot};
-use super::promised_users;
+use super::ledger::one_slot;
+use super::{commit_of, promised_users};
 use crate::past::Past;
 
 /// A page takes no further transaction once it has this size. gRPC's clients accept twice as much
@@ -215,25 +215,19 @@ struct Parts {
 
 impl Parts {
     /// Notes what a part shows of shards whose clocks were far behind that of the commit.
-    fn note_lagging_clocks(&mut self, command: &LoggedCommand<'_>) -> Result<(), Failure> {
+    fn note_lagging_clocks(&mut self, command: &LoggedCommand<'_>, commit: Option<&StoredCommit>) {
         let committed_at_ms = command.committed_at_ms();
         let mut times_ms = Vec::from_iter(self.lagging_ms);
         if command.at_ms < committed_at_ms {
             times_ms.push(command.at_ms);
         }
 
-        for effect in command.effects {
-            let Some(commit) = commit_stored_by(effect)? else {
-                continue;
-            };
-            for receipt in commit.receipts {
-                if committed_at_ms.saturating_sub(receipt.locked_at_ms) > FOLLOWED_GAP_MAX_MS {
-                    times_ms.push(receipt.locked_at_ms);
-                }
+        for receipt in commit.iter().flat_map(|commit| &commit.receipts) {
+            if committed_at_ms.saturating_sub(receipt.locked_at_ms) > FOLLOWED_GAP_MAX_MS {
+                times_ms.push(receipt.locked_at_ms);
             }
         }
         self.lagging_ms = times_ms.into_iter().min();
-        Ok(())
     }
 
     /// Returns the users whose parts are missing, although their logs begin before `before_ms`.
@@ -273,10 +267,11 @@ impl Comparison {
             return Ok(());
         }
 
+        let commit = commit_of(command)?;
         let parts = self.transactions.entry(record.transaction_id).or_default();
         parts.described = describe_transaction(command);
         parts.is_judged |= is_judged;
-        parts.note_lagging_clocks(command)?;
+        parts.note_lagging_clocks(command, commit.as_ref());
         if command.is_release() {
             parts.home_slot = record.home_slot;
             parts.first_user = Bytes::copy_from_slice(&record.routing_key);
@@ -284,7 +279,7 @@ impl Comparison {
 
         let mut name_bytes = size_of_names([&record.routing_key]);
         if parts.promised.is_none() {
-            parts.promised = promised_users(command)?;
+            parts.promised = promised_users(record, commit.as_ref());
             name_bytes += size_of_names(parts.promised.iter().flatten());
         }
         let mut written = written_users(command.effects);
