@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use cirrus_kv::tables::{owner_of, slot_of};
-use cirrus_kv::timers::restore::{Entries, entries_of, replace, replacement};
+use cirrus_kv::timers::restore::{Difference, Entries, entries_of, replace};
 use cirrus_kv::timers::{self, IMPORT_MARK_LIFETIME};
 use cirrus_kv::{MemoryShard, evaluate};
 use cirrus_proto::internal::v1::command::Kind;
@@ -111,7 +111,7 @@ fn splits_and_erasures_find_the_user_of_all_that_an_import_leaves() {
 fn the_marks_of_a_restored_user_expire_too() {
     let mut shard = MemoryShard::starting_at(START_MS, Limits::DEFAULT);
     let restore = |shard: &mut MemoryShard, desired: &Entries| {
-        let restored = replacement(&Entries::new(), desired);
+        let restored = Difference::between(&Entries::new(), desired).into_replacement();
         shard.try_run(|tx| replace(b"ada", &restored, tx)).unwrap();
     };
     assert!(import_and_run(&mut shard, 1));

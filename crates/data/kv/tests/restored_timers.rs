@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cirrus_kv::tables::owner_of;
-use cirrus_kv::timers::restore::{Entries, entries_of, replace, replacement, timer_in};
+use cirrus_kv::timers::restore::{Difference, Entries, entries_of, replace, timer_in};
 use cirrus_kv::timers::{self, HandlerCall, Timer};
 use cirrus_kv::{MemoryShard, Transaction};
 use cirrus_proto::internal::v1::Table;
@@ -108,7 +108,7 @@ proptest! {
         let of_other_user = stored_of(&shard, "adam");
 
         // The restoring node need not know the present entries of a user with few timers.
-        let restored = replacement(&Entries::new(), &desired);
+        let restored = Difference::between(&Entries::new(), &desired).into_replacement();
         shard.try_run(|transaction| replace(b"ada", &restored, transaction)).unwrap();
 
         prop_assert!(!shard.last_effects.is_empty());
@@ -141,13 +141,15 @@ fn many_timers_travel_as_differences_which_a_change_in_between_makes_void() {
     let stored_then = stored_of(&shard, "ada");
 
     set(&mut shard, 20);
-    let outdated = replacement(&entries_of(&shard.view, b"ada"), &desired);
+    let outdated =
+        Difference::between(&entries_of(&shard.view, b"ada"), &desired).into_replacement();
     assert_eq!(outdated.entries.len(), 2, "one timer, and the user's sums");
     set(&mut shard, 21);
     let refused = shard.try_run(|transaction| replace(b"ada", &outdated, transaction));
     assert_eq!(refused.unwrap_err().reason, Reason::ConditionFailed);
 
-    let current = replacement(&entries_of(&shard.view, b"ada"), &desired);
+    let current =
+        Difference::between(&entries_of(&shard.view, b"ada"), &desired).into_replacement();
     shard
         .try_run(|transaction| replace(b"ada", &current, transaction))
         .unwrap();

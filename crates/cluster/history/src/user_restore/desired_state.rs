@@ -113,12 +113,12 @@ fn shown_value(value: Value) -> Bytes {
 }
 
 /// Returns how much a key counts towards the limit, with its stored value or as a deletion.
-fn pair_bytes(key: &[u8], stored: Option<&Bytes>) -> usize {
+pub(super) fn pair_bytes(key: &[u8], stored: Option<&Bytes>) -> usize {
     key.len() + stored.map_or(0, Bytes::len) + KEY_BYTES
 }
 
 /// Returns how much a write counts towards the limit.
-pub(super) fn write_bytes(write: &Effect) -> usize {
+fn write_bytes(write: &Effect) -> usize {
     pair_bytes(&write.key, effect::value_after(write))
 }
 

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use cirrus_kv::tables::timer_keys::id_of_record;
-use cirrus_kv::timers::restore::{Entries, entries_of, index_bytes, replacement, timer_in};
+use cirrus_kv::timers::restore::{Difference, Entries, entries_of, timer_in};
 use cirrus_kv::timers::{Timer, pause};
 use cirrus_kv::{MemoryView, effect};
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{TimerDifference, TimerState};
 
-use super::desired_state::{Comparison, write_bytes};
+use super::desired_state::{Comparison, pair_bytes};
 
 const TIMERS_SHOWN: usize = 100;
 
@@ -91,10 +91,12 @@ impl DesiredTimers {
         comparison: &mut Comparison,
     ) -> Result<(), Failure> {
         let present = entries_of(present_data, &self.user);
-        comparison.restored.timers = Some(replacement(&present, &self.entries));
-        comparison.index_bytes += index_bytes(&present, &self.entries)?;
-        let undo = replacement(&self.entries, &present);
-        comparison.undo_bytes += undo.entries.iter().map(write_bytes).sum::<usize>();
+        let changes = Difference::between(&present, &self.entries);
+        comparison.index_bytes += changes.index_bytes()?;
+        for (key, stored) in changes.undo_entries() {
+            comparison.undo_bytes += pair_bytes(key, stored);
+        }
+        comparison.restored.timers = Some(changes.into_replacement());
 
         let mut timers = self.returning(&present, now_ms)?;
         for (key, stored) in &present {

@@ -48,36 +48,72 @@ pub fn timer_in(key: &[u8], stored: &Bytes) -> Result<Option<Timer>, Failure> {
     Ok(Some(Timer { id, stored }))
 }
 
-/// Returns what [`replace`] needs to turn the `present` entries into the `desired` ones.
-pub fn replacement(present: &Entries, desired: &Entries) -> RestoredTimers {
-    let sizes = desired.iter().map(|(key, stored)| key.len() + stored.len());
-    if sizes.sum::<usize>() <= ALL_ENTRIES_BYTES_MAX {
-        return RestoredTimers {
-            entries: differences(&Entries::new(), desired),
-            checksum: Bytes::new(),
-        };
+/// How a user's present entries differ from the desired ones.
+pub struct Difference<'e> {
+    present: &'e Entries,
+    desired: &'e Entries,
+    /// The effects that turn the former into the latter.
+    changes: Vec<Effect>,
+}
+
+impl<'e> Difference<'e> {
+    /// Compares the entries.
+    pub fn between(present: &'e Entries, desired: &'e Entries) -> Self {
+        Difference {
+            present,
+            desired,
+            changes: differences(present, desired),
+        }
     }
-    RestoredTimers {
-        entries: differences(present, desired),
-        checksum: checksum(desired),
+
+    /// Returns the size of what [`replace`] writes to the indexes, at most, in bytes.
+    ///
+    /// # Errors
+    /// INTERNAL if a record is unreadable.
+    pub fn index_bytes(&self) -> Result<usize, Failure> {
+        let mut bytes = 0;
+        for change in &self.changes {
+            for (key, _) in index_entries(&change.key, self.present.get(&change.key))? {
+                bytes += key.len();
+            }
+            for (key, value) in index_entries(&change.key, effect::value_after(change))? {
+                bytes += key.len() + value.len();
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// Returns the entries that a later restore sends to undo this one. `None` stands for a
+    /// deletion.
+    pub fn undo_entries(&self) -> Vec<(&Bytes, Option<&Bytes>)> {
+        let keys: Vec<&Bytes> = if are_sent_whole(self.present) {
+            self.present.keys().collect()
+        } else {
+            self.changes.iter().map(|change| &change.key).collect()
+        };
+        keys.into_iter()
+            .map(|key| (key, self.present.get(key)))
+            .collect()
+    }
+
+    /// Returns what [`replace`] needs to turn the present entries into the desired ones.
+    pub fn into_replacement(self) -> RestoredTimers {
+        if are_sent_whole(self.desired) {
+            return RestoredTimers {
+                entries: differences(&Entries::new(), self.desired),
+                checksum: Bytes::new(),
+            };
+        }
+        RestoredTimers {
+            entries: self.changes,
+            checksum: checksum(self.desired),
+        }
     }
 }
 
-/// Returns the size of what [`replace`] writes to the indexes, at most, in bytes.
-///
-/// # Errors
-/// INTERNAL if a record is unreadable.
-pub fn index_bytes(present: &Entries, desired: &Entries) -> Result<usize, Failure> {
-    let mut bytes = 0;
-    for change in differences(present, desired) {
-        for (key, _) in index_entries(&change.key, present.get(&change.key))? {
-            bytes += key.len();
-        }
-        for (key, value) in index_entries(&change.key, effect::value_after(&change))? {
-            bytes += key.len() + value.len();
-        }
-    }
-    Ok(bytes)
+fn are_sent_whole(entries: &Entries) -> bool {
+    let sizes = entries.iter().map(|(key, stored)| key.len() + stored.len());
+    sizes.sum::<usize>() <= ALL_ENTRIES_BYTES_MAX
 }
 
 /// Returns the effects that turn some entries into others.
