@@ -1,8 +1,10 @@
 //! Fetches a database's file together with what the file does not say: how far its schema is.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use cirrus_client::v1::{
-    SqlDatabase, SqlDatabaseInfo, SqlExportRequest, SqlListRequest, SqlWithdrawnVersion,
+    SqlDatabase, SqlDatabaseInfo, SqlExportRequest, SqlListRequest, SqlSchema, SqlWithdrawnVersion,
 };
 use cirrus_client::{Client, ClientError, Reason};
 
@@ -61,12 +63,12 @@ impl ExportedDatabase {
     /// file is still worth having if this cannot be found out, so that is no failure.
     pub(crate) async fn warn_if_withdrawn(&self, client: &Client) -> Option<u64> {
         let version = self.schema_version;
-        if version == 0 {
-            return None;
-        }
-
-        let withdrawn = match withdrawn_versions(client, &self.database.dbname).await {
-            Ok(withdrawn) => withdrawn,
+        match WithdrawnVersions::default()
+            .has_version_of(self, client)
+            .await
+        {
+            Ok(true) => {}
+            Ok(false) => return None,
             // Users may export their own databases without the right to see any schema.
             Err(error) if error.reason() == Some(Reason::PermissionDenied) => return None,
             Err(error) => {
@@ -75,9 +77,6 @@ impl ExportedDatabase {
                 ));
                 return None;
             }
-        };
-        if !withdrawn.iter().any(|summary| summary.version == version) {
-            return None;
         }
 
         output::explain(format!(
@@ -90,8 +89,41 @@ impl ExportedDatabase {
     }
 }
 
+/// The withdrawn versions of the schemas. Those of each dbname are fetched once.
+#[derive(Default)]
+pub(crate) struct WithdrawnVersions {
+    by_dbname: BTreeMap<String, Vec<SqlWithdrawnVersion>>,
+}
+
+impl WithdrawnVersions {
+    /// Notes those of a schema that the caller has fetched anyway.
+    pub(crate) fn note(&mut self, schema: &SqlSchema) {
+        let versions = schema.withdrawn_versions.clone();
+        self.by_dbname.insert(schema.dbname.clone(), versions);
+    }
+
+    /// Whether a database has a withdrawn version of its schema.
+    pub(crate) async fn has_version_of(
+        &mut self,
+        exported: &ExportedDatabase,
+        client: &Client,
+    ) -> Result<bool, ClientError> {
+        if exported.schema_version == 0 {
+            return Ok(false);
+        }
+
+        let dbname = &exported.database.dbname;
+        if !self.by_dbname.contains_key(dbname) {
+            let versions = fetch_withdrawn_versions(client, dbname).await?;
+            self.by_dbname.insert(dbname.clone(), versions);
+        }
+        let mut versions = self.by_dbname[dbname].iter();
+        Ok(versions.any(|withdrawn| withdrawn.version == exported.schema_version))
+    }
+}
+
 /// Returns the withdrawn versions of a dbname's schema; none if it has never had one.
-pub(crate) async fn withdrawn_versions(
+async fn fetch_withdrawn_versions(
     client: &Client,
     dbname: &str,
 ) -> Result<Vec<SqlWithdrawnVersion>, ClientError> {

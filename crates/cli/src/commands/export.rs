@@ -1,6 +1,5 @@
 //! `cirrus export`: prints everything as JSON lines, in the order in which an import needs it.
 
-use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write as _};
 use std::process::ExitCode;
 
@@ -9,9 +8,9 @@ use base64::prelude::BASE64_STANDARD;
 use cirrus_client::json::{pair_to_json, to_json};
 use cirrus_client::v1::{
     KeyValuePair, Library, ListTimersRequest, MissedTicks, ScanRequest, Schedule, SqlDatabaseInfo,
-    SqlListRequest, SqlRolloutState, SqlSchema, SqlWithdrawnVersion, ValueType,
+    SqlListRequest, SqlRolloutState, SqlSchema, ValueType,
 };
-use cirrus_client::{Client, ClientError, Reason};
+use cirrus_client::{Client, Reason};
 use cirrus_proto::feature_level;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
@@ -20,7 +19,7 @@ use serde::Serialize;
 use crate::arguments::Global;
 use crate::collection_dump;
 use crate::export_format::{FORMAT, Line, Migration, MigrationFormat, Pin, Text};
-use crate::exported_database::{ExportedDatabase, withdrawn_versions};
+use crate::exported_database::{ExportedDatabase, WithdrawnVersions};
 use crate::failure::{CommandError, Outcome};
 use crate::moments::now_ms;
 use crate::output;
@@ -35,8 +34,7 @@ struct Export {
     client: Client,
     out: BufWriter<io::Stdout>,
     lines: u64,
-    /// The withdrawn versions of each dbname's schema.
-    withdrawn: BTreeMap<String, Vec<SqlWithdrawnVersion>>,
+    withdrawn: WithdrawnVersions,
     spinner: ProgressBar,
 }
 
@@ -52,7 +50,7 @@ pub(super) async fn run(global: &Global) -> Outcome {
         client: global.client().await?,
         out: BufWriter::new(io::stdout()),
         lines: 0,
-        withdrawn: BTreeMap::new(),
+        withdrawn: WithdrawnVersions::default(),
         spinner,
     };
 
@@ -94,8 +92,7 @@ impl Export {
         for summary in listing.schemas {
             warn_of_unfinished_rollout(&summary);
             let schema = self.client.admin().get_schema(summary.dbname).await?;
-            self.withdrawn
-                .insert(schema.dbname.clone(), schema.withdrawn_versions.clone());
+            self.withdrawn.note(&schema);
             self.write(&schema_line(schema))?;
         }
 
@@ -181,9 +178,12 @@ impl Export {
     /// Writes a database. One with a withdrawn version of its schema is marked, since the number of
     /// its last migration may stand for another one in the exported schema.
     async fn database(&mut self, exported: ExportedDatabase) -> Result<(), CommandError> {
+        let is_withdrawn = self
+            .withdrawn
+            .has_version_of(&exported, &self.client)
+            .await?;
         let database = exported.database;
         let version = exported.schema_version;
-        let is_withdrawn = self.is_withdrawn(&database.dbname, version).await?;
         if is_withdrawn {
             output::explain(format!(
                 "{} has the withdrawn version {version} of its schema, so an import refuses it: \
@@ -202,20 +202,6 @@ impl Export {
             file_base64: BASE64_STANDARD.encode(exported.file),
         })?;
         Ok(())
-    }
-
-    async fn is_withdrawn(&mut self, dbname: &str, version: u64) -> Result<bool, ClientError> {
-        if version == 0 {
-            return Ok(false);
-        }
-
-        // A dbname whose versions are all withdrawn was not among the schemas.
-        if !self.withdrawn.contains_key(dbname) {
-            let withdrawn = withdrawn_versions(&self.client, dbname).await?;
-            self.withdrawn.insert(dbname.to_owned(), withdrawn);
-        }
-        let mut withdrawn = self.withdrawn[dbname].iter();
-        Ok(withdrawn.any(|summary| summary.version == version))
     }
 
     /// Writes the timers and the undelivered messages, those of each queue in their order.
