@@ -108,6 +108,7 @@ impl ClusterNode {
             &peers,
             &replication,
             &evaluators,
+            &timers,
         );
         let archivers = Archivers::new(stores.clone(), &cluster, &replication, &peers);
         let creator = ReplicaCreator::new(&router, &replication);

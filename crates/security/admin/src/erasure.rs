@@ -54,6 +54,7 @@ impl Erasure {
         reader: &Arc<ReplicaReader>,
         records: &Arc<Records>,
         key_rings: &Arc<KeyRings>,
+        timers: &Arc<Timers>,
     ) -> Arc<Self> {
         Arc::new(Erasure {
             cluster: cluster.clone(),
@@ -62,7 +63,7 @@ impl Erasure {
             reader: reader.clone(),
             records: records.clone(),
             key_rings: key_rings.clone(),
-            timers: Timers::new(cluster, router),
+            timers: timers.clone(),
         })
     }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cirrus_control_plane::Timers;
 use cirrus_evaluator::Evaluators;
 use cirrus_platform::Disk;
 use cirrus_platform::tasks::Tasks;
@@ -51,6 +52,7 @@ impl Security {
         peers: &Arc<PeerClient>,
         replication: &Arc<Replication>,
         evaluators: &Arc<Evaluators>,
+        timers: &Arc<Timers>,
     ) -> Security {
         let state = SecurityState::new(config, cluster, evaluators);
         let records = Records::new(cluster, router, replication, evaluators, reader);
@@ -62,7 +64,9 @@ impl Security {
             config, cluster, evaluators, &records, &peers, &access, &state,
         );
         let key_rings = KeyRings::new(evaluators, &records, &peers, &registry);
-        let erasure = Erasure::new(cluster, router, evaluators, reader, &records, &key_rings);
+        let erasure = Erasure::new(
+            cluster, router, evaluators, reader, &records, &key_rings, timers,
+        );
         let usage = UsageReporter::new(cluster, evaluators, &peers);
         let keeper = config.encryption.clone().map(|(keys, path)| {
             let file = RingFile::new(
