@@ -18,6 +18,15 @@ struct Cluster {
     fails_at: Option<usize>,
     /// Whether it ignores pins, like nodes that run an older version of Cirrus.
     ignores_pins: bool,
+    /// Whether every rollback fails.
+    refuses_rollbacks: bool,
+    /// What somebody else does whenever an activation of this library was requested.
+    rival: Option<Rival>,
+}
+
+struct Rival {
+    after_activating: &'static str,
+    act: fn(&mut BTreeMap<String, Entry>),
 }
 
 #[derive(Clone, Default)]
@@ -149,8 +158,15 @@ impl Registry for Cluster {
         &self,
         request: ActivateLibraryRequest,
     ) -> Result<LibraryActivation, ClientError> {
-        self.change(format!("activate {}@{}", request.name, request.version))?;
+        let outcome = self.change(format!("activate {}@{}", request.name, request.version));
         let mut libraries = self.libraries.borrow_mut();
+        if let Some(rival) = &self.rival
+            && rival.after_activating == request.name
+        {
+            (rival.act)(&mut libraries);
+        }
+        outcome?;
+
         let entry = libraries
             .get_mut(&request.name)
             .ok_or_else(|| Cluster::not_found(&request.name))?;
@@ -173,6 +189,9 @@ impl Registry for Cluster {
         &self,
         request: RollbackLibraryRequest,
     ) -> Result<LibraryActivation, ClientError> {
+        if self.refuses_rollbacks {
+            return Err(Failure::new(Reason::NoLeader, "no leader").into());
+        }
         self.change(format!("rollback {}", request.name))?;
         let mut libraries = self.libraries.borrow_mut();
         let entry = libraries
@@ -380,47 +399,12 @@ async fn a_canary_is_as_it_was_after_a_failure_and_after_the_commands_to_undo() 
 #[tokio::test]
 async fn what_cannot_be_undone_is_said() {
     // The last activation fails, and then every rollback fails, too.
-    struct Twice(Cluster);
-    impl Registry for Twice {
-        async fn upload(
-            &self,
-            request: UploadLibraryRequest,
-        ) -> Result<UploadLibraryResponse, ClientError> {
-            self.0.upload(request).await
-        }
-        async fn activate(
-            &self,
-            request: ActivateLibraryRequest,
-        ) -> Result<LibraryActivation, ClientError> {
-            self.0.activate(request).await
-        }
-        async fn rollback(
-            &self,
-            _: RollbackLibraryRequest,
-        ) -> Result<LibraryActivation, ClientError> {
-            Err(Failure::new(Reason::NoLeader, "no leader").into())
-        }
-        async fn versions(&self, name: &str) -> Result<ListLibraryVersionsResponse, ClientError> {
-            self.0.versions(name).await
-        }
-        async fn delete(&self, name: &str, version: u64) -> Result<bool, ClientError> {
-            self.0.delete(name, version).await
-        }
-        async fn put_schema(
-            &self,
-            request: SqlPutSchemaRequest,
-        ) -> Result<SqlPutSchemaResponse, ClientError> {
-            self.0.put_schema(request).await
-        }
-        async fn withdraw_schema(&self, dbname: &str, version: u64) -> Result<(), ClientError> {
-            self.0.withdraw_schema(dbname, version).await
-        }
-    }
-    let cluster = Twice(Cluster {
+    let cluster = Cluster {
         fails_at: Some(6),
+        refuses_rollbacks: true,
         ..cluster()
-    });
-    let aborted = roll_out(&cluster, &plan(), &schemas(), &cluster.0.active(), "ada")
+    };
+    let aborted = roll_out(&cluster, &plan(), &schemas(), &cluster.active(), "ada")
         .await
         .expect_err("one change fails");
     assert_eq!(aborted.step, "activating shop@8");
@@ -462,67 +446,18 @@ async fn an_unpinned_version_is_not_activated() {
 
 #[tokio::test]
 async fn what_somebody_else_activated_stays() {
+    let rival = Rival {
+        after_activating: "shop",
+        act: |libraries| libraries.get_mut("stock").unwrap().active.extend([2, 1]),
+    };
     let cluster = Cluster {
         fails_at: Some(6),
+        rival: Some(rival),
         ..cluster()
     };
-    struct Meanwhile<'a>(&'a Cluster);
-    impl Registry for Meanwhile<'_> {
-        async fn upload(
-            &self,
-            request: UploadLibraryRequest,
-        ) -> Result<UploadLibraryResponse, ClientError> {
-            self.0.upload(request).await
-        }
-        async fn activate(
-            &self,
-            request: ActivateLibraryRequest,
-        ) -> Result<LibraryActivation, ClientError> {
-            let name = request.name.clone();
-            let outcome = self.0.activate(request).await;
-            if let Some(stock) = self
-                .0
-                .libraries
-                .borrow_mut()
-                .get_mut("stock")
-                .filter(|_| name == "shop")
-            {
-                stock.active.push(2);
-                stock.active.push(1);
-            }
-            outcome
-        }
-        async fn rollback(
-            &self,
-            request: RollbackLibraryRequest,
-        ) -> Result<LibraryActivation, ClientError> {
-            self.0.rollback(request).await
-        }
-        async fn versions(&self, name: &str) -> Result<ListLibraryVersionsResponse, ClientError> {
-            self.0.versions(name).await
-        }
-        async fn delete(&self, name: &str, version: u64) -> Result<bool, ClientError> {
-            self.0.delete(name, version).await
-        }
-        async fn put_schema(
-            &self,
-            request: SqlPutSchemaRequest,
-        ) -> Result<SqlPutSchemaResponse, ClientError> {
-            self.0.put_schema(request).await
-        }
-        async fn withdraw_schema(&self, dbname: &str, version: u64) -> Result<(), ClientError> {
-            self.0.withdraw_schema(dbname, version).await
-        }
-    }
-    let aborted = roll_out(
-        &Meanwhile(&cluster),
-        &plan(),
-        &schemas(),
-        &cluster.active(),
-        "ada",
-    )
-    .await
-    .expect_err("one fails");
+    let aborted = roll_out(&cluster, &plan(), &schemas(), &cluster.active(), "ada")
+        .await
+        .expect_err("one fails");
     assert!(
         aborted
             .undone
