@@ -46,6 +46,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use self::environment::Environment;
+use self::resources::Resources;
 
 pub use self::environment::ENVIRONMENT_PREFIX;
 pub use self::flags::Flags;
@@ -120,7 +121,7 @@ pub struct ServerConfig {
     /// node of a cluster makes none.
     pub stop_pause_ms: u64,
     /// The memory that the node may use, in MiB. The defaults of its caches and buffers follow it.
-    /// 0: the limit of its container or service, if there is one.
+    /// 0: the limit of its container or service, or else the machine's memory.
     pub memory_mib: u64,
     /// Number of threads that serve requests and replicate data. 0: depends on the number of
     /// processors that the node may use.
@@ -282,14 +283,22 @@ impl ServerConfig {
 
     /// Puts the defaults below the other layers, finds the node's id, and validates the result.
     fn extract(layers: Figment, limits: ResourceLimits) -> Result<ServerConfig, ConfigError> {
-        // The defaults depend on the setting `memory_mib`, so the layers are read twice.
+        // The defaults depend on two settings, so the layers are read twice.
         let preliminary: ServerConfig = layers.extract().map_err(Box::new)?;
         let memory_mib = match preliminary.memory_mib {
             0 => limits.memory_bytes.map_or(0, |bytes| bytes >> 20),
             configured => configured,
         };
+        let processors = match preliminary.worker_threads {
+            0 => limits.processors,
+            configured => configured,
+        };
 
-        let defaults = resources::defaults(memory_mib, limits.has_cpu_quota);
+        let defaults = resources::defaults(Resources {
+            memory_mib,
+            processors,
+            has_cpu_quota: limits.has_cpu_quota,
+        });
         let mut config: ServerConfig = layers
             .join(Serialized::defaults(defaults))
             .extract()

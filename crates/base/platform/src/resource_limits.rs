@@ -1,5 +1,5 @@
-//! Reads the limits that a container or systemd has set for this process, from its control groups
-//! (cgroups v1 and v2).
+//! Finds how much of its machine this process may use. A container or systemd limits that through
+//! control groups (cgroups v1 and v2).
 //!
 //! The standard library already counts processors by these limits. For memory, the libraries that
 //! we found either manage control groups, or miss the limit of a parent group, which is where
@@ -16,8 +16,11 @@ const VERSION_2: &str = "";
 /// The limits of a process. The default has none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ResourceLimits {
-    /// The memory above which the kernel slows the process down or kills it, in bytes.
+    /// The memory above which the kernel slows the process down or kills it, in bytes. That is the
+    /// machine's, unless a control group has less.
     pub memory_bytes: Option<u64>,
+    /// The number of processors on which the process may run; 0 if that is not known.
+    pub processors: usize,
     /// Whether the kernel pauses the process once it has used its share of the processors' time.
     pub has_cpu_quota: bool,
 }
@@ -27,7 +30,10 @@ impl ResourceLimits {
     /// have only some of them.
     #[allow(clippy::disallowed_methods)]
     pub fn of_this_process() -> ResourceLimits {
-        Self::from_files(|path| std::fs::read_to_string(path).ok())
+        ResourceLimits {
+            processors: std::thread::available_parallelism().map_or(0, usize::from),
+            ..Self::from_files(|path| std::fs::read_to_string(path).ok())
+        }
     }
 
     fn from_files(read: impl Fn(&Path) -> Option<String>) -> ResourceLimits {
@@ -40,6 +46,11 @@ impl ResourceLimits {
             groups.limits(VERSION_2, "memory.max"),
             groups.limits(VERSION_2, "memory.high"),
             groups.limits("memory", "memory.limit_in_bytes"),
+            Vec::from_iter(
+                read(Path::new("/proc/meminfo"))
+                    .as_deref()
+                    .and_then(total_bytes),
+            ),
         ];
         let lowest_memory_limit = memory_limits.into_iter().flatten().min();
 
@@ -47,9 +58,19 @@ impl ResourceLimits {
             || !groups.limits("cpu", "cpu.cfs_quota_us").is_empty();
         ResourceLimits {
             memory_bytes: lowest_memory_limit.filter(|bytes| *bytes < UNLIMITED_BYTES),
+            processors: 0,
             has_cpu_quota,
         }
     }
+}
+
+/// Finds the machine's memory in the text of `/proc/meminfo`, whose "kB" are KiB.
+fn total_bytes(meminfo: &str) -> Option<u64> {
+    let total = meminfo
+        .lines()
+        .find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kib: u64 = total.strip_suffix("kB")?.trim().parse().ok()?;
+    kib.checked_mul(1024)
 }
 
 /// The control groups to which this process belongs.
@@ -127,6 +148,22 @@ mod tests {
             limits("0::/", &[("memory.max", "512"), ("cpu.max", "max 100000")]),
             (Some(512), false)
         );
+    }
+
+    #[test]
+    fn the_machines_memory_counts_unless_a_group_has_less() {
+        let memory_bytes = |group_limit: &str| {
+            let read = |path: &Path| match path.to_str() {
+                Some("/proc/meminfo") => Some("MemTotal:    4 kB\nMemFree: 1 kB\n".to_owned()),
+                Some("/proc/self/cgroup") => Some("0::/".to_owned()),
+                Some("/sys/fs/cgroup/memory.max") => Some(group_limit.to_owned()),
+                _ => None,
+            };
+            ResourceLimits::from_files(read).memory_bytes
+        };
+        assert_eq!(memory_bytes("max"), Some(4096));
+        assert_eq!(memory_bytes("9000"), Some(4096));
+        assert_eq!(memory_bytes("1000"), Some(1000));
     }
 
     #[test]

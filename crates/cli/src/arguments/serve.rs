@@ -65,7 +65,7 @@ pub(crate) struct ServeArgs {
     #[arg(long)]
     pub(crate) preserve_downgrade: bool,
     /// The memory that the node may use. The defaults of its caches follow it. [default: the limit
-    /// of its container or service]
+    /// of its container or service, or else the machine's memory]
     #[arg(long, value_name = "MIB")]
     pub(crate) memory_mib: Option<u64>,
     /// Number of threads that serve requests and replicate data. 0: one thread per processor, but

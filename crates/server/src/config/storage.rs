@@ -18,6 +18,9 @@ pub struct StorageSection {
     pub state_buffer_mib: usize,
     /// Total size of the newest log entries that stay in memory, in MiB.
     pub log_cache_mib: usize,
+    /// Number of threads for RocksDB's compactions. Its flushes get as many, and together they may
+    /// write 128 MiB a second for each.
+    pub background_threads: usize,
     /// Free disk space below which the node stores no new data, in MiB. At most an eighth of the
     /// disk is reserved.
     pub disk_reserve_mib: usize,
@@ -32,11 +35,17 @@ impl StorageSection {
     /// Converts the settings for `cirrus-storage`.
     pub fn storage(&self) -> StorageConfig {
         let defaults = StorageConfig::default();
+        let bytes_per_thread_and_second =
+            defaults.background_bytes_per_second / u64::from(defaults.background_threads);
+        let background_threads = u16::try_from(self.background_threads).unwrap_or(u16::MAX);
         let log_cache_bytes = self.log_cache_mib << 20;
         StorageConfig {
             block_cache_bytes: self.block_cache_mib << 20,
             write_buffer_bytes: self.write_buffer_mib << 20,
             state_buffer_bytes: self.state_buffer_mib << 20,
+            background_threads,
+            background_bytes_per_second: bytes_per_thread_and_second
+                * u64::from(background_threads),
             disk_reserve_bytes: (self.disk_reserve_mib as u64) << 20,
             // The total only triggers flushes. While these lag, each replica may hold three full
             // memtables.
@@ -65,6 +74,7 @@ impl Default for StorageSection {
             write_buffer_mib: storage.write_buffer_bytes >> 20,
             state_buffer_mib: storage.state_buffer_bytes >> 20,
             log_cache_mib: storage.log.cache_bytes >> 20,
+            background_threads: usize::from(storage.background_threads),
             disk_reserve_mib: (storage.disk_reserve_bytes >> 20) as usize,
             scrub_kib_per_second: (storage.scrub.bytes_per_second >> 10) as u32,
             scrub_interval_seconds: storage.scrub.interval.as_secs(),

@@ -43,6 +43,7 @@ fn defaults_follow_the_containers_limits_and_settings_win() {
     let within = |mib: u64, toml: &str| {
         let limits = ResourceLimits {
             memory_bytes: Some(mib << 20),
+            processors: 2,
             has_cpu_quota: true,
         };
         ServerConfig::from_layers(Some(file(toml).path()), [], &Flags::default(), limits).unwrap()
@@ -54,7 +55,7 @@ fn defaults_follow_the_containers_limits_and_settings_win() {
         )
     };
     assert_eq!(sizes(within(512, "")), (64, 64));
-    assert_eq!(sizes(within(16_384, "")), (2048, 256));
+    assert_eq!(sizes(within(16_384, "")), (2048, 512));
     assert_eq!(sizes(within(512, "memory_mib = 1024")), (128, 128));
     assert_eq!(
         sizes(within(
@@ -74,6 +75,37 @@ fn defaults_follow_the_containers_limits_and_settings_win() {
         ),
         (0, 9)
     );
+}
+
+#[test]
+fn defaults_follow_the_processors_that_have_memory() {
+    let on = |processors: usize, memory_gib: u64, toml: &str| {
+        let limits = ResourceLimits {
+            memory_bytes: Some(memory_gib << 30),
+            processors,
+            has_cpu_quota: false,
+        };
+        ServerConfig::from_layers(Some(file(toml).path()), [], &Flags::default(), limits).unwrap()
+    };
+    let usual = ServerConfig::default();
+
+    let large = on(32, 128, "");
+    assert_eq!(large.storage.storage().background_threads, 8);
+    assert_eq!(large.storage.storage().background_bytes_per_second, 1 << 30);
+    assert_eq!(large.limits.requests_in_flight, 65_536);
+    assert_eq!(large.shared_settings(), usual.shared_settings());
+
+    for small in [
+        on(8, 128, ""),
+        on(32, 2, ""),
+        on(32, 128, "worker_threads = 4"),
+    ] {
+        assert_eq!(small.limits, usual.limits);
+        assert_eq!(small.storage.background_threads, 2);
+    }
+
+    // Whatever the machine, its defaults pass the validation.
+    assert_eq!(on(4096, 1 << 20, "").storage.background_threads, 32);
 }
 
 #[test]

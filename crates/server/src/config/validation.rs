@@ -110,6 +110,12 @@ fn storage(config: &ServerConfig) -> Result<(), ConfigError> {
             format!("must be 1 to {MIB_MAX}"),
         )?;
     }
+    let threads = config.storage.background_threads;
+    require(
+        (1..=WORKER_THREADS_MAX).contains(&threads),
+        "storage.background_threads",
+        format!("must be 1 to {WORKER_THREADS_MAX}, but is {threads}"),
+    )?;
     require(
         config.storage.scrub_interval_seconds > 0,
         "storage.scrub_interval_seconds",

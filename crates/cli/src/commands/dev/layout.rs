@@ -41,8 +41,8 @@ pub(crate) fn certificates(arguments: &DevArgs) -> PathBuf {
 }
 
 impl NodePlan {
-    /// Plans the nodes, whose ids count up from 1. They share the machine's processors, and the
-    /// limit on memory if there is one.
+    /// Plans the nodes, whose ids count up from 1. They share the machine's processors, and its
+    /// memory if that is known.
     pub(crate) fn all(
         arguments: &DevArgs,
         processors: usize,
