@@ -8,8 +8,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cirrus_kv::{View, ViewError, Visit};
 use cirrus_proto::cipher::{Cipher, is_sealed, no_cipher};
-use cirrus_proto::internal::v1::Table;
-use cirrus_storage::{InMemory, PinnedState, ShardState, StateSnapshot, StorageError};
+use cirrus_proto::internal::v1::{LogId, Table};
+use cirrus_storage::{
+    Coverage, InMemory, PinnedState, ScanBudget, ShardState, StateSnapshot, StorageError,
+};
+
+/// What the scans of one [`BriefView`] may visit. Beyond that, the hop to another thread is a
+/// small part of their cost.
+const BRIEF_SCAN_PAIRS: usize = 256;
+const BRIEF_SCAN_BYTES: usize = 128 << 10;
 
 /// The newest state. Each single read or scan is consistent, but successive ones may see different
 /// states. This makes no difference to the executor, whose overlay already contains the effects
@@ -149,6 +156,94 @@ impl View for MemoryView<'_> {
         _: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<(), ViewError> {
         self.fail_for_disk()
+    }
+}
+
+/// The newest state, for a read that tries to stay on a thread of the async runtime. All its reads
+/// see the same state, without the cost of a snapshot.
+///
+/// It gives up if a read would need the disk, if its scans become long, or once another entry has
+/// been applied. That read fails, and so do all later ones. The reader must then drop whatever it
+/// has found, and begin again on a [`SnapshotView`] and another thread. Reads of single keys are
+/// not counted, so a reader that makes many must limit its own time.
+pub struct BriefView<'a> {
+    state: &'a ShardState,
+    /// The state's last entry when the view was made.
+    applied: Option<LogId>,
+    /// `None` if it gives up at any scan.
+    budget: Option<ScanBudget>,
+    has_given_up: Cell<bool>,
+}
+
+impl<'a> BriefView<'a> {
+    /// Creates a view of the newest state.
+    pub fn new(state: &'a ShardState) -> Self {
+        BriefView {
+            budget: Some(ScanBudget::new(BRIEF_SCAN_PAIRS, BRIEF_SCAN_BYTES)),
+            ..BriefView::without_scans(state)
+        }
+    }
+
+    /// Creates a view that gives up at any scan.
+    pub fn without_scans(state: &'a ShardState) -> Self {
+        BriefView {
+            state,
+            applied: state.applied_log_id(),
+            budget: None,
+            has_given_up: Cell::new(false),
+        }
+    }
+
+    /// Whether a read has failed that a snapshot could answer.
+    pub fn has_given_up(&self) -> bool {
+        self.has_given_up.get()
+    }
+
+    fn give_up<T>(&self) -> Result<T, ViewError> {
+        self.has_given_up.set(true);
+        Err(ViewError("the read is not brief".to_owned()))
+    }
+
+    /// Called after each read, to find out whether its result may be used.
+    fn check_unchanged(&self) -> Result<(), ViewError> {
+        if self.has_given_up() || self.state.applied_log_id() != self.applied {
+            return self.give_up();
+        }
+        Ok(())
+    }
+}
+
+impl View for BriefView<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        let found = self.state.get_in_memory(table, key).map_err(view_error)?;
+        let InMemory::Found(stored) = found else {
+            return self.give_up();
+        };
+        self.check_unchanged()?;
+        open_if_sealed(self.state.cipher(), table, key, stored)
+    }
+
+    fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
+        let Some(budget) = &self.budget else {
+            return self.give_up();
+        };
+
+        let mut coverage = Coverage::Complete;
+        scan_opened(self.state.cipher(), table, visit, |visit| {
+            coverage = self.state.scan_briefly(table, start, end, budget, visit)?;
+            Ok(())
+        })?;
+
+        match coverage {
+            Coverage::Complete => self.check_unchanged(),
+            Coverage::GaveUp => self.give_up(),
+        }
     }
 }
 

@@ -47,6 +47,6 @@ pub use open_files::STATE_FILES_MIN;
 pub use resources::{ScrubConfig, SharedResources, StorageConfig};
 pub use sealed::{seal, unseal};
 pub use state::{
-    Applied, ApplyBatch, Checkpoint, CheckpointFile, InMemory, PinnedState, Scrub, ShardState,
-    SimulatedDamage, StateHash, StateSnapshot, StateStatistics, Visit,
+    Applied, ApplyBatch, Checkpoint, CheckpointFile, Coverage, InMemory, PinnedState, ScanBudget,
+    Scrub, ShardState, SimulatedDamage, StateHash, StateSnapshot, StateStatistics, Visit,
 };

@@ -1,16 +1,15 @@
 //! Answers Redis's reads from the leader's applied state, so that they need no log entry.
 
-use bytes::Bytes;
 use cirrus_auth::needs;
 use cirrus_kv::transactions::Isolation;
-use cirrus_kv::{Transaction, View, ViewError, Visit, describe, split};
+use cirrus_kv::{Transaction, describe, split};
 use cirrus_platform::chance::Seed;
-use cirrus_proto::internal::v1::{Command, RedisExecute, Table};
+use cirrus_proto::internal::v1::{Command, RedisExecute};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{ReadConsistency, RedisExecuteResponse};
 use cirrus_proto::{Failure, Principal};
 use cirrus_redis_commands::RunMode;
-use cirrus_replication::{MemoryView, Shard};
+use cirrus_replication::{BriefView, Shard};
 use tokio::time::Instant;
 
 use crate::calls::CallContext;
@@ -44,10 +43,8 @@ pub(crate) async fn read(
         rights.check_quietly(&policy, caller, |check| needs::of_command(command, check))?;
     }
 
-    let view = Unchanged {
-        shard,
-        applied: shard.state().applied_log_id(),
-    };
+    // Only the executor's runner keeps the cursors of SCAN.
+    let view = BriefView::without_scans(shard.state());
     let Some(mut head) = shard.head_in_memory() else {
         return Ok(None);
     };
@@ -77,30 +74,9 @@ pub(crate) async fn read(
     });
 
     // The answer must not rely on an expiry that the shard's stored clock has not reached yet.
-    if transaction.is_discarded() || transaction.expiry().latest_ms() > stored_clock_ms {
+    let relies_on_clock = transaction.expiry().latest_ms() > stored_clock_ms;
+    if view.has_given_up() || transaction.is_discarded() || relies_on_clock {
         return Ok(None);
     }
     Ok(response.ok())
-}
-
-/// The state after one entry, without the cost of a snapshot: reads fail once another entry is
-/// applied.
-struct Unchanged<'s> {
-    shard: &'s Shard,
-    applied: Option<cirrus_proto::internal::v1::LogId>,
-}
-
-impl View for Unchanged<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        let value = MemoryView::new(self.shard.state()).get(table, key)?;
-        if self.shard.state().applied_log_id() == self.applied {
-            Ok(value)
-        } else {
-            Err(ViewError("it has changed".to_owned()))
-        }
-    }
-
-    fn scan(&self, _: Table, _: &[u8], _: Option<&[u8]>, _: Visit<'_>) -> Result<(), ViewError> {
-        Err(ViewError("a scan may need the disk".to_owned()))
-    }
 }

@@ -5,6 +5,7 @@
 //! damage outlasts a restart and is part of every copy, as it is with RocksDB's files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +18,7 @@ use prost::Message as _;
 
 use super::empty_ranges::bounds;
 use super::recent::Buffer;
-use super::store::{InMemory, Store, StoreScan, StoreSnapshot, applied};
+use super::store::{Coverage, InMemory, Store, StoreScan, StoreSnapshot, applied};
 use super::tables::{APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, TABLES, table_name};
 use super::{Applied, SimulatedDamage, StateStatistics, Visit};
 use crate::StorageError;
@@ -95,6 +96,33 @@ impl Store for MemoryStore {
             return Ok(InMemory::Unknown);
         }
         self.get(table, key).map(InMemory::Found)
+    }
+
+    fn scan_in_memory(
+        &self,
+        table: &str,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut Visit<'_>,
+    ) -> Result<Coverage, StorageError> {
+        let scan = StoreScan {
+            table,
+            start,
+            end,
+            fills_cache: false,
+            note_empty: &|_, _, _| {},
+        };
+
+        // As for single keys, but fewer count as not cached, so that some scans succeed.
+        let mut coverage = Coverage::Complete;
+        self.snapshot().scan(&scan, &mut |key, value| {
+            if crc32c::crc32c(key).is_multiple_of(64) {
+                coverage = Coverage::GaveUp;
+                return ControlFlow::Break(());
+            }
+            visit(key, value)
+        })?;
+        Ok(coverage)
     }
 
     fn get(&self, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {

@@ -21,6 +21,7 @@
 //! | `read` | lookups, scans and snapshots |
 //! | `garbage` | frees the space of large deleted values |
 //! | `scan` | merges the buffer with a table, and jumps over the `empty_ranges` that deletions have left |
+//! | `brief_scan` | the same within a budget, and without the disk |
 //! | `hash` | a hash of the whole state, for comparing replicas |
 //! | `damage` | remembers a damaged block, and replaces a state that has one |
 //! | `scrub` | reads all blocks, to find damage before a reader does |
@@ -29,6 +30,7 @@
 //! | `generation` | which directory is the live one, and how it is replaced |
 
 mod backend;
+mod brief_scan;
 mod checkpoint;
 mod damage;
 mod empty_ranges;
@@ -55,12 +57,13 @@ use cirrus_proto::internal::v1::{Effect, LogId, ScrubProgress, StoredMembership,
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
+pub use brief_scan::ScanBudget;
 pub use checkpoint::{Checkpoint, CheckpointFile};
 pub use damage::SimulatedDamage;
 pub use hash::StateHash;
 pub use read::{PinnedState, StateSnapshot, Visit};
 pub use scrub::Scrub;
-pub use store::InMemory;
+pub use store::{Coverage, InMemory};
 
 use crate::durable_files::{sync_files_in, sync_parent};
 use crate::{SharedResources, StorageError};

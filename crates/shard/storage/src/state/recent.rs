@@ -36,6 +36,9 @@ const ENTRY_BYTES: usize = 96;
 /// Number of maps in a buffer: one for each variant of [`Table`], including the unspecified one.
 const PLACES: usize = TABLES.len() + 1;
 
+/// Sorting up to this many changes takes about as long as handing that to another thread.
+const SORTED_AT_ONCE_MAX: usize = 128;
+
 /// A key's newest value, or `None` if the key was deleted.
 type Change = Option<Arc<[u8]>>;
 
@@ -176,6 +179,15 @@ impl Buffers {
             empty_ranges: self.empty_ranges[table as usize].clone(),
             epoch: self.epoch,
         }
+    }
+
+    /// Like [`Self::table`], but returns `None` if many changes would have to be sorted first.
+    pub(super) fn table_if_sorted(&self, table: Table) -> Option<BufferedTable> {
+        let is_ready = self.newest_first().all(|buffer| {
+            let changes = &buffer.changes[table as usize];
+            changes.sorted.get().is_some() || changes.by_key.len() <= SORTED_AT_ONCE_MAX
+        });
+        is_ready.then(|| self.table(table))
     }
 
     /// Returns the newest applied id and membership, as far as the buffers have them.

@@ -16,7 +16,7 @@ use rocksdb::{
 
 use super::empty_ranges::{TOMBSTONES_MAX, set_to_successor, successor};
 use super::recent::Buffer;
-use super::store::{Compactions, InMemory, Store, StoreScan, StoreSnapshot, applied};
+use super::store::{Compactions, Coverage, InMemory, Store, StoreScan, StoreSnapshot, applied};
 use super::tables::{
     APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, NEWER, TABLES, table_name,
 };
@@ -227,6 +227,36 @@ impl Store for RocksDbStore {
             )),
             Err(error) if error.kind() == ErrorKind::Incomplete => Ok(InMemory::Unknown),
             Err(error) => Err(StorageError::blocks("read the state")(error)),
+        }
+    }
+
+    fn scan_in_memory(
+        &self,
+        table: &str,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut Visit<'_>,
+    ) -> Result<Coverage, StorageError> {
+        // A seek would have to look into each of the files.
+        if self.files_pile_up.load(Ordering::Relaxed) {
+            return Ok(Coverage::GaveUp);
+        }
+
+        // Each of the first two options ends the scan with `Incomplete`.
+        let mut options = ReadOptions::default();
+        options.set_read_tier(ReadTier::BlockCache);
+        options.set_max_skippable_internal_keys(TOMBSTONES_MAX as u64);
+        if let Some(end) = end {
+            options.set_iterate_upper_bound(end);
+        }
+
+        let family = column_family(&self.db, table)?;
+        let mut iterator = self.db.raw_iterator_cf_opt(family, options);
+        iterator.seek(start);
+        match visit_all(iterator, visit) {
+            Ok(()) => Ok(Coverage::Complete),
+            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(Coverage::GaveUp),
+            Err(error) => Err(StorageError::blocks("scan the state")(error)),
         }
     }
 

@@ -60,8 +60,18 @@ impl TableScan<'_> {
                 flow = visit(key, value);
                 flow
             };
-            let layers = &self.buffered.layers;
-            self.merge(layers, &scan, &tombstones, &mut visit_and_note)?;
+            let pass_deletion = || {
+                tombstones.set(tombstones.get() + 1);
+                true
+            };
+            merge_layers(
+                &self.buffered.layers,
+                part_start,
+                part_end,
+                &|visit: Visit<'_>| self.stored.scan(&scan, visit),
+                &pass_deletion,
+                &mut visit_and_note,
+            )?;
             if flow.is_break() {
                 break;
             }
@@ -76,32 +86,33 @@ impl TableScan<'_> {
         }
         Ok(())
     }
+}
 
-    /// Visits the stored pairs as changed by `layers`, of which the first is the newest. Counts the
-    /// layers' deletions that it passes in `tombstones`.
-    fn merge(
-        &self,
-        layers: &[Option<SortedChanges>],
-        scan: &StoreScan<'_>,
-        tombstones: &Cell<usize>,
-        visit: Visit<'_>,
-    ) -> Result<(), StorageError> {
-        let [Some(newest), older @ ..] = layers else {
-            return self.stored.scan(scan, visit);
-        };
+/// Visits the pairs that a store has in a range.
+type ScanOfStore<'s> = dyn Fn(Visit<'_>) -> Result<(), StorageError> + 's;
 
-        let changes = newest
-            .range::<[u8], _>(bounds(scan.start, scan.end))
-            .map(|(key, change)| {
-                if change.is_none() {
-                    tombstones.set(tombstones.get() + 1);
-                }
-                (&key[..], change.as_deref())
-            });
-        scan_merged(
-            |visit| self.merge(older, scan, tombstones, visit),
-            changes,
-            visit,
-        )
-    }
+/// Visits the stored pairs with `start <= key < end` as changed by `layers`, of which the first is
+/// the newest. Calls `pass_deletion` for each of the layers' deletions. If that returns false, the
+/// rest of the layer is left out.
+pub(super) fn merge_layers(
+    layers: &[Option<SortedChanges>],
+    start: &[u8],
+    end: Option<&[u8]>,
+    scan_store: &ScanOfStore<'_>,
+    pass_deletion: &dyn Fn() -> bool,
+    visit: Visit<'_>,
+) -> Result<(), StorageError> {
+    let [Some(newest), older @ ..] = layers else {
+        return scan_store(visit);
+    };
+
+    let changes = newest
+        .range::<[u8], _>(bounds(start, end))
+        .take_while(|(_, change)| change.is_some() || pass_deletion())
+        .map(|(key, change)| (&key[..], change.as_deref()));
+    scan_merged(
+        |visit| merge_layers(older, start, end, scan_store, pass_deletion, visit),
+        changes,
+        visit,
+    )
 }

@@ -22,6 +22,17 @@ pub(super) trait Store: Send + Sync {
     /// Returns the newest value of a key if that needs no access to the disk.
     fn get_in_memory(&self, table: &str, key: &[u8]) -> Result<InMemory, StorageError>;
 
+    /// Visits the newest pairs with `start <= key < end` in byte order, until `visit` returns
+    /// `Break`. Gives up where it would need the disk, or meets a long run of tombstones. The range
+    /// is not empty.
+    fn scan_in_memory(
+        &self,
+        table: &str,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut Visit<'_>,
+    ) -> Result<Coverage, StorageError>;
+
     /// Returns the value of a key in the table [`APPLIED`] that would survive a crash.
     fn flushed(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
@@ -76,6 +87,16 @@ pub enum InMemory {
     Found(Option<Bytes>),
     /// Only the disk knows.
     Unknown,
+}
+
+/// How a scan has ended that may give up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum Coverage {
+    /// It has visited its whole range, or as much of it as its visitor wanted.
+    Complete,
+    /// It has left pairs out.
+    GaveUp,
 }
 
 /// A consistent snapshot of a store. Any thread can use it.

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 
 use cirrus_proto::internal::v1::Table;
-use cirrus_storage::{ShardState, SharedResources, StorageConfig, StorageError, Visit};
+use cirrus_storage::{
+    Coverage, ScanBudget, ShardState, SharedResources, StorageConfig, StorageError, Visit,
+};
 use proptest::prelude::*;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
@@ -32,6 +34,73 @@ fn first(
     });
     scanned.unwrap();
     pairs
+}
+
+/// Returns the first `most` pairs of a brief scan whose budget is `pairs`; `None` if it gives up.
+fn first_briefly(
+    state: &ShardState,
+    range: Range<u32>,
+    most: usize,
+    pairs: usize,
+) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
+    let budget = ScanBudget::new(pairs, usize::MAX);
+    let start = key(range.start);
+    let end = key(range.end);
+
+    let mut coverage = Coverage::GaveUp;
+    let found = first(most, |visit| {
+        coverage = state.scan_briefly(Table::Data, &start, Some(&end), &budget, visit)?;
+        Ok(())
+    });
+    (coverage == Coverage::Complete).then_some(found)
+}
+
+#[test]
+fn a_brief_scan_leaves_all_slow_work_to_an_ordinary_one() {
+    let directory = scratch();
+    let state = ShardState::open(directory.path(), &resources()).unwrap();
+    let brief = || first_briefly(&state, 0..1000, 10, 20);
+    let check_is_brief_after_ordinary_scan = |obstacle: &str| {
+        assert_eq!(brief(), None, "{obstacle}");
+        let found = first(10, |visit| state.scan(Table::Data, b"", None, visit));
+        assert_eq!(brief(), Some(found), "{obstacle}");
+    };
+
+    let puts = (0..400).map(|number| put(Table::Data, key(number), "value"));
+    state.apply(&batch(1, puts.collect())).unwrap();
+    check_is_brief_after_ordinary_scan("a buffer that is not sorted");
+
+    state.flush().unwrap();
+    check_is_brief_after_ordinary_scan("blocks that are not cached");
+
+    let deletions = (0..50).map(|number| delete(Table::Data, key(number)));
+    state.apply(&batch(2, deletions.collect())).unwrap();
+    check_is_brief_after_ordinary_scan("deletions in the buffer");
+
+    let deletions = (50..100).map(|number| delete(Table::Data, key(number)));
+    state.apply(&batch(3, deletions.collect())).unwrap();
+    state.write_back().unwrap();
+    check_is_brief_after_ordinary_scan("tombstones in RocksDB");
+}
+
+#[test]
+fn brief_scans_share_their_budget_of_pairs_and_bytes() {
+    let directory = scratch();
+    let state = ShardState::open(directory.path(), &resources()).unwrap();
+    // Each pair has 10 bytes.
+    let puts = (0..10).map(|number| put(Table::Data, key(number), "abcdef"));
+    state.apply(&batch(1, puts.collect())).unwrap();
+    let scan = |budget: &ScanBudget| {
+        let mut visit = |_: &[u8], _: &[u8]| ControlFlow::Continue(());
+        let scanned = state.scan_briefly(Table::Data, b"", None, budget, &mut visit);
+        scanned.unwrap()
+    };
+
+    assert_eq!(scan(&ScanBudget::new(9, 100)), Coverage::GaveUp);
+    assert_eq!(scan(&ScanBudget::new(10, 99)), Coverage::GaveUp);
+    let budget = ScanBudget::new(10, 100);
+    assert_eq!(scan(&budget), Coverage::Complete);
+    assert_eq!(scan(&budget), Coverage::GaveUp);
 }
 
 #[test]
@@ -178,6 +247,12 @@ proptest! {
                     let of = |model: &Model| -> Vec<_> {
                         model.range(start.clone()..end.clone()).take(most).map(|(k, v)| (k.clone(), v.clone())).collect()
                     };
+                    // A brief scan may give up, but it never gives another answer.
+                    for budget in [3, 60, 10_000] {
+                        if let Some(found) = first_briefly(&state, range.clone(), most, budget) {
+                            prop_assert_eq!(found, of(&model));
+                        }
+                    }
                     let then = first(most, |visit| earlier.0.scan(Table::Data, &start, Some(&end), visit));
                     prop_assert_eq!(then, of(&earlier.1));
                     prop_assert_eq!(first(most, |visit| state.scan(Table::Data, &start, Some(&end), visit)), of(&model));
