@@ -26,6 +26,8 @@ const SECTOR_BYTES: usize = 512;
 const TOTAL_BYTES: u64 = 1 << 30;
 /// The longest usual fsync of a disk that is neither quick nor slow, in microseconds.
 const TYPICAL_SYNC_US_MAX: u64 = 4_000;
+/// The shortest time that an fsync takes, in microseconds.
+const SYNC_US_MIN: u64 = 200;
 
 /// The disk of one machine. It outlives the node's processes.
 #[derive(Clone)]
@@ -182,6 +184,11 @@ impl SimulatedDisk {
     /// From now on, the disk is as quick as any other for which this was called.
     pub(crate) fn make_typical(&self) {
         self.0.lock().sync_us_max = TYPICAL_SYNC_US_MAX;
+    }
+
+    /// From now on, every fsync usually takes the shortest time.
+    pub(crate) fn make_regular(&self) {
+        self.0.lock().sync_us_max = SYNC_US_MIN;
     }
 
     /// Returns the disk for a new process. From now on, all operations of the previous one fail.
@@ -517,7 +524,7 @@ impl Disk for Mounted {
         if state.has_spikes && state.dice.once_in(200) {
             sync_us_max *= 50;
         }
-        let sync_us = state.dice.within(200..=sync_us_max);
+        let sync_us = state.dice.within(SYNC_US_MIN..=sync_us_max);
 
         let hangs_for = state.hangs_until.saturating_sub(time::now());
         hangs_for + state.sync_delay + Duration::from_micros(sync_us)

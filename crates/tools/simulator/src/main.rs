@@ -101,10 +101,10 @@ struct Arguments {
     /// cluster takes to get over it.
     #[arg(long, requires = "seed", conflicts_with_all = ["faults", "seconds"])]
     timing: Option<timing::Scenario>,
-    /// Instead of faults, repeat this request in a healthy cluster. `scripts/ci/cost` counts what
-    /// that takes.
+    /// Instead of faults, run this load in a healthy cluster, and print its numbers of requests,
+    /// log entries and log bytes. `scripts/ci/cost` counts its instructions.
     #[arg(long, hide = true, requires = "child", conflicts_with = "timing")]
-    cost: Option<timing::cost::Request>,
+    cost: Option<timing::cost::Load>,
     /// Also print the messages of the Raft library.
     #[arg(long)]
     raft: bool,
@@ -159,8 +159,9 @@ fn simulate(seed: u64, arguments: Arguments) -> anyhow::Result<ExitCode> {
     randomness::seed(seed);
     time::begin();
     let focus = arguments.focus();
-    let is_steady = focus.is_narrow() || arguments.timing.is_some() || arguments.cost.is_some();
-    cirrus_platform::threads::simulate(if is_steady {
+    cirrus_platform::threads::simulate(if arguments.cost.is_some() {
+        time::of_regular_work
+    } else if focus.is_narrow() || arguments.timing.is_some() {
         time::of_steady_work
     } else {
         time::of_blocking_work
@@ -175,12 +176,10 @@ fn simulate(seed: u64, arguments: Arguments) -> anyhow::Result<ExitCode> {
     if let Some(scenario) = arguments.timing {
         return campaign::print_result(seed, &timing::run(scenario, seed, &observer), &observer);
     }
-    if let Some(request) = arguments.cost {
-        return campaign::print_result(
-            seed,
-            &timing::cost::run(request, seed, &observer),
-            &observer,
-        );
+    if let Some(load) = arguments.cost {
+        let counts = timing::cost::run(load, seed, &observer)?;
+        output::line(&counts.to_string());
+        return Ok(ExitCode::SUCCESS);
     }
 
     let only = arguments

@@ -24,6 +24,8 @@ use crate::wiretap::{Overheard, Wiretap};
 
 /// The number of the host with all clients.
 pub(crate) const CLIENTS: usize = 0;
+/// The shortest time that a message takes, in microseconds.
+const DELAY_MIN_US: u64 = 2_000;
 
 /// Returns the address of a node, which are counted from 1.
 pub(crate) fn address(id: usize) -> String {
@@ -201,6 +203,11 @@ impl Network {
         self.0.lock().has_spikes = false;
     }
 
+    /// From now on, every message usually takes the shortest time.
+    pub(crate) fn make_regular(&self) {
+        self.0.lock().delay_max_us = DELAY_MIN_US;
+    }
+
     /// Taps all further connections between nodes.
     pub(crate) fn tap(&self) {
         self.0.lock().overheard = Some(Vec::new());
@@ -331,7 +338,7 @@ impl Network {
         if state.has_spikes && state.dice.once_in(100) {
             delay_max_us *= 20;
         }
-        let delay_us = state.dice.within(2_000..=delay_max_us);
+        let delay_us = state.dice.within(DELAY_MIN_US..=delay_max_us);
         state.distance + Duration::from_micros(delay_us)
     }
 
@@ -348,6 +355,14 @@ impl Network {
         let network = self.clone();
         Connector::new(Arc::new(move |address, _| {
             network.clone().dial(host, address).boxed()
+        }))
+    }
+
+    /// Like [`Network::connector`], but all connections lead to this address.
+    pub(crate) fn connector_to(&self, host: usize, address: String) -> Connector {
+        let network = self.clone();
+        Connector::new(Arc::new(move |_, _| {
+            network.clone().dial(host, address.clone()).boxed()
         }))
     }
 

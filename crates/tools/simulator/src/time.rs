@@ -105,6 +105,11 @@ pub(crate) fn of_steady_work() -> Duration {
     Duration::from_micros(rand::rng().random_range(100..=5_000))
 }
 
+/// Like [`of_steady_work`], but always the same.
+pub(crate) fn of_regular_work() -> Duration {
+    Duration::from_micros(100)
+}
+
 /// Sets until when the disk of the host that runs next hangs.
 pub(crate) fn disk_hangs_until(until: Duration) {
     DISK_HANGS_UNTIL.set(until);

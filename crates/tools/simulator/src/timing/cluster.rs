@@ -46,7 +46,30 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Starts the nodes, and waits until they have settled.
     pub(super) fn start(seed: u64, settings: Settings, observer: &Observer) -> Result<Cluster> {
-        let mut cluster = Cluster {
+        let mut cluster = Cluster::switched_off(seed, settings, observer)?;
+        cluster.start_again(&Vec::from_iter(cluster.ids()))?;
+        Ok(cluster)
+    }
+
+    /// Like [`Cluster::start`], but every message and every fsync takes the shortest time. So the
+    /// nodes count as near each other, and chance does not decide how batches form.
+    pub(super) fn start_regular(
+        seed: u64,
+        settings: Settings,
+        observer: &Observer,
+    ) -> Result<Cluster> {
+        let mut cluster = Cluster::switched_off(seed, settings, observer)?;
+        cluster.network.make_regular();
+        for host in &cluster.nodes {
+            host.disk.make_regular();
+        }
+
+        cluster.start_again(&Vec::from_iter(cluster.ids()))?;
+        Ok(cluster)
+    }
+
+    fn switched_off(seed: u64, settings: Settings, observer: &Observer) -> Result<Cluster> {
+        let cluster = Cluster {
             network: Network::steady(Dice::new(seed, "network")),
             observer: observer.clone(),
             nodes: (1..=settings.nodes)
@@ -60,7 +83,6 @@ impl Cluster {
         for host in &cluster.nodes {
             host.disk.make_steady();
         }
-        cluster.start_again(&Vec::from_iter(cluster.ids()))?;
         Ok(cluster)
     }
 
@@ -144,13 +166,18 @@ impl Cluster {
         self.observer.counter(name)
     }
 
-    /// Returns a Rust client that knows all nodes.
-    pub(super) fn connect(&mut self) -> Result<Client> {
-        let config = ClientConfig {
+    /// Returns the default settings of a Rust client that knows all nodes.
+    pub(super) fn client_config(&self) -> ClientConfig {
+        ClientConfig {
             connector: self.network.connector(CLIENTS),
             clock: time::clock(Arc::default()),
             ..ClientConfig::new(NODES.map(address))
-        };
+        }
+    }
+
+    /// Returns a Rust client that knows all nodes.
+    pub(super) fn connect(&mut self) -> Result<Client> {
+        let config = self.client_config();
         Ok(self.block_on(Client::connect(config))??)
     }
 
