@@ -14,7 +14,7 @@ use cirrus_proto::v1::{GetRequest, GetResponse, KeyValuePair, ValueType};
 
 use crate::commands::single_key::get_response;
 use crate::state::bounds::check_key;
-use crate::state::encoding::{ValueHeader, decode_header, decode_value, is_expired};
+use crate::state::encoding::{ValueHeader, decode_borrowed, decode_value, is_expired};
 use crate::{ExpiryCheck, ShardHead, Value, View};
 
 /// Maximum number of keys that one page skips because they have expired or belong to other slots.
@@ -22,6 +22,9 @@ const SKIPPED_KEYS_MAX: usize = 10_000;
 
 /// A page ends once it has looked at this many bytes, even if it returns none of them.
 const VISITED_BYTES_MAX: usize = 16 << 20;
+
+/// A page reserves at most this much memory for the pairs that it expects, in bytes.
+const RESERVED_BYTES_MAX: usize = 64 << 10;
 
 /// Returns the value of a key. Fails with `KEY_EMPTY`, `KEY_TOO_LARGE` or `WRONG_TYPE`.
 pub fn get(
@@ -81,7 +84,9 @@ fn read_stored(view: &dyn View, key: &[u8]) -> Result<Option<Value>, Failure> {
 /// skipped many keys or looked at many bytes, and only then can it be empty although it has a
 /// `next_start`.
 ///
-/// `view` must be a snapshot, so that the clock and the pairs match.
+/// The pairs share their memory, so one that is kept keeps that of the whole page.
+///
+/// All reads of `view` must see the same state, so that the clock and the pairs match.
 pub fn shard_scan(
     view: &dyn View,
     expiry: &ExpiryCheck,
@@ -92,7 +97,9 @@ pub fn shard_scan(
         request,
         expiry,
         stored_clock_ms: ShardHead::load(view)?.clock_ms,
-        result: ShardScanResult::default(),
+        pairs: Vec::new(),
+        contents: Vec::new(),
+        next_start: Bytes::new(),
         pairs_left: effective_limit(request.max_pairs, limits.scan_page_pairs),
         bytes_left: effective_limit(request.max_bytes, limits.scan_page_bytes),
         skips_left: SKIPPED_KEYS_MAX,
@@ -111,7 +118,7 @@ pub fn shard_scan(
     view.scan(Table::Data, &request.start, end, &mut visit)?;
 
     outcome?;
-    Ok(page.result)
+    Ok(page.into_result())
 }
 
 /// A page of a scan, while it is being filled.
@@ -119,7 +126,10 @@ struct Page<'r> {
     request: &'r ShardScan,
     expiry: &'r ExpiryCheck,
     stored_clock_ms: u64,
-    result: ShardScanResult,
+    pairs: Vec<PairLayout>,
+    /// The key and the value of each pair, one after the other.
+    contents: Vec<u8>,
+    next_start: Bytes,
     pairs_left: usize,
     bytes_left: usize,
     skips_left: usize,
@@ -127,11 +137,18 @@ struct Page<'r> {
     visited_bytes: usize,
 }
 
+/// A pair whose key and value are in a page's `contents`.
+struct PairLayout {
+    header: ValueHeader,
+    key_bytes: usize,
+    value_bytes: usize,
+}
+
 impl Page<'_> {
     /// Adds or skips the next stored pair, or ends the page before it.
     fn visit(&mut self, key: &[u8], stored: &[u8]) -> Result<ControlFlow<()>, Failure> {
         if self.visited_bytes >= VISITED_BYTES_MAX {
-            self.result.next_start = Bytes::copy_from_slice(key);
+            self.next_start = Bytes::copy_from_slice(key);
             return Ok(ControlFlow::Break(()));
         }
         self.visited_bytes += stored.len();
@@ -139,16 +156,12 @@ impl Page<'_> {
         if self.request.slots.is_some_and(|slots| !slots.has_key(key)) {
             return Ok(self.skip(key));
         }
-        let header = decode_header(stored)?;
+        let (header, value) = decode_borrowed(stored)?;
         if self.has_expired(header.expires_at_ms) {
             return Ok(self.skip(key));
         }
 
-        let value = if self.request.keys_only {
-            Bytes::new()
-        } else {
-            decode_value(stored)?.value
-        };
+        let value: &[u8] = if self.request.keys_only { &[] } else { value };
         Ok(self.add(key, value, header))
     }
 
@@ -160,7 +173,7 @@ impl Page<'_> {
     /// Passes over a key, or ends the page before it if too many were skipped.
     fn skip(&mut self, key: &[u8]) -> ControlFlow<()> {
         if self.skips_left == 0 {
-            self.result.next_start = Bytes::copy_from_slice(key);
+            self.next_start = Bytes::copy_from_slice(key);
             return ControlFlow::Break(());
         }
         self.skips_left -= 1;
@@ -168,30 +181,63 @@ impl Page<'_> {
     }
 
     /// Adds a pair, or ends the page if it has no room.
-    fn add(&mut self, key: &[u8], value: Bytes, header: ValueHeader) -> ControlFlow<()> {
+    fn add(&mut self, key: &[u8], value: &[u8], header: ValueHeader) -> ControlFlow<()> {
         let pair_bytes = key.len() + value.len();
         let has_room = self.pairs_left > 0 && pair_bytes <= self.bytes_left;
         // The first pair is added whatever its size, or the scan would never get past it.
-        if !has_room && let Some(last) = self.result.pairs.last() {
-            self.result.next_start = [&last.key[..], &[0]].concat().into();
+        if !has_room && let Some(last) = self.pairs.last() {
+            let key_end = self.contents.len() - last.value_bytes;
+            let last_key = &self.contents[key_end - last.key_bytes..key_end];
+            self.next_start = [last_key, &[0]].concat().into();
             return ControlFlow::Break(());
+        }
+
+        // The other pairs are probably about as large as the first.
+        if self.pairs.is_empty() {
+            let expected_bytes = pair_bytes.saturating_mul(self.pairs_left);
+            self.contents
+                .reserve(expected_bytes.min(RESERVED_BYTES_MAX));
         }
         self.pairs_left = self.pairs_left.saturating_sub(1);
         self.bytes_left = self.bytes_left.saturating_sub(pair_bytes);
 
-        let value_type = match header.collection {
-            Some(collection) => collection.value_type,
-            None => i32::from(ValueType::STRING),
-        };
-        self.result.pairs.push(KeyValuePair {
-            key: Bytes::copy_from_slice(key),
-            value,
-            version: header.version,
-            expires_at_ms: header.expires_at_ms,
-            flags: header.flags,
-            value_type,
+        self.contents.extend_from_slice(key);
+        self.contents.extend_from_slice(value);
+        self.pairs.push(PairLayout {
+            header,
+            key_bytes: key.len(),
+            value_bytes: value.len(),
         });
         ControlFlow::Continue(())
+    }
+
+    /// Cuts the contents into keys and values, without copying them.
+    fn into_result(self) -> ShardScanResult {
+        let mut contents = Bytes::from(self.contents);
+        let mut pairs = Vec::with_capacity(self.pairs.len());
+        for layout in self.pairs {
+            let key = contents.split_to(layout.key_bytes);
+            let value = contents.split_to(layout.value_bytes);
+            let header = layout.header;
+            let value_type = match header.collection {
+                Some(collection) => collection.value_type,
+                None => i32::from(ValueType::STRING),
+            };
+            pairs.push(KeyValuePair {
+                key,
+                value,
+                version: header.version,
+                expires_at_ms: header.expires_at_ms,
+                flags: header.flags,
+                value_type,
+            });
+        }
+        debug_assert!(contents.is_empty(), "all bytes must belong to a pair");
+
+        ShardScanResult {
+            pairs,
+            next_start: self.next_start,
+        }
     }
 }
 

@@ -11,9 +11,13 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::StoredValue;
-use prost::Message;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint};
+use prost::{DecodeError, Message};
 
 use crate::Value;
+
+/// The number of the field `value` in `StoredValue`.
+const VALUE_FIELD: u32 = 4;
 
 /// Encodes a value. Copies it only once, into the buffer that is passed on to the log and the
 /// state.
@@ -82,6 +86,31 @@ pub(crate) fn decode_header(stored: &[u8]) -> Result<ValueHeader, Failure> {
         .map_err(|error| Failure::internal(format!("a stored value's header: {error}")))
 }
 
+/// Decodes a value in one pass, and copies nothing: the value's bytes are a part of `stored`.
+pub(crate) fn decode_borrowed(stored: &[u8]) -> Result<(ValueHeader, &[u8]), Failure> {
+    let damaged = |error: DecodeError| Failure::internal(format!("a stored value: {error}"));
+
+    let mut header = ValueHeader::default();
+    let mut value: &[u8] = &[];
+    let mut rest = stored;
+    while !rest.is_empty() {
+        let (field, wire_type) = decode_key(&mut rest).map_err(damaged)?;
+        if field != VALUE_FIELD {
+            header
+                .merge_field(field, wire_type, &mut rest, DecodeContext::default())
+                .map_err(damaged)?;
+            continue;
+        }
+
+        let length = decode_varint(&mut rest).map_err(damaged)?;
+        if wire_type != WireType::LengthDelimited || length > rest.len() as u64 {
+            return Err(Failure::internal("a stored value: its bytes are malformed"));
+        }
+        (value, rest) = rest.split_at(length as usize);
+    }
+    Ok((header, value))
+}
+
 /// Whether a value with this expiry (0: never) has expired at `now_ms`.
 pub(crate) fn is_expired(expires_at_ms: u64, now_ms: u64) -> bool {
     expires_at_ms != 0 && expires_at_ms <= now_ms
@@ -145,6 +174,11 @@ mod tests {
             let value = Value { value: bytes.into(), version, expires_at_ms, flags, collection: None };
             let encoded = encode_value(value.clone());
             prop_assert_eq!(decode_header(&encoded).unwrap(), ValueHeader { version, expires_at_ms, flags, collection: None });
+            prop_assert_eq!(decode_borrowed(&encoded).unwrap(), (decode_header(&encoded).unwrap(), &value.value[..]));
+            for cut in 0..encoded.len() {
+                let part = &encoded[..cut];
+                prop_assert_eq!(decode_borrowed(part).is_ok(), decode_value(part).is_ok());
+            }
             prop_assert_eq!(decode_value(encoded).unwrap(), value);
         }
 
