@@ -67,6 +67,11 @@ impl Shards {
         self.cluster.limits()
     }
 
+    /// Returns the number of nodes in the cluster's layout, and 1 if there is no layout yet.
+    pub(crate) fn node_count(&self) -> usize {
+        self.cluster.layout().nodes.len().max(1)
+    }
+
     pub(crate) fn deadlines(&self) -> Deadlines {
         self.deadlines
     }

@@ -5,6 +5,16 @@
 //! cursor is empty although its shard has more pairs. Since keys are distributed by their hash, all
 //! cursors run low at about the same time. One refill can therefore read the next pages of all
 //! shards.
+//!
+//! A shard's first page has a little more than its share of the wanted pairs. Neighbouring keys
+//! with the same hash tag are all in one shard, though, so each further page is twice as large as
+//! the one before. For a scan of 100 pairs, these are the sizes of a shard's pages:
+//!
+//! | shards | first | second | third |
+//! | --- | --- | --- | --- |
+//! | 1 | 100 | | |
+//! | 8 | 26 | 52 | the rest |
+//! | 400 | 4 | 8 | 16 |
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -16,24 +26,23 @@ use cirrus_proto::v1::{KeyValuePair, ScanResponse};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 
-/// Maximum number of shards from which one refill reads at the same time.
-const CONCURRENT_PAGES: usize = 8;
-/// Minimum size of a shard's page, so that a scan over many shards does not cause many tiny reads.
-const SHARD_PAGE_PAIRS_MIN: usize = 16;
+/// A shard's pages grow up to this fraction of the pairs in one page of the scan.
+const GROWTH_DIVISOR: usize = 4;
+/// A shard's page may always have this many bytes, so that a scan over many shards does not cause
+/// many tiny reads.
 const SHARD_PAGE_BYTES_MIN: usize = 64 * 1024;
 
 /// Reads the pairs of one shard.
 pub(crate) trait PageSource: Sync {
-    /// Reads the next page, which begins at `start`. The page contains at most `pairs_max` pairs
-    /// and `bytes_max` bytes. It may be empty although pairs are left, but the next page then
+    /// Reads a shard's next page. It may be empty although pairs are left, but the next page then
     /// begins further on.
     fn page(
         &self,
-        shard_id: u32,
-        start: Bytes,
-        pairs_max: usize,
-        bytes_max: usize,
+        request: PageRequest,
     ) -> impl Future<Output = Result<ShardScanResult, Failure>> + Send;
+
+    /// Returns how many pages one refill may read at the same time: at least one.
+    fn concurrent_pages(&self) -> usize;
 
     /// If a page has failed because of a split, switches to the newer shard map, and returns the
     /// ids of the parent and of the new shard for each split. Any other failure is returned as the
@@ -41,6 +50,15 @@ pub(crate) trait PageSource: Sync {
     fn follow_splits(&mut self, failure: Failure) -> Result<Vec<(u32, u32)>, Failure> {
         Err(failure)
     }
+}
+
+/// Names the next page of a shard.
+pub(crate) struct PageRequest {
+    pub(crate) shard_id: u32,
+    pub(crate) start: Bytes,
+    pub(crate) size: PageSize,
+    /// Whether the scan has already returned a page.
+    pub(crate) is_long_scan: bool,
 }
 
 /// Maximum size of a page.
@@ -61,6 +79,7 @@ pub(crate) struct Merge<S> {
     page: PageSize,
     /// Number of pairs that the scan may still return.
     remaining: u64,
+    has_returned_page: bool,
 }
 
 struct Cursor {
@@ -68,6 +87,19 @@ struct Cursor {
     pairs: VecDeque<KeyValuePair>,
     /// The key at which the next page begins. `None` if nothing is left to read.
     next_start: Option<Bytes>,
+    /// How many pairs it has asked for last; 0 if it has not asked, or has dropped them.
+    asked_pairs: usize,
+}
+
+impl Cursor {
+    fn new(shard_id: u32, next_start: Option<Bytes>) -> Cursor {
+        Cursor {
+            shard_id,
+            pairs: VecDeque::new(),
+            next_start,
+            asked_pairs: 0,
+        }
+    }
 }
 
 impl<S: PageSource> Merge<S> {
@@ -80,11 +112,7 @@ impl<S: PageSource> Merge<S> {
         limit: u64,
         page: PageSize,
     ) -> Self {
-        let cursor = |&shard_id| Cursor {
-            shard_id,
-            pairs: VecDeque::new(),
-            next_start: Some(start.clone()),
-        };
+        let cursor = |&shard_id| Cursor::new(shard_id, Some(start.clone()));
         Merge {
             source,
             cursors: shard_ids.iter().map(cursor).collect(),
@@ -92,6 +120,7 @@ impl<S: PageSource> Merge<S> {
             empty_cursors: shard_ids.len(),
             page,
             remaining: if limit == 0 { u64::MAX } else { limit },
+            has_returned_page: false,
         }
     }
 
@@ -119,11 +148,17 @@ impl<S: PageSource> Merge<S> {
             self.remaining -= 1;
             self.show_head(index);
         }
-        Ok(if pairs.is_empty() {
-            None
-        } else {
-            Some(ScanResponse { pairs })
-        })
+
+        if pairs.is_empty() {
+            return Ok(None);
+        }
+        self.has_returned_page = true;
+        Ok(Some(ScanResponse { pairs }))
+    }
+
+    /// Whether it is known, without a further read, that no page follows.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.remaining == 0 || (self.heads.is_empty() && self.empty_cursors == 0)
     }
 
     /// Drops all pairs that were read but not returned. They are read again for the next page.
@@ -135,6 +170,7 @@ impl<S: PageSource> Merge<S> {
                 cursor.next_start = Some(Bytes::copy_from_slice(&pair.key));
             }
             cursor.pairs = VecDeque::new();
+            cursor.asked_pairs = 0;
         }
         self.empty_cursors = self
             .cursors
@@ -155,22 +191,17 @@ impl<S: PageSource> Merge<S> {
 
     /// Reads a page for every cursor that has few pairs left.
     async fn refill(&mut self) -> Result<(), Failure> {
-        let size = self.shard_page();
-        let mut pages = Vec::new();
+        let requests = self.plan_refill();
+        let concurrent_pages = self.source.concurrent_pages();
+
+        let mut pages = Vec::with_capacity(requests.len());
         let mut reads = FuturesUnordered::new();
-        for (index, cursor) in self.cursors.iter().enumerate() {
-            let runs_low = cursor.pairs.len() <= size.pairs / 4;
-            if !runs_low {
-                continue;
-            }
-            let Some(start) = cursor.next_start.clone() else {
-                continue;
-            };
-            if reads.len() == CONCURRENT_PAGES {
+        for (index, request) in requests {
+            if reads.len() == concurrent_pages {
                 // One read must end before the next begins.
                 pages.extend(reads.next().await);
             }
-            reads.push(read(&self.source, index, cursor.shard_id, start, size));
+            reads.push(read(&self.source, index, request));
         }
         while let Some(page) = reads.next().await {
             pages.push(page);
@@ -200,11 +231,7 @@ impl<S: PageSource> Merge<S> {
             if next_start.is_some() {
                 self.empty_cursors += 1;
             }
-            self.cursors.push(Cursor {
-                shard_id,
-                pairs: VecDeque::new(),
-                next_start,
-            });
+            self.cursors.push(Cursor::new(shard_id, next_start));
         }
         Ok(())
     }
@@ -222,41 +249,65 @@ impl<S: PageSource> Merge<S> {
         }
 
         cursor.next_start = next_start;
-        let was_empty = cursor.pairs.is_empty();
-        cursor.pairs.extend(page.pairs);
-        if was_empty {
+        if cursor.pairs.is_empty() {
+            cursor.pairs = page.pairs.into();
             self.empty_cursors -= 1;
             self.show_head(index);
+        } else {
+            cursor.pairs.extend(page.pairs);
         }
         Ok(())
     }
 
-    /// Returns the size of a shard's page: twice the shard's share of the wanted pairs. With this
-    /// size, a single refill is usually enough, and few pairs are read unnecessarily.
-    fn shard_page(&self) -> PageSize {
-        let shards = self.cursors.len().max(1);
+    /// Returns the pages to read, each with the index of its cursor. Notes their sizes there.
+    fn plan_refill(&mut self) -> Vec<(usize, PageRequest)> {
+        let shards = self.cursors.len();
         let wanted = usize::try_from(self.remaining)
             .unwrap_or(usize::MAX)
             .min(self.page.pairs);
-        PageSize {
-            pairs: (2 * wanted / shards).max(SHARD_PAGE_PAIRS_MIN).min(wanted),
-            bytes: (2 * self.page.bytes / shards)
-                .max(SHARD_PAGE_BYTES_MIN)
-                .min(self.page.bytes),
+        let share = generous_share(wanted, shards);
+        let grown_max = self.page.pairs / GROWTH_DIVISOR;
+        let bytes = (2 * self.page.bytes / shards)
+            .max(SHARD_PAGE_BYTES_MIN)
+            .min(self.page.bytes);
+
+        let mut requests = Vec::new();
+        for (index, cursor) in self.cursors.iter_mut().enumerate() {
+            let held = cursor.pairs.len();
+            let runs_low = held <= cursor.asked_pairs / 4 && held < wanted;
+            let Some(start) = cursor.next_start.clone().filter(|_| runs_low) else {
+                continue;
+            };
+
+            let grown = (2 * cursor.asked_pairs).min(grown_max);
+            let pairs = share.max(grown).min(wanted);
+            cursor.asked_pairs = pairs;
+            let request = PageRequest {
+                shard_id: cursor.shard_id,
+                start,
+                size: PageSize { pairs, bytes },
+                is_long_scan: self.has_returned_page,
+            };
+            requests.push((index, request));
         }
+        requests
     }
+}
+
+/// Returns a number of pairs that rarely runs out in any shard, if the next `wanted` keys are
+/// spread by chance: the mean, three standard deviations, and a little for small means.
+fn generous_share(wanted: usize, shards: usize) -> usize {
+    let mean = wanted as f64 / shards as f64;
+    (mean + 3.0 * mean.sqrt()) as usize + 3
 }
 
 /// Reads one page for the cursor with this index.
 async fn read<S: PageSource>(
     source: &S,
     index: usize,
-    shard_id: u32,
-    start: Bytes,
-    size: PageSize,
+    request: PageRequest,
 ) -> (usize, Result<ShardScanResult, Failure>) {
-    let page = source.page(shard_id, start, size.pairs, size.bytes).await;
-    (index, page)
+    (index, source.page(request).await)
 }
 
 fn size_of_pair(pair: &KeyValuePair) -> usize {
@@ -279,6 +330,7 @@ mod tests {
     struct Shards {
         shards: Vec<BTreeMap<Bytes, Bytes>>,
         pages_read: AtomicUsize,
+        pairs_read: AtomicUsize,
     }
 
     impl Shards {
@@ -308,19 +360,23 @@ mod tests {
     }
 
     impl PageSource for &Shards {
-        async fn page(
-            &self,
-            shard_id: u32,
-            start: Bytes,
-            pairs_max: usize,
-            bytes_max: usize,
-        ) -> Result<ShardScanResult, Failure> {
+        fn concurrent_pages(&self) -> usize {
+            3
+        }
+
+        async fn page(&self, request: PageRequest) -> Result<ShardScanResult, Failure> {
+            let PageRequest {
+                shard_id,
+                start,
+                size,
+                ..
+            } = request;
             self.pages_read.fetch_add(1, Ordering::Relaxed);
             let mut result = ShardScanResult::default();
             let mut bytes = 0;
             for (key, value) in self.shards[shard_id as usize - 1].range(start..) {
                 bytes += key.len() + value.len();
-                let full = result.pairs.len() == pairs_max || bytes > bytes_max;
+                let full = result.pairs.len() == size.pairs || bytes > size.bytes;
                 if full && !result.pairs.is_empty() {
                     result.next_start = key.clone();
                     break;
@@ -332,6 +388,8 @@ mod tests {
                 };
                 result.pairs.push(pair);
             }
+            self.pairs_read
+                .fetch_add(result.pairs.len(), Ordering::Relaxed);
             Ok(result)
         }
     }
@@ -352,6 +410,9 @@ mod tests {
                 pages.push(page);
                 if is_slow {
                     merge.release();
+                }
+                if merge.is_finished() {
+                    break;
                 }
             }
             Ok(pages)
@@ -384,40 +445,57 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_limited_scan_reads_each_shard_once() {
-        let keys: Vec<(Vec<u8>, usize)> = (0..10_000u16)
+    const DEFAULT_PAGE: PageSize = PageSize {
+        pairs: 1000,
+        bytes: 1 << 20,
+    };
+
+    /// Returns keys that [`Shards::of`] deals out to all shards in turn.
+    fn ascending_keys() -> Vec<(Vec<u8>, usize)> {
+        (0..10_000u16)
             .map(|key| (key.to_be_bytes().to_vec(), 8))
-            .collect();
-        let shards = Shards::of(&keys, 8);
-        let pages = merge(
-            &shards,
-            10,
-            PageSize {
-                pairs: 1000,
-                bytes: 1 << 20,
-            },
-            false,
-        )
-        .unwrap();
-        assert_eq!(pages[0].pairs.len(), 10);
-        assert_eq!(shards.pages_read.load(Ordering::Relaxed), 8);
+            .collect()
+    }
+
+    #[test]
+    fn a_limited_scan_reads_each_shard_once_and_little_more_than_its_share() {
+        for (shard_count, limit, pairs_read) in [
+            (1, 100, 100),
+            (8, 10, 8 * 7),
+            (8, 100, 8 * 26),
+            (400, 100, 400 * 4),
+        ] {
+            let shards = Shards::of(&ascending_keys(), shard_count);
+            let pages = merge(&shards, limit, DEFAULT_PAGE, false).unwrap();
+            assert_eq!(pages[0].pairs.len() as u64, limit);
+            assert_eq!(shards.pages_read.into_inner(), shard_count);
+            assert_eq!(shards.pairs_read.into_inner(), pairs_read);
+        }
+    }
+
+    #[test]
+    fn the_pages_of_a_shard_that_has_all_the_keys_grow() {
+        for (shard_count, further_pages) in [(8, 2), (400, 4)] {
+            let mut shards = Shards::of(&ascending_keys(), 1);
+            shards.shards.resize(shard_count, BTreeMap::new());
+            let pages = merge(&shards, 100, DEFAULT_PAGE, false).unwrap();
+            assert_eq!(pages[0].pairs.len(), 100);
+            assert_eq!(shards.pages_read.into_inner(), shard_count + further_pages);
+        }
     }
 
     #[test]
     fn a_shard_that_stands_still_ends_the_scan() {
         struct Stuck;
         impl PageSource for Stuck {
-            async fn page(
-                &self,
-                _: u32,
-                start: Bytes,
-                _: usize,
-                _: usize,
-            ) -> Result<ShardScanResult, Failure> {
+            fn concurrent_pages(&self) -> usize {
+                1
+            }
+
+            async fn page(&self, request: PageRequest) -> Result<ShardScanResult, Failure> {
                 Ok(ShardScanResult {
                     pairs: Vec::new(),
-                    next_start: start,
+                    next_start: request.start,
                 })
             }
         }
@@ -434,13 +512,12 @@ mod tests {
     fn a_failed_page_fails_the_scan() {
         struct Failing;
         impl PageSource for Failing {
-            async fn page(
-                &self,
-                shard_id: u32,
-                _: Bytes,
-                _: usize,
-                _: usize,
-            ) -> Result<ShardScanResult, Failure> {
+            fn concurrent_pages(&self) -> usize {
+                1
+            }
+
+            async fn page(&self, request: PageRequest) -> Result<ShardScanResult, Failure> {
+                let shard_id = request.shard_id;
                 Err(Failure::internal(format!("shard {shard_id} is gone")))
             }
         }

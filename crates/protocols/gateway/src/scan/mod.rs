@@ -17,11 +17,12 @@ use cirrus_proto::internal::v1::{Query, ShardScan, ShardScanResult, query, query
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{ScanRequest, ScanResponse, SlotRange};
 use cirrus_proto::{Failure, Reason, ShardMap};
+use futures::StreamExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
-use self::merge::{Merge, PageSize, PageSource};
+use self::merge::{Merge, PageRequest, PageSize, PageSource};
 use self::range::KeyRange;
 use crate::context::RequestContext;
 use crate::observation::MethodMetrics;
@@ -36,6 +37,10 @@ const SCANS_AHEAD: usize = 16;
 const UNREAD_MAX: Duration = Duration::from_millis(200);
 /// How often a scan whose caller has used up its share of [`SCANS_AHEAD`] asks again.
 const SHARE_POLL: Duration = Duration::from_millis(10);
+
+/// How many pages a scan reads at the same time, for each node of the cluster. Those for the same
+/// node share their messages and their read barrier.
+const CONCURRENT_PAGES_PER_NODE: usize = 8;
 
 /// Starts scans.
 pub(crate) struct Scans {
@@ -127,9 +132,15 @@ impl Scans {
         let (pages, stream) = mpsc::channel(1);
         let span = tracing::debug_span!("request", rpc = context.method);
         let ahead = self.ahead.clone();
-        let sending = send_pages(merge, pages, ahead, context.tenant, metrics, permit);
+
+        // The scan counts until its task has ended, and its client has taken the last page.
+        let permit = Arc::new(permit);
+        let sending = send_pages(merge, pages, ahead, context.tenant, metrics, permit.clone());
         tokio::spawn(sending.instrument(span));
-        Ok(messages_of(stream))
+        Ok(Box::pin(messages_of(stream).inspect(move |_| {
+            // This use moves the permit into the closure, which the stream owns.
+            let _held = &permit;
+        })))
     }
 
     /// Validates, authorizes and counts a scan, and chooses the shards that it reads.
@@ -206,7 +217,7 @@ async fn send_pages(
     ahead: ReadAhead,
     tenant: Tenant,
     metrics: &'static MethodMetrics,
-    _permit: Permit,
+    _permit: Arc<Permit>,
 ) {
     let observation = metrics.begin();
     // The permission to keep pairs that were read ahead.
@@ -228,21 +239,23 @@ async fn send_pages(
             permit = Some(ahead.acquire(tenant).await);
         }
         let page = merge.next_page().await;
+        let is_last = merge.is_finished() || !matches!(page, Ok(Some(_)));
+        if is_last {
+            // The stream ends together with its last message, so both can leave in one packet.
+            observation.answer(&page);
+            if let Some(message) = page.transpose() {
+                slot.send(message);
+            }
+            return;
+        }
+
         if ahead.is_scarce(tenant) {
             // Other scans get their turn between two pages.
             merge.release();
             permit = None;
         }
-
-        match page {
-            Ok(Some(page)) => slot.send(Ok(page)),
-            ended => {
-                observation.answer(&ended);
-                if let Err(failure) = ended {
-                    slot.send(Err(failure));
-                }
-                return;
-            }
+        if let Some(message) = page.transpose() {
+            slot.send(message);
         }
     }
 }
@@ -282,13 +295,12 @@ impl PageSource for ShardPages {
         Ok(splits)
     }
 
-    async fn page(
-        &self,
-        shard_id: u32,
-        start: Bytes,
-        pairs_max: usize,
-        bytes_max: usize,
-    ) -> Result<ShardScanResult, Failure> {
+    fn concurrent_pages(&self) -> usize {
+        CONCURRENT_PAGES_PER_NODE * self.shards.node_count()
+    }
+
+    async fn page(&self, request: PageRequest) -> Result<ShardScanResult, Failure> {
+        let shard_id = request.shard_id;
         let deadline = self.page_deadline()?;
         let slots = if self.user.is_empty() {
             self.map.slots_of(shard_id)
@@ -300,13 +312,14 @@ impl PageSource for ShardPages {
         };
 
         let scan = ShardScan {
-            start,
+            start: request.start,
             prefix: self.prefix.clone(),
             end: self.end.clone(),
-            max_pairs: u32::try_from(pairs_max).unwrap_or(u32::MAX),
-            max_bytes: u32::try_from(bytes_max).unwrap_or(u32::MAX),
+            max_pairs: u32::try_from(request.size.pairs).unwrap_or(u32::MAX),
+            max_bytes: u32::try_from(request.size.bytes).unwrap_or(u32::MAX),
             keys_only: self.keys_only,
             slots,
+            is_long: request.is_long_scan,
         };
         let context = RequestContext {
             deadline,
