@@ -3,11 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use cirrus_proto::v1::{KeyValuePair, ReadConsistency, ScanRequest, ScanResponse};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
+use cirrus_tests::http::metric_sum;
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::shards::shard_of;
+use cirrus_tests::wait::eventually;
 use futures::{StreamExt as _, TryStreamExt as _};
 
 const KEYS: u32 = 3500;
@@ -19,6 +22,55 @@ fn key(number: u32) -> String {
 
 fn pairs(pages: &[ScanResponse]) -> Vec<&KeyValuePair> {
     pages.iter().flat_map(|page| &page.pairs).collect()
+}
+
+/// Returns how many pages of scans all nodes have read on one kind of thread.
+async fn pages_read(cluster: &TestCluster, thread: &str) -> Result<u64> {
+    let series = format!("cirrus_scan_pages_total{{thread=\"{thread}\"}}");
+    let mut pages = 0;
+    for node_id in cluster.node_ids() {
+        let (_, metrics) = cluster.http_get(node_id, "/metrics").await?;
+        pages += metric_sum(&metrics, &series) as u64;
+    }
+    Ok(pages)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_short_scan_reads_each_shard_once_without_another_thread() -> TestResult {
+    let cluster = TestCluster::start(ClusterOptions {
+        shards: 8,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let node = cluster.node(1)?;
+    futures::stream::iter(0..300)
+        .map(async |number| node.put(&format!("key/{number:08}"), "value").await)
+        .buffer_unordered(64)
+        .try_collect::<Vec<_>>()
+        .await?;
+    let request = ScanRequest {
+        start: "key/00000100".into(),
+        limit: 100,
+        ..ScanRequest::default()
+    };
+
+    // An election, or an entry that is applied during the scan, may make one attempt cost more.
+    eventually("a scan reads one brief page of each shard", async || {
+        let on_runtime_before = pages_read(&cluster, "runtime").await?;
+        let on_pool_before = pages_read(&cluster, "pool").await?;
+        let pages = node.scan(request.clone()).await?;
+        assert_eq!(pairs(&pages).len(), 100);
+
+        let on_runtime = pages_read(&cluster, "runtime").await? - on_runtime_before;
+        let on_pool = pages_read(&cluster, "pool").await? - on_pool_before;
+        ensure!(
+            on_runtime == 8 && on_pool == 0,
+            "{on_runtime} pages on the runtime's threads, {on_pool} on the pool's"
+        );
+        Ok(())
+    })
+    .await?;
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -173,5 +225,9 @@ async fn a_page_is_bounded_by_bytes_as_well() -> TestResult {
             "a page of {bytes} bytes"
         );
     }
+    assert!(
+        pages_read(&cluster, "pool").await? >= pages.len() as u64,
+        "large values are left to other threads"
+    );
     Ok(())
 }

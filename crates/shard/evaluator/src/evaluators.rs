@@ -37,7 +37,7 @@ use crate::governor::{self, Governor};
 use crate::pool::ReadPool;
 use crate::procedure_settings::ProcedureSettings;
 use crate::quotas::{Shares, StoredBytes};
-use crate::reads::{QueryStream, ReadCalls, ReadOutcome, Reader, SqlReads};
+use crate::reads::{QueryStream, ReadCalls, ReadOutcome, Reader, ScanPageCounters, SqlReads};
 use crate::rights::{Rights, RightsSettings};
 use crate::sql_transactions::{CopyContext, Gate, LargeChanges, SqlConnections};
 
@@ -98,6 +98,7 @@ impl Evaluators {
             rights: context.rights.clone(),
             shares: context.shares.clone(),
             disk: ReadPool::new("read"),
+            scan_pages: ScanPageCounters::new(),
         };
 
         Ok(Evaluators {

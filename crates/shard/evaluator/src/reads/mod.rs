@@ -1,7 +1,7 @@
 //! Reads a shard's data from this node's replica, outside the shard's executor.
 //!
 //! ```text
-//! Get, Scan, lists ───────► query ── if the disk is needed ──┐
+//! Get, Scan, lists ───────► query ── unless it is brief ─────┐
 //! a read-only call ───────► query ───► calls ────────────────┤
 //! Query, Describe, List ──► query ───► databases ────────────┴─► pool: threads for reads that block, each on one snapshot
 //! QueryStream ────────────► streams, for as long as the client takes rows
@@ -22,6 +22,6 @@ pub(crate) use self::databases::SqlReads;
 pub use self::databases::{check_user, export_database};
 pub use self::kill_on_drop::KillOnDrop;
 pub use self::outcome::ReadOutcome;
-pub(crate) use self::query::Reader;
 pub use self::query::await_consistency;
+pub(crate) use self::query::{Reader, ScanPageCounters};
 pub(crate) use self::streams::QueryStream;

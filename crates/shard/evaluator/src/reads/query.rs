@@ -17,8 +17,9 @@ use cirrus_proto::v1::{
     GetLibraryResponse, ReadConsistency, SqlDbfileRange, SqlListSchemasResponse,
 };
 use cirrus_proto::{Failure, Principal};
-use cirrus_replication::{MemoryView, Shard, SnapshotView, StateView};
+use cirrus_replication::{BriefView, MemoryView, Shard, SnapshotView, StateView};
 use cirrus_storage::ShardState;
+use metrics::Counter;
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -35,10 +36,30 @@ pub(crate) struct Reader {
     pub(crate) limits: Limits,
     pub(crate) calls: ReadCalls,
     pub(crate) databases: SqlReads,
-    /// Reads that need the disk.
+    /// Reads that need the disk, and long scans.
     pub(crate) disk: ReadPool<()>,
+    pub(crate) scan_pages: ScanPageCounters,
     pub(crate) rights: Arc<Rights>,
     pub(crate) shares: Arc<Shares>,
+}
+
+/// Counts the pages of scans, by the kind of thread that has read them.
+pub(crate) struct ScanPageCounters {
+    on_runtime: Counter,
+    on_pool: Counter,
+}
+
+impl ScanPageCounters {
+    pub(crate) fn new() -> ScanPageCounters {
+        metrics::describe_counter!(
+            "cirrus_scan_pages_total",
+            "Pages that scans have read from this node's replicas."
+        );
+        ScanPageCounters {
+            on_runtime: metrics::counter!("cirrus_scan_pages_total", "thread" => "runtime"),
+            on_pool: metrics::counter!("cirrus_scan_pages_total", "thread" => "pool"),
+        }
+    }
 }
 
 impl Reader {
@@ -160,8 +181,8 @@ impl Reader {
         }
     }
 
-    /// Reads the state on this thread if everything is in memory. Otherwise, another thread waits
-    /// for the disk.
+    /// Reads the state on this thread if the read is brief, and everything is in memory. Otherwise,
+    /// another thread reads it.
     async fn read_state(
         &self,
         shard: &Shard,
@@ -183,7 +204,20 @@ impl Reader {
             }
         };
 
-        {
+        // A scan may read far more than it returns, so the size of its answer does not pay for it.
+        // Its processor time is charged, too, on either thread.
+        if let Some(Kind::Scan(scan)) = &query.kind {
+            if !scan.is_long {
+                let view = BriefView::new(shard.state());
+                let read = || read_timed(shard.id(), &view, query, &self.limits);
+                let timed = self.shares.measure(Claim::of_query(query), read);
+                if !view.has_given_up() {
+                    self.scan_pages.on_runtime.increment(1);
+                    return Ok(timed);
+                }
+            }
+            self.scan_pages.on_pool.increment(1);
+        } else {
             let view = MemoryView::new(shard.state());
             let timed = read_timed(shard.id(), &view, query, &self.limits);
             if !view.needs_disk() {
@@ -208,8 +242,6 @@ impl Reader {
             .await;
         }
 
-        // A scan may read far more than it returns, so the size of its answer does not pay for it.
-        // Its processor time is charged, too.
         let is_scan = matches!(query.kind, Some(Kind::Scan(_)));
         let shares = is_scan.then(|| self.shares.clone());
         let on_snapshot = move |(): &mut (), view: &SnapshotView<'_>| {
@@ -251,7 +283,6 @@ fn query_state(
 ) -> Result<QueryResult, Failure> {
     let kind = match &query.kind {
         Some(Kind::Get(request)) => query_result::Kind::Get(get(view, expiry, request, limits)?),
-        // A scan needs a snapshot. It always gets one, since a `MemoryView` refuses scans.
         Some(Kind::Scan(request)) => {
             query_result::Kind::Scan(shard_scan(view, expiry, request, limits)?)
         }
