@@ -11,6 +11,7 @@
 #![recursion_limit = "256"]
 
 mod answer;
+mod corked;
 mod dispatch;
 mod methods;
 mod server;

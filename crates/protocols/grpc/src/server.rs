@@ -2,9 +2,11 @@
 //! (docs/decisions/0069).
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use cirrus_gateway::drain::{Drain, Phase};
@@ -17,6 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::server::Connected;
 
 use super::Dispatcher;
+use super::corked::cork;
 use super::tracked_body::TrackedBody;
 
 /// Flow-control windows: the number of bytes that a peer may send before this node has read them,
@@ -111,7 +114,8 @@ fn spawn_connection<C>(
         })
     });
 
-    let serving = http.serve_connection(TokioIo::new(connection), service);
+    let (stream, cork) = cork(connection);
+    let serving = http.serve_connection(TokioIo::new(stream), service);
     let watch = drain.watch();
     // A client that has connected after all were asked to move has nowhere else to go.
     let goes_away_at = if drain.has_reached(Phase::MovingClients) {
@@ -122,15 +126,25 @@ fn spawn_connection<C>(
 
     tokio::spawn(async move {
         let mut serving = pin!(serving);
-        let outcome = tokio::select! {
-            biased;
-            outcome = &mut serving => outcome,
-            () = watch.reached(goes_away_at) => {
+        let mut is_going_away = false;
+        let outcome = poll_fn(|context| {
+            let mut served = serving.as_mut().poll(context);
+            if served.is_pending()
+                && !is_going_away
+                && watch.poll_reached(context, goes_away_at).is_ready()
+            {
                 // GOAWAY tells the client which of its requests will still be answered.
+                is_going_away = true;
                 serving.as_mut().graceful_shutdown();
-                serving.await
+                served = serving.as_mut().poll(context);
             }
-        };
+
+            match cork.poll_release(context) {
+                Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
+                Poll::Ready(Ok(())) | Poll::Pending => served.map_err(io::Error::other),
+            }
+        })
+        .await;
         if let Err(error) = outcome {
             tracing::debug!(%error, "a connection broke");
         }
