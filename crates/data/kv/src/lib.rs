@@ -30,7 +30,8 @@
 //! - Each scheduled call runs at most once ([`schedules`]), and so does each timer and each message
 //!   ([`timers`]).
 //! - The effects from [`Transaction::finish`] do not store the head, which is the shard's clock and
-//!   counters. The proposer adds [`ShardHead::effect`] once to each proposal.
+//!   counters. The proposer adds [`ShardHead::effect`] once to each proposal. It may do the same
+//!   for the sessions ([`sessions::OpenSessions`]).
 //!
 //! What the rest of a node must know about a command, a query or a table is written down once: see
 //! [`describe`], [`describe_query`] and [`tables`].

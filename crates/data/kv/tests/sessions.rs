@@ -7,12 +7,13 @@ mod shard;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use cirrus_kv::sessions::{self, Admission};
-use cirrus_kv::{MemoryShard, evaluate};
+use cirrus_kv::sessions::{self, Admission, OpenSessions, SmallReplies};
+use cirrus_kv::{MemoryShard, evaluate, record_of};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    Command, CommandFailure, Reply, StoredReply, StoredSession, Table, reply,
+    Caller, Command, CommandFailure, Effect, Proposal, Reply, StoredReply, StoredSession,
+    SweepExpired, Table, reply,
 };
 use cirrus_proto::v1::{
     BatchRequest, CallRequest, IncrementRequest, PutRequest, RequestId, WriteOperation,
@@ -499,4 +500,286 @@ fn merged_sessions_remember_requests_whose_replies_are_missing_or_differ() {
         [Reason::RequestIdExpired; 2]
     );
     assert_eq!(merged.evaluated, 0);
+}
+
+/// How a leader stores sessions.
+#[derive(Clone, Copy, Debug)]
+enum Storing {
+    /// Below feature level 3.
+    ByCommand,
+    ByBatch(SmallReplies),
+}
+
+const INLINE: Storing = Storing::ByBatch(SmallReplies::Inline);
+const ENCRYPTED: Storing = Storing::ByBatch(SmallReplies::OwnRecords);
+
+type Answer = Result<Reply, Reason>;
+
+/// What a batch sends to its clients, and to the log.
+#[derive(Default)]
+struct Batch {
+    answers: Vec<Answer>,
+    proposal: Proposal,
+}
+
+/// Evaluates commands as one batch, like a shard's executor, and applies their effects.
+fn run_batch(memory: &mut MemoryShard, storing: Storing, commands: &[Command]) -> Batch {
+    let mut open = match storing {
+        Storing::ByCommand => None,
+        Storing::ByBatch(small_replies) => Some(OpenSessions::new(small_replies)),
+    };
+
+    let mut batch = Batch::default();
+    for command in commands {
+        let outcome = run_in_batch(memory, open.as_mut(), command, &mut batch.proposal);
+        batch
+            .answers
+            .push(outcome.map_err(|failure| failure.reason));
+    }
+
+    if let Some(open) = open {
+        let effects = open.close(memory.head.clock_ms);
+        memory.view.apply(&effects);
+        batch.proposal.effects.extend(effects);
+    }
+    batch
+}
+
+fn run_in_batch(
+    memory: &mut MemoryShard,
+    open: Option<&mut OpenSessions>,
+    command: &Command,
+    proposal: &mut Proposal,
+) -> Result<Reply, cirrus_proto::Failure> {
+    let mut transaction = memory.begin();
+    transaction.set_open_sessions(open.as_deref());
+    if let Admission::Repeat(reply) = sessions::admit(&mut transaction, command)? {
+        return Ok(*reply);
+    }
+    let reply = evaluate(command, &mut transaction)?;
+    sessions::remember(&mut transaction, command, &reply)?;
+    let remembered = transaction.take_remembered();
+    let (effects, head) = transaction.finish();
+
+    let mut record = record_of(command);
+    record.effect_count = effects.len() as u32;
+    if let Some(remembered) = remembered {
+        record.session_number = open.unwrap().add(command, remembered);
+    }
+    proposal.commands.push(record);
+    proposal.effects.extend(effects.clone());
+    memory.apply(effects, head);
+    Ok(reply)
+}
+
+/// Creates a shard from the effects of an archived log, as the restore of a cluster does.
+fn restore(effects: &[Effect]) -> MemoryShard {
+    let mut collected = MemoryShard::default();
+    collected.view.apply(effects);
+
+    let mut restored = MemoryShard::default();
+    let mut data = effects.to_vec();
+    data.retain(|effect| effect.table() != Table::Sessions);
+    restored.view.apply(&data);
+
+    let merged = sessions::merge([collected.view.table(Table::Sessions)], false).unwrap();
+    restored.view.apply(&merged);
+    restored
+}
+
+fn session_effects(proposal: &Proposal) -> Vec<&Effect> {
+    let effects = proposal.effects.iter();
+    effects
+        .filter(|effect| effect.table() == Table::Sessions)
+        .collect()
+}
+
+/// Returns a request of one of six sessions: two client ids, each used by three callers.
+fn sent_by(session: usize, sequence: u64, acknowledged_below: u64, delta: i64) -> Command {
+    let client = ["c", "cc"][session % 2];
+    let kind = Kind::Increment(IncrementRequest {
+        request_id: request_id(client, sequence, acknowledged_below),
+        ..increment("n", delta)
+    });
+    match session / 2 {
+        0 => Command::own(kind),
+        1 => Command::of(&Caller::account("shop"), kind),
+        _ => Command::of(&Caller::account("blog"), kind),
+    }
+}
+
+fn storing() -> impl Strategy<Value = Storing> {
+    prop_oneof![1 => Just(Storing::ByCommand), 1 => Just(ENCRYPTED), 8 => Just(INLINE)]
+}
+
+/// Mostly requests, which are often repeated, reused, or acknowledged already, and some sweeps.
+fn command() -> impl Strategy<Value = Command> {
+    let acknowledged_below = prop_oneof![9 => Just(0u64), 1 => 0u64..30];
+    let delta = prop_oneof![9 => Just(1i64), 1 => Just(2i64)];
+    let request = (0usize..6, 1u64..30, acknowledged_below, delta).prop_map(
+        |(session, sequence, below, delta)| sent_by(session, sequence, below.min(sequence), delta),
+    );
+    let sweep = Command::own(Kind::SweepExpired(SweepExpired { limit: 1000 }));
+    prop_oneof![19 => request, 1 => Just(sweep)]
+}
+
+#[test]
+fn a_batch_writes_a_busy_session_once_and_deletes_nothing() {
+    const BATCH: u64 = 32;
+    let mut memory = MemoryShard::default();
+    let client = "sixteen bytes id";
+
+    for round in 0..50 {
+        // As under load, the batch before this one is still unanswered.
+        let first = 1_000_000 + round * BATCH;
+        let commands: Vec<Command> = (first..first + BATCH)
+            .map(|sequence| Command::own(incr(client, sequence, first - BATCH)))
+            .collect();
+        let batch = run_batch(&mut memory, INLINE, &commands);
+        if round == 0 {
+            // This one also writes the entry of the idle index.
+            continue;
+        }
+
+        let effects = session_effects(&batch.proposal);
+        assert_eq!(effects.len(), 1, "round {round}: {effects:?}");
+        let bytes_per_request = effects[0].encoded_len() as u64 / BATCH;
+        assert!(bytes_per_request <= 48, "{bytes_per_request} bytes");
+    }
+    assert_eq!(memory.view.count(Table::Sessions), 2);
+}
+
+#[test]
+fn replies_that_stay_unacknowledged_are_not_copied_without_end() {
+    let mut memory = MemoryShard::default();
+    let request = |sequence| [Command::own(incr("c", sequence, 0))];
+    let first = run_batch(&mut memory, INLINE, &request(1));
+    for sequence in 2..=100 {
+        run_batch(&mut memory, INLINE, &request(sequence));
+    }
+
+    let records = pairs(&memory.view, Table::Sessions);
+    let session = StoredSession::decode(records[0].1.clone()).unwrap();
+    let inline_count = session.inline_replies.unwrap().fingerprints.len();
+    assert!(inline_count <= 20, "{inline_count} replies are inline");
+    assert_eq!(session.kept_sequences.len() + inline_count, 100);
+
+    let repeated = run_batch(&mut memory, INLINE, &request(1));
+    assert_eq!(repeated.answers, first.answers);
+}
+
+#[test]
+fn a_cluster_that_encrypts_has_no_reply_in_the_unsealed_record_of_a_session() {
+    let mut memory = MemoryShard::default();
+    let commands = [1, 2, 3].map(|sequence| Command::own(incr("c", sequence, 0)));
+    let proposal = run_batch(&mut memory, ENCRYPTED, &commands).proposal;
+
+    // Only the commands' own effects are sealed.
+    let closing_effects = sessions::effects_after(&proposal, commands.len()).unwrap();
+    assert!(
+        closing_effects
+            .iter()
+            .all(|effect| !sessions::is_reply_key(&effect.key))
+    );
+
+    let records = pairs(&memory.view, Table::Sessions);
+    let session = StoredSession::decode(records[0].1.clone()).unwrap();
+    assert_eq!(session.inline_replies, None);
+    assert_eq!(session.kept_sequences, [1, 2, 3]);
+}
+
+#[test]
+fn a_sweep_leaves_a_session_that_its_own_batch_has_used() {
+    let mut memory = MemoryShard::default();
+    let first = run_batch(&mut memory, ENCRYPTED, &[sent_by(0, 1, 0, 1)]);
+    memory.advance_to(2 * memory.limits.session_idle_ms);
+
+    let sweep = Command::own(Kind::SweepExpired(SweepExpired { limit: 100 }));
+    run_batch(&mut memory, ENCRYPTED, &[sent_by(0, 2, 0, 1), sweep]);
+    let repeated = run_batch(&mut memory, ENCRYPTED, &[sent_by(0, 1, 0, 1)]);
+    assert_eq!(repeated.answers, first.answers);
+}
+
+#[test]
+fn a_damaged_session_fails_its_requests_without_a_panic() {
+    let mut memory = MemoryShard::default();
+    run_batch(&mut memory, INLINE, &[sent_by(0, 1, 0, 1)]);
+
+    let (key, record) = pairs(&memory.view, Table::Sessions).remove(0);
+    let mut session = StoredSession::decode(record).unwrap();
+    session.inline_replies.as_mut().unwrap().lengths[0] += 1;
+    let damaged = cirrus_kv::effect::put(Table::Sessions, key, session.encode_to_vec().into());
+    memory.view.apply(&[damaged]);
+
+    let batch = run_batch(&mut memory, INLINE, &[sent_by(0, 2, 0, 1)]);
+    assert_eq!(batch.answers, [Err(Reason::Internal)]);
+}
+
+proptest! {
+    /// The way may change with each batch, as it does if a new leader does not know the feature
+    /// level yet.
+    #[test]
+    fn sessions_give_the_same_answers_however_they_are_stored(
+        batches in proptest::collection::vec(
+            (
+                storing(),
+                proptest::collection::vec(command(), 1..12),
+                prop_oneof![9 => 0u64..30_000, 1 => 500_000u64..800_000],
+            ),
+            1..40,
+        ),
+    ) {
+        let mut plain = MemoryShard::default();
+        let mut batched = MemoryShard::default();
+        plain.limits.session_replies = 12;
+        batched.limits.session_replies = 12;
+
+        let mut now_ms = 0;
+        for (storing, commands, pause_ms) in batches {
+            now_ms += pause_ms;
+            plain.advance_to(now_ms);
+            batched.advance_to(now_ms);
+
+            let expected = run_batch(&mut plain, Storing::ByCommand, &commands).answers;
+            let actual = run_batch(&mut batched, storing, &commands).answers;
+            for (position, command) in commands.iter().enumerate() {
+                // A sweep counts records, whose number differs.
+                if sessions::request_id(command).is_some() {
+                    prop_assert_eq!(&actual[position], &expected[position], "{:?}", command);
+                }
+            }
+        }
+
+        batched.advance_to(now_ms + 2 * batched.limits.session_idle_ms);
+        let sweep = Command::own(Kind::SweepExpired(SweepExpired { limit: 1000 }));
+        run_batch(&mut batched, INLINE, &[sweep]);
+        prop_assert_eq!(batched.view.count(Table::Sessions), 0, "a record was left behind");
+    }
+
+    /// A restore may end between any two commands of a proposal. Their retries then get the first
+    /// reply if they came before that point, and run if they came after it.
+    #[test]
+    fn a_restore_knows_exactly_the_requests_whose_effects_it_has(
+        storing in storing(),
+        ids in proptest::collection::btree_set((1u64..10, 2usize..6), 1..20),
+        cut: proptest::sample::Index,
+    ) {
+        let commands: Vec<Command> = ids
+            .into_iter()
+            .map(|(sequence, session)| sent_by(session, sequence, 0, 1))
+            .collect();
+        let original = run_batch(&mut MemoryShard::default(), storing, &commands);
+
+        let restored_count = cut.index(commands.len() + 1);
+        let records = &original.proposal.commands[..restored_count];
+        let effect_count: u32 = records.iter().map(|record| record.effect_count).sum();
+        let mut effects = original.proposal.effects[..effect_count as usize].to_vec();
+        effects.extend(sessions::effects_after(&original.proposal, restored_count).unwrap());
+
+        let mut restored = restore(&effects);
+        restored.head.revision = restored_count as u64;
+        let retried = run_batch(&mut restored, storing, &commands);
+        prop_assert_eq!(retried.answers, original.answers);
+        prop_assert_eq!(retried.proposal.commands.len(), commands.len() - restored_count);
+    }
 }

@@ -38,7 +38,7 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{
     CallRequest, RedisExecuteResponse, SqlPutSchemaRequest, SqlWithdrawSchemaRequest,
 };
-use cirrus_proto::{Failure, Principal, Reason};
+use cirrus_proto::{Failure, Principal, Reason, feature_level};
 use cirrus_quarantine::{Leak, Quarantine, Suspect};
 use cirrus_redis_commands::RunMode;
 use cirrus_replication::{Attempt, Evaluated, Evaluator, Outcome, Stopped, ThreadKind};
@@ -544,6 +544,10 @@ impl Evaluator for ShardEvaluator {
 
         self.calls.end_command(&outcome, transaction);
         outcome
+    }
+
+    fn may_batch_sessions(&self) -> bool {
+        self.catalog.feature_level() >= feature_level::TRANSACTIONS
     }
 
     fn boundary(&self, head: &ShardHead) -> Result<Boundary, Failure> {

@@ -348,13 +348,14 @@ impl ClusterRestore {
         let new_shards: Vec<(u32, SlotRange)> = loader.map.shards().collect();
         for (shard_id, slots) in new_shards {
             let old_sessions = sessions_for(old_shards, slots);
-            for effect in sessions::merge(old_sessions, become_anonymous)? {
+            for effect in merge_sessions(old_sessions, become_anonymous, &self.keys)? {
                 loader.push(shard_id, effect).await?;
             }
             loader.send(shard_id, revision).await?;
         }
 
-        let mut effects = sessions::merge([old_catalog.table(Table::Sessions)], become_anonymous)?;
+        let old_sessions = vec![old_catalog.table(Table::Sessions)];
+        let mut effects = merge_sessions(old_sessions, become_anonymous, &self.keys)?;
         effects.extend(definitions_in(old_catalog, &self.keys)?);
         for effect in effects {
             loader.push(CATALOG_SHARD, effect).await?;
@@ -491,8 +492,13 @@ impl ClusterRestore {
             };
             for entry in &segment.entries {
                 let commands: Vec<LoggedCommand<'_>> = entry.commands(shard_id).collect();
+                let command_count = commands.len();
                 for command in commands {
                     if !includes(command.address, command.at_ms) {
+                        let loaded_count = command.address.number as usize;
+                        shard
+                            .load_sessions(entry, loaded_count, &self.keys, loader)
+                            .await?;
                         return Ok(children);
                     }
                     shard
@@ -502,6 +508,9 @@ impl ClusterRestore {
                         needs.add_release(&command, None)?;
                     }
                 }
+                shard
+                    .load_sessions(entry, command_count, &self.keys, loader)
+                    .await?;
                 if let Some(child) = shard.pass(entry)? {
                     children.push(child);
                 }
@@ -605,6 +614,23 @@ fn sessions_for(old_shards: &[OldShard], slots: SlotRange) -> Vec<&BTreeMap<Byte
         .collect()
 }
 
+/// Returns the effects that give a new shard the sessions of these old ones.
+fn merge_sessions(
+    tables: Vec<&BTreeMap<Bytes, Bytes>>,
+    become_anonymous: bool,
+    keys: &Keys,
+) -> Result<Vec<Effect>, Failure> {
+    let mut effects = sessions::merge(tables, become_anonymous)?;
+
+    // A session's unencrypted reply does not name its user, so erasing that user could not remove
+    // it. An encrypting cluster therefore drops the reply. The request id is restored, and still
+    // keeps the request from running twice.
+    if keys.encrypts() {
+        effects.retain(|effect| !is_plain_reply(effect));
+    }
+    Ok(effects)
+}
+
 /// Returns the effects that store a catalog's definitions, and what holds back its timers. The
 /// latter loses the names of the users who were erased later.
 fn definitions_in(old_catalog: &MemoryView, keys: &Keys) -> Result<Vec<Effect>, Failure> {
@@ -664,7 +690,7 @@ impl OldShard {
         }
 
         for effect in effects {
-            let destination = self.destination_of(effect, keys)?;
+            let destination = self.destination_of(effect)?;
             let opened = keys.open_effect(effect).map_err(with_key_ring)?;
             match destination {
                 Destination::Slot(slot) => {
@@ -686,19 +712,28 @@ impl OldShard {
         Ok(())
     }
 
+    /// Collects the sessions that an entry stores behind its commands, as they were after the first
+    /// `command_count` ones.
+    async fn load_sessions(
+        &mut self,
+        entry: &LoggedProposal,
+        command_count: usize,
+        keys: &Keys,
+        loader: &mut Loader<'_>,
+    ) -> Result<(), Failure> {
+        let Some(proposal) = &entry.proposal else {
+            return Ok(());
+        };
+        let effects = sessions::effects_after(proposal, command_count)?;
+        self.load_effects(&effects, keys, loader).await
+    }
+
     /// Decides where the restore puts an effect from the old shard's backup or log.
-    fn destination_of(&self, effect: &Effect, keys: &Keys) -> Result<Destination, Failure> {
+    fn destination_of(&self, effect: &Effect) -> Result<Destination, Failure> {
         let Some(description) = tables::describe(effect.table()) else {
             let text = "the archive has a table that this version lacks";
             return Err(Failure::new(Reason::ArchiveDamaged, text));
         };
-
-        // A session's unencrypted reply does not name its user, so erasing that user could not
-        // remove it. An encrypting cluster therefore drops the reply. The request id is restored,
-        // and still keeps the request from running twice.
-        if keys.encrypts() && is_plain_reply(effect) {
-            return Ok(Destination::Nowhere);
-        }
 
         // The roles and accounts are not copied like definitions. They are collected because
         // `load_collected` passes them to `restore_access`. Nor is the record of erasures, from

@@ -10,7 +10,7 @@
 //! | key | value |
 //! | --- | --- |
 //! | `01` · 1 · `c` | session {acknowledged_below 8, last_used_ms 1704000012345, kept_sequences [8, 9]} |
-//! | `02` · 1 · `c` · 8 | reply {SHA-256 of request 8 without its id, the encoded `Reply`} |
+//! | `02` · 1 · `c` · 8 | reply {a hash of request 8 without its id, the encoded `Reply`} |
 //! | `02` · 1 · `c` · 9 | reply {…} |
 //! | `03` · 28400000 · `c` | empty: the idle index, by minute of last use |
 //!
@@ -21,8 +21,12 @@
 //!    new.
 //! 2. The command is evaluated.
 //! 3. [`remember`], in the same transaction, stores reply 10, removes reply 8, writes the session,
-//!    and moves its idle index entry if the minute changed. All of this takes one read and three
-//!    writes (five if the minute changed).
+//!    and moves its idle index entry if the minute changed.
+//!
+//! That is one read and three writes for each request, which is how version 0.2 must find them in
+//! the log. From feature level 3 on, a batch has [`OpenSessions`]: it reads and writes each session
+//! once for all its requests (`batch`), and small replies are a part of the session's record
+//! (`session`). Both ways give the same answers, and each reads what the other has stored.
 //!
 //! The session is then {acknowledged_below 9, kept_sequences [9, 10]}, and [`admit`] decides like
 //! this:
@@ -31,19 +35,18 @@
 //! | --- | --- |
 //! | (c, 8) | `REQUEST_ID_EXPIRED`: it was acknowledged, and its reply is gone |
 //! | (c, 10), with the same contents | [`Admission::Repeat`], with reply 10 |
-//! | (c, 10), with other contents | `REQUEST_ID_REUSED`: the SHA-256 differs |
+//! | (c, 10), with other contents | `REQUEST_ID_REUSED`: the hash differs |
 //! | (c, 11) or (c, 15) | [`Admission::New`]: sequences may have gaps |
 //!
 //! Invariants:
-//! - `kept_sequences` is ascending, and contains exactly the sequences whose replies are stored, or
-//!   were dropped by an erasure, by a restore, or to bound a user's large replies
-//!   (`large_replies`).
+//! - A session keeps exactly the sequences whose replies are stored, or were dropped by an erasure,
+//!   by a restore, or to bound a user's large replies (`large_replies`).
 //! - A sequence is evaluated only if it is neither kept nor below `acknowledged_below`. A sequence
 //!   stops being kept only if it is below `acknowledged_below`, or together with the whole session.
 //!   Therefore no sequence is evaluated twice while the session exists.
 //! - A session keeps at most
 //!   [`Limits::session_replies`](cirrus_proto::limits::Limits::session_replies) unacknowledged
-//!   replies. Each request removes at most 16 acknowledged ones.
+//!   replies. Each request removes the records of at most 16 acknowledged ones.
 //! - A session lives at least
 //!   [`Limits::session_idle_ms`](cirrus_proto::limits::Limits::session_idle_ms) after its last new
 //!   request, and is removed some time later.
@@ -66,29 +69,30 @@
 //! **A repeated reply may depend on a proposal that is still in flight**: send it only after
 //! everything that the transaction read is committed.
 
+mod batch;
+mod fingerprint;
 mod large_replies;
 mod layout;
 mod merge;
+mod session;
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{Command, Reply, StoredReply, StoredSession, Table};
+use cirrus_proto::internal::v1::{Caller, Command, Reply, StoredReply, Table};
 use cirrus_proto::v1::RequestId;
 use cirrus_proto::{Failure, Principal, Reason};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use crate::state::transaction::Admitted;
+use self::batch::{Addition, Found};
+use self::session::{InlineReply, ReplyPlace, Session};
 use crate::sweep::{Budget, first_keys};
 use crate::{Transaction, describe};
 
+pub use self::batch::{OpenSessions, Remembered, SmallReplies, effects_after};
 pub use self::layout::is_reply_key;
 pub use self::merge::merge;
-
-/// Maximum number of acknowledged replies that one request removes. It is above 1, so that a
-/// backlog shrinks.
-const DROPS_PER_REQUEST: usize = 16;
 
 /// Maximum length of a client id, in bytes.
 const CLIENT_ID_BYTES_MAX: usize = 64;
@@ -102,6 +106,12 @@ pub enum Admission {
     New,
     /// The command was evaluated before, with this reply: do not evaluate it again.
     Repeat(Box<Reply>),
+}
+
+/// A new request, between the admission of its id and the storing of its reply.
+pub(crate) struct Admitted {
+    sequence: u64,
+    found: Found,
 }
 
 /// Returns the command's request id, if it has one.
@@ -123,33 +133,27 @@ pub fn admit(transaction: &mut Transaction<'_>, command: &Command) -> Result<Adm
     };
     check_request_id(id)?;
 
-    let client_id = session_id(command, id);
-    let mut session = load(transaction, &client_id)?;
-    // Only the session of a caller with credentials has another name than its client id.
-    if session.is_none() && client_id != id.client_id {
-        session = from_before_credentials(transaction, id)?;
+    let found = find(transaction, command, id)?;
+    let session = found.session(transaction.open_sessions());
+    if id.sequence < session.acknowledged_below {
+        return Err(expired(id, session));
     }
-
-    let fingerprint = fingerprint(command);
-    if let Some(session) = &session {
-        if id.sequence < session.acknowledged_below {
-            return Err(expired(id, session));
-        }
-        if is_kept(session, id.sequence) {
-            let reply = load_reply(transaction, &client_id, id, &fingerprint)?;
-            return Ok(Admission::Repeat(Box::new(reply)));
-        }
-        check_room(transaction, id, session)?;
+    if let Some(place) = session.find(id.sequence) {
+        let stored = match place {
+            ReplyPlace::Inline(reply) => reply.to_stored(),
+            ReplyPlace::OwnRecord => load_reply(transaction, &session.name, id)?,
+        };
+        let reply = repeat(stored, id, command)?;
+        return Ok(Admission::Repeat(Box::new(reply)));
     }
+    check_room(transaction, id, session)?;
 
     // This comes after the look-up, so that a repeated request gets its reply however old it is.
     check_sent_at(transaction, id)?;
 
     transaction.set_admitted(Admitted {
-        client_id,
         sequence: id.sequence,
-        fingerprint,
-        session,
+        found,
     });
     Ok(Admission::New)
 }
@@ -157,6 +161,9 @@ pub fn admit(transaction: &mut Transaction<'_>, command: &Command) -> Result<Adm
 /// Stores the reply of a command that [`admit`] found to be new, in the transaction that evaluated
 /// it. Does nothing for a command without an id. The record does not count towards the write-set
 /// limit, so that a command with an id can write as much as one without.
+///
+/// If the transaction has [`OpenSessions`], the change to the session is not written, but must be
+/// [taken](Transaction::take_remembered) and added to them.
 pub fn remember(
     transaction: &mut Transaction<'_>,
     command: &Command,
@@ -165,70 +172,81 @@ pub fn remember(
     let Some(id) = request_id(command) else {
         return Ok(());
     };
-    let Some(admitted) = take_admitted(transaction, id, command)? else {
+    let Some(found) = take_admitted(transaction, id, command)? else {
         return Err(Failure::internal(
             "a reply is kept already under the request id",
         ));
     };
-    debug_assert!(
-        admitted.session.as_ref().is_none_or(|session| {
-            id.sequence >= session.acknowledged_below && !is_kept(session, id.sequence)
-        }),
-        "an admitted sequence is neither acknowledged nor kept"
-    );
 
-    let client_id = &admitted.client_id;
-    let previous_use_ms = admitted
-        .session
-        .as_ref()
-        .map(|session| session.last_used_ms);
-    let mut session = admitted.session.unwrap_or_default();
-    session.acknowledged_below = session.acknowledged_below.max(id.acknowledged_below);
-    session.last_used_ms = transaction.now_ms();
-    drop_acknowledged(transaction, client_id, &mut session);
-    if let Err(position) = session.kept_sequences.binary_search(&id.sequence) {
-        session.kept_sequences.insert(position, id.sequence);
-    }
+    let open = transaction.open_sessions();
+    let session = found.session(open);
+    let encoded = Bytes::from(reply.encode_to_vec());
+    let may_be_inline = open.is_some_and(|open| open.small_replies() == SmallReplies::Inline)
+        && encoded.len() < large_replies::LARGE_FROM_BYTES
+        && session.has_inline_room();
 
-    let stored_reply = StoredReply {
-        fingerprint: Bytes::copy_from_slice(&admitted.fingerprint),
-        reply: reply.encode_to_vec().into(),
+    let inline = if may_be_inline {
+        Some(InlineReply {
+            sequence: id.sequence,
+            fingerprint: fingerprint::short(command),
+            encoded,
+            copies: 0,
+        })
+    } else {
+        write_reply(transaction, command, id, session, encoded)?;
+        None
     };
-    put(
-        transaction,
-        layout::reply_key(client_id, id.sequence),
-        &stored_reply,
-    );
+    let addition = Addition {
+        sequence: id.sequence,
+        acknowledged_below: id.acknowledged_below,
+        inline,
+    };
 
-    let reply_bytes = stored_reply.reply.len();
-    if reply_bytes >= large_replies::LARGE_FROM_BYTES {
-        let user = describe(command).scope().user();
-        let reply_key = layout::reply_key(client_id, id.sequence);
-        let acknowledged = layout::reply_keys_below(client_id, session.acknowledged_below);
-        large_replies::add(transaction, user, reply_key, reply_bytes, acknowledged)?;
+    match found {
+        Found::Loaded(session) if open.is_none() => write_session(transaction, *session, addition),
+        found => transaction.set_remembered(Remembered { found, addition }),
     }
-
-    put(transaction, layout::session_key(client_id), &session);
-    move_idle_entry(transaction, client_id, previous_use_ms);
     Ok(())
 }
 
-/// Moves a session's entry in the idle index to the current minute. A new session has no previous
-/// use, and gets its first entry.
-fn move_idle_entry(
+/// Writes an encoded reply to a record of its own.
+fn write_reply(
     transaction: &mut Transaction<'_>,
-    client_id: &[u8],
-    previous_use_ms: Option<u64>,
-) {
-    let minute = layout::minute(transaction.now_ms());
-    if let Some(previous_use_ms) = previous_use_ms {
-        let previous_minute = layout::minute(previous_use_ms);
-        if previous_minute == minute {
-            return;
-        }
-        remove(transaction, layout::idle_key(previous_minute, client_id));
+    command: &Command,
+    id: &RequestId,
+    session: &Session,
+    encoded: Bytes,
+) -> Result<(), Failure> {
+    // Without open sessions, the next leader may be of version 0.2.
+    let fingerprint = match transaction.open_sessions() {
+        Some(_) => fingerprint::short_to_bytes(fingerprint::short(command)),
+        None => fingerprint::long(command),
+    };
+    let reply_bytes = encoded.len();
+    let stored = StoredReply {
+        fingerprint,
+        reply: encoded,
+    };
+    let key = layout::reply_key(&session.name, id.sequence);
+    put(transaction, key.clone(), &stored);
+
+    if reply_bytes >= large_replies::LARGE_FROM_BYTES {
+        let user = describe(command).scope().user();
+        let acknowledged_below = session.acknowledged_below.max(id.acknowledged_below);
+        let acknowledged = layout::reply_keys_below(&session.name, acknowledged_below);
+        large_replies::add(transaction, user, key, reply_bytes, acknowledged)?;
     }
-    put_index_entry(transaction, layout::idle_key(minute, client_id));
+    Ok(())
+}
+
+/// Writes a session with one more request, as a part of that request's own effects.
+fn write_session(transaction: &mut Transaction<'_>, mut session: Session, addition: Addition) {
+    addition.add_to(&mut session);
+
+    let now_ms = transaction.now_ms();
+    session.store(now_ms, 1, &mut |key, value| {
+        transaction.write_unlimited(Table::Sessions, key, value);
+    });
 }
 
 /// Removes idle sessions as far as the budget allows. Returns whether some are left. If a session
@@ -250,18 +268,24 @@ pub(crate) fn sweep(
             return Ok(true);
         }
 
-        // If the session is gone, or was last used in another minute, only the entry is removed.
-        let (minute, client_id) = layout::decode_idle_key(&index_key)?;
-        if let Some(mut session) = load(transaction, client_id)?
-            && layout::minute(session.last_used_ms) == minute
+        // If the session is gone, or was last used in another minute, only the entry is removed. An
+        // open session was used just now, whatever its record says.
+        let (minute, name) = layout::decode_idle_key(&index_key)?;
+        let open = transaction.open_sessions();
+        let is_open = open.is_some_and(|open| open.position(name).is_some());
+        if !is_open
+            && let Some(mut session) = load(transaction, &index_key.slice_ref(name))?
+            && session.last_used_ms.map(layout::minute) == Some(minute)
         {
             debug_assert!(minute < first_busy_minute, "only idle sessions are removed");
-            sweep_replies(transaction, budget, client_id, &mut session);
-            if !session.kept_sequences.is_empty() || !budget.allows(transaction) {
-                put(transaction, layout::session_key(client_id), &session);
+            sweep_replies(transaction, budget, &mut session);
+
+            let key = layout::session_key(name);
+            if !session.recorded.is_empty() || !budget.allows(transaction) {
+                transaction.write_unlimited(Table::Sessions, key, Some(session.encode()));
                 return Ok(true);
             }
-            remove(transaction, layout::session_key(client_id));
+            remove(transaction, key);
         }
 
         remove(transaction, index_key);
@@ -303,13 +327,15 @@ pub fn check_request_id(id: &RequestId) -> Result<(), Failure> {
 fn check_room(
     transaction: &Transaction<'_>,
     id: &RequestId,
-    session: &StoredSession,
+    session: &Session,
 ) -> Result<(), Failure> {
-    let acknowledged_below = session.acknowledged_below.max(id.acknowledged_below);
-    let acknowledged = count_kept_below(session, acknowledged_below);
-    let unacknowledged = session.kept_sequences.len() - acknowledged;
-
     let limit = transaction.limits().session_replies;
+    if session.kept_count() < limit {
+        return Ok(());
+    }
+
+    let acknowledged_below = session.acknowledged_below.max(id.acknowledged_below);
+    let unacknowledged = session.kept_count() - session.count_below(acknowledged_below);
     if unacknowledged >= limit {
         return Err(full(unacknowledged, limit));
     }
@@ -341,83 +367,81 @@ fn check_sent_at(transaction: &Transaction<'_>, id: &RequestId) -> Result<(), Fa
     Err(Failure::new(Reason::RequestIdExpired, message).with("clock_ms", clock_ms))
 }
 
-/// Whether the session keeps this sequence, which means that its request has taken effect.
-#[inline]
-fn is_kept(session: &StoredSession, sequence: u64) -> bool {
-    session.kept_sequences.binary_search(&sequence).is_ok()
-}
-
-#[inline]
-fn count_kept_below(session: &StoredSession, bound: u64) -> usize {
-    session
-        .kept_sequences
-        .partition_point(|sequence| *sequence < bound)
-}
-
-/// Removes an idle session's replies, from the lowest sequence on, as far as the budget allows.
-fn sweep_replies(
-    transaction: &mut Transaction<'_>,
-    budget: &mut Budget,
-    client_id: &[u8],
-    session: &mut StoredSession,
-) {
+/// Removes the records of an idle session's replies, from the lowest sequence on, as far as the
+/// budget allows.
+fn sweep_replies(transaction: &mut Transaction<'_>, budget: &mut Budget, session: &mut Session) {
     let mut dropped = 0;
-    for sequence in &session.kept_sequences {
+    for sequence in &session.recorded {
         if !budget.allows(transaction) {
             break;
         }
-        remove(transaction, layout::reply_key(client_id, *sequence));
+        remove(transaction, layout::reply_key(&session.name, *sequence));
         // The session may outlast this sweep, and must not take the sequence for a new one.
         session.acknowledged_below = session.acknowledged_below.max(sequence.saturating_add(1));
         budget.spend();
         dropped += 1;
     }
-    session.kept_sequences.drain(..dropped);
+    session.recorded.drain(..dropped);
 }
 
-/// Removes up to [`DROPS_PER_REQUEST`] replies that the client has acknowledged.
-fn drop_acknowledged(
-    transaction: &mut Transaction<'_>,
-    client_id: &[u8],
-    session: &mut StoredSession,
-) {
-    let acknowledged = count_kept_below(session, session.acknowledged_below);
-    let dropped = acknowledged.min(DROPS_PER_REQUEST);
-    for sequence in session.kept_sequences.drain(..dropped) {
-        remove(transaction, layout::reply_key(client_id, sequence));
-    }
-}
-
-/// Takes the result of [`admit`], so that the request is not hashed and looked up again. Calls
-/// `admit` again if that result came from another transaction. Returns `None` if the request is not
-/// new.
+/// Takes the session that [`admit`] has found, so that it is not looked up again. Calls `admit`
+/// again if it ran in another transaction. Returns `None` if the request is not new.
 fn take_admitted(
     transaction: &mut Transaction<'_>,
     id: &RequestId,
     command: &Command,
-) -> Result<Option<Admitted>, Failure> {
-    // The session's name is the client id, which the caller's hash may follow.
-    if let Some(admitted) = transaction.take_admitted()
-        && admitted.sequence == id.sequence
-        && admitted.client_id.starts_with(&id.client_id)
-    {
-        return Ok(Some(admitted));
+) -> Result<Option<Found>, Failure> {
+    if let Some(admitted) = transaction.take_admitted() {
+        // The session's name is the client id, which the caller's hash may follow.
+        let session = admitted.found.session(transaction.open_sessions());
+        if admitted.sequence == id.sequence && session.name.starts_with(&id.client_id) {
+            return Ok(Some(admitted.found));
+        }
     }
 
     match admit(transaction, command)? {
-        Admission::New => Ok(transaction.take_admitted()),
+        Admission::New => Ok(transaction.take_admitted().map(|admitted| admitted.found)),
         Admission::Repeat(_) => Ok(None),
     }
 }
 
-fn load(transaction: &Transaction<'_>, client_id: &[u8]) -> Result<Option<StoredSession>, Failure> {
-    let key = layout::session_key(client_id);
-    let Some(stored) = transaction.read(Table::Sessions, &key)? else {
-        return Ok(None);
+/// Finds a request's session among the open ones, or else in the state, or else creates it.
+fn find(
+    transaction: &Transaction<'_>,
+    command: &Command,
+    id: &RequestId,
+) -> Result<Found, Failure> {
+    let open = transaction.open_sessions();
+    let caller = credentials_of(command);
+    let guessed = match caller {
+        Some(caller) => open.and_then(|open| open.guess_position(&id.client_id, caller)),
+        None => open.and_then(|open| open.position(&id.client_id)),
     };
-    match StoredSession::decode(stored) {
-        Ok(session) => Ok(Some(session)),
-        Err(error) => Err(Failure::internal(format!("a stored session: {error}"))),
+    if let Some(position) = guessed {
+        return Ok(Found::Open(position));
+    }
+
+    let name = match caller {
+        Some(caller) => session_name(&id.client_id, caller),
+        None => id.client_id.clone(),
+    };
+    if let Some(position) = open.and_then(|open| open.position(&name)) {
+        return Ok(Found::Open(position));
+    }
+
+    let session = match load(transaction, &name)? {
+        Some(session) => session,
+        None if caller.is_some() => from_before_credentials(transaction, id, name)?,
+        None => Session::new(name),
+    };
+    Ok(Found::Loaded(Box::new(session)))
+}
+
+/// Reads a stored session.
+fn load(transaction: &Transaction<'_>, name: &Bytes) -> Result<Option<Session>, Failure> {
+    match transaction.read(Table::Sessions, &layout::session_key(name))? {
+        Some(stored) => Ok(Some(Session::decode(name.clone(), stored)?)),
+        None => Ok(None),
     }
 }
 
@@ -428,31 +452,39 @@ fn load(transaction: &Transaction<'_>, client_id: &[u8]) -> Result<Option<Stored
 fn from_before_credentials(
     transaction: &Transaction<'_>,
     id: &RequestId,
-) -> Result<Option<StoredSession>, Failure> {
-    let Some(anonymous) = load(transaction, &id.client_id)? else {
-        return Ok(None);
+    name: Bytes,
+) -> Result<Session, Failure> {
+    let open = transaction.open_sessions();
+    let found = match open.and_then(|open| open.position(&id.client_id)) {
+        Some(position) => Found::Open(position),
+        None => match load(transaction, &id.client_id)? {
+            Some(stored) => Found::Loaded(Box::new(stored)),
+            None => return Ok(Session::new(name)),
+        },
     };
-    if !anonymous.is_restored {
-        return Ok(None);
-    }
 
-    // The copy has no entry in the idle index yet.
-    Ok(Some(StoredSession {
-        last_used_ms: 0,
-        is_restored: false,
-        ..anonymous
-    }))
+    let anonymous = found.session(open);
+    if anonymous.is_restored {
+        Ok(anonymous.copy_without_replies(name))
+    } else {
+        Ok(Session::new(name))
+    }
 }
 
-/// Returns the name of a client's session. Callers cannot reach each other's sessions, even if they
-/// know or guess the client id. Nor can tokens of one account that differ in their rights. A
-/// renewed token has the same rights, and so finds its predecessor's replies.
-fn session_id(command: &Command, id: &RequestId) -> Bytes {
-    let caller = match command.principal() {
-        Principal::Client(caller) if !caller.is_anonymous() => caller,
-        Principal::Client(_) | Principal::Cluster => return id.client_id.clone(),
-    };
+/// Returns a command's caller, if that has credentials. All others name their sessions by the
+/// client id alone.
+#[inline]
+fn credentials_of(command: &Command) -> Option<&Caller> {
+    match command.principal() {
+        Principal::Client(caller) if !caller.is_anonymous() => Some(caller),
+        Principal::Client(_) | Principal::Cluster => None,
+    }
+}
 
+/// Returns the name of the session of a caller with credentials. Callers cannot reach each other's
+/// sessions, even if they know or guess the client id. Nor can tokens of one account that differ in
+/// their rights. A renewed token has the same rights, and so finds its predecessor's replies.
+fn session_name(client_id: &[u8], caller: &Caller) -> Bytes {
     let mut hash = Sha256::new();
     hash.update([caller.kind as u8, u8::from(caller.read_only)]);
     for name in [&caller.name, &caller.only_user] {
@@ -463,7 +495,7 @@ fn session_id(command: &Command, id: &RequestId) -> Bytes {
     hash_roles(&mut hash, &caller.only_roles);
 
     let caller_hash = &hash.finalize()[..CALLER_HASH_BYTES];
-    [&id.client_id, caller_hash].concat().into()
+    [client_id, caller_hash].concat().into()
 }
 
 /// Adds a set of roles to a hash: each role once, in ascending order, and then an end mark.
@@ -486,14 +518,13 @@ fn hash_role(hash: &mut Sha256, role: &str) {
     hash.update(role);
 }
 
-/// Returns the reply to a request that has taken effect before, if this is the same request.
+/// Reads the record of a reply that a session keeps.
 fn load_reply(
     transaction: &Transaction<'_>,
-    client_id: &[u8],
+    name: &[u8],
     id: &RequestId,
-    fingerprint: &[u8; 32],
-) -> Result<Reply, Failure> {
-    let key = layout::reply_key(client_id, id.sequence);
+) -> Result<StoredReply, Failure> {
+    let key = layout::reply_key(name, id.sequence);
     let Some(stored) = transaction.read(Table::Sessions, &key)? else {
         let message = format!(
             "sequence {} took effect, but its reply was dropped: by an erasure or a restore, or \
@@ -502,18 +533,23 @@ fn load_reply(
         );
         return Err(Failure::new(Reason::RequestIdExpired, message));
     };
+    StoredReply::decode(stored).map_err(damaged_reply)
+}
 
-    let corrupt = |error| Failure::internal(format!("a kept reply: {error}"));
-    let stored_reply = StoredReply::decode(stored).map_err(corrupt)?;
-    if stored_reply.fingerprint != fingerprint[..] {
+/// Returns the reply to a request that has taken effect before, if this is the same request.
+fn repeat(stored: StoredReply, id: &RequestId, command: &Command) -> Result<Reply, Failure> {
+    if !fingerprint::matches(&stored.fingerprint, command) {
         let message = format!(
             "sequence {} was used before, for a request with other contents",
             id.sequence
         );
         return Err(Failure::new(Reason::RequestIdReused, message));
     }
+    Reply::decode(stored.reply).map_err(damaged_reply)
+}
 
-    Reply::decode(stored_reply.reply).map_err(corrupt)
+fn damaged_reply(error: prost::DecodeError) -> Failure {
+    Failure::internal(format!("a kept reply: {error}"))
 }
 
 fn put(transaction: &mut Transaction<'_>, key: Bytes, message: &impl Message) {
@@ -529,15 +565,7 @@ fn remove(transaction: &mut Transaction<'_>, key: Bytes) {
     transaction.write_unlimited(Table::Sessions, key, None);
 }
 
-/// Returns the SHA-256 of the command without its request id. Equal commands have equal bytes,
-/// since prost encodes fields in the order of their numbers. Map fields would have no fixed order,
-/// but no command with an id has any.
-fn fingerprint(command: &Command) -> [u8; 32] {
-    let kind = describe(command).without_request_id();
-    Sha256::digest(Command::encode_kind(kind)).into()
-}
-
-fn expired(id: &RequestId, session: &StoredSession) -> Failure {
+fn expired(id: &RequestId, session: &Session) -> Failure {
     let below = session.acknowledged_below;
     let message = format!(
         "sequence {}: the replies of all below {below} were acknowledged and forgotten",

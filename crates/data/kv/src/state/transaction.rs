@@ -5,11 +5,12 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_platform::chance::{Generator, Seed, Source};
-use cirrus_proto::internal::v1::{Effect, StoredSession, Table};
+use cirrus_proto::internal::v1::{Effect, Table};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason, routing};
 
 use super::value::Value;
+use crate::sessions::{Admitted, OpenSessions, Remembered};
 use crate::state::bounds::{check_key, check_value};
 use crate::state::encoding::{decode_header, decode_value, encode_value, expiry_key};
 use crate::state::isolated::{IsolatedView, Reach, Within};
@@ -58,18 +59,13 @@ pub struct Transaction<'v> {
     /// The request that [`crate::sessions::admit`] found to be new, for
     /// [`crate::sessions::remember`].
     admitted: Option<Admitted>,
+    /// Those of the command's batch, if that writes the sessions at its end.
+    open_sessions: Option<&'v OpenSessions>,
+    /// What [`crate::sessions::remember`] has left for them.
+    remembered: Option<Remembered>,
     /// If the command runs the handler of a timer or a message, how full the place was from which
     /// it has taken that one.
     pub(crate) timer_source: Option<Fullness>,
-}
-
-/// A new request, between the admission of its id and the storing of its reply.
-pub(crate) struct Admitted {
-    pub(crate) client_id: Bytes,
-    pub(crate) sequence: u64,
-    pub(crate) fingerprint: [u8; 32],
-    /// The client's stored session; `None` for its first request.
-    pub(crate) session: Option<StoredSession>,
 }
 
 /// A point to return to. Rolling back to it invalidates later savepoints.
@@ -77,6 +73,7 @@ pub(crate) struct Admitted {
 pub struct Savepoint {
     writes: usize,
     head: ShardHead,
+    has_remembered: bool,
 }
 
 impl<'v> Transaction<'v> {
@@ -98,6 +95,8 @@ impl<'v> Transaction<'v> {
             read_bytes: Cell::new(0),
             scheduling: &Unscheduled,
             admitted: None,
+            open_sessions: None,
+            remembered: None,
             timer_source: None,
         }
     }
@@ -261,6 +260,20 @@ impl<'v> Transaction<'v> {
     /// Returns what the command can learn from its shard's scheduler, and ask of it.
     pub fn scheduling(&self) -> &'v dyn Scheduling {
         self.scheduling
+    }
+
+    /// Makes the command use the sessions of its batch, instead of writing its session itself. Call
+    /// [`take_remembered`](Self::take_remembered) before [`finish`](Self::finish).
+    #[inline]
+    pub fn set_open_sessions(&mut self, open_sessions: Option<&'v OpenSessions>) {
+        self.open_sessions = open_sessions;
+    }
+
+    /// Returns what the command adds to its session. That must be [added](OpenSessions::add) to the
+    /// open sessions if, and only if, the command's effects join the batch.
+    #[inline]
+    pub fn take_remembered(&mut self) -> Option<Remembered> {
+        self.remembered.take()
     }
 
     /// Limits how much a command reads, since a request of a few bytes can name one large value
@@ -477,6 +490,7 @@ impl<'v> Transaction<'v> {
         Savepoint {
             writes: self.writes.savepoint(),
             head: self.head,
+            has_remembered: self.remembered.is_some(),
         }
     }
 
@@ -514,11 +528,18 @@ impl<'v> Transaction<'v> {
     pub fn rollback_to(&mut self, savepoint: Savepoint) {
         self.writes.truncate(savepoint.writes);
         self.head = savepoint.head;
+        if !savepoint.has_remembered {
+            self.remembered = None;
+        }
     }
 
     /// Returns the effects, one for each written key, and the new head. The effects do not store
     /// the head: see [`ShardHead::effect`].
     pub fn finish(self) -> (Vec<Effect>, ShardHead) {
+        debug_assert!(
+            self.remembered.is_none(),
+            "a request id is never left behind its effects"
+        );
         (self.writes.into_effects(), self.head)
     }
 
@@ -661,6 +682,15 @@ impl<'v> Transaction<'v> {
 
     pub(crate) fn head_mut(&mut self) -> &mut ShardHead {
         &mut self.head
+    }
+
+    pub(crate) fn open_sessions(&self) -> Option<&'v OpenSessions> {
+        self.open_sessions
+    }
+
+    pub(crate) fn set_remembered(&mut self, remembered: Remembered) {
+        debug_assert!(self.remembered.is_none(), "a command has one request id");
+        self.remembered = Some(remembered);
     }
 
     pub(crate) fn set_admitted(&mut self, admitted: Admitted) {

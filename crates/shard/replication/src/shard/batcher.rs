@@ -10,11 +10,12 @@
 //! increment a                      a=2        1 effect    2
 //! a call that fails                none       none        its error
 //! put b 7, but b is locked         none       none        none: the scheduler keeps the command
-//! (the end of the batch)           the head
+//! (the end of the batch)           the commands' sessions, and the head
 //! ```
 //!
 //! Invariants:
-//! - A command's effects join the overlay and the batch together, or neither of them.
+//! - A command's effects join the overlay and the batch together, or neither of them. If it has a
+//!   request id, that joins the batch's sessions at the same moment.
 //! - A batch with effects has a reply, and is therefore proposed.
 //! - A command that changes the shard's slots is the last of its batch.
 
@@ -25,6 +26,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cirrus_kv::sessions::{OpenSessions, Remembered, SmallReplies};
 use cirrus_kv::transactions::{Blocked, Boundary, Footprint, Interruption, Isolation, locks};
 use cirrus_kv::{Scheduling, ShardHead, Transaction, View, describe, record_of, split};
 use cirrus_platform::threads;
@@ -75,6 +77,9 @@ pub(crate) struct Batch {
     /// command was a split.
     pub(crate) own_slots: Option<pb::OwnSlots>,
     pub(crate) new_shard_head: Option<pb::Effect>,
+    /// The sessions that the batch writes at its end. `None` below feature level 3, where each
+    /// command writes its own.
+    sessions: Option<OpenSessions>,
     /// The size of the keys and values that the commands write.
     bytes: usize,
     /// The latest expiry time that a command has checked and found to have passed.
@@ -119,6 +124,8 @@ struct Change {
     effects: Vec<pb::Effect>,
     /// What it writes in other shards.
     remote_effects: Vec<pb::Effect>,
+    /// What it adds to the batch's sessions.
+    remembered: Option<Remembered>,
     head: ShardHead,
 }
 
@@ -240,7 +247,10 @@ impl Batcher {
 
         let simulated_time = threads::simulated_command_time();
         let mut now = started;
-        let mut batch = Batch::default();
+        let mut batch = Batch {
+            sessions: self.open_sessions(),
+            ..Batch::default()
+        };
         while batch.has_room() && now <= ends_at {
             let Some(mut envelope) = scheduler.next(now) else {
                 break;
@@ -274,6 +284,7 @@ impl Batcher {
             }
         }
 
+        batch.store_sessions(leading);
         batch.store_head_if_needed(leading, &head_before);
         batch.evaluated_in = now - started;
         debug_assert!(
@@ -281,6 +292,19 @@ impl Batcher {
             "a batch with effects has a reply"
         );
         batch
+    }
+
+    /// Returns the sessions of a new batch, if the cluster's feature level lets it have any.
+    fn open_sessions(&self) -> Option<OpenSessions> {
+        if !self.evaluator.as_ref()?.may_batch_sessions() {
+            return None;
+        }
+
+        let small_replies = match self.state.cipher() {
+            Some(_) => SmallReplies::OwnRecords,
+            None => SmallReplies::Inline,
+        };
+        Some(OpenSessions::new(small_replies))
     }
 
     /// Acts on a command's outcome. Breaks if the batch must end.
@@ -412,13 +436,14 @@ impl Batcher {
             evaluated,
             mut effects,
             remote_effects,
+            remembered,
             mut head,
         } = change;
         let command = &*envelope.command;
         let sealer = leading.sealer.as_deref();
 
-        // The history only lists commands that write.
-        let has_writes = !effects.is_empty() || !remote_effects.is_empty();
+        // The history only lists commands that write, if only to their sessions.
+        let has_writes = !effects.is_empty() || !remote_effects.is_empty() || remembered.is_some();
         let mut record = if has_writes {
             Some(command_record(command, evaluated.procedure))
         } else {
@@ -461,6 +486,9 @@ impl Batcher {
         if let Some(mut record) = record {
             record.effect_count = logged.effects.len() as u32;
             record.generations = logged.generations;
+            if let Some(remembered) = remembered {
+                record.session_number = batch.add_to_session(command, remembered);
+            }
             batch.commands.push(record);
         }
         batch.add_effects(logged.effects);
@@ -539,6 +567,7 @@ fn run_command(
         None => Transaction::new(view, head, &limits.get()),
     };
     transaction.set_scheduling(scheduling);
+    transaction.set_open_sessions(batch.sessions.as_ref());
     envelope.runs.begin(command, &mut transaction);
 
     let attempt = Attempt {
@@ -574,6 +603,7 @@ fn run_command(
     batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
 
     let evaluated = outcome?;
+    let remembered = transaction.take_remembered();
     let (mut effects, head) = transaction.finish();
     let remote_effects = match &isolation {
         Some(isolation) if envelope.run.is_some() => isolation.take_remote_effects(&mut effects),
@@ -583,6 +613,7 @@ fn run_command(
         evaluated,
         effects,
         remote_effects,
+        remembered,
         head,
     })
 }
@@ -650,8 +681,9 @@ fn time_taken(measured: Duration, thread: ThreadKind) -> Duration {
 
 impl Batch {
     fn has_room(&self) -> bool {
+        let session_bytes = self.sessions.as_ref().map_or(0, OpenSessions::bytes_max);
         self.replies.len() < BATCH_COMMANDS_MAX
-            && self.bytes < BATCH_BYTES_TARGET
+            && self.bytes + session_bytes < BATCH_BYTES_TARGET
             && self.own_slots.is_none()
     }
 
@@ -659,6 +691,27 @@ impl Batch {
     fn add_effects(&mut self, effects: Vec<pb::Effect>) {
         self.bytes += effects.iter().map(effect_bytes).sum::<usize>();
         self.effects.extend(effects);
+    }
+
+    /// Adds a command's request to its session, and returns that session's number.
+    #[inline]
+    fn add_to_session(&mut self, command: &pb::Command, remembered: Remembered) -> u32 {
+        self.sessions
+            .as_mut()
+            .expect("without open sessions, a command writes its session itself")
+            .add(command, remembered)
+    }
+
+    /// Adds the effects that store the sessions of all commands. They need no sealing: in a cluster
+    /// that encrypts, they contain no replies.
+    fn store_sessions(&mut self, leading: &mut Leadership) {
+        let Some(sessions) = self.sessions.take() else {
+            return;
+        };
+
+        let effects = sessions.close(leading.head.clock_ms);
+        leading.overlay.push(leading.sequence + 1, &effects);
+        self.add_effects(effects);
     }
 
     fn add_reply(&mut self, envelope: Envelope, result: Result<Reply, Failure>) {

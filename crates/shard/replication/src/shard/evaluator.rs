@@ -27,6 +27,12 @@ pub trait Evaluator: Send + 'static {
     /// therefore needs the shard's own thread.
     fn may_run_long(&self, command: &Command) -> bool;
 
+    /// Whether all nodes understand a proposal that stores each session once, behind its commands.
+    /// This is asked once for each batch.
+    fn may_batch_sessions(&self) -> bool {
+        false
+    }
+
     /// Returns the shard's slots, and whether a command may use data outside them through a
     /// transaction across shards.
     fn boundary(&self, _head: &ShardHead) -> Result<Boundary, Failure> {

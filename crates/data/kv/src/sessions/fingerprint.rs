@@ -1,0 +1,51 @@
+//! Tells a repeated request from another one that reuses its id.
+
+use bytes::Bytes;
+use cirrus_proto::internal::v1::Command;
+use rapidhash::v3::rapidhash_v3;
+use sha2::{Digest, Sha256};
+
+use crate::describe;
+
+/// Returns the 64-bit hash of a command without its request id, which feature level 3 stores.
+///
+/// It need not withstand an attacker: only requests of one session are ever compared, so a caller
+/// who constructs a collision gets one of its own earlier replies, and nothing runs twice.
+pub(super) fn short(command: &Command) -> u64 {
+    rapidhash_v3(&contents(command))
+}
+
+/// Returns a short fingerprint as a reply's own record has it.
+pub(super) fn short_to_bytes(fingerprint: u64) -> Bytes {
+    Bytes::copy_from_slice(&fingerprint.to_be_bytes())
+}
+
+/// Returns the SHA-256 of a command without its request id, which is all that version 0.2 knows.
+pub(super) fn long(command: &Command) -> Bytes {
+    Bytes::copy_from_slice(&Sha256::digest(contents(command)))
+}
+
+/// Whether a stored fingerprint, of either length, is that of this command.
+pub(super) fn matches(stored: &[u8], command: &Command) -> bool {
+    match <[u8; 8]>::try_from(stored) {
+        Ok(stored) => u64::from_be_bytes(stored) == short(command),
+        Err(_) => long(command) == stored,
+    }
+}
+
+/// Equal commands have equal bytes, since prost encodes fields in the order of their numbers. Map
+/// fields would have no fixed order, but no command with an id has any.
+fn contents(command: &Command) -> Vec<u8> {
+    Command::encode_kind(describe(command).without_request_id())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Fingerprints are stored, so a new version of the library must not change them.
+    #[test]
+    fn the_short_hash_is_the_same_in_every_version() {
+        assert_eq!(rapidhash_v3(b"example\n"), 14_171_553_513_653_464_504);
+    }
+}
