@@ -50,6 +50,12 @@ fn sleep(access: &mut Access<'_, '_>, _lua: &Lua, arguments: &[Value]) -> Answer
         return one(Value::Boolean(false));
     }
 
+    // Other tasks cannot wait for that. A call that runs out of time here is repeated on a thread
+    // of its own.
+    if access.transaction.scheduling().is_thread_shared() {
+        access.budget.exhaust();
+    }
+
     // Sleep in slices, so that the call can be killed in between.
     let length = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX);
     let start = Instant::now();

@@ -37,8 +37,9 @@ pub struct Invocation<'a> {
     /// Whether the call's writes will be discarded. If so, changes to the extension's state are
     /// undone, too.
     pub dry_run: bool,
-    /// Maximum elapsed time, even if CPU time is left. After that, the call fails with
-    /// CALL_TIMEOUT. Set this if other tasks are waiting for the call's thread.
+    /// Maximum CPU time, if it is less than the call's limit. After that, or after ten times as much
+    /// elapsed time, the call fails with CALL_TIMEOUT. Set this if other tasks are waiting for the
+    /// call's thread.
     pub patience: Option<Duration>,
 }
 
@@ -76,9 +77,8 @@ pub enum CallResult {
 pub struct CallOutcome {
     /// The function's result.
     pub result: CallResult,
-    /// CPU time that the call used, including the time to load its library. For a call that took
-    /// less than a tenth of its limit, this is the elapsed time instead, since reading the CPU
-    /// clock would cost more than most calls do.
+    /// CPU time that the call used, including the time to load its library. It may be up to 0.2 ms
+    /// too large, since reading the CPU clock would cost more than most calls do.
     pub cpu: Duration,
     /// Memory that the call allocated on the heap, including garbage, in bytes.
     pub memory_bytes: usize,

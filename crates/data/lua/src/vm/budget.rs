@@ -1,23 +1,16 @@
 //! Limits the CPU time of a call.
 //!
-//! Luau calls back at every function call, return and loop iteration, and at every step of a
-//! pattern search, to ask whether to continue; see
-//! [`Lua::set_interrupt`](mlua::Lua::set_interrupt). This check must be cheap, but reading a
-//! thread's CPU clock is a system call that can take as long as running a small procedure. Each
-//! check therefore only reads the monotonic clock. A call is charged for elapsed time until it has
-//! used a tenth of its budget ([`FREE_SHARE`]), and for CPU time from then on. The CPU clock is
-//! only read when the budget *could* be used up. Waiting for the processor or the disk thus costs
-//! no CPU budget, but [`WALL_FACTOR`] still limits how long a call may block its shard.
+//! Reading a thread's CPU clock is a system call that can take as long as running a small
+//! procedure. So calls share a [recent reading](cpu_clock::recent_thread_time) for their start, and
+//! the clock is only read again when the budget *could* be used up, or to report on a call that was
+//! not brief. Waiting for the processor or the disk costs no CPU budget, but [`WALL_FACTOR`] still
+//! limits how long a call may block its shard.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use cirrus_platform::cpu_clock;
-
-/// A call is charged for elapsed time, instead of CPU time, until it has used one tenth of its
-/// budget.
-const FREE_SHARE: u32 = 10;
 
 /// A call is killed once this many times its CPU limit has elapsed, however little CPU time it has
 /// used.
@@ -26,9 +19,6 @@ const WALL_FACTOR: u32 = 10;
 /// No call is killed for its elapsed time before this. How long a busy machine keeps a thread
 /// waiting does not depend on the call's limit.
 const WALL_MIN: Duration = Duration::from_secs(1);
-
-/// The value of `cpu_started_ns` until the CPU clock is first read.
-const UNREAD: u64 = u64::MAX;
 
 /// The CPU budget of the call that a virtual machine is running. The function that handles Luau's
 /// interrupts checks it on the call's own thread. Except for `killed`, the fields are atomics only
@@ -42,8 +32,7 @@ pub struct CpuBudget {
     /// When the call is killed even if it has CPU time left, counted from `origin`.
     wall_end_ns: AtomicU64,
     limit_ns: AtomicU64,
-    /// The thread's CPU clock at the start of the call, calculated when the clock is first read;
-    /// until then [`UNREAD`].
+    /// The thread's CPU clock just before the call started.
     cpu_started_ns: AtomicU64,
     exhausted: AtomicBool,
     /// Whether another thread has killed the call.
@@ -59,15 +48,16 @@ impl CpuBudget {
             check_at_ns: AtomicU64::new(u64::MAX),
             wall_end_ns: AtomicU64::new(u64::MAX),
             limit_ns: AtomicU64::new(u64::MAX),
-            cpu_started_ns: AtomicU64::new(UNREAD),
+            cpu_started_ns: AtomicU64::new(0),
             exhausted: AtomicBool::new(false),
             killed,
         }
     }
 
     /// Starts the budget of a new call, which must run on the calling thread. If `patience` is set,
-    /// the budget also runs out after this much elapsed time.
-    pub(crate) fn start(&self, limit: Duration, patience: Option<Duration>) {
+    /// the budget also runs out after this much CPU time, or [`WALL_FACTOR`] times as much elapsed
+    /// time.
+    pub(crate) fn start(&self, mut limit: Duration, patience: Option<Duration>) {
         // The watchdog aborts code that never reaches an interrupt. It must act sooner if other
         // tasks are waiting for this thread, which is when `patience` is set.
         match patience {
@@ -77,20 +67,21 @@ impl CpuBudget {
 
         let mut wall_limit = limit.saturating_mul(WALL_FACTOR).max(WALL_MIN);
         if let Some(patience) = patience {
-            wall_limit = wall_limit.min(patience);
+            limit = limit.min(patience);
+            wall_limit = wall_limit.min(patience.saturating_mul(WALL_FACTOR));
         }
-        // Reading the CPU clock is slow, so short calls end without ever reading it.
-        let until_first_check = wall_limit.min(limit / FREE_SHARE);
 
-        let now_ns = self.now_ns();
-        let check_at_ns = now_ns.saturating_add(nanoseconds(until_first_check));
+        let now = Instant::now();
+        let cpu_started = cpu_clock::recent_thread_time(now);
+        let now_ns = nanoseconds(now.duration_since(self.origin));
+        let check_at_ns = now_ns.saturating_add(nanoseconds(limit));
         let wall_end_ns = now_ns.saturating_add(nanoseconds(wall_limit));
 
         self.started_ns.store(now_ns, Relaxed);
         self.check_at_ns.store(check_at_ns, Relaxed);
         self.wall_end_ns.store(wall_end_ns, Relaxed);
         self.limit_ns.store(nanoseconds(limit), Relaxed);
-        self.cpu_started_ns.store(UNREAD, Relaxed);
+        self.cpu_started_ns.store(nanoseconds(cpu_started), Relaxed);
         self.exhausted.store(false, Relaxed);
     }
 
@@ -116,7 +107,7 @@ impl CpuBudget {
     }
 
     /// Marks the budget as used up, so that the call ends at its next interrupt.
-    pub(crate) fn exhaust(&self) {
+    pub fn exhaust(&self) {
         self.exhausted.store(true, Relaxed);
     }
 
@@ -128,12 +119,8 @@ impl CpuBudget {
             instant_ns.store(later_ns, Relaxed);
         };
 
-        // Move the start on the clock by which the call is being charged.
-        if self.cpu_started_ns.load(Relaxed) == UNREAD {
-            postpone(&self.started_ns);
-        } else {
-            postpone(&self.cpu_started_ns);
-        }
+        postpone(&self.started_ns);
+        postpone(&self.cpu_started_ns);
         postpone(&self.check_at_ns);
         postpone(&self.wall_end_ns);
     }
@@ -143,14 +130,19 @@ impl CpuBudget {
         &self.killed
     }
 
-    /// Returns the CPU time that the call has used. Until the CPU clock is first read, this is the
-    /// elapsed time.
+    /// Returns the CPU time that the call has used, or up to [`cpu_clock::RECENT`] more.
     pub fn used(&self) -> Duration {
-        let used_ns = match self.cpu_started_ns.load(Relaxed) {
-            UNREAD => self.now_ns().saturating_sub(self.started_ns.load(Relaxed)),
-            cpu_started_ns => thread_cpu_ns().saturating_sub(cpu_started_ns),
-        };
-        Duration::from_nanos(used_ns)
+        Duration::from_nanos(self.used_ns(self.now_ns()))
+    }
+
+    fn used_ns(&self, now_ns: u64) -> u64 {
+        let elapsed_ns = now_ns.saturating_sub(self.started_ns.load(Relaxed));
+        if elapsed_ns < nanoseconds(cpu_clock::RECENT) {
+            return elapsed_ns;
+        }
+
+        let cpu_ns = thread_cpu_ns().saturating_sub(self.cpu_started_ns.load(Relaxed));
+        cpu_ns.min(elapsed_ns)
     }
 
     /// Reads the CPU clock, records whether the budget is used up, and schedules the next check.
@@ -158,12 +150,7 @@ impl CpuBudget {
     #[cold]
     fn check_cpu_clock(&self) -> bool {
         let now_ns = self.now_ns();
-        let cpu_ns = thread_cpu_ns();
-        if self.cpu_started_ns.load(Relaxed) == UNREAD {
-            self.switch_to_cpu_clock(now_ns, cpu_ns);
-        }
-
-        let used_ns = cpu_ns.saturating_sub(self.cpu_started_ns.load(Relaxed));
+        let used_ns = self.used_ns(now_ns);
         let left_ns = self.limit_ns.load(Relaxed).saturating_sub(used_ns);
         let wall_end_ns = self.wall_end_ns.load(Relaxed);
         let is_exhausted = left_ns == 0 || now_ns >= wall_end_ns;
@@ -173,18 +160,6 @@ impl CpuBudget {
         let check_at_ns = now_ns.saturating_add(left_ns).min(wall_end_ns);
         self.check_at_ns.store(check_at_ns, Relaxed);
         is_exhausted
-    }
-
-    /// Estimates what the CPU clock showed when the call started, from its first reading, `cpu_ns`.
-    fn switch_to_cpu_clock(&self, now_ns: u64, cpu_ns: u64) {
-        // The thread may have been waiting instead of running, so only a share of the limit is
-        // charged, however much time has elapsed.
-        let elapsed_ns = now_ns.saturating_sub(self.started_ns.load(Relaxed));
-        let charged_ns_max = self.limit_ns.load(Relaxed) / u64::from(FREE_SHARE);
-        let charged_ns = elapsed_ns.min(charged_ns_max);
-
-        let cpu_started_ns = cpu_ns.saturating_sub(charged_ns);
-        self.cpu_started_ns.store(cpu_started_ns, Relaxed);
     }
 
     fn now_ns(&self) -> u64 {
@@ -228,6 +203,27 @@ mod tests {
             assert!(start.elapsed() < Duration::from_secs(10), "never exhausted");
         }
         assert!(start.elapsed() >= Duration::from_millis(2));
+    }
+
+    #[test]
+    fn waiting_for_the_processor_does_not_use_patience_up() {
+        let budget = CpuBudget::new(Arc::default());
+        let patience = Duration::from_millis(50);
+        let start = Instant::now();
+        budget.start(Duration::from_secs(60), Some(patience));
+        std::thread::sleep(patience * 2);
+        assert!(!budget.is_exhausted() || start.elapsed() >= patience * WALL_FACTOR);
+        assert!(budget.used() < patience, "{:?}", budget.used());
+    }
+
+    #[test]
+    fn a_step_without_a_check_is_charged_in_full() {
+        let budget = CpuBudget::new(Arc::default());
+        let step = Duration::from_millis(20);
+        budget.start(step * 5, None);
+        let before = cpu_clock::thread_time();
+        while cpu_clock::thread_time() - before < step {}
+        assert!(budget.used() >= step * 9 / 10, "{:?}", budget.used());
     }
 
     #[test]

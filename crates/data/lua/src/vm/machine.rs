@@ -312,7 +312,7 @@ impl VirtualMachine {
     }
 
     /// Applies the limits of a call to the code that runs from now on. If `patience` is set, the
-    /// code is also stopped after this much elapsed time.
+    /// code is stopped after this much CPU time at the latest.
     pub fn begin(&self, limits: &Limits, patience: Option<Duration>) -> mlua::Result<()> {
         let cpu_limit = Duration::from_millis(limits.call_cpu_ms);
         self.budget.start(cpu_limit, patience);

@@ -34,7 +34,7 @@ pub(crate) struct Shard {
     pub(crate) key: Bytes,
     /// Further keys for the next calls.
     pub(crate) more_keys: Vec<Bytes>,
-    /// The maximum elapsed time of the next calls; see [`Invocation::patience`].
+    /// The [`Invocation::patience`] of the next calls.
     pub(crate) patience: Option<Duration>,
     /// The databases for the next calls.
     pub(crate) databases: Option<Box<dyn SqlDatabases>>,

@@ -42,7 +42,7 @@ use crate::quotas::{Shares, StoredBytes};
 use crate::rights::Rights;
 
 /// A call that was expected to be quick, and therefore runs on a shared thread, is stopped after
-/// this time.
+/// this much processor time.
 const SHARED_THREAD_TIME_MAX: Duration = Duration::from_millis(2);
 
 /// A call that has begun may finish although its library's budget is used up, until the library
@@ -438,7 +438,12 @@ impl CallRunner {
         if databases.was_used() {
             self.quick.record_sql(&request.procedure);
         } else {
-            self.quick.record(&request.procedure, Some(took));
+            // On a shared thread, a call waits for nothing but the processor, which is not its fault.
+            let duration = match thread {
+                ThreadKind::Shared => took.min(cpu),
+                ThreadKind::Own => took,
+            };
+            self.quick.record(&request.procedure, Some(duration));
         }
         self.count_call(request, callee, &outcome, took, transaction);
         Ok(outcome?)
