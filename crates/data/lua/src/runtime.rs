@@ -197,6 +197,9 @@ impl Runtime {
         let run = || self.run(&invocation, transaction, scope, databases);
         let caught = catch_unwind(AssertUnwindSafe(|| cirrus_guarded_stack::run(run)));
         transaction.set_read_only(false);
+        // A run that moves to another thread has ended with an ordinary error. A new machine would
+        // cost as much as hundreds of calls, and each read from the disk can cause such a move.
+        let will_move = caught.is_ok() && transaction.scheduling().needs_own_thread();
         let mut outcome = caught.unwrap_or_else(|_| Err(report_panic(&invocation)));
 
         // Once a kill is accepted, the call fails, even if its script has ended by itself.
@@ -210,7 +213,7 @@ impl Runtime {
         self.state.end_call();
 
         match &outcome {
-            Err(failure) if spoils_machine(failure.reason) => self.discard_machine(),
+            Err(failure) if spoils_machine(failure.reason) && !will_move => self.discard_machine(),
             _ => self.collect_garbage_if_due(),
         }
         outcome
