@@ -205,7 +205,7 @@ async fn quotas_hold_single_users() -> TestResult {
     let node = cluster.node(1)?;
     node.upload(
         "work",
-        "function spin(key) for i = 1, 1e4 do end return 1 end",
+        "function spin(key) local t = os.clock() + 0.003 while os.clock() < t do end return 1 end",
     )
     .await?;
     for (user, flag, limit) in [

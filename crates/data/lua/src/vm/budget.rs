@@ -89,7 +89,7 @@ impl CpuBudget {
     /// that a script cannot escape by catching one interrupt's error with `pcall`.
     #[inline]
     pub fn is_exhausted(&self) -> bool {
-        if self.exhausted.load(Relaxed) || self.killed.load(Relaxed) {
+        if self.is_known_to_be_exhausted() {
             return true;
         }
 
@@ -98,6 +98,12 @@ impl CpuBudget {
             return false;
         }
         self.check_cpu_clock()
+    }
+
+    /// Like [`Self::is_exhausted`], as far as that is known without reading a clock.
+    #[inline]
+    pub(super) fn is_known_to_be_exhausted(&self) -> bool {
+        self.exhausted.load(Relaxed) || self.killed.load(Relaxed)
     }
 
     /// Returns the remaining CPU time.

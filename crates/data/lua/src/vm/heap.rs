@@ -9,6 +9,9 @@ use mlua::{Lua, ffi};
 /// collection, since it scans every object on the heap.
 const GC_SLEEP_BYTES: usize = 1024 * 1024;
 
+/// The heap is measured again whenever its objects have grown or shrunk by this many bytes.
+const WATCH_STEP_BYTES: usize = 4096;
+
 /// A size that the heap never exceeds.
 const NEVER: usize = usize::MAX;
 
@@ -23,6 +26,8 @@ pub(crate) struct Heap {
     initial_bytes: AtomicUsize,
     /// The size of all objects when the call began, in bytes.
     initial_object_bytes: AtomicUsize,
+    /// The size of all objects when the heap was last measured, in bytes.
+    watched_object_bytes: AtomicUsize,
 }
 
 impl Heap {
@@ -33,6 +38,7 @@ impl Heap {
             peak: zero(),
             initial_bytes: zero(),
             initial_object_bytes: zero(),
+            watched_object_bytes: zero(),
         }
     }
 
@@ -44,13 +50,25 @@ impl Heap {
         self.collect_at.store(used + uncollected_bytes_max, Relaxed);
         self.peak.store(used, Relaxed);
         self.initial_bytes.store(used, Relaxed);
-        self.initial_object_bytes.store(object_bytes(lua), Relaxed);
+
+        let object_bytes = object_bytes(lua);
+        self.initial_object_bytes.store(object_bytes, Relaxed);
+        self.watched_object_bytes.store(object_bytes, Relaxed);
         used
+    }
+
+    /// Whether [`Self::watch`] is due, now that all objects have this size, in bytes. No clock has
+    /// a say in this, so that the collector starts at the same point in each run of a call.
+    #[inline]
+    pub(crate) fn needs_watching(&self, object_bytes: usize) -> bool {
+        object_bytes.abs_diff(self.watched_object_bytes.load(Relaxed)) >= WATCH_STEP_BYTES
     }
 
     /// Records the heap's size during the call, and starts the garbage collector if the heap has
     /// grown enough.
     pub(crate) fn watch(&self, lua: &Lua) {
+        self.watched_object_bytes.store(object_bytes(lua), Relaxed);
+
         let used = lua.used_memory();
         if used > self.peak.load(Relaxed) {
             self.peak.store(used, Relaxed);

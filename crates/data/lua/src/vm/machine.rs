@@ -21,7 +21,6 @@ use mlua::chunk::{ChunkMode, Compiler};
 use mlua::state::{GcIncParams, GcMode};
 use mlua::{
     BorrowedBytes, FromLuaMulti, Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value,
-    VmState,
 };
 
 use crate::api::extension::Extension;
@@ -37,6 +36,7 @@ use crate::values;
 use crate::vm::budget::CpuBudget;
 use crate::vm::heap::Heap;
 use crate::vm::inputs::Inputs;
+use crate::vm::interrupt;
 use crate::vm::modules::Modules;
 use crate::vm::unprotected::unprotected;
 
@@ -239,7 +239,7 @@ impl VirtualMachine {
         let environment_metatable = forwarding_metatable(&lua, globals)?;
 
         let heap = Arc::new(Heap::new());
-        install_interrupt(&lua, Arc::clone(&budget), Arc::clone(&heap));
+        interrupt::install(&lua, Arc::clone(&budget), Arc::clone(&heap));
 
         // The collector stays off until a call has allocated enough for `Heap` to start it.
         lua.gc_collect()?;
@@ -606,17 +606,6 @@ fn forwarding_metatable(lua: &Lua, globals: Table) -> mlua::Result<Table> {
     metatable.raw_set("__metatable", "locked")?;
     metatable.set_readonly(true);
     Ok(metatable)
-}
-
-/// Makes each of Luau's interrupts check the CPU time and measure the heap.
-fn install_interrupt(lua: &Lua, budget: Arc<CpuBudget>, heap: Arc<Heap>) {
-    lua.set_interrupt(move |lua| {
-        if budget.is_exhausted() {
-            return Err(mlua::Error::runtime("out of CPU time"));
-        }
-        heap.watch(lua);
-        Ok(VmState::Continue)
-    });
 }
 
 /// Calls the global function with this name, if the library has defined one.

@@ -3,6 +3,7 @@
 pub(crate) mod budget;
 mod heap;
 pub(crate) mod inputs;
+mod interrupt;
 pub(crate) mod machine;
 pub(crate) mod modules;
 pub(crate) mod unprotected;

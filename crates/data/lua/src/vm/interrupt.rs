@@ -1,0 +1,161 @@
+//! Handles Luau's interrupts, which stop code whose time is up, and start the garbage collector.
+//!
+//! Luau calls back at every function call, return and loop iteration, and at every step of a
+//! pattern search. A full check, with mlua's wrapper and a reading of the time, costs many times as
+//! much as the iteration of a small loop. So [`filter`] stands before it, and lets an interrupt
+//! pass only if
+//! - the call is known to be over, so that no `pcall` can keep it alive;
+//! - the heap's size has changed noticeably; or
+//! - the time is up. That is checked after [`INTERRUPTS_PER_CHECK`] interrupts and, since any number
+//!   of them may take long, also after each tick of the kernel's timer.
+#![allow(unsafe_code)]
+
+use std::ffi::c_int;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+
+use cirrus_platform::cpu_clock;
+use mlua::{Lua, VmState, ffi};
+
+use crate::api::check_budget;
+use crate::vm::budget::CpuBudget;
+use crate::vm::heap::Heap;
+
+/// The time is read at least once in this many interrupts.
+const INTERRUPTS_PER_CHECK: u32 = 64;
+
+type Callback = unsafe extern "C-unwind" fn(*mut ffi::lua_State, c_int);
+
+/// What the interrupts of one virtual machine use. Only the running thread touches the atomics.
+struct Interrupts {
+    budget: Arc<CpuBudget>,
+    heap: Arc<Heap>,
+    /// The number of interrupts that may still skip the time.
+    skips_left: AtomicU32,
+    /// The kernel's tick in which the time was last read.
+    checked_tick: AtomicU64,
+    /// mlua's callback, which runs [`Self::check`] and raises its error.
+    full_check: OnceLock<Callback>,
+}
+
+impl Interrupts {
+    fn new(budget: Arc<CpuBudget>, heap: Arc<Heap>) -> Self {
+        Interrupts {
+            budget,
+            heap,
+            skips_left: AtomicU32::new(0),
+            checked_tick: AtomicU64::new(0),
+            full_check: OnceLock::new(),
+        }
+    }
+
+    /// Counts an interrupt, and returns whether the call must be stopped.
+    #[inline]
+    fn poll_budget(&self, tick: u64) -> bool {
+        let skips_left = self.skips_left.load(Relaxed);
+        if skips_left > 0 && tick == self.checked_tick.load(Relaxed) {
+            self.skips_left.store(skips_left - 1, Relaxed);
+            return self.budget.is_known_to_be_exhausted();
+        }
+
+        self.skips_left.store(INTERRUPTS_PER_CHECK - 1, Relaxed);
+        self.checked_tick.store(tick, Relaxed);
+        self.budget.is_exhausted()
+    }
+
+    fn check(&self, lua: &Lua) -> mlua::Result<VmState> {
+        check_budget(&self.budget)?;
+        self.heap.watch(lua);
+        Ok(VmState::Continue)
+    }
+}
+
+/// Makes Luau's interrupts check the CPU time and measure the heap.
+pub(super) fn install(lua: &Lua, budget: Arc<CpuBudget>, heap: Arc<Heap>) {
+    let interrupts = Arc::new(Interrupts::new(budget, heap));
+    let owned_by_lua = Arc::clone(&interrupts);
+    lua.set_interrupt(move |lua| owned_by_lua.check(lua));
+
+    lua.exec_raw_lua(|raw| {
+        // SAFETY: `lua` is borrowed, so the state is alive, and no code is running in it. mlua does
+        // not use the data of threads. Whenever it drops the closure above, it also replaces or
+        // removes the callback, so `filter` never runs after `interrupts` is freed.
+        unsafe {
+            let main_thread = ffi::lua_mainthread(raw.state());
+            ffi::lua_setthreaddata(main_thread, Arc::as_ptr(&interrupts).cast_mut().cast());
+
+            let callbacks = ffi::lua_callbacks(main_thread);
+            let full_check = (*callbacks).interrupt.expect("mlua has set its callback");
+            interrupts.full_check.get_or_init(|| full_check);
+            (*callbacks).interrupt = Some(filter);
+        }
+    });
+}
+
+/// Luau's callback. `gc_state` is negative unless the garbage collector calls, during which no
+/// error may be raised.
+///
+/// # Safety
+/// `state` must be a thread of a virtual machine that [`install`] has prepared.
+unsafe extern "C-unwind" fn filter(state: *mut ffi::lua_State, gc_state: c_int) {
+    if gc_state >= 0 {
+        return;
+    }
+
+    // SAFETY: `install` has stored the pointer, and explains why it is valid.
+    let interrupts = unsafe {
+        let data = ffi::lua_getthreaddata(ffi::lua_mainthread(state));
+        &*data.cast::<Interrupts>()
+    };
+    // SAFETY: this only reads a counter. A negative category means all categories.
+    let object_bytes = unsafe { ffi::lua_totalbytes(state, -1) };
+
+    let must_stop = interrupts.poll_budget(cpu_clock::kernel_tick());
+    if (must_stop || interrupts.heap.needs_watching(object_bytes))
+        && let Some(full_check) = interrupts.full_check.get()
+    {
+        // SAFETY: it gets what Luau would have given it. Its error unwinds through this frame,
+        // which owns nothing.
+        unsafe { full_check(state, gc_state) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    const TICK: u64 = 7;
+
+    /// Returns interrupts whose time has run out just after they have read it.
+    fn overdue() -> Interrupts {
+        let budget = Arc::new(CpuBudget::new(Arc::default()));
+        let interrupts = Interrupts::new(Arc::clone(&budget), Arc::new(Heap::new()));
+        budget.start(Duration::from_secs(60), None);
+        assert!(!interrupts.poll_budget(TICK));
+
+        budget.start(Duration::ZERO, None);
+        interrupts
+    }
+
+    #[test]
+    fn quick_steps_read_the_time_once_in_many() {
+        let interrupts = overdue();
+        let first_stop = (1..1000).find(|_| interrupts.poll_budget(TICK));
+        assert_eq!(first_stop, Some(INTERRUPTS_PER_CHECK));
+        assert!(interrupts.poll_budget(TICK), "it stays stopped");
+    }
+
+    #[test]
+    fn a_slow_step_is_followed_by_a_check() {
+        assert!(overdue().poll_budget(TICK + 1));
+    }
+
+    #[test]
+    fn a_kill_is_noticed_at_once() {
+        let interrupts = overdue();
+        interrupts.budget.killed().store(true, Relaxed);
+        assert!(interrupts.poll_budget(TICK));
+    }
+}
