@@ -34,6 +34,7 @@ use crate::platform::Platform;
 use crate::text::{text, type_name};
 use crate::values;
 use crate::vm::budget::CpuBudget;
+use crate::vm::gate::{Gate, UNAVAILABLE};
 use crate::vm::heap::Heap;
 use crate::vm::inputs::Inputs;
 use crate::vm::interrupt;
@@ -67,11 +68,12 @@ pub struct Defined {
 /// A Luau virtual machine with the sandbox and all functions of the API.
 pub struct VirtualMachine {
     lua: Lua,
-    /// A table with the field `enter`, the function through which the API's functions reach the
-    /// running call's [`Access`].
-    gate: Table,
-    /// The value of `gate.enter` while no procedure is running. It makes the API's functions fail.
-    unavailable: Function,
+    gate: Arc<Gate>,
+    /// A table with the field `enter`, the function with which the API's functions run their
+    /// operations.
+    gate_table: Table,
+    /// The usual value of that field, which calls [`Gate::enter`].
+    enter: Function,
     /// The metatable of every call's environment, which forwards reads to the shared globals.
     environment_metatable: Table,
     /// Creates a library's `require` from its pinned libraries.
@@ -91,7 +93,6 @@ pub struct VirtualMachine {
 /// Names that every call looks up. They are stored as Lua strings, so that calls need not create
 /// them.
 struct Names {
-    enter: LuaString,
     global: LuaString,
     require: LuaString,
     begin: LuaString,
@@ -102,7 +103,6 @@ impl Names {
     fn new(lua: &Lua) -> mlua::Result<Self> {
         let name = |name: &str| lua.create_string(name);
         Ok(Names {
-            enter: name("enter")?,
             global: name("_G")?,
             require: name("require")?,
             begin: name("_begin")?,
@@ -114,7 +114,6 @@ impl Names {
 /// The functions that `prelude.luau` returns. That file explains each of them.
 struct Prelude {
     bind: Function,
-    unavailable: Function,
     require_from: Function,
     wrap: Function,
     place: Function,
@@ -124,13 +123,17 @@ struct Prelude {
 
 impl Prelude {
     /// Runs `prelude.luau`.
-    fn run(lua: &Lua, globals: &Table, gate: &Table) -> mlua::Result<Self> {
-        let arguments = (gate, globals, lua.create_function(search)?);
+    fn run(lua: &Lua, globals: &Table, gate_table: &Table) -> mlua::Result<Self> {
+        let arguments = (
+            gate_table,
+            UNAVAILABLE,
+            globals,
+            lua.create_function(search)?,
+        );
         let functions: Table = run_prelude(lua, include_str!("prelude.luau"), arguments)?;
 
         Ok(Prelude {
             bind: functions.raw_get("bind")?,
-            unavailable: functions.raw_get("unavailable")?,
             require_from: functions.raw_get("require_from")?,
             wrap: functions.raw_get("wrap")?,
             place: functions.raw_get("place")?,
@@ -211,8 +214,14 @@ impl VirtualMachine {
             globals.raw_set(name, Value::Nil)?;
         }
 
-        let gate = lua.create_table()?;
-        let prelude = Prelude::run(&lua, &globals, &gate)?;
+        let gate = Arc::new(Gate::default());
+        let enter = lua.create_function({
+            let gate = Arc::clone(&gate);
+            move |lua, arguments: MultiValue| gate.enter(lua, arguments)
+        })?;
+        let gate_table = lua.create_table_from([("enter", &enter)])?;
+
+        let prelude = Prelude::run(&lua, &globals, &gate_table)?;
         let internal = prelude.bind_operations(&lua, &globals, extension)?;
         let requires_nothing = prelude.require_nothing(&lua)?;
 
@@ -249,7 +258,8 @@ impl VirtualMachine {
             names: Names::new(&lua)?,
             heap,
             gate,
-            unavailable: prelude.unavailable,
+            gate_table,
+            enter,
             environment_metatable,
             require_from: prelude.require_from,
             requires_nothing,
@@ -276,16 +286,17 @@ impl VirtualMachine {
         &self.context
     }
 
-    /// Gives the API's functions access to the running call, until
-    /// [`close_gate`](Self::close_gate).
+    /// Makes the API's functions run their operations with `enter`, which works like
+    /// [`Access::enter`], until [`close_gate`](Self::close_gate). This is for code that uses them
+    /// outside a call.
     pub fn open_gate(&self, enter: Function) -> mlua::Result<()> {
-        self.gate.raw_set(&self.names.enter, enter)
+        self.gate_table.raw_set("enter", enter)
     }
 
     /// Revokes the access that [`open_gate`](Self::open_gate) gave, so that the API's functions
-    /// fail.
+    /// fail outside a call.
     pub fn close_gate(&self) -> mlua::Result<()> {
-        self.gate.raw_set(&self.names.enter, &self.unavailable)
+        self.gate_table.raw_set("enter", &self.enter)
     }
 
     /// Returns how much of the heap is in use, including garbage, in bytes.
@@ -442,18 +453,9 @@ impl VirtualMachine {
         };
 
         access.environment = Some(environment.clone());
-        let enter = |lua: &Lua, arguments: MultiValue| access.enter(lua, arguments);
-        // Only a scoped function can borrow `access`.
-        let result = self.lua.scope(|scope| {
-            unprotected(&self.lua, FEW_BYTES, || {
-                self.open_gate(scope.create_function_mut(enter)?)
-            })?;
+        self.gate.lend(access, || {
             self.call_between_hooks(function, environment, arguments)
-        });
-
-        // The gate must be closed even if the function has failed.
-        self.close_gate()?;
-        result
+        })
     }
 
     fn call_between_hooks(

@@ -1,6 +1,7 @@
 //! The Luau virtual machine: its sandbox, and its limits on time and memory.
 
 pub(crate) mod budget;
+mod gate;
 mod heap;
 pub(crate) mod inputs;
 mod interrupt;

@@ -4,7 +4,8 @@
 -- This file is compiled without line numbers, so that the errors of built-in functions that it calls do not point to this file.
 -- Its own functions pass a level to `error`, so that their errors point to the line of the script that called them.
 
-local gate, globals, search = ...
+-- The API's functions run their operations with `gate.enter`. Its error is UNAVAILABLE while no procedure is running.
+local gate, UNAVAILABLE, globals, search = ...
 
 local error, type, tonumber, gcinfo = error, type, tonumber, gcinfo
 local find, match, gmatch, gsub, split, sub =
@@ -112,13 +113,6 @@ function globals.collectgarbage(option)
     return if option == "count" then gcinfo() else 0
 end
 
--- The value of `gate.enter` while no procedure is running, for example while a library loads. The API's functions raise the
--- returned text as an error.
-local function unavailable()
-    return "keys are not available while the library loads, only in the functions that it defines"
-end
-gate.enter = unavailable
-
 -- Returns the API's function with this index. Many of these functions return one value, and must not return a second one:
 -- `tonumber(_get(key))` would use it as the base.
 local function bind(index, returns)
@@ -200,10 +194,8 @@ local function finish(internal)
     -- reason instead, it makes the call fail with these.
     function globals.error(message, level, reason)
         if type(message) == "string" and type(level) == "string" and not tonumber(level) then
-            if gate.enter == unavailable then
-                error(message .. ": " .. level, 2)
-            end
-            error(internal.error(message, level, reason), 2)
+            local failure = internal.error(message, level, reason)
+            error(if failure == UNAVAILABLE then message .. ": " .. level else failure, 2)
         end
         local number = if level == nil then 1 else tonumber(level)
         if not number then
@@ -215,7 +207,6 @@ end
 
 return {
     bind = bind,
-    unavailable = unavailable,
     require_from = require_from,
     wrap = wrap,
     place = place,
