@@ -100,6 +100,9 @@ pub mod extension {
 /// Reads Luau's bytecode.
 pub mod bytecode {
     pub use crate::compiling::chunk::{Chunk, Function, Local, Unreadable};
+    pub use crate::compiling::instruction::{
+        ALL, CAPTURE_REFERENCE, CAPTURE_UPVALUE, CAPTURE_VALUE, Instruction, Kind, Registers,
+    };
 }
 
 /// The sandbox itself, for tools that look into it or run their own code in it.

@@ -20,6 +20,7 @@
 //! ```
 
 pub(crate) mod chunk;
+pub(crate) mod instruction;
 mod safepoints;
 mod shape;
 

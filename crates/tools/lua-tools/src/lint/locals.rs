@@ -1,7 +1,6 @@
 //! Finds out how a function uses its local variables.
 
-use super::instruction::{ALL, CAPTURE_REFERENCE, Instruction, Kind};
-use cirrus_lua::bytecode::{Function, Unreadable};
+use cirrus_lua::bytecode::{ALL, CAPTURE_REFERENCE, Function, Instruction, Kind, Unreadable};
 
 /// A function's uses of one local variable.
 #[derive(Clone, Copy, Default)]
@@ -58,7 +57,7 @@ pub(super) fn uses(function: &Function<'_>) -> Result<(Vec<LocalUse>, Vec<Join>)
 
         // If the body of a numeric loop assigns the loop's variable, Luau first copies the internal
         // counter to it, so the variable's scope only begins after this copy.
-        follows_loop = instruction.kind == Kind::ForPrepare
+        follows_loop = matches!(instruction.kind, Kind::ForPrepare | Kind::ForInPrepare)
             || (follows_loop && instruction.kind == Kind::Move);
         place += instruction.length;
     }

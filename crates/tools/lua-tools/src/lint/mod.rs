@@ -12,12 +12,11 @@
 //! | `not-linted` | Luau compiles the source, but lint cannot read the result |
 //! | `more` | there are more than [`WARNINGS_MAX`] warnings |
 //!
-//! Lint reads the bytecode from Luau's own compiler (`instruction.rs`). It therefore agrees with
-//! Luau about every source, and deeply nested hostile sources use up neither its stack nor its time
-//! (docs/decisions/0015). The known names are read from a real sandbox, and the numbers of
-//! arguments come from the functions' own checks.
+//! Lint reads the bytecode from Luau's own compiler ([`cirrus_lua::bytecode`]). It therefore
+//! agrees with Luau about every source, and deeply nested hostile sources use up neither its stack
+//! nor its time (docs/decisions/0015). The known names are read from a real sandbox, and the
+//! numbers of arguments come from the functions' own checks.
 
-mod instruction;
 mod locals;
 mod sandbox;
 mod scan;

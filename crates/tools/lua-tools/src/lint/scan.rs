@@ -10,12 +10,13 @@
 
 use std::collections::HashSet;
 
-use super::instruction::{
-    ALL, CAPTURE_REFERENCE, CAPTURE_UPVALUE, CAPTURE_VALUE, Instruction, Kind,
+use cirrus_lua::bytecode::{
+    ALL, CAPTURE_REFERENCE, CAPTURE_UPVALUE, CAPTURE_VALUE, Chunk, Function, Instruction, Kind,
+    Unreadable,
 };
+
 use super::locals::{self, LocalUse};
 use super::sandbox::{Global, Sandbox};
-use cirrus_lua::bytecode::{Chunk, Function, Unreadable};
 
 /// A probable mistake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -195,13 +196,7 @@ impl<'a> Scan<'a, '_> {
             }
             Kind::Method => self.method(registers.get(b), name()?, line),
             Kind::Call => self.call(registers.get(a), b, c, line),
-            Kind::NewClosure
-            | Kind::SharedClosure
-            | Kind::Capture
-            | Kind::SetField
-            | Kind::Index
-            | Kind::ForPrepare
-            | Kind::Other => {}
+            _ => {}
         }
         Ok(None)
     }

@@ -5,69 +5,103 @@
 
 use std::ops::Range;
 
-use cirrus_lua::bytecode::Unreadable;
+use super::chunk::Unreadable;
 
 /// Registers of a function's stack frame.
-pub(super) type Registers = Range<u16>;
+pub type Registers = Range<u16>;
 
 const NONE: Registers = 0..0;
 
 /// The end of a range that includes all further registers, for instructions with a variable number
 /// of values.
-pub(super) const ALL: u16 = 256;
+pub const ALL: u16 = 256;
 
-/// The kinds of instructions that lint distinguishes.
+/// The kinds of instructions that lint or the escape analysis distinguish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub enum Kind {
+    /// Copies a register.
     Move,
+    /// `and` and `or`, whose result is one of their operands.
+    Select,
+    /// Finds out whether a value is true, whether it equals a constant, or how long it is.
+    Test,
+    /// Reads a global variable.
     GetGlobal,
     /// Reads up to three joined names, as in `kv.get`.
     GetImport,
+    /// Assigns a global variable.
     SetGlobal,
+    /// Reads the captured variable with the index `b`.
     GetUpvalue,
+    /// Assigns the captured variable with the index `b`.
+    SetUpvalue,
+    /// Reads from the table in `b`, with the key in `c`.
     Index,
+    /// Reads from the table in `b`, with a small number as the key.
+    GetElement,
+    /// Reads from the table in `b`, with a name as the key.
     GetField,
+    /// Writes to the table in `b`, with a name as the key.
     SetField,
+    /// Creates a function. A [`Kind::Capture`] follows for each variable that it captures.
     NewClosure,
-    /// Returns a function that is created once, and then reused.
+    /// Like [`Kind::NewClosure`], but the function may be created once, and then reused.
     SharedClosure,
+    /// Captures `b` in the way that `a` names.
     Capture,
+    /// Looks up a method, for the call that follows.
     Method,
+    /// Calls the function in `a`, with the registers after it as arguments.
     Call,
+    /// Leaves the function.
+    Return,
+    /// Always jumps.
+    Jump,
+    /// Begins a loop over numbers.
     ForPrepare,
+    /// Begins a loop with `in`, whose iterator is in `a`. The loop's body follows, but this jumps
+    /// to its end first.
+    ForInPrepare,
+    /// Any other instruction.
     Other,
 }
 
 /// One instruction.
 #[derive(Clone, Debug)]
-pub(super) struct Instruction {
-    pub(super) kind: Kind,
-    pub(super) a: u8,
-    pub(super) b: u8,
-    pub(super) c: u8,
+pub struct Instruction {
+    /// What it does.
+    pub kind: Kind,
+    /// The first operand, which is usually the register for the result.
+    pub a: u8,
+    /// The second operand.
+    pub b: u8,
+    /// The third operand.
+    pub c: u8,
     /// The index of a constant or a child function; for some instructions, the next word.
-    pub(super) index: u32,
+    pub index: u32,
     /// Number of words that the instruction takes.
-    pub(super) length: usize,
+    pub length: usize,
     /// If the instruction may jump, the target, relative to the word after the instruction's first
     /// one.
-    pub(super) jump: Option<i32>,
-    pub(super) reads: [Registers; 3],
-    pub(super) writes: Registers,
+    pub jump: Option<i32>,
+    /// The registers that it may read.
+    pub reads: [Registers; 3],
+    /// The registers whose values are gone afterwards.
+    pub writes: Registers,
 }
 
-/// The kinds of variables that a function captures: a local variable that never changes after its
-/// declaration, or one that does.
-pub(super) const CAPTURE_VALUE: u8 = 0;
-pub(super) const CAPTURE_REFERENCE: u8 = 1;
-/// A variable that the enclosing function has itself captured.
-pub(super) const CAPTURE_UPVALUE: u8 = 2;
+/// A function captures a local variable that never changes after its declaration.
+pub const CAPTURE_VALUE: u8 = 0;
+/// A function captures a local variable that is assigned again.
+pub const CAPTURE_REFERENCE: u8 = 1;
+/// A function captures a variable that the enclosing function has itself captured.
+pub const CAPTURE_UPVALUE: u8 = 2;
 
 impl Instruction {
     /// Reads the instruction at `place`.
     ///
     /// Fails for an instruction that this file does not describe.
-    pub(super) fn read(code: &[u32], place: usize) -> Result<Self, Unreadable> {
+    pub fn read(code: &[u32], place: usize) -> Result<Self, Unreadable> {
         let word = *code.get(place).ok_or(Unreadable)?;
         let [operation, a, b, c] = word.to_le_bytes();
         // Some instructions have one 16-bit operand in place of `b` and `c`.
@@ -130,6 +164,7 @@ impl Instruction {
             },
             // SETUPVAL
             10 => Instruction {
+                kind: Kind::SetUpvalue,
                 reads: [one(a), NONE, NONE],
                 ..other
             },
@@ -174,6 +209,7 @@ impl Instruction {
             },
             // GETTABLEN
             17 => Instruction {
+                kind: Kind::GetElement,
                 reads: [one(b), NONE, NONE],
                 writes: one(a),
                 ..other
@@ -208,16 +244,19 @@ impl Instruction {
             },
             // RETURN
             22 => Instruction {
+                kind: Kind::Return,
                 reads: [several(a, b), NONE, NONE],
                 ..other
             },
             // JUMP, JUMPBACK
             23 | 24 => Instruction {
+                kind: Kind::Jump,
                 jump: Some(distance),
                 ..other
             },
             // JUMPIF, JUMPIFNOT
             25 | 26 => Instruction {
+                kind: Kind::Test,
                 jump: Some(distance),
                 reads: [one(a), NONE, NONE],
                 ..other
@@ -229,14 +268,35 @@ impl Instruction {
                 reads: [one(a), one(next_word as u8), NONE],
                 ..other
             },
-            // ADD, SUB, MUL, DIV, MOD, POW, AND, OR, IDIV
-            33..=38 | 45 | 46 | 81 => Instruction {
+            // ADD, SUB, MUL, DIV, MOD, POW, IDIV
+            33..=38 | 81 => Instruction {
                 reads: [one(b), one(c), NONE],
                 writes: one(a),
                 ..other
             },
-            // The same with a constant; also NOT, MINUS, LENGTH
-            39..=44 | 47 | 48 | 50..=52 | 82 => Instruction {
+            // The same with a constant; also MINUS
+            39..=44 | 51 | 82 => Instruction {
+                reads: [one(b), NONE, NONE],
+                writes: one(a),
+                ..other
+            },
+            // AND, OR
+            45 | 46 => Instruction {
+                kind: Kind::Select,
+                reads: [one(b), one(c), NONE],
+                writes: one(a),
+                ..other
+            },
+            // ANDK, ORK
+            47 | 48 => Instruction {
+                kind: Kind::Select,
+                reads: [one(b), NONE, NONE],
+                writes: one(a),
+                ..other
+            },
+            // NOT, LENGTH
+            50 | 52 => Instruction {
+                kind: Kind::Test,
                 reads: [one(b), NONE, NONE],
                 writes: one(a),
                 ..other
@@ -270,9 +330,17 @@ impl Instruction {
                 reads: [one(a), several(b, c), NONE],
                 ..other
             },
-            // FORNPREP, FORGPREP, FORGPREP_INEXT, FORGPREP_NEXT
-            56 | 59 | 61 | 76 => Instruction {
+            // FORNPREP
+            56 => Instruction {
                 kind: Kind::ForPrepare,
+                jump: Some(distance),
+                reads: [three(a), NONE, NONE],
+                writes: three(a),
+                ..other
+            },
+            // FORGPREP_INEXT, FORGPREP_NEXT, FORGPREP
+            59 | 61 | 76 => Instruction {
+                kind: Kind::ForInPrepare,
                 jump: Some(distance),
                 reads: [three(a), NONE, NONE],
                 writes: three(a),
@@ -317,6 +385,7 @@ impl Instruction {
             },
             // JUMPX
             67 => Instruction {
+                kind: Kind::Jump,
                 jump: Some((word as i32) >> 8),
                 ..other
             },
@@ -335,6 +404,7 @@ impl Instruction {
             },
             // JUMPXEQKNIL, JUMPXEQKB, JUMPXEQKN, JUMPXEQKS
             77..=80 => Instruction {
+                kind: Kind::Test,
                 jump: Some(distance),
                 length: 2,
                 reads: [one(a), NONE, NONE],
@@ -345,7 +415,7 @@ impl Instruction {
     }
 
     /// Returns the target if the instruction may jump forwards.
-    pub(super) fn forward_target(&self, place: usize) -> Option<usize> {
+    pub fn forward_target(&self, place: usize) -> Option<usize> {
         let distance = self.jump?;
         if distance <= 0 {
             return None;
