@@ -1,4 +1,4 @@
-//! Tokyo Tyrant's stash in a cluster with several shards, whose leaders share no memory.
+//! Tokyo Tyrant's stash, which the calls of all shards share.
 //!
 //! It is stored like the timers of the user [`USER`]. So a call in any shard locks it and reads it
 //! like any user's data, and clients never see it.

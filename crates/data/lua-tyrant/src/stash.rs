@@ -1,8 +1,9 @@
-//! The stash: a map that all calls share. If the cluster has several shards, it is stored
-//! ([`cirrus_kv::stash`]). Otherwise it is in the memory of the shard's leader, and is lost when
-//! the process ends. A node that becomes leader again still has its old stash.
+//! The stash: a map that all calls share. It is stored ([`cirrus_kv::stash`]), however many shards
+//! the cluster has, so that a split does not change it.
 //!
-//! The number and total size of the entries are limited. If a call fails, its changes are undone.
+//! Nodes of version 0.2 cannot store it. Until the upgrade from that version is complete, each
+//! shard's leader therefore has a [`Stash`] in its memory, which is lost when the process ends.
+//! The number and total size of its entries are limited. If a call fails, its changes are undone.
 //! To make this possible, the earlier value of each changed key is kept until the call ends.
 
 use std::collections::BTreeMap;
@@ -191,8 +192,8 @@ impl Backend<'_, '_> {
     }
 }
 
-/// Returns the stash. Read-only calls cannot use it, since they may run on any replica, whose
-/// memory has another stash or none.
+/// Returns the stash. Read-only calls cannot use it: a live query would not learn of its changes,
+/// and during an upgrade, only the leader has it.
 fn stash<'a, 'v>(access: &'a mut Access<'_, 'v>) -> Result<Backend<'a, 'v>, Failure> {
     if access.transaction.is_read_only() {
         return Err(Failure::new(
@@ -202,11 +203,10 @@ fn stash<'a, 'v>(access: &'a mut Access<'_, 'v>) -> Result<Backend<'a, 'v>, Fail
     }
     access.scope.check_stash()?;
 
-    // The leaders of different shards share no memory.
-    if access.transaction.has_other_shards() {
-        return Ok(Backend::Stored(access.transaction));
+    if access.transaction.is_confined_to_shard() {
+        return Ok(Backend::Memory(&mut access.state::<State>()?.stash));
     }
-    Ok(Backend::Memory(&mut access.state::<State>()?.stash))
+    Ok(Backend::Stored(access.transaction))
 }
 
 fn too_large(unit: &str, actual: usize, limit: usize) -> Failure {

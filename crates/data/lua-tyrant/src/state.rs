@@ -7,7 +7,7 @@ use crate::pages::{Pages, Space};
 use crate::regex::Pattern;
 use crate::stash::Stash;
 
-/// The stash of a cluster with one shard, and the data of the running call.
+/// The stash during an upgrade from version 0.2, and the data of the running call.
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) stash: Stash,

@@ -167,11 +167,11 @@ impl CatalogHandle {
     ///
     /// # Errors
     /// NOT_READY on a new node, which assumes the first feature level until it has read the
-    /// catalog. A scan would see only one shard there.
+    /// catalog. A scan would see only one shard there, and a call would miss the stored stash.
     pub fn boundary(&self, shard_id: u32, head: &ShardHead) -> Result<Boundary, Failure> {
         let slots = self.slots_of(shard_id, head)?;
         let level = self.feature_level();
-        if level < feature_level::LAYOUT && slots != SlotRange::ALL {
+        if level < feature_level::LAYOUT {
             return Err(Failure::unknown_feature_level());
         }
         Ok(Boundary {

@@ -36,8 +36,8 @@ pub trait IsolatedView: View {
     /// Returns the limit that the transaction has exceeded, if any.
     fn refusal(&self) -> Option<&Failure>;
 
-    /// Whether there are other shards that the command can use.
-    fn has_other_shards(&self) -> bool;
+    /// Whether the cluster's feature level is too low for transactions across shards.
+    fn is_confined_to_shard(&self) -> bool;
 
     /// Whether an entry belongs to another shard.
     fn is_remote(&self, table: Table, key: &[u8]) -> bool;

@@ -199,9 +199,11 @@ impl<'v> Transaction<'v> {
         self.isolation?.remote_stored_bytes(table, key, owner)
     }
 
-    /// Whether there are other shards that the command can use.
-    pub fn has_other_shards(&self) -> bool {
-        self.isolation.is_some_and(IsolatedView::has_other_shards)
+    /// Whether the cluster's feature level is too low for transactions across shards, because an
+    /// upgrade is not complete. This does not depend on the number of shards.
+    pub fn is_confined_to_shard(&self) -> bool {
+        self.isolation
+            .is_some_and(IsolatedView::is_confined_to_shard)
     }
 
     fn is_remote(&self, key: &[u8]) -> bool {

@@ -723,8 +723,8 @@ impl IsolatedView for Isolation<'_> {
         self.remote?.refusal.as_ref()
     }
 
-    fn has_other_shards(&self) -> bool {
-        self.boundary.is_open && self.boundary.slots != SlotRange::ALL
+    fn is_confined_to_shard(&self) -> bool {
+        !self.boundary.is_open
     }
 
     fn is_remote(&self, table: Table, key: &[u8]) -> bool {

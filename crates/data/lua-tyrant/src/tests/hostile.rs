@@ -194,11 +194,33 @@ fn zeros_in_bzip() -> Vec<u8> {
 }
 
 #[test]
-fn the_stash_is_bounded() {
+fn the_stored_stash_is_bounded_and_can_always_be_emptied() {
+    let mut shard = Shard::new();
+    for (value_bytes, entries_max) in [(1_000_000, 4), (0, 65_536)] {
+        // Each call adds a part, so that the stash is full before any call's write set is.
+        let add = |part: usize| {
+            format!(
+                "for i = 1, {entries_max} // 4 do \
+                 _stashput({part} .. '.' .. i, ('x'):rep({value_bytes})) end return 1"
+            )
+        };
+        let refusal = (0..5).find_map(|part| shard.run(&add(part)).err()).unwrap();
+        assert_eq!(refusal.reason, Reason::WriteSetTooLarge, "{refusal}");
+        assert!(refusal.message.contains("stash"), "{refusal}");
+
+        let empty = "_stashvanish() local n = 0 \
+                     _stashforeach(function() n = n + 1 return true end) return n";
+        assert_eq!(shard.run(empty).as_deref(), Ok("0"));
+    }
+}
+
+#[test]
+fn the_stash_in_memory_is_bounded() {
     let mut shard = Shard::with_limits(cirrus_proto::limits::Limits {
         call_cpu_ms: 20_000,
         ..Default::default()
     });
+    shard.is_upgrading = true;
     for body in [
         "for i = 1, 100 do _stashput(i, ('x'):rep(1000000)) end return 1",
         "for i = 1, 100 do _stashputcat('a', ('x'):rep(1000000)) end return 1",

@@ -203,9 +203,26 @@ fn an_error_of_a_callback_fails_the_call() {
     );
 }
 
+/// Runs a test with the stored stash, and with the one in memory that is used during an upgrade.
+fn with_each_stash(create: fn() -> Shard, test: impl Fn(Shard)) {
+    for is_upgrading in [false, true] {
+        let mut shard = create();
+        shard.is_upgrading = is_upgrading;
+        test(shard);
+    }
+}
+
+#[test]
+fn the_stash_is_stored_unless_an_old_node_would_have_to_store_it() {
+    with_each_stash(Shard::new, |mut shard| {
+        shard.run("_stashput('a', 1) return 1").unwrap();
+        assert_eq!(shard.effects == 0, shard.is_upgrading);
+    });
+}
+
 #[test]
 fn the_stash_is_shared_by_calls() {
-    answers(&[
+    let steps = [
         ("return tostring(_stashget('a'))", "nil"),
         ("return tostring(_stashput('a', 1))", "true"),
         ("return _stashget('a')", "1"),
@@ -240,7 +257,12 @@ fn the_stash_is_shared_by_calls() {
              return n",
             "0",
         ),
-    ]);
+    ];
+    with_each_stash(Shard::new, |mut shard| {
+        for (body, expected) in steps {
+            assert_eq!(shard.run(body).as_deref(), Ok(expected), "{body}");
+        }
+    });
     misuses(&[
         ("_stashput('a')", "_stashput: expected 2 arguments, got 1"),
         (
@@ -262,7 +284,10 @@ fn the_stash_is_shared_by_calls() {
 
 #[test]
 fn a_failed_call_leaves_the_stash_as_it_was() {
-    let mut shard = Shard::hurried();
+    with_each_stash(Shard::hurried, fail_after_writes);
+}
+
+fn fail_after_writes(mut shard: Shard) {
     let list = "local s = '' _stashforeach(function(k, v) s = s .. k .. '=' .. v .. ' ' return \
                 true end) return s";
     shard
@@ -284,7 +309,10 @@ fn a_failed_call_leaves_the_stash_as_it_was() {
 
 #[test]
 fn a_dry_run_leaves_the_stash_as_it_was() {
-    let mut shard = Shard::new();
+    with_each_stash(Shard::new, write_in_dry_run);
+}
+
+fn write_in_dry_run(mut shard: Shard) {
     assert_eq!(
         shard.run("_stashput('a', 1) return 'ok'").as_deref(),
         Ok("ok")

@@ -5,14 +5,15 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_kv::{MemoryShard, MemoryView, Value, View, ViewError, Visit};
+use cirrus_kv::transactions::{Boundary, Isolation};
+use cirrus_kv::{MemoryShard, MemoryView, Scope, Transaction, Value, View, ViewError, Visit};
 use cirrus_lua::{
     Arguments, CallResult, Invocation, LibrarySource, LogSink, Runtime, SqlDatabases, Trace,
     inspect,
 };
 use cirrus_proto::internal::v1::{OwnSlots, Table};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{LuaValue, ProcedureDeclaration};
+use cirrus_proto::v1::{LuaValue, ProcedureDeclaration, SlotRange};
 use cirrus_proto::{Failure, Reason};
 
 use super::EXTENSION;
@@ -27,9 +28,10 @@ pub(crate) struct Shard {
     pub(crate) cpu: Duration,
     /// Number of stored pairs that the last call's scans read.
     pub(crate) pairs_scanned: usize,
-    /// Whether the next calls are dry runs. (Their writes are applied nevertheless, which a real
-    /// caller would not do.)
+    /// Whether the next calls are dry runs, whose writes are dropped.
     pub(crate) dry_run: bool,
+    /// Whether the cluster is still at the feature level of version 0.2.
+    pub(crate) is_upgrading: bool,
     /// The key of the next calls.
     pub(crate) key: Bytes,
     /// Further keys for the next calls.
@@ -73,6 +75,7 @@ impl Shard {
             cpu: Duration::ZERO,
             pairs_scanned: 0,
             dry_run: false,
+            is_upgrading: false,
             key: Bytes::from_static(b"k"),
             more_keys: Vec::new(),
             patience: None,
@@ -208,7 +211,16 @@ impl Shard {
             view: &self.memory.view,
             pairs_scanned: Cell::new(0),
         };
-        let mut transaction = self.memory.begin_over(&view);
+        let closed = Boundary {
+            slots: SlotRange::ALL,
+            is_open: false,
+        };
+        let confined = Isolation::new(&view, &self.memory.head, closed, Scope::Shard);
+        let mut transaction = if self.is_upgrading {
+            Transaction::isolated(&confined, self.memory.head, &self.memory.limits)
+        } else {
+            self.memory.begin_over(&view)
+        };
         let invocation = Invocation {
             library,
             required,
@@ -235,7 +247,10 @@ impl Shard {
         let (effects, head) = transaction.finish();
         self.effects = effects.len();
         self.cpu = outcome.cpu;
-        self.memory.apply(effects, head);
+        drop(confined);
+        if !self.dry_run {
+            self.memory.apply(effects, head);
+        }
         Ok(outcome.result)
     }
 
