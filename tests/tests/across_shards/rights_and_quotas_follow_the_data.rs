@@ -141,8 +141,9 @@ async fn one_users_token_changes_others_only_as_a_granted_procedure_says() -> Te
     for (function, other, expected) in [
         ("give", bob, DENIED),
         ("give_in_shard", neighbour, "1"),
-        ("give_in_shard", bob, DENIED),
-        ("give_anywhere", bob, "2"),
+        ("give_in_shard", bob, "2"),
+        ("give_in_shard", eve, DENIED),
+        ("give_anywhere", bob, "3"),
         ("give_anywhere", eve, DENIED),
     ] {
         assert_eq!(
@@ -153,7 +154,7 @@ async fn one_users_token_changes_others_only_as_a_granted_procedure_says() -> Te
     }
     for (function, expected) in [
         ("count", "1"),
-        ("count_in_shard", "2"),
+        ("count_in_shard", "3"),
         ("count_anywhere", "3"),
     ] {
         assert_eq!(

@@ -373,11 +373,11 @@ fn a_scan_of_one_user_locks_only_that_user() {
 
 #[test]
 fn a_run_with_a_fixed_time_locks_what_it_uses_at_home_and_passes_its_own_locks() {
-    let mut cluster = Cluster::new(2);
+    let mut cluster = Cluster::new(1);
     let ada = cluster.user_in(HOME);
     let body = |tx: &mut Transaction<'_>| {
         put(tx, &ada, "paid");
-        scan(tx, Reach::Shard(&[]), b"a", Some(b"b"), 10);
+        scan(tx, Reach::Cluster, b"a", Some(b"b"), 10);
     };
     let mut remote = RemoteData::new(ID);
     remote.fixed_time_ms = Some(1);

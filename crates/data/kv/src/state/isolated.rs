@@ -12,8 +12,6 @@ use crate::{View, ViewError, Visit};
 pub enum Reach<'r> {
     /// Those of these users.
     Users(&'r [&'r [u8]]),
-    /// Those of this shard, and of these users.
-    Shard(&'r [&'r [u8]]),
     /// Everybody's.
     Cluster,
 }

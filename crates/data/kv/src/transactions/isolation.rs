@@ -486,7 +486,7 @@ impl<'v> Isolation<'v> {
         reach: Reach<'u>,
         only_user: Option<&'u [u8]>,
     ) -> Result<Vec<RemotePart<'u>>, ViewError> {
-        let sees_whole_shard = matches!(reach, Reach::Shard(_) | Reach::Cluster);
+        let sees_whole_shard = matches!(reach, Reach::Cluster);
         if sees_whole_shard {
             match only_user {
                 Some(user) => self.check_user(user)?,
@@ -495,7 +495,7 @@ impl<'v> Isolation<'v> {
         }
 
         let mut parts = Vec::new();
-        if matches!(reach, Reach::Cluster) && only_user.is_none() {
+        if sees_whole_shard && only_user.is_none() {
             parts = self.all_other_slots();
         }
         // A run with a fixed time must lock its range in this shard like that in any other.
@@ -505,7 +505,7 @@ impl<'v> Isolation<'v> {
         }
 
         let named_users = match reach {
-            Reach::Users(users) | Reach::Shard(users) => users,
+            Reach::Users(users) => users,
             Reach::Cluster => only_user.as_slice(),
         };
         for &user in named_users {

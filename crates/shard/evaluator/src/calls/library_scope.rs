@@ -4,38 +4,40 @@ use bytes::Bytes;
 use cirrus_auth::{Action, Decision, Policy, Resource};
 use cirrus_kv::transactions::{Footprint, Reach};
 use cirrus_lua::KeyScope;
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
-use cirrus_proto::v1::{ProcedureDeclaration, SlotRange, SqlDatabase};
+use cirrus_proto::v1::{ProcedureDeclaration, SqlDatabase};
+use cirrus_proto::{Failure, feature_level};
 
 use crate::rights::Rights;
 
 /// The scope of a call in a cluster that checks rights.
 pub(super) struct LibraryScope<'a> {
-    /// The slots of the call's shard.
-    pub(super) slots: SlotRange,
     pub(super) rights: &'a Rights,
     pub(super) policy: &'a Policy,
     pub(super) library: &'a str,
     pub(super) declaration: Option<&'a ProcedureDeclaration>,
     /// The users of the call's keys.
     pub(super) users: Vec<&'a [u8]>,
+    /// The cluster's feature level.
+    pub(super) feature_level: u32,
 }
 
 impl LibraryScope<'_> {
     fn decide(&self, action: Action, resource: &Resource<'_>) -> Decision<'_> {
         // The call's own users are always within reach. This is about those that the function's
         // declaration adds.
-        let is_reached = match (self.reach(), resource) {
-            (Reach::Users(_), _) => false,
-            (Reach::Shard(_), Resource::Key(key)) => self.slots.has_key(key),
-            (Reach::Shard(_), Resource::Database(user, _)) => {
-                self.slots.covers(SlotRange::of_user(user))
-            }
-            (Reach::Shard(_) | Reach::Cluster, _) => true,
-        };
+        let is_reached = matches!(self.reach(), Reach::Cluster);
         self.policy
             .decide_for_library((self.library, is_reached), &self.users, action, resource)
+    }
+
+    /// Whether the function declares only `@reach shard`, while nodes of version 0.2 may lead.
+    /// Those filter its scans and refuse none, and a result must not depend on who leads.
+    fn scans_like_previous_version(&self) -> bool {
+        let reaches_only_shard = self
+            .declaration
+            .is_some_and(|declaration| declaration.reaches_shard && !declaration.reaches_cluster);
+        reaches_only_shard && self.feature_level < feature_level::TRANSACTIONS
     }
 
     fn require(&self, action: Action, resource: &Resource<'_>) -> Result<(), Failure> {
@@ -89,10 +91,15 @@ impl KeyScope for LibraryScope<'_> {
     }
 
     fn reach(&self) -> Reach<'_> {
-        match self.declaration {
-            Some(declaration) if declaration.reaches_cluster => Reach::Cluster,
-            Some(declaration) if declaration.reaches_shard => Reach::Shard(&self.users),
-            _ => Reach::Users(&self.users),
+        // `@reach shard` is the spelling of version 0.2. What a call may do must not depend on
+        // where splits have put the users, so it reaches them all.
+        let reaches_others = self
+            .declaration
+            .is_some_and(|declaration| declaration.reaches_cluster || declaration.reaches_shard);
+        if reaches_others {
+            Reach::Cluster
+        } else {
+            Reach::Users(&self.users)
         }
     }
 
@@ -113,7 +120,7 @@ impl KeyScope for LibraryScope<'_> {
         let needs_prefix_right = match self.reach() {
             // The range belongs to one user, who is out of the call's reach.
             Reach::Users(_) => only_user.is_some(),
-            Reach::Shard(_) => false,
+            Reach::Cluster if self.scans_like_previous_version() => false,
             // The library has only the default role.
             Reach::Cluster => !self.policy.has_granted(self.library),
         };
@@ -142,5 +149,51 @@ impl KeyScope for LibraryScope<'_> {
         let all_keys = Resource::Prefix(b"");
         self.require(Action::Read, &all_keys)?;
         self.require(Action::Write, &all_keys)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use cirrus_catalog::CatalogHandle;
+    use cirrus_platform::SystemClock;
+    use cirrus_quarantine::{Quarantine, QuarantineSettings};
+
+    use super::*;
+    use crate::rights::RightsSettings;
+
+    fn rights() -> Rights {
+        let quarantine = Quarantine::new(QuarantineSettings {
+            node_id: 1,
+            encrypts: false,
+            clock: SystemClock::default(),
+        });
+        let catalog = CatalogHandle::new(Arc::new(quarantine));
+        Rights::new(RightsSettings::default(), Arc::new(catalog))
+    }
+
+    #[test]
+    fn reach_shard_without_a_grant_keeps_its_filtered_scans_until_level_3() {
+        let rights = rights();
+        let policy = Policy::default();
+        let declaration = ProcedureDeclaration {
+            reaches_shard: true,
+            ..Default::default()
+        };
+        let mut scope = LibraryScope {
+            rights: &rights,
+            policy: &policy,
+            library: "reports",
+            declaration: Some(&declaration),
+            users: vec![b"ada".as_slice()],
+            feature_level: feature_level::LAYOUT,
+        };
+        assert!(scope.check_scan(b"", None).is_ok());
+        assert!(scope.shows(b"{ada}.notes"));
+        assert!(!scope.shows(b"{bob}.notes"));
+
+        scope.feature_level = feature_level::TRANSACTIONS;
+        assert!(scope.check_scan(b"", None).is_err());
     }
 }

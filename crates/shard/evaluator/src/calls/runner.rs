@@ -383,12 +383,12 @@ impl CallRunner {
         let policy = self.rights.policy();
         let library_scope = if policy.is_enforced() {
             Some(LibraryScope {
-                slots: self.catalog.slots_of(self.shard_id, transaction.head())?,
                 rights: &self.rights,
                 policy: &policy,
                 library: callee.procedure.library,
                 declaration: callee.declaration(),
                 users: users_of(request),
+                feature_level: self.catalog.feature_level(),
             })
         } else {
             None
