@@ -371,6 +371,31 @@ fn a_scan_of_one_user_locks_only_that_user() {
     );
 }
 
+proptest! {
+    #[test]
+    fn a_run_knows_whether_it_would_need_another_shard_after_a_split(
+        home_key in "[a-d]{1,2}",
+        steps in steps(),
+    ) {
+        let home_key = Bytes::from(home_key);
+        let scope = Scope::Keys(&home_key, &[]);
+        let shard = MemoryShard::default();
+        let run_within = |slots| {
+            let boundary = Boundary { slots, is_open: true };
+            let isolation = Isolation::new(&shard.view, &shard.head, boundary, scope);
+            take(&steps, &mut Transaction::isolated(&isolation, shard.head, &shard.limits));
+            isolation
+        };
+
+        let halves = SlotRange::ALL.halves().unwrap();
+        let home_half = halves.into_iter().find(|half| half.has_key(&home_key)).unwrap();
+        prop_assert_eq!(
+            run_within(SlotRange::ALL).would_be_cut_by_split(),
+            run_within(home_half).take_interruption().is_some()
+        );
+    }
+}
+
 #[test]
 fn a_run_with_a_fixed_time_locks_what_it_uses_at_home_and_passes_its_own_locks() {
     let mut cluster = Cluster::new(1);

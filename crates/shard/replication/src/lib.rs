@@ -57,7 +57,7 @@ pub use shard::evaluator::{
     Attempt, Deferral, Evaluated, Evaluator, Outcome, Preparation, Stopped, ThreadKind, WaitLimit,
 };
 pub use shard::executor::TIMER_NOTICE_MS;
-pub use shard::load::Load;
+pub use shard::load::{BusyTime, Load};
 pub use shard::mailbox::{CommandResult, Executed, PipelineId};
 pub use shard::scheduler::LocalLock;
 pub use shard::transactions::{Contention, ContentionMeter, Handover, OpenTransaction, RunOutcome};

@@ -3,6 +3,7 @@
 //!
 //! A shard is only worth splitting if both halves of its slots have a share of its data or its
 //! load. Otherwise, one large or busy hash tag would cause split after split, none of which helps.
+//! A split for load must also save more time than the transactions that it cuts will cost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{StatePosition, StoredLayout};
 use cirrus_proto::settings::{SHARDS_PER_NODE, SPLIT_BUSY_PERCENT};
 use cirrus_proto::v1::SlotRange;
-use cirrus_replication::{Replication, Shard};
+use cirrus_replication::{BusyTime, Replication, Shard};
 use cirrus_routing::{ClusterView, Router};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -24,6 +25,9 @@ use tokio::time::Instant;
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// A shard must be busy for this many ticks in a row.
 const BUSY_TICKS: u32 = 6;
+/// A transaction across shards counts as this many commands within one. It runs twice, and takes
+/// and releases locks through the log.
+const CROSS_SHARD_COST: u32 = 8;
 
 /// The lower and the upper half of a shard's slots.
 type Halves = [SlotRange; 2];
@@ -70,6 +74,20 @@ struct Size {
 /// never exceeded.
 fn exceeds([lower, upper]: [u64; 2], limit: u64) -> bool {
     limit > 0 && lower + upper > limit && lower.min(upper) >= (lower + upper) / 10
+}
+
+/// Whether a shard was busy for longer than `limit`, and each of its halves would have at least a
+/// tenth less to do after a split. A limit of 0 is never exceeded.
+fn is_relieved_by_split(busy: BusyTime, limit: Duration) -> bool {
+    let before = busy.lower + busy.upper;
+    if limit.is_zero() || before <= limit {
+        return false;
+    }
+
+    // The two shards share what their transactions cost in addition.
+    let added = busy.across * (CROSS_SHARD_COST - 1);
+    let after = busy.lower.max(busy.upper) + added / 2;
+    after <= before - before / 10
 }
 
 /// Knows which of the shards that this node leads should be split.
@@ -137,7 +155,7 @@ impl SplitReasons {
     /// Notes the shards that were too busy in the last period.
     fn measure_load(&self, period: Duration) {
         let percent = self.cluster.layout().setting(&SPLIT_BUSY_PERCENT);
-        let limit_us = period.as_micros() as u64 * percent / 100;
+        let limit = period * percent as u32 / 100;
 
         let mut busy_keys = Vec::new();
         for shard_id in 1..=self.router.shard_count() {
@@ -145,8 +163,8 @@ impl SplitReasons {
                 continue;
             };
             let [_, upper] = halves;
-            let times = shard.load().take(upper);
-            if exceeds(times.map(|time| time.as_micros() as u64), limit_us) {
+            let busy = shard.load().take(upper);
+            if is_relieved_by_split(busy, limit) {
                 busy_keys.push(SlotsKey::of_halves(halves));
             }
         }
@@ -318,5 +336,22 @@ mod tests {
     fn a_shard_whose_weight_is_in_one_half_stays_whole() {
         assert!(exceeds([90, 11], 100));
         assert!(!exceeds([50, 50], 100) && !exceeds([5000, 100], 100) && !exceeds([5000, 5000], 0));
+    }
+
+    #[test]
+    fn a_busy_shard_stays_whole_if_a_split_would_cut_many_of_its_commands() {
+        let is_split = |lower_ms, upper_ms, across_ms| {
+            let busy = BusyTime {
+                lower: Duration::from_millis(lower_ms),
+                upper: Duration::from_millis(upper_ms),
+                across: Duration::from_millis(across_ms),
+            };
+            is_relieved_by_split(busy, Duration::from_millis(700))
+        };
+        assert!(is_split(450, 450, 0) && is_split(450, 450, 50) && is_split(800, 100, 0));
+        assert!(!is_split(300, 300, 0), "it is not busy");
+        assert!(!is_split(880, 20, 0), "one half has nearly all the load");
+        assert!(!is_split(450, 450, 450), "transfers between random users");
+        assert!(!is_split(800, 100, 50), "the small gain is used up");
     }
 }

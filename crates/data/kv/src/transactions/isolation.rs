@@ -101,6 +101,9 @@ pub struct Isolation<'v> {
     is_discarded: Cell<bool>,
     /// See [`Needs::progress`].
     progress: Cell<u64>,
+    /// The smallest range with the slots of all other users than `home_user` that the run has used
+    /// in this shard.
+    neighbour_slots: Cell<Option<SlotRange>>,
     notes: RefCell<Notes>,
 }
 
@@ -172,6 +175,7 @@ impl<'v> Isolation<'v> {
             lead_ms: Cell::new(0),
             is_discarded: Cell::new(false),
             progress: Cell::new(0),
+            neighbour_slots: Cell::new(None),
             notes: RefCell::default(),
         }
     }
@@ -204,6 +208,40 @@ impl<'v> Isolation<'v> {
         needs.progress = self.progress.get();
         needs.now_ms = self.now_ms;
         Some(Interruption::Incomplete(needs))
+    }
+
+    /// Whether the run has stayed within this shard, but would need both shards after a split.
+    #[inline]
+    pub fn would_be_cut_by_split(&self) -> bool {
+        let Some(neighbour_slots) = self.neighbour_slots.get() else {
+            return false;
+        };
+        let Some(halves) = self.boundary.slots.halves() else {
+            return false;
+        };
+
+        // The first key decides where the request runs, even if it is never read.
+        let home_slot = self.scope.slots().next().unwrap_or(neighbour_slots);
+        let fits_one_half = halves
+            .iter()
+            .any(|half| half.covers(home_slot) && half.covers(neighbour_slots));
+        !fits_one_half && !self.is_across_shards()
+    }
+
+    /// Notes that the run uses a user of this shard.
+    #[inline]
+    fn note_local_user(&self, user: &[u8]) {
+        if user != self.home_user {
+            self.note_neighbour_slots(SlotRange::of_key(user));
+        }
+    }
+
+    fn note_neighbour_slots(&self, slots: SlotRange) {
+        let before = self.neighbour_slots.get().unwrap_or(slots);
+        self.neighbour_slots.set(Some(SlotRange {
+            first: before.first.min(slots.first),
+            last: before.last.max(slots.last),
+        }));
     }
 
     /// Requests the remote keys that a loop over the request's users is likely to read next, so
@@ -429,6 +467,7 @@ impl<'v> Isolation<'v> {
     /// Discards the run if another transaction has locked this user.
     #[inline]
     fn check_user(&self, user: &[u8]) -> Result<(), ViewError> {
+        self.note_local_user(user);
         if let Some(remote) = self.remote {
             self.note_home_user(remote, user);
         }
@@ -442,6 +481,7 @@ impl<'v> Isolation<'v> {
 
     /// Discards the run if any user is locked.
     fn check_all_users(&self) -> Result<(), ViewError> {
+        self.note_neighbour_slots(self.boundary.slots);
         for bucket in 0..locks::RANGE_BUCKET {
             self.check_bucket(bucket, ALL_USERS, |_| true)?;
         }
@@ -747,6 +787,8 @@ impl IsolatedView for Isolation<'_> {
             self.check_remote_write(table, key, &user);
         } else if self.lock_buckets != 0 || self.remote.is_some() {
             self.check_local_write(table, key, &user)?;
+        } else {
+            self.note_local_user(&user);
         }
         Ok(())
     }

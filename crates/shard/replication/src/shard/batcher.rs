@@ -85,6 +85,8 @@ pub(crate) struct Batch {
     /// The latest expiry time that a command has checked and found to have passed.
     expiry_ms: u64,
     pub(crate) evaluated_in: Duration,
+    /// The number of commands that a split would turn into transactions across shards.
+    cut_by_split: usize,
 }
 
 /// A reply to send once its batch is applied.
@@ -603,6 +605,12 @@ fn run_command(
     batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
 
     let evaluated = outcome?;
+    if let Some(isolation) = &isolation
+        && isolation.would_be_cut_by_split()
+    {
+        batch.cut_by_split += 1;
+    }
+
     let remembered = transaction.take_remembered();
     let (mut effects, head) = transaction.finish();
     let remote_effects = match &isolation {
@@ -680,6 +688,17 @@ fn time_taken(measured: Duration, thread: ThreadKind) -> Duration {
 }
 
 impl Batch {
+    /// Estimates how much of the batch's time went to commands that a split would turn into
+    /// transactions across shards.
+    #[inline]
+    pub(crate) fn time_cut_by_split(&self) -> Duration {
+        if self.cut_by_split == 0 {
+            return Duration::ZERO;
+        }
+        let commands = self.replies.len().max(self.cut_by_split);
+        self.evaluated_in * self.cut_by_split as u32 / commands as u32
+    }
+
     fn has_room(&self) -> bool {
         let session_bytes = self.sessions.as_ref().map_or(0, OpenSessions::bytes_max);
         self.replies.len() < BATCH_COMMANDS_MAX

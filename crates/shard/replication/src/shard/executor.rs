@@ -366,7 +366,8 @@ impl Executor {
             };
             scheduler.note_evaluation(batch.evaluated_in);
             self.metrics.record_batch(&batch);
-            self.load.record(first_command, batch.evaluated_in);
+            self.load
+                .record(first_command, batch.evaluated_in, batch.time_cut_by_split());
 
             self.sleep.wake().await;
             self.window.note_proposed(batch.replies.len());

@@ -14,16 +14,26 @@ pub struct Load {
     measurement: Mutex<Option<Measurement>>,
 }
 
-/// The time that was spent on each side of a division of the slots.
 struct Measurement {
     upper_slots: SlotRange,
-    lower_time: Duration,
-    upper_time: Duration,
+    busy: BusyTime,
+}
+
+/// The time that was spent on each side of a division of the slots.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BusyTime {
+    /// For commands whose first key is in the lower half.
+    pub lower: Duration,
+    /// For commands whose first key is in the upper half.
+    pub upper: Duration,
+    /// The part of both that was spent on commands which have also used the other half.
+    pub across: Duration,
 }
 
 impl Load {
     /// Counts a batch. Its first command stands for all of them, which is right on average.
-    pub(crate) fn record(&self, first: &Command, took: Duration) {
+    /// `across` is the part of its time for commands that have used both halves.
+    pub(crate) fn record(&self, first: &Command, took: Duration, across: Duration) {
         let mut guard = self.measurement.lock();
         let Some(measurement) = &mut *guard else {
             return;
@@ -33,25 +43,25 @@ impl Load {
         };
 
         if measurement.upper_slots.covers(slots) {
-            measurement.upper_time += took;
+            measurement.busy.upper += took;
         } else {
-            measurement.lower_time += took;
+            measurement.busy.lower += took;
         }
+        measurement.busy.across += across;
     }
 
-    /// Returns the times for the other slots and for the `upper` ones, since the last call, and
-    /// begins a new measurement. Both are zero unless the last call named the same slots.
-    pub fn take(&self, upper: SlotRange) -> [Duration; 2] {
+    /// Returns the times for the `upper` slots and for the others, since the last call, and begins
+    /// a new measurement. All are zero unless the last call named the same slots.
+    pub fn take(&self, upper: SlotRange) -> BusyTime {
         let fresh = Measurement {
             upper_slots: upper,
-            lower_time: Duration::ZERO,
-            upper_time: Duration::ZERO,
+            busy: BusyTime::default(),
         };
         let ended = self.measurement.lock().replace(fresh);
 
         match ended {
-            Some(ended) if ended.upper_slots == upper => [ended.lower_time, ended.upper_time],
-            _ => [Duration::ZERO; 2],
+            Some(ended) if ended.upper_slots == upper => ended.busy,
+            _ => BusyTime::default(),
         }
     }
 }
