@@ -367,6 +367,8 @@ async fn a_large_shard_and_a_busy_one_split_by_themselves_but_not_for_one_hash_t
         .await?;
     set(&client, "split_mib", 1).await?;
     set(&client, "split_busy_percent", 1).await?;
+    // Other tests may use all processors.
+    set(&client, "split_idle_percent", 0).await?;
     // A shard counts as busy only if both of its halves are, so the keys alternate between them.
     let is_lower = |key: &String| SlotRange::at_founding(1, 2).has_key(key.as_bytes());
     let upper_keys = keys_in(2).filter(|key| !is_lower(key));

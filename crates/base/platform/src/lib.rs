@@ -11,6 +11,7 @@ mod connections;
 pub mod cpu_clock;
 mod disk;
 mod faulty_disk;
+mod idle_processors;
 mod resource_limits;
 pub mod retry;
 mod system_disk;
@@ -24,6 +25,7 @@ pub use clock::SystemClock;
 pub use connections::{Connector, DialFn, Socket, Stream};
 pub use disk::{Disk, DiskFile, DiskUsage, Entry, Kind, OpenMode};
 pub use faulty_disk::FaultyDisk;
+pub use idle_processors::IdleProcessors;
 pub use resource_limits::ResourceLimits;
 pub use system_disk::SystemDisk;
 

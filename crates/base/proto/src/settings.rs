@@ -82,6 +82,14 @@ pub const SPLIT_BUSY_PERCENT: Definition = Definition {
     default: Some(70),
     meaning: "load above which a shard splits; 0: never",
 };
+/// How much of a processor must be idle on one of a busy shard's nodes for the shard to be split.
+/// It needs the feature level of transactions across shards.
+pub const SPLIT_IDLE_PERCENT: Definition = Definition {
+    name: "split_idle_percent",
+    range: 0..=100,
+    default: Some(50),
+    meaning: "idle share of a processor that a split for load needs",
+};
 /// Each node's budget for copying its shards to a backup.
 pub const BACKUP_MIB_PER_SECOND: Definition = Definition {
     name: "backup_mib_per_second",
@@ -125,13 +133,14 @@ const LIBRARY_BYTES: Definition = Definition {
 };
 
 /// All settings.
-pub static ALL: [Definition; 12] = [
+pub static ALL: [Definition; 13] = [
     REPLICATION_FACTOR,
     REPLACE_AFTER_SECONDS,
     MOVES_MAX,
     TRANSFER_MIB_PER_SECOND,
     SPLIT_MIB,
     SPLIT_BUSY_PERCENT,
+    SPLIT_IDLE_PERCENT,
     BACKUP_MIB_PER_SECOND,
     ARCHIVE_INTERVAL_MS,
     WAIT_FOR_CLOCKS,

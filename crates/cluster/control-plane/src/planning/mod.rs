@@ -103,6 +103,8 @@ pub(crate) struct NodeFacts {
     pub(crate) is_ready: bool,
     /// The space for further replicas. 0 if the node did not answer.
     pub(crate) free_bytes: u64,
+    /// In percent of one processor. 0 if the node did not say.
+    pub(crate) idle_processor_percent: u32,
 }
 
 impl NodeFacts {
@@ -110,7 +112,7 @@ impl NodeFacts {
         self.zone.is_some()
     }
 
-    /// Returns the facts of a healthy node with a large, empty disk.
+    /// Returns the facts of a healthy, idle node with a large, empty disk.
     pub(crate) fn fresh(zone: &str) -> NodeFacts {
         NodeFacts {
             silent_for: None,
@@ -118,6 +120,7 @@ impl NodeFacts {
             refuses_replicas: false,
             is_ready: true,
             free_bytes: u64::MAX,
+            idle_processor_percent: 100,
         }
     }
 }
@@ -134,6 +137,7 @@ pub(crate) struct ShardFacts {
     pub(crate) lag_entries: u64,
     /// Why the shard should be split, as long as it has these `slots`. Empty if it should not.
     pub(crate) split_reason: String,
+    pub(crate) split_is_for_load: bool,
     pub(crate) slots: Option<SlotRange>,
     pub(crate) has_leftovers: bool,
     /// The nodes to which the shard's leader has no link.

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use cirrus_proto::settings::SPLIT_IDLE_PERCENT;
 use cirrus_proto::v1::{SlotRange, Split, SplitShardsRequest};
 use cirrus_proto::{Failure, Reason, SHARDS_MAX, ShardMap, counted};
 
@@ -268,6 +269,25 @@ impl Draft {
     fn automatic_split_obstacle(&self, shard_id: u32, facts: &ShardFacts) -> Option<String> {
         self.harm_to_schedules(facts.slots)
             .or_else(|| self.split_obstacle(shard_id))
+            .or_else(|| self.lack_of_processors(facts))
+    }
+
+    /// Returns why a split for load would not help, if no node could run a second executor. Two
+    /// shards would then share the same processors, and have smaller batches.
+    fn lack_of_processors(&self, facts: &ShardFacts) -> Option<String> {
+        if !facts.split_is_for_load {
+            return None;
+        }
+
+        // Any voter may lead the new shard.
+        let needed_percent = self.layout.setting(&SPLIT_IDLE_PERCENT);
+        let mut voters = facts.voters.iter().filter_map(|id| self.observed.nodes.get(id));
+        if voters.any(|node| u64::from(node.idle_processor_percent) >= needed_percent) {
+            return None;
+        }
+        Some(format!(
+            "none of its nodes has {needed_percent} % of a processor idle"
+        ))
     }
 
     /// Returns a split that a shard's leader asks for, and that can begin now.

@@ -323,6 +323,26 @@ fn before_the_upgrade_a_shard_does_not_split_by_itself_if_that_would_break_a_sch
     }
 }
 
+#[test]
+fn a_busy_shard_waits_for_an_idle_processor_and_a_large_one_does_not() {
+    for (is_for_load, idle_percent, splits) in [(true, 49, false), (true, 50, true), (false, 0, true)]
+    {
+        let mut draft = settled(cluster(&[""; 3], 1));
+        for (node_id, node) in &mut draft.observed.nodes {
+            node.idle_processor_percent = if *node_id == 3 { idle_percent } else { 0 };
+        }
+        let facts = draft.observed.shards.get_mut(&1).unwrap().as_mut().unwrap();
+        facts.slots = Some(SlotRange::ALL);
+        facts.split_reason = "it has a reason".to_owned();
+        facts.split_is_for_load = is_for_load;
+
+        draft.advance();
+        assert_eq!(draft.layout.running_split().is_some(), splits);
+        let warnings = draft.split_warnings().concat();
+        assert_eq!(warnings.contains("of a processor idle"), !splits);
+    }
+}
+
 fn with_factor(mut draft: Draft, factor: u64) -> Draft {
     let values = [("replication_factor".to_owned(), factor)].into();
     draft

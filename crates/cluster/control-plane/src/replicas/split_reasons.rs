@@ -5,13 +5,13 @@
 //! load. Otherwise, one large or busy hash tag would cause split after split, none of which helps.
 //! A split for load must also save more time than the transactions that it cuts will cost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_kv::{ShardHead, Transaction, split};
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks, throttle};
-use cirrus_platform::threads;
+use cirrus_platform::{IdleProcessors, threads};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{StatePosition, StoredLayout};
 use cirrus_proto::settings::{SHARDS_PER_NODE, SPLIT_BUSY_PERCENT};
@@ -60,6 +60,17 @@ struct Measurements {
     /// For how many ticks in a row each shard has been too busy.
     busy_ticks: BTreeMap<SlotsKey, u32>,
     sizes: BTreeMap<SlotsKey, Size>,
+    /// What was idle on this node in each of the last [`BUSY_TICKS`], in percent of one processor.
+    idle_percents: VecDeque<u32>,
+}
+
+/// Why a shard should be split.
+#[derive(Default)]
+pub(crate) struct SplitReason {
+    /// Continues "since ...".
+    pub(crate) text: String,
+    /// Whether it is the shard's load, and not its size.
+    pub(crate) is_load: bool,
 }
 
 struct Size {
@@ -118,6 +129,7 @@ impl SplitReasons {
         tasks.start(LoadWatch {
             reasons: self.clone(),
             since: Instant::now(),
+            idle: IdleProcessors::start(),
         });
         tasks.start(SizeWatch {
             reasons: self.clone(),
@@ -125,7 +137,7 @@ impl SplitReasons {
     }
 
     /// Returns why the shard with these slots should be split, if it should.
-    pub(crate) fn of(&self, slots: SlotRange, layout: &StoredLayout) -> Option<String> {
+    pub(crate) fn of(&self, slots: SlotRange, layout: &StoredLayout) -> Option<SplitReason> {
         let measured = self.measured.lock();
         let key = SlotsKey {
             first: slots.first,
@@ -138,7 +150,10 @@ impl SplitReasons {
             && size.stored_bytes > limit_bytes
             && exceeds(size.live_bytes, limit_bytes)
         {
-            return Some(format!("it is larger than {limit_mib} MiB"));
+            return Some(SplitReason {
+                text: format!("it is larger than {limit_mib} MiB"),
+                is_load: false,
+            });
         }
 
         let percent = layout.setting(&SPLIT_BUSY_PERCENT);
@@ -147,9 +162,27 @@ impl SplitReasons {
         let has_room = layout.shards.len() <= layout.nodes.len() * SHARDS_PER_NODE;
         let busy_ticks = measured.busy_ticks.get(&key).copied().unwrap_or(0);
         if splits_busy_shards && has_room && busy_ticks >= BUSY_TICKS {
-            return Some(format!("it is busy for more than {percent} % of the time"));
+            return Some(SplitReason {
+                text: format!("it is busy for more than {percent} % of the time"),
+                is_load: true,
+            });
         }
         None
+    }
+
+    /// Returns what was idle on this node for all the time that a shard must be busy, in percent of
+    /// one processor. The end of a load that has used all processors is thus no reason to split.
+    pub(crate) fn idle_processor_percent(&self) -> u32 {
+        let measured = self.measured.lock();
+        measured.idle_percents.iter().copied().min().unwrap_or(0)
+    }
+
+    fn note_idle_processors(&self, percent: u32) {
+        let mut measured = self.measured.lock();
+        if measured.idle_percents.len() == BUSY_TICKS as usize {
+            measured.idle_percents.pop_front();
+        }
+        measured.idle_percents.push_back(percent);
     }
 
     /// Notes the shards that were too busy in the last period.
@@ -301,6 +334,7 @@ impl SplitReasons {
 struct LoadWatch {
     reasons: Arc<SplitReasons>,
     since: Instant,
+    idle: IdleProcessors,
 }
 
 impl Task for LoadWatch {
@@ -310,6 +344,9 @@ impl Task for LoadWatch {
     async fn run(&mut self) -> Result<Next, Failure> {
         self.reasons.measure_load(self.since.elapsed());
         self.since = Instant::now();
+
+        let idle_percent = self.idle.take_percent();
+        self.reasons.note_idle_processors(idle_percent);
         Ok(Next::Period)
     }
 }

@@ -213,6 +213,7 @@ impl LocalStatus {
             would_found_alone: self.config.would_found_alone,
             not_ready: not_ready.to_owned(),
             damaged_shards: self.replication.damaged_shards(),
+            idle_processor_percent: self.split_reasons.idle_processor_percent(),
             foreign_node: self.replication.foreigner().unwrap_or_default(),
             ..NodeDetails::default()
         };
@@ -263,7 +264,9 @@ impl LocalStatus {
         } else {
             report.role
         };
-        let split_reason = slots.and_then(|slots| self.split_reasons.of(slots, &layout));
+        let split_reason = slots
+            .and_then(|slots| self.split_reasons.of(slots, &layout))
+            .unwrap_or_default();
         let has_leftovers = matches!(shard.own_slots(), Ok(Some(slots)) if slots.has_leftovers);
         // A change of members is only certain once its entry is applied.
         let is_changing = report.is_changing || report.membership_index > report.applied_index;
@@ -276,7 +279,8 @@ impl LocalStatus {
         ShardStatus {
             shard_id: shard.id(),
             slots: Vec::from_iter(slots),
-            split_reason: split_reason.unwrap_or_default(),
+            split_reason: split_reason.text,
+            split_is_for_load: split_reason.is_load,
             has_leftovers,
             leader_node_id: view.leader.map_or(0, |node| node.node_id),
             term: report.term,

@@ -362,6 +362,7 @@ impl Survey {
             lost_voters: report.lost_voters.clone(),
             voters_awaiting_snapshot: report.voters_awaiting_snapshot.clone(),
             split_reason: report.split_reason.clone(),
+            split_is_for_load: report.split_is_for_load,
             locks: report.locks,
             oldest_lock_ms: report.oldest_lock_ms,
             hot_users: report.hot_users.clone(),
@@ -474,12 +475,14 @@ impl Survey {
             .any(works);
         let answer = self.answer_of(node_id);
         let report = self.self_report(node_id);
+        let details = report.and_then(|report| report.details.as_ref());
         NodeFacts {
             silent_for: (!is_working).then_some(Duration::ZERO),
             zone: report.map(|report| report.zone.clone()),
             is_ready: answer.is_some_and(|answer| answer.not_ready.is_empty()),
             refuses_replicas: report.is_some_and(refuses_replicas),
             free_bytes: report.map_or(0, free_bytes),
+            idle_processor_percent: details.map_or(0, |details| details.idle_processor_percent),
         }
     }
 
@@ -494,6 +497,7 @@ impl Survey {
             is_changing: report.changing,
             slots: report.slots.first().copied(),
             split_reason: report.split_reason.clone(),
+            split_is_for_load: report.split_is_for_load,
             has_leftovers: report.has_leftovers,
             lag_entries: report.voters.iter().map(lag_of).max().unwrap_or(0),
             bytes: state_bytes(report),
