@@ -12,10 +12,10 @@ use std::time::Duration;
 use cirrus_kv::{ShardHead, Transaction, split};
 use cirrus_platform::tasks::{Cadence, Next, Task, Tasks, throttle};
 use cirrus_platform::{IdleProcessors, threads};
-use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{StatePosition, StoredLayout};
 use cirrus_proto::settings::{SHARDS_PER_NODE, SPLIT_BUSY_PERCENT};
 use cirrus_proto::v1::SlotRange;
+use cirrus_proto::{Failure, feature_level};
 use cirrus_replication::{BusyTime, Replication, Shard};
 use cirrus_routing::{ClusterView, Router};
 use parking_lot::Mutex;
@@ -267,9 +267,7 @@ impl SplitReasons {
         }
     }
 
-    /// Returns a shard and its halves, if this node leads it and it may split by itself. The only
-    /// shard of a cluster may not, since scripts may rely on what they have put into the stash, and
-    /// on `@reach shard` for all users.
+    /// Returns a shard and its halves, if this node leads it and it may split by itself.
     fn candidate(&self, shard_id: u32) -> Option<Candidate> {
         let shard = self.replication.shard(shard_id)?;
         if !shard.leads() {
@@ -277,7 +275,10 @@ impl SplitReasons {
         }
 
         let slots = self.router.shard_map().ok()?.slots_of(shard_id)?;
-        if slots == SlotRange::ALL {
+        // Requests to the only shard may use any keys together, which needs transactions after a
+        // split. This is checked here, since a planner of version 0.2 would not check it.
+        let has_transactions = self.replication.feature_level() >= feature_level::TRANSACTIONS;
+        if slots == SlotRange::ALL && !has_transactions {
             return None;
         }
 
