@@ -90,6 +90,14 @@ pub const SPLIT_IDLE_PERCENT: Definition = Definition {
     default: Some(50),
     meaning: "idle share of a processor that a split for load needs",
 };
+/// How long a few nodes may be without data before a shard is split for them. It needs the feature
+/// level of transactions across shards.
+pub const SPLIT_SPARE_SECONDS: Definition = Definition {
+    name: "split_spare_seconds",
+    range: 0..=31_536_000,
+    default: Some(600),
+    meaning: "wait before a shard splits for a node without data; 0: never",
+};
 /// Each node's budget for copying its shards to a backup.
 pub const BACKUP_MIB_PER_SECOND: Definition = Definition {
     name: "backup_mib_per_second",
@@ -133,7 +141,7 @@ const LIBRARY_BYTES: Definition = Definition {
 };
 
 /// All settings.
-pub static ALL: [Definition; 13] = [
+pub static ALL: [Definition; 14] = [
     REPLICATION_FACTOR,
     REPLACE_AFTER_SECONDS,
     MOVES_MAX,
@@ -141,6 +149,7 @@ pub static ALL: [Definition; 13] = [
     SPLIT_MIB,
     SPLIT_BUSY_PERCENT,
     SPLIT_IDLE_PERCENT,
+    SPLIT_SPARE_SECONDS,
     BACKUP_MIB_PER_SECOND,
     ARCHIVE_INTERVAL_MS,
     WAIT_FOR_CLOCKS,

@@ -166,6 +166,8 @@ impl Change {
             Goal::Active if plan.silent_node_ids.contains(&node_id) => {
                 return Ok(Some(format!("waiting for node {node_id} to answer")));
             }
+            // The moves of a new shard are only planned after its split.
+            Goal::Active if !plan.splits.is_empty() && plan.obstacles.is_empty() => false,
             Goal::Active => plan.moves.iter().all(|step| step.to_node_id != node_id),
             Goal::Drained => state == NodeState::Drained,
             // The plan still lists the node.

@@ -33,6 +33,8 @@ pub struct Planner {
     /// A new leader begins to count anew, so that a restart of the whole cluster declares no node
     /// dead.
     silent_since: BTreeMap<u64, Instant>,
+    /// Since when this planner has seen nodes for which there are too few shards.
+    spare_since: Option<Instant>,
     /// When the next survey follows if the catalog does not change.
     next_survey_at: Instant,
     /// How far the catalog was applied at the last survey.
@@ -57,6 +59,7 @@ impl Planner {
             watcher: watcher.clone(),
             editor: editor.clone(),
             silent_since: BTreeMap::new(),
+            spare_since: None,
             next_survey_at: Instant::now(),
             applied_at_survey: 0,
         }
@@ -98,6 +101,7 @@ impl Planner {
         let mut observed = self.surveyor.observe(&survey);
         self.measure_silence(&mut observed);
         let mut draft = Draft::new((*before).clone(), observed);
+        self.measure_spare_time(&mut draft);
         draft.advance();
         if draft.layout != *before {
             let deadline = Instant::now() + COMMAND_TIMEOUT;
@@ -121,6 +125,16 @@ impl Planner {
             facts.silent_for = Some(since.elapsed());
         }
     }
+
+    /// Sets `spare_for` to the time since which this planner has found spare nodes in each survey.
+    fn measure_spare_time(&mut self, draft: &mut Draft) {
+        if draft.spare_nodes() == 0 {
+            self.spare_since = None;
+            return;
+        }
+        let since = self.spare_since.get_or_insert_with(Instant::now);
+        draft.observed.spare_for = since.elapsed();
+    }
 }
 
 /// Whether every node has answered, supports the highest feature level, and does not hold it back.
@@ -141,6 +155,7 @@ impl Task for Planner {
     async fn run(&mut self) -> Result<Next, Failure> {
         let Some(applied) = self.applied_as_leader() else {
             self.silent_since.clear();
+            self.spare_since = None;
             return Ok(Next::Period);
         };
         let has_catalog_changed = applied != self.applied_at_survey;

@@ -1,7 +1,9 @@
 //! Operators' requests to read and change the cluster's settings.
 
 use cirrus_proto::internal::v1::StoredLayout;
-use cirrus_proto::settings::{REPLICATION_FACTOR, SPLIT_IDLE_PERCENT, WAIT_FOR_CLOCKS};
+use cirrus_proto::settings::{
+    REPLICATION_FACTOR, SPLIT_IDLE_PERCENT, SPLIT_SPARE_SECONDS, WAIT_FOR_CLOCKS,
+};
 use cirrus_proto::v1::change_settings_request::Change;
 use cirrus_proto::v1::{
     ChangeSettingsRequest, ChangeSettingsResponse, ClusterSettings, GetSettingsRequest,
@@ -16,7 +18,11 @@ use crate::planning::Draft;
 
 pub(super) const VERSIONS_KEPT: usize = 20;
 /// The names of the settings that the last release lacks.
-const NEW_SETTINGS: &[&str] = &[SPLIT_IDLE_PERCENT.name, WAIT_FOR_CLOCKS.name];
+const NEW_SETTINGS: &[&str] = &[
+    SPLIT_IDLE_PERCENT.name,
+    SPLIT_SPARE_SECONDS.name,
+    WAIT_FOR_CLOCKS.name,
+];
 
 impl Placement {
     /// Returns the kept versions of the settings.
@@ -48,7 +54,8 @@ impl Placement {
             .ok_or_else(|| Failure::invalid_field("change", "one must be set"))?;
 
         // A node of the last release could change no layout that has a setting which it lacks.
-        if matches!(&change, Change::Set(setting) if NEW_SETTINGS.contains(&setting.name.as_str())) {
+        if matches!(&change, Change::Set(setting) if NEW_SETTINGS.contains(&setting.name.as_str()))
+        {
             self.cluster
                 .check_feature_level(feature_level::TRANSACTIONS)?;
         }

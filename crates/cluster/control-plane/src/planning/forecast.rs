@@ -1,7 +1,7 @@
 //! Predicts the moves, by planning ahead as if each move were completed at once.
 
 use cirrus_proto::settings::{MOVES_MAX, TRANSFER_MIB_PER_SECOND};
-use cirrus_proto::v1::{Move, Plan};
+use cirrus_proto::v1::{Move, Plan, Split};
 
 use super::Draft;
 use crate::wording::named_shards;
@@ -34,13 +34,20 @@ impl Draft {
             .nodes
             .iter()
             .filter(|(_, facts)| !facts.has_answered());
+
+        let splits = self.coming_splits();
+        let mut obstacles = self.obstacles(&forecast);
+        if splits.is_empty() {
+            obstacles.extend(self.lack_of_shards());
+        }
+
         Plan {
-            seconds_left: self.seconds_left(&forecast.moves),
-            obstacles: self.obstacles(&forecast),
+            seconds_left: self.seconds_left(&forecast.moves, &splits),
+            obstacles,
             moves: forecast.moves,
             nodes: nodes.map(|(id, node)| (*id, node.state)).collect(),
             removed_node_ids: self.layout.removed_node_ids.clone(),
-            splits: self.layout.planned_splits.clone(),
+            splits,
             shard_count: self.observed.first_shard_count + self.layout.splits.len() as u32,
             silent_node_ids: silent.map(|(id, _)| *id).collect(),
             expected_nodes: self.layout.expected_nodes.clone(),
@@ -48,8 +55,8 @@ impl Draft {
         }
     }
 
-    /// Estimates how long these moves and the planned splits take.
-    fn seconds_left(&self, moves: &[Move]) -> u64 {
+    /// Estimates how long these moves and splits take.
+    fn seconds_left(&self, moves: &[Move], splits: &[Split]) -> u64 {
         let bytes = moves
             .iter()
             .map(|next| next.bytes)
@@ -58,8 +65,7 @@ impl Draft {
 
         // Several moves run at once, and splits one at a time.
         let rounds = (moves.len() as u64).div_ceil(self.layout.setting(&MOVES_MAX));
-        let splits = self.layout.planned_splits.len() as u64;
-        let overhead_ms = rounds * MOVE_OVERHEAD_MS + splits * SPLIT_MS;
+        let overhead_ms = rounds * MOVE_OVERHEAD_MS + splits.len() as u64 * SPLIT_MS;
         copying_seconds + overhead_ms.div_ceil(1000)
     }
 

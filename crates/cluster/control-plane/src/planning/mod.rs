@@ -9,6 +9,7 @@ mod departures;
 mod forecast;
 mod leaders;
 mod moves;
+mod spare_nodes;
 mod splits;
 pub(crate) mod steps;
 #[cfg(test)]
@@ -89,6 +90,8 @@ pub(crate) struct Observed {
     pub(crate) has_transactions: bool,
     /// Empty once the cluster has transactions.
     pub(crate) schedules: Arc<[SpreadSchedule]>,
+    /// For how long there have been [spare nodes](Draft::spare_nodes). Only the planner knows that.
+    pub(crate) spare_for: Duration,
 }
 
 #[derive(Clone, Debug)]

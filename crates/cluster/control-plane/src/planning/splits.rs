@@ -55,7 +55,7 @@ impl Draft {
         Ok(())
     }
 
-    fn map_after_complete_splits(&self) -> Result<ShardMap, Failure> {
+    pub(super) fn map_after_complete_splits(&self) -> Result<ShardMap, Failure> {
         self.layout.shard_map(self.observed.first_shard_count, 0)
     }
 
@@ -99,7 +99,7 @@ impl Draft {
 
     /// Returns the shard with the most slots. Among equals, that is the largest one, and then the
     /// one with the lowest id.
-    fn widest_shard(&self, map: &ShardMap) -> Option<u32> {
+    pub(super) fn widest_shard(&self, map: &ShardMap) -> Option<u32> {
         let (shard_id, _) = map.shards().max_by_key(|(shard_id, slots)| {
             // Compare logarithms, so that an extra slot from an uneven division does not make a
             // shard wider than another.
@@ -177,17 +177,28 @@ impl Draft {
             ));
         }
 
-        let is_restoring = self.layout.restore_token() != 0;
-        if self.layout.paused || is_restoring || self.layout.is_recovering() {
+        if self.are_splits_held() {
             return;
         }
-
-        if self.layout.planned_splits.is_empty()
-            && let Some(split) = self.automatic_split()
-        {
-            self.layout.planned_splits.push(split);
-        }
+        self.layout.planned_splits = self.coming_splits();
         self.begin_next_split();
+    }
+
+    fn are_splits_held(&self) -> bool {
+        let is_restoring = self.layout.restore_token() != 0;
+        self.layout.paused || is_restoring || self.layout.is_recovering()
+    }
+
+    /// Returns the planned splits or, if there are none, the one that the cluster is about to begin
+    /// by itself.
+    pub(super) fn coming_splits(&self) -> Vec<Split> {
+        if !self.layout.planned_splits.is_empty() || self.are_splits_held() {
+            return self.layout.planned_splits.clone();
+        }
+        let automatic = self
+            .split_of_overgrown_shard()
+            .or_else(|| self.split_for_spare_nodes());
+        Vec::from_iter(automatic)
     }
 
     /// Begins the first planned split, unless something is in its way.
@@ -281,7 +292,10 @@ impl Draft {
 
         // Any voter may lead the new shard.
         let needed_percent = self.layout.setting(&SPLIT_IDLE_PERCENT);
-        let mut voters = facts.voters.iter().filter_map(|id| self.observed.nodes.get(id));
+        let mut voters = facts
+            .voters
+            .iter()
+            .filter_map(|id| self.observed.nodes.get(id));
         if voters.any(|node| u64::from(node.idle_processor_percent) >= needed_percent) {
             return None;
         }
@@ -291,7 +305,7 @@ impl Draft {
     }
 
     /// Returns a split that a shard's leader asks for, and that can begin now.
-    fn automatic_split(&self) -> Option<Split> {
+    fn split_of_overgrown_shard(&self) -> Option<Split> {
         for (shard_id, facts) in self.overgrown() {
             if self.automatic_split_obstacle(shard_id, facts).is_some() {
                 continue;
@@ -318,7 +332,7 @@ impl Draft {
     }
 
     /// Returns why a shard should not be split now.
-    fn split_obstacle(&self, shard_id: u32) -> Option<String> {
+    pub(super) fn split_obstacle(&self, shard_id: u32) -> Option<String> {
         let (Some(wanted), Some(facts)) = (self.layout.shards.get(&shard_id), self.facts(shard_id))
         else {
             return Some("it has no leader".to_owned());

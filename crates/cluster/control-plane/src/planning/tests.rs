@@ -18,6 +18,7 @@ fn cluster(zones: &[&str], shards: u32) -> Draft {
         shards: (0..=shards).map(|id| (id, Some(facts.clone()))).collect(),
         has_transactions: true,
         schedules: Arc::default(),
+        spare_for: Duration::ZERO,
     };
     Draft::new(StoredLayout::default(), observed)
 }
@@ -37,6 +38,11 @@ fn settled(mut draft: Draft) -> Draft {
                 .as_mut()
                 .unwrap()
                 .voters = shard.voters.iter().copied().collect();
+        }
+        if let Some(split) = draft.layout.running_split() {
+            let parent = draft.observed.shards[&split.shard_id].clone();
+            draft.observed.shards.insert(split.new_shard_id, parent);
+            draft.enter_shards();
         }
         if draft.layout == before {
             return draft;
@@ -325,7 +331,8 @@ fn before_the_upgrade_a_shard_does_not_split_by_itself_if_that_would_break_a_sch
 
 #[test]
 fn a_busy_shard_waits_for_an_idle_processor_and_a_large_one_does_not() {
-    for (is_for_load, idle_percent, splits) in [(true, 49, false), (true, 50, true), (false, 0, true)]
+    for (is_for_load, idle_percent, splits) in
+        [(true, 49, false), (true, 50, true), (false, 0, true)]
     {
         let mut draft = settled(cluster(&[""; 3], 1));
         for (node_id, node) in &mut draft.observed.nodes {
@@ -340,6 +347,53 @@ fn a_busy_shard_waits_for_an_idle_processor_and_a_large_one_does_not() {
         assert_eq!(draft.layout.running_split().is_some(), splits);
         let warnings = draft.split_warnings().concat();
         assert_eq!(warnings.contains("of a processor idle"), !splits);
+    }
+}
+
+fn shard_count(draft: &Draft) -> usize {
+    draft.data_shards().count()
+}
+
+#[test]
+fn every_node_gets_data_in_the_end_and_no_shard_is_split_without_need() {
+    for nodes in 1..=13_usize {
+        let mut draft = settled(cluster(&vec![""; nodes], 1));
+        assert_eq!(shard_count(&draft), (nodes / 3).max(1), "{nodes} nodes");
+        let is_announced = draft.plan().obstacles.concat().contains("after 600 s");
+        assert_eq!(is_announced, nodes > 3 && !nodes.is_multiple_of(3));
+
+        draft.observed.spare_for = Duration::from_secs(600);
+        let draft = settled(draft);
+        assert_eq!(shard_count(&draft), nodes.div_ceil(3), "{nodes} nodes");
+        for node_id in draft.layout.nodes.keys() {
+            let mut shards = draft.data_shards();
+            let has_data = shards.any(|(_, shard)| shard.voters.contains(node_id));
+            assert!(has_data, "node {node_id} in {draft:?}");
+        }
+    }
+}
+
+#[test]
+fn no_shard_is_split_for_nodes_that_cannot_take_it_or_only_replace_others() {
+    let five = joined(joined(settled(cluster(&[""; 3], 1)), 4, ""), 5, "");
+    let six = joined(settled(five), 6, "");
+    assert_eq!(six.plan().splits[0].reason, "3 nodes would hold no data");
+
+    let mut replacing = six.clone();
+    replacing.depart(removal(1)).unwrap();
+    let mut upgrading = six.clone();
+    upgrading.observed.has_transactions = false;
+    let mut paused = six.clone();
+    paused.layout.paused = true;
+    let mut forbidden = six.clone();
+    forbidden.layout.settings = vec![cirrus_proto::v1::ClusterSettings {
+        values: [("split_spare_seconds".to_owned(), 0)].into(),
+        ..Default::default()
+    }];
+
+    for draft in [replacing, upgrading, paused, forbidden, silent(six, 6, 1)] {
+        assert_eq!(draft.plan().splits, []);
+        assert_eq!(shard_count(&settled(draft)), 1);
     }
 }
 

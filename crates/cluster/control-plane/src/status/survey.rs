@@ -461,6 +461,7 @@ impl Survey {
             schedules,
             has_transactions: self.local.feature_level >= feature_level::TRANSACTIONS,
             first_shard_count: self.first_shard_count,
+            spare_for: Duration::ZERO,
             nodes,
             shards,
         }
