@@ -42,9 +42,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct ClusterOptions {
     /// Number of nodes. Their ids start at 1.
     pub nodes: u64,
-    /// Number of data shards. The default is 4 instead of the 8 of `cirrus serve`, because a
-    /// cluster with fewer shards starts faster.
+    /// Number of data shards. The default is 4 instead of the 1 of `cirrus serve`, so that tests
+    /// cover routing and transactions across shards.
     pub shards: u32,
+    /// Whether the nodes get `shards` as a flag. If not, it is the number that the test expects.
+    pub passes_shards: bool,
     /// Whether a [`Network`] connects the nodes, so that a test can cut the links between them.
     pub network: bool,
     /// Whether a test can cause a [`Fault`], and kill nodes at exact points.
@@ -82,6 +84,7 @@ impl Default for ClusterOptions {
         ClusterOptions {
             nodes: 3,
             shards: 4,
+            passes_shards: true,
             network: false,
             faults: false,
             config: String::new(),
@@ -283,7 +286,9 @@ impl TestCluster {
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
             .stderr(log);
-        command.args(["--shards", &self.options.shards.to_string()]);
+        if self.options.passes_shards {
+            command.args(["--shards", &self.options.shards.to_string()]);
+        }
         command.args([
             "--expect",
             &everyone.len().to_string(),

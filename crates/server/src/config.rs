@@ -107,7 +107,8 @@ pub struct ServerConfig {
     /// Lets anybody connect without TLS, even from other machines. Whoever reaches the node can
     /// then read and change everything.
     pub insecure: bool,
-    /// Number of data shards in a cluster that this node creates. Ignored in an existing cluster.
+    /// Number of data shards with which a cluster begins that this node creates. They split by
+    /// themselves when that helps. Ignored in an existing cluster.
     pub shards: u32,
     /// The node's failure zone, such as its rack or availability zone. The replicas of a shard are
     /// spread over as many zones as possible.
@@ -177,7 +178,7 @@ impl Default for ServerConfig {
             expect: 0,
             invitation: String::new(),
             insecure: false,
-            shards: 8,
+            shards: 1,
             zone: String::new(),
             preserve_downgrade: false,
             stop_pause_ms: 5000,

@@ -50,6 +50,11 @@ impl TestCluster {
         Ok(())
     }
 
+    /// Leaves `--shards` out when nodes start from now on.
+    pub fn omit_shards_flag(&mut self) {
+        self.options.passes_shards = false;
+    }
+
     /// Restarts a node with a configuration file of its own.
     pub async fn reconfigure(&mut self, node_id: u64, config: &str) -> Result<()> {
         let path = self.directory()?.join(format!("node-{node_id}.toml"));

@@ -1,9 +1,13 @@
 //! Scripts that were written for one machine, in the style of Tokyo Tyrant's examples and
 //! LightCloud's, need not know about shards.
 
+use anyhow::{Context as _, Result};
+use cirrus_client::Client;
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
+use cirrus_tests::placement::{check_split, set};
+use cirrus_tests::wait::eventually;
 
 use super::setup::outcome;
 
@@ -131,35 +135,68 @@ const CALLS: &[(&str, &str, &str, &str)] = &[
     ("whole.getlist", "any", "k1 none k2", "k1 v1 k2 v2"),
 ];
 
+/// Starts a node with all the scripts.
+async fn start(shards: u32) -> Result<(TestCluster, Client)> {
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards,
+        ..Default::default()
+    })
+    .await?;
+    let client = cluster.client(true).await?;
+    for (name, source) in [
+        ("queue", QUEUE),
+        ("index", INDEX),
+        ("lists", LISTS),
+        ("whole", WHOLE),
+        ("stash", STASH),
+    ] {
+        client.admin().upload_library(name, source).await?;
+    }
+    Ok((cluster, client))
+}
+
+async fn check_results(client: &Client, calls: &[(&str, &str, &str, &str)], when: &str) {
+    for (procedure, key, argument, expected) in calls {
+        let found = outcome(client, call_request(procedure, key, &[argument])).await;
+        assert_eq!(found, *expected, "{procedure}({key}, {argument}) {when}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn on_eight_shards() -> TestResult {
     let mut contents = Vec::new();
     for shards in [1, 8] {
-        let cluster = TestCluster::start(ClusterOptions {
-            nodes: 1,
-            shards,
-            ..Default::default()
-        })
-        .await?;
-        let client = cluster.client(true).await?;
-        for (name, source) in [
-            ("queue", QUEUE),
-            ("index", INDEX),
-            ("lists", LISTS),
-            ("whole", WHOLE),
-            ("stash", STASH),
-        ] {
-            client.admin().upload_library(name, source).await?;
-        }
-        for (procedure, key, argument, expected) in CALLS {
-            let found = outcome(&client, call_request(procedure, key, &[argument])).await;
-            assert_eq!(
-                found, *expected,
-                "{procedure}({key}, {argument}) on {shards} shards"
-            );
-        }
+        let (cluster, client) = start(shards).await?;
+        check_results(&client, CALLS, &format!("on {shards} shards")).await;
         contents.push(cluster.contents().await?);
     }
     assert_eq!(contents[0], contents[1]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_the_only_shard_has_split_by_itself() -> TestResult {
+    let (_cluster, client) = start(1).await?;
+    // By then, the stash has entries that the later calls read and change.
+    let middle = CALLS.iter().position(|call| call.0 == "stash.fail");
+    let (before, after) = CALLS.split_at(middle.context("no such call")?);
+    check_results(&client, before, "before the split").await;
+
+    // Databases make the shard large without adding keys, which the scripts would count.
+    for number in 0..12 {
+        let database = client.database(format!("filler{number}"), "blobs");
+        let create = "CREATE TABLE blobs AS SELECT randomblob(110000) AS bytes";
+        database.execute(create, ()).await?;
+    }
+    set(&client, "split_mib", 1).await?;
+    eventually("the shard has split", async || {
+        check_split(&client, 2).await
+    })
+    .await?;
+
+    // The later calls fill the stash, which is no reason for another split here.
+    set(&client, "split_mib", 0).await?;
+    check_results(&client, after, "after the split").await;
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Operators change, watch and upgrade a cluster while it serves.
 
+mod a_cluster_begins_with_one_shard;
 mod a_cluster_grows_shrinks_and_heals;
 mod a_cluster_is_created_once;
 pub(crate) mod a_node_starts_only_on_its_own_data;

@@ -15,6 +15,8 @@ use rusqlite::Connection;
 struct Page {
     name: &'static str,
     nodes: u64,
+    /// A page whose output depends on this needs the number that its readers have, which is 1
+    /// unless it names another. The other pages run on several, where more can go wrong.
     shards: u32,
     /// The beginnings of commands that the test does not run.
     untyped: &'static [&'static str],
@@ -38,7 +40,7 @@ const README: Page = Page {
 const GETTING_STARTED: Page = Page {
     name: "docs/getting-started.md",
     nodes: 3,
-    shards: 8,
+    shards: 1,
     untyped: &[],
     varying: &["cirrus status"],
 };
@@ -87,7 +89,7 @@ const SCHEMAS: Page = Page {
 const HTTP: Page = Page {
     name: "docs/http.md",
     nodes: 1,
-    shards: 8,
+    shards: 1,
     untyped: &[],
     varying: &[],
 };
@@ -161,7 +163,12 @@ const HISTORY: Page = Page {
     nodes: 3,
     shards: 8,
     untyped: &[],
-    varying: &["cirrus backup", "cirrus history", "cirrus watch"],
+    varying: &[
+        "cirrus backup",
+        "cirrus history",
+        "cirrus put",
+        "cirrus watch",
+    ],
 };
 
 const SECURITY: Page = Page {

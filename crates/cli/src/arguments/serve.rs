@@ -54,7 +54,7 @@ pub(crate) struct ServeArgs {
     /// need this from their first start on.
     #[arg(long, value_name = "DIR")]
     pub(crate) key_dir: Option<PathBuf>,
-    /// Number of data shards, if this node creates a cluster. [default: 8]
+    /// Number of data shards, if this node creates a cluster. [default: 1]
     #[arg(long)]
     pub(crate) shards: Option<u32>,
     /// The node's failure zone, such as its rack. The replicas of a shard are spread over as many
@@ -99,7 +99,7 @@ pub(crate) struct DevArgs {
     /// 81 for HTTP, node 2 uses + 2 and + 82.
     #[arg(long, default_value_t = 7100, value_parser = clap::value_parser!(u16).range(1..=65_300))]
     pub(crate) base_port: u16,
-    /// Number of data shards of a new cluster. [default: 8]
+    /// Number of data shards of a new cluster. [default: 1]
     #[arg(long)]
     pub(crate) shards: Option<u32>,
     /// Use TLS and roles. Your other commands use the credentials of the account `admin`.
