@@ -121,6 +121,8 @@ impl Focus {
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) nodes: usize,
+    /// How many of them, those with the highest ids, only join when a scenario starts them.
+    pub(crate) late_nodes: usize,
     /// Whether the cluster begins with one of its nodes, and an operator adds and removes nodes.
     pub(crate) resizes: bool,
     /// Whether the nodes wait for an operator's request to create the cluster.
@@ -162,6 +164,7 @@ impl Settings {
         let storage = config.storage.storage();
         Settings {
             nodes: 3,
+            late_nodes: 0,
             resizes: false,
             awaits_init: false,
             replace_after_seconds: 0,
@@ -187,6 +190,11 @@ impl Settings {
         }
     }
 
+    /// Returns the number of nodes that create the cluster.
+    pub(crate) fn founders(&self) -> usize {
+        self.nodes - self.late_nodes
+    }
+
     pub(crate) fn draw(seed: u64) -> Settings {
         let mut dice = Dice::new(seed, "settings");
         let resizes = seed.is_multiple_of(3);
@@ -196,6 +204,7 @@ impl Settings {
             } else {
                 dice.one_of(&[1, 3, 3, 3, 3, 3, 5])
             },
+            late_nodes: 0,
             resizes,
             awaits_init: seed % 3 == 1,
             replace_after_seconds: dice.one_of(&[5, 20]),
@@ -525,16 +534,17 @@ impl NodeHost {
     }
 
     fn config(&self) -> ServerConfig {
+        let founders = self.settings.founders();
         let mut config = ServerConfig {
             node_id: Some(self.id as u64),
             listen: address(self.id),
             http_listen: format!("node-{}:7180", self.id),
             data_dir: PathBuf::from(DATA_DIR),
-            join: (1..=self.settings.nodes).map(address).collect(),
-            expect: if self.settings.awaits_init {
+            join: (1..=founders).map(address).collect(),
+            expect: if self.settings.awaits_init || self.id > founders {
                 0
             } else {
-                self.settings.nodes as u32
+                founders as u32
             },
             shards: self.settings.shards,
             stop_pause_ms: self.stop_pause_ms,

@@ -58,6 +58,21 @@ fn nothing_planned_aborts_a_short_transaction_or_makes_another_node_unready() {
 }
 
 #[test]
+fn the_only_shard_splits_when_it_is_too_large_and_no_call_notices() {
+    holds("growth-in-size");
+}
+
+#[test]
+fn the_only_shard_splits_when_it_is_busy_unless_that_would_cut_its_calls() {
+    holds("growth-in-load");
+}
+
+#[test]
+fn the_only_shard_splits_for_three_more_nodes_and_no_call_notices() {
+    holds("growth-in-nodes");
+}
+
+#[test]
 fn a_node_that_returns_is_only_ready_once_the_next_one_may_stop() {
     holds("readiness");
 }

@@ -41,13 +41,14 @@ pub(super) struct Cluster {
     restart: Option<Restart>,
     clients: Process,
     shard_count: u32,
+    founders: usize,
 }
 
 impl Cluster {
-    /// Starts the nodes, and waits until they have settled.
+    /// Starts the nodes that create the cluster, and waits until they have settled.
     pub(super) fn start(seed: u64, settings: Settings, observer: &Observer) -> Result<Cluster> {
         let mut cluster = Cluster::switched_off(seed, settings, observer)?;
-        cluster.start_again(&Vec::from_iter(cluster.ids()))?;
+        cluster.start_again(&Vec::from_iter(1..=cluster.founders))?;
         Ok(cluster)
     }
 
@@ -64,7 +65,7 @@ impl Cluster {
             host.disk.make_regular();
         }
 
-        cluster.start_again(&Vec::from_iter(cluster.ids()))?;
+        cluster.start_again(&Vec::from_iter(1..=cluster.founders))?;
         Ok(cluster)
     }
 
@@ -79,6 +80,7 @@ impl Cluster {
             restart: None,
             clients: Process::start()?,
             shard_count: settings.shards,
+            founders: settings.founders(),
         };
         for host in &cluster.nodes {
             host.disk.make_steady();
@@ -110,7 +112,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts nodes that are off. Waits until all nodes are ready, and three of them lead data
+    /// Starts nodes that are off. Waits until all founders are ready, and three of them lead data
     /// shards, if there are that many.
     pub(super) fn start_again(&mut self, ids: &[usize]) -> Result<()> {
         self.switch_on(ids)?;
@@ -119,7 +121,8 @@ impl Cluster {
                 .filter_map(|shard_id| cluster.leader_of(shard_id).ok())
                 .collect();
             let leaders_min = cluster.shard_count.min(3) as usize;
-            leaders.len() >= leaders_min && cluster.ids().all(|id| cluster.not_ready(id).is_none())
+            let are_ready = (1..=cluster.founders).all(|id| cluster.not_ready(id).is_none());
+            leaders.len() >= leaders_min && are_ready
         };
         self.within(
             PATIENCE,

@@ -11,6 +11,7 @@ mod contention;
 pub(crate) mod cost;
 mod damage;
 mod drain;
+mod growth;
 mod networks;
 mod overload;
 mod planned_changes;
@@ -24,6 +25,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use cirrus_proto::Reason;
 use cirrus_proto::v1::ReadConsistency;
+use cirrus_server::ServerConfig;
 use cirrus_tests::checker::{Verdict, check};
 use cirrus_tests::node_client::reason;
 use cirrus_tests::shards::keys_of_shard;
@@ -73,6 +75,12 @@ pub(crate) enum Scenario {
     Drain,
     /// A leader stops and returns, and its shard is split, while SQL transactions run.
     PlannedChanges,
+    /// The only shard outgrows the limit on size.
+    GrowthInSize,
+    /// The only shard is busy, first with calls that a split would cut, and then with others.
+    GrowthInLoad,
+    /// A cluster with one shard grows from three nodes to six.
+    GrowthInNodes,
     /// A node returns to idle shards, then needs a snapshot, and then has lost its disk.
     Readiness,
     /// All nodes stop at the same time.
@@ -171,6 +179,16 @@ impl Scenario {
         }
         if matches!(
             self,
+            Scenario::GrowthInSize | Scenario::GrowthInLoad | Scenario::GrowthInNodes
+        ) {
+            settings.shards = ServerConfig::default().shards;
+        }
+        if matches!(self, Scenario::GrowthInNodes) {
+            settings.late_nodes = growth::LATE_NODES.len();
+            settings.nodes += settings.late_nodes;
+        }
+        if matches!(
+            self,
             Scenario::SlowDisksKill
                 | Scenario::SlowDisksPowerCut
                 | Scenario::SlowDisksStop
@@ -209,6 +227,9 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::Partition => partition(cluster),
             Scenario::RollingRestart => rolling_restart(cluster),
             Scenario::PlannedChanges => planned_changes::run(cluster),
+            Scenario::GrowthInSize => growth::in_size(cluster),
+            Scenario::GrowthInLoad => growth::in_load(cluster),
+            Scenario::GrowthInNodes => growth::in_nodes(cluster),
             Scenario::Readiness => readiness::run(cluster),
             Scenario::Drain => drain::run(cluster),
             Scenario::StopAll => stop_all(cluster),
