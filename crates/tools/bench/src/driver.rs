@@ -53,8 +53,8 @@ impl ServerTime {
     }
 }
 
-/// One client's connection to the system, for one request at a time. It never repeats a request.
-/// After an error, it makes sure that the next request can be sent.
+/// One client's connection to the system, for one request at a time. It repeats a request only if
+/// the system's own client does. After an error, it makes sure that the next request can be sent.
 pub(crate) trait Session: Send + 'static {
     fn put(
         &mut self,

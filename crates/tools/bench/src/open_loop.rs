@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cirrus_client::{Client, ClientConfig};
+use cirrus_client::Client;
 use cirrus_platform::cpu_clock;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -34,7 +34,7 @@ const LAG_SHARE_MAX: f64 = 0.25;
 /// After this many arrivals in a row, the generator lets their requests run.
 const ARRIVALS_AT_ONCE: u64 = 32;
 
-/// Offers requests to Cirrus at this rate, with the client's default settings.
+/// Offers requests to Cirrus at this rate.
 pub(crate) async fn measure(
     args: &KvArgs,
     target: Target,
@@ -52,9 +52,13 @@ pub(crate) async fn measure(
     );
 
     let plan = Plan::new(args)?;
-    let mut config = ClientConfig::new(&target.endpoints).with_credentials(&args.credentials)?;
-    config.connections_per_node = args.connections;
-    let driver = CirrusDriver::connect_with(config, plan.patience).await?;
+    let driver = CirrusDriver::connect(
+        &target.endpoints,
+        &args.credentials,
+        args.connections,
+        plan.patience,
+    )
+    .await?;
     load::prepare(&driver, &plan).await?;
     let session = driver.session(0).await?;
     let terms_before = Terms::ask(&driver.client()).await;

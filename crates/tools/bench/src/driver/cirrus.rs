@@ -1,11 +1,10 @@
 //! Cirrus: unary calls through `cirrus-client`, as users make them, and the pipelined stream.
 //!
 //! The client sends each request to the leader of its key's shard. It opens `--connections`
-//! connections to each node, and all of the bench's clients share them. Request ids are off, since
-//! etcd, Redis and memcached have no equivalent; a write is therefore never repeated once it may
-//! have been proposed. If the client repeats a request before that, for example because the leader
-//! has changed or the shard's mailbox is full, the extra time counts towards the latency. Only
-//! the open loop, which compares no systems, has request ids.
+//! connections to each node, and all of the bench's clients share them. Its other settings are the
+//! defaults, so each write has a request id, although other systems pay for nothing like that. If
+//! the client repeats a request, for example because the leader has changed, the extra time counts
+//! towards the latency. Pipelines have no request ids, as in the client.
 
 mod pipeline;
 #[cfg(test)]
@@ -100,17 +99,8 @@ impl CirrusDriver {
         patience: Duration,
     ) -> anyhow::Result<Self> {
         let mut config = ClientConfig::new(endpoints).with_credentials(credentials)?;
-        config.request_ids = false;
         config.connections_per_node = connections;
-        CirrusDriver::connect_with(config, patience).await
-    }
 
-    /// Like [`Self::connect`], with these settings of the client.
-    pub(crate) async fn connect_with(
-        config: ClientConfig,
-        patience: Duration,
-    ) -> anyhow::Result<Self> {
-        let connections = config.connections_per_node;
         let target = format!("cirrus at {}", config.endpoints.join(","));
         let client = patiently(patience, &target, || connect_if_ready(&config)).await?;
 

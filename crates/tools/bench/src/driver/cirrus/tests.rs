@@ -123,6 +123,9 @@ impl KeyValue for FakeNode {
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Answer<v1::PutResponse> {
+        if request.get_ref().request_id.is_none() {
+            return Err(Status::invalid_argument("applications send request ids"));
+        }
         let put = request.into_inner();
         self.answer(&put.key.clone(), self.store(put))
     }
