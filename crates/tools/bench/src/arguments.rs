@@ -91,7 +91,8 @@ pub struct KvArgs {
     #[arg(long, default_value_t = 256,
         value_parser = RangedU64ValueParser::<usize>::new().range(1..=1_000_000))]
     pub window: usize,
-    /// Number of gRPC connections to each endpoint of Cirrus or etcd, shared by all clients.
+    /// Number of gRPC connections to each node of Cirrus, or to etcd's leader, shared by all
+    /// clients.
     #[arg(long, default_value_t = 1,
         value_parser = RangedU64ValueParser::<usize>::new().range(1..=10_000))]
     pub connections: usize,

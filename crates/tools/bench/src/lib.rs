@@ -8,12 +8,11 @@
 //! | target | protocol | connections |
 //! | --- | --- | --- |
 //! | `cirrus://` | `cirrus.v1` gRPC, by `cirrus-client` | `--connections` to each node, shared by all clients; each request goes to the leader of its key's shard |
-//! | `etcd://` | `etcdserverpb` gRPC, by tonic | `--connections` to each endpoint; the clients are spread over all endpoints |
+//! | `etcd://` | `etcdserverpb` gRPC, sent as `cirrus-client` does | `--connections` to the leader, shared by all clients |
 //! | `redis://` | RESP | one for each client, as is usual for Redis |
 //! | `memcached://` | text | one for each client |
 //!
-//! Reads are linearizable, and writes are as durable as the target is configured to make them. etcd
-//! and Cirrus both use `--connections`, so neither gRPC target has more connections than the other.
+//! Reads are linearizable, and writes are as durable as the target is configured to make them.
 //!
 //! Invariants:
 //! - Every target gets the same work: keys of equal length, drawn alike from the same set;

@@ -1,17 +1,21 @@
 //! etcd, through its v3 API: `KV.Put` and linearizable `KV.Range`.
 //!
-//! The clients share `--connections` connections to each endpoint, as etcd's own benchmark tool
-//! does with `--conns`. A member that is not the leader forwards requests, as in any etcd cluster
-//! whose clients use all endpoints. To measure without this forwarding, name only the leader's
-//! endpoint.
+//! The clients share `--connections` connections to the leader, as etcd's own benchmark tool does
+//! with `--target-leader` and `--conns`. That is etcd's best, since the other members would forward
+//! each write, and ask the leader before each read. If the endpoints do not include the leader, the
+//! clients are spread over all of them.
 
+mod connection;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_platform::Connector;
 use tonic::Status;
-use tonic::transport::Channel;
 
+use self::connection::Connection;
 use super::{Driver, Session, grpc, patiently};
 use crate::recorder::OperationError;
 use crate::workload::Operation;
@@ -22,48 +26,54 @@ mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
 }
 
-use etcdserverpb::kv_client::KvClient;
-use etcdserverpb::{PutRequest, RangeRequest};
+use etcdserverpb::{
+    PutRequest, PutResponse, RangeRequest, RangeResponse, StatusRequest, StatusResponse,
+};
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
 /// Connections to an etcd cluster.
 pub(crate) struct EtcdDriver {
-    /// The first connection to each endpoint, then the second one to each, and so on. Successive
-    /// clients therefore use different members.
-    channels: Vec<Channel>,
+    /// Successive clients use these in turn.
+    connections: Vec<Arc<Connection>>,
 }
 
 impl EtcdDriver {
-    /// Waits until every endpoint answers a linearizable read, which proves that the cluster has a
-    /// leader.
+    /// Waits until every endpoint knows a leader, and prepares this many connections to each
+    /// endpoint that the clients will use.
     pub(crate) async fn connect(
         endpoints: &[String],
-        connections: usize,
+        connections_each: usize,
         patience: Duration,
     ) -> anyhow::Result<Self> {
-        let mut by_endpoint = Vec::new();
+        let mut used = endpoints;
         for endpoint in endpoints {
-            let channels = grpc::connections(&Connector::default(), endpoint, connections)?;
-            patiently(patience, &format!("etcd at {endpoint}"), async || {
-                let probe = RangeRequest {
-                    key: Bytes::from_static(b"bench/probe"),
-                    serializable: false,
-                };
-                KvClient::new(channels[0].clone()).range(probe).await?;
-                Ok(())
-            })
-            .await?;
-            by_endpoint.push(channels);
-        }
-
-        // Alternate between the endpoints, so that successive clients use different members.
-        let mut channels = Vec::new();
-        for round in 0..connections {
-            for of_endpoint in &by_endpoint {
-                channels.push(of_endpoint[round].clone());
+            let connection = Connection::new(endpoint)?;
+            let target = format!("etcd at {endpoint}");
+            if patiently(patience, &target, || is_leader(&connection)).await? {
+                used = std::slice::from_ref(endpoint);
             }
         }
-        Ok(EtcdDriver { channels })
+
+        let mut connections = Vec::new();
+        for _ in 0..connections_each {
+            for endpoint in used {
+                connections.push(Arc::new(Connection::new(endpoint)?));
+            }
+        }
+        Ok(EtcdDriver { connections })
     }
+}
+
+/// Asks a member whether it leads. Fails if it knows no leader.
+async fn is_leader(connection: &Connection) -> anyhow::Result<bool> {
+    let status: StatusResponse = connection.call(STATUS, &StatusRequest {}).await?;
+    anyhow::ensure!(status.leader != 0, "there is no leader yet");
+
+    let member_id = status.header.map(|header| header.member_id);
+    Ok(member_id == Some(status.leader))
 }
 
 impl Driver for EtcdDriver {
@@ -74,39 +84,37 @@ impl Driver for EtcdDriver {
     }
 
     async fn session(&self, client: usize) -> anyhow::Result<EtcdSession> {
-        let channel = self.channels[client % self.channels.len()].clone();
-        // Accept values of any size, since etcd already limits them.
-        Ok(EtcdSession {
-            client: KvClient::new(channel).max_decoding_message_size(usize::MAX),
-        })
+        let connection = self.connections[client % self.connections.len()].clone();
+        Ok(EtcdSession { connection })
     }
 }
 
 /// One client of etcd.
 pub(crate) struct EtcdSession {
-    client: KvClient<Channel>,
+    connection: Arc<Connection>,
+}
+
+impl EtcdSession {
+    async fn range(&self, request: RangeRequest) -> Result<RangeResponse, OperationError> {
+        let answer = self.connection.call(RANGE, &request).await;
+        answer.map_err(|status| error_of(&status))
+    }
 }
 
 impl Session for EtcdSession {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OperationError> {
-        self.client
-            .put(PutRequest { key, value })
-            .await
-            .map_err(|status| error_of(&status))?;
-        Ok(())
+        let request = PutRequest { key, value };
+        let answer: Result<PutResponse, Status> = self.connection.call(PUT, &request).await;
+        answer.map(drop).map_err(|status| error_of(&status))
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<usize>, OperationError> {
         let request = RangeRequest {
             key,
-            serializable: false,
+            ..Default::default()
         };
-        let answer = self
-            .client
-            .range(request)
-            .await
-            .map_err(|status| error_of(&status))?;
-        Ok(answer.into_inner().kvs.first().map(|pair| pair.value.len()))
+        let answer = self.range(request).await?;
+        Ok(answer.kvs.first().map(|pair| pair.value.len()))
     }
 
     async fn call(&mut self, _: Bytes) -> Result<(), OperationError> {

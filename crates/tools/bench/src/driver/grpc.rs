@@ -1,4 +1,4 @@
-//! Opens gRPC connections and converts gRPC errors, for etcd and for pipelines to Cirrus.
+//! Opens gRPC connections for pipelines to Cirrus, and converts gRPC errors.
 
 use std::time::Duration;
 
