@@ -39,6 +39,8 @@ async fn without_an_error() -> TestResult {
         Ok(())
     };
     tokio::try_join!(
+        measure("scan"),
+        measure("sql-update"),
         measure("queue"),
         measure("watch"),
         measure("ycsb-d"),

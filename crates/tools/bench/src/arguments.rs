@@ -17,8 +17,8 @@ pub struct BenchArgs {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum BenchCommand {
-    /// Measure puts, gets, calls, queues, watchers or YCSB with many concurrent clients, on Cirrus
-    /// or another system.
+    /// Measure puts, gets, scans, calls, queues, watchers or YCSB with many concurrent clients, on
+    /// Cirrus or another system.
     Kv(KvArgs),
     /// Fill a cluster with SQLite databases, and measure their size and the speed of reads and
     /// writes.
@@ -68,6 +68,9 @@ pub struct KvArgs {
     /// has.
     #[arg(long)]
     pub skip_load: bool,
+    /// With --op transfer: do not measure calls afterwards, for comparison.
+    #[arg(long)]
+    pub skip_baseline: bool,
     /// Keep this many watchers open on one node, of prefixes that nobody writes (Cirrus only).
     #[arg(long, default_value_t = 0,
         value_parser = RangedU64ValueParser::<usize>::new().range(0..=1_000_000))]

@@ -86,10 +86,12 @@ pub(crate) trait Session: Send + 'static {
         }
     }
 
-    /// Reads up to `pairs` pairs from a key on, and returns their number.
+    /// Reads up to `pairs` pairs from `start` up to `end`, and returns their number. An empty
+    /// `end` sets no bound.
     fn scan(
         &mut self,
-        _key: Bytes,
+        _start: Bytes,
+        _end: Bytes,
         _pairs: u64,
     ) -> impl Future<Output = Result<u64, OperationError>> + Send {
         async {
@@ -106,6 +108,16 @@ pub(crate) trait Session: Send + 'static {
             Err(OperationError::new(
                 "UNSUPPORTED",
                 "the bench has no queue for this system",
+            ))
+        }
+    }
+
+    /// Adds one to the counter in the shared database.
+    fn update_row(&mut self) -> impl Future<Output = Result<(), OperationError>> + Send {
+        async {
+            Err(OperationError::new(
+                "UNSUPPORTED",
+                "this system has no databases",
             ))
         }
     }
@@ -189,7 +201,7 @@ pub(crate) async fn perform<S: Session>(
             Answer::Value(session.get(key.clone()).await?).check(value_bytes)?;
             session.put(key, value).await
         }
-        Request::Scan { key, pairs } => match session.scan(key, pairs).await? {
+        Request::Scan { key, end, pairs } => match session.scan(key, end, pairs).await? {
             found if found == pairs => Ok(()),
             found => Err(OperationError::new(
                 "MISSING_VALUE",
@@ -197,6 +209,7 @@ pub(crate) async fn perform<S: Session>(
             )),
         },
         Request::Cycle { value } => session.cycle(value).await,
+        Request::SqlUpdate => session.update_row().await,
     }
 }
 

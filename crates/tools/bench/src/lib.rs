@@ -126,7 +126,7 @@ fn read_reports(files: &[PathBuf]) -> anyhow::Result<Vec<Report>> {
 /// Measures one operation. Transfers are followed by calls within one shard, as their baseline.
 async fn measure(args: KvArgs, target: Target) -> anyhow::Result<Report> {
     on_own_threads(args.threads, async move {
-        if args.operation != Operation::Transfer {
+        if args.operation != Operation::Transfer || args.skip_baseline {
             return measure_target(&args, target).await;
         }
         let transfers = measure_target(&args, target.clone()).await?;

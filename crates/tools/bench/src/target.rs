@@ -67,7 +67,12 @@ impl System {
             );
             let is_sequential = matches!(
                 operation,
-                Operation::Watch | Operation::YcsbD | Operation::YcsbE | Operation::YcsbF
+                Operation::Scan
+                    | Operation::SqlUpdate
+                    | Operation::Watch
+                    | Operation::YcsbD
+                    | Operation::YcsbE
+                    | Operation::YcsbF
             );
             anyhow::ensure!(
                 !is_sequential,
@@ -77,12 +82,22 @@ impl System {
         }
         if matches!(
             operation,
-            Operation::Transfer | Operation::Queue | Operation::Watch | Operation::YcsbE
+            Operation::Transfer
+                | Operation::Queue
+                | Operation::SqlUpdate
+                | Operation::Watch
+                | Operation::YcsbE
         ) {
             anyhow::ensure!(
                 self == System::Cirrus,
                 "--op {}: only for Cirrus, not {self}",
                 operation.name()
+            );
+        }
+        if operation == Operation::Scan {
+            anyhow::ensure!(
+                matches!(self, System::Cirrus | System::Etcd),
+                "--op scan: {self} has no ranges of keys (only Cirrus and etcd do)"
             );
         }
         if operation == Operation::Call {

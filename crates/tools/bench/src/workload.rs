@@ -18,6 +18,9 @@ pub enum Operation {
     Get,
     /// Gets and puts in random order. All keys are stored first.
     Mixed,
+    /// Reads a range of 100 keys, or of all if there are fewer. All keys are stored first (Cirrus
+    /// and etcd).
+    Scan,
     /// Calls a procedure that reads a number, adds one and writes it back (Cirrus and Redis).
     Call,
     /// Calls a procedure that moves an amount between two random users, of any shards. `call` is
@@ -25,6 +28,8 @@ pub enum Operation {
     Transfer,
     /// Calls a procedure that takes the first job of a queue, and appends a new one (Cirrus).
     Queue,
+    /// Updates a row of one database that all clients share, with `Sql.Execute` (Cirrus).
+    SqlUpdate,
     /// One put after the other, which every client watches. The latency is the time until a client
     /// sees it (Cirrus).
     Watch,
@@ -49,9 +54,11 @@ impl Operation {
             Operation::Put => "put",
             Operation::Get => "get",
             Operation::Mixed => "mixed",
+            Operation::Scan => "scan",
             Operation::Call => "call",
             Operation::Transfer => "transfer",
             Operation::Queue => "queue",
+            Operation::SqlUpdate => "sql-update",
             Operation::Watch => "watch",
             Operation::YcsbA => "ycsb-a",
             Operation::YcsbB => "ycsb-b",
@@ -64,7 +71,11 @@ impl Operation {
 
     /// Whether the operation reads values. If so, they must be stored before the measurement.
     pub(crate) fn reads_values(self) -> bool {
-        !self.runs_scripts() && !matches!(self, Operation::Put | Operation::Watch)
+        let only_writes = matches!(
+            self,
+            Operation::Put | Operation::SqlUpdate | Operation::Watch
+        );
+        !self.runs_scripts() && !only_writes
     }
 
     /// Whether the operation calls a procedure.
@@ -99,15 +110,18 @@ pub(crate) enum Request {
         key: Bytes,
         value: Bytes,
     },
-    /// Reads this many pairs, beginning with a key.
+    /// Reads this many pairs, from `key` up to `end`. An empty `end` sets no bound.
     Scan {
         key: Bytes,
+        end: Bytes,
         pairs: u64,
     },
     /// Takes a job from the queue, and appends one with this value.
     Cycle {
         value: Bytes,
     },
+    /// Adds one to the counter in the shared database.
+    SqlUpdate,
 }
 
 /// Keys of equal length, so that every request costs the same.
@@ -125,6 +139,8 @@ const SHUFFLE: u128 = 11_400_714_819_323_198_549;
 /// YCSB's constants (Cooper et al., "Benchmarking Cloud Serving Systems with YCSB", 2010).
 const ZIPF_EXPONENT: f64 = 0.99;
 const SCAN_PAIRS_MAX: u64 = 100;
+/// The number of keys that `--op scan` reads.
+const SCAN_PAIRS: u64 = 100;
 
 impl KeySpace {
     /// Creates the keys for an operation. Procedures change numbers under separate keys, since they
@@ -262,11 +278,19 @@ impl RequestSource {
                 Request::Transfer { from: key, to }
             }
             Operation::Queue => Request::Cycle { value },
+            Operation::SqlUpdate => Request::SqlUpdate,
+            Operation::Scan => {
+                // Without an end, etcd would count all further keys, whatever the limit.
+                let pairs = self.scan_pairs();
+                let end = self.keys.key(index + pairs);
+                Request::Scan { key, end, pairs }
+            }
             Operation::YcsbE if reads => {
                 // A scan must find all its pairs, so it ends with the stored keys.
                 let wanted = self.random.random_range(1..=SCAN_PAIRS_MAX);
                 let pairs = wanted.min(self.keys.count - index);
-                Request::Scan { key, pairs }
+                let end = Bytes::new();
+                Request::Scan { key, end, pairs }
             }
             _ if reads => Request::Get { key },
             Operation::YcsbF => Request::Modify { key, value },
@@ -282,8 +306,9 @@ impl RequestSource {
             | Operation::Call
             | Operation::Transfer
             | Operation::Queue
+            | Operation::SqlUpdate
             | Operation::Watch => false,
-            Operation::Get | Operation::YcsbC => true,
+            Operation::Get | Operation::Scan | Operation::YcsbC => true,
             Operation::Mixed => percent < self.get_percent,
             Operation::YcsbA | Operation::YcsbF => percent < 50,
             Operation::YcsbB | Operation::YcsbD | Operation::YcsbE => percent < 95,
@@ -295,7 +320,12 @@ impl RequestSource {
             | Operation::Call
             | Operation::Transfer
             | Operation::Queue
+            | Operation::SqlUpdate
             | Operation::Watch => self.uniform_index(),
+            Operation::Scan => {
+                let last_start = self.keys.count - self.scan_pairs();
+                self.random.random_range(0..=last_start)
+            }
             Operation::YcsbD | Operation::YcsbE if !reads => self.new_index(),
             Operation::YcsbD => self.recent_index(),
             Operation::YcsbA
@@ -305,6 +335,10 @@ impl RequestSource {
             | Operation::YcsbF => self.popular_index(),
         };
         Access { index, reads }
+    }
+
+    fn scan_pairs(&self) -> u64 {
+        SCAN_PAIRS.min(self.keys.count)
     }
 
     fn uniform_index(&mut self) -> u64 {
@@ -473,6 +507,24 @@ mod tests {
                 operation != Operation::YcsbD,
                 "{operation:?}: {hottest_percent}"
             );
+        }
+    }
+
+    #[test]
+    fn the_range_of_a_scan_holds_exactly_the_pairs_that_it_expects() {
+        for count in [1, 99, 100, 101, 500] {
+            let keys = KeySpace::new(Operation::Scan, count);
+            let stored: Vec<Bytes> = (0..count).map(|index| keys.key(index)).collect();
+            let mut source = source(Operation::Scan, count, 0);
+            for _ in 0..100 {
+                let Request::Scan { key, end, pairs } = source.next_request() else {
+                    panic!("not a scan");
+                };
+                let range = key..end;
+                let held = stored.iter().filter(|key| range.contains(*key)).count();
+                assert_eq!(pairs, count.min(100));
+                assert_eq!(held as u64, pairs, "{range:?}");
+            }
         }
     }
 

@@ -19,7 +19,10 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use cirrus_client::{Authorization, Client, ClientConfig, ClientError};
 use cirrus_proto::v1::cluster_client::ClusterClient;
-use cirrus_proto::v1::{CallRequest, GetRequest, PutRequest, ScanRequest, StatusRequest};
+use cirrus_proto::v1::{
+    CallRequest, GetRequest, PutRequest, ScanRequest, SqlDatabase, SqlExecuteRequest, SqlStatement,
+    StatusRequest,
+};
 use tokio::task::JoinHandle;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
@@ -67,6 +70,15 @@ const QUEUE: &[u8] = b"bench/queue";
 const PROCEDURE: &str = "bench.incr";
 /// `--op transfer` calls this. It reads and writes as many keys as [`PROCEDURE`].
 const TRANSFER_PROCEDURE: &str = "bench.transfer";
+
+/// The user and the name of the database of `--op sql-update`.
+const DATABASE_USER: &[u8] = b"bench";
+const DATABASE_NAME: &str = "counter";
+const CREATE_COUNTER: [&str; 2] = [
+    "CREATE TABLE IF NOT EXISTS counters (id INTEGER PRIMARY KEY, n INTEGER)",
+    "INSERT OR IGNORE INTO counters VALUES (1, 0)",
+];
+const UPDATE_COUNTER: &str = "UPDATE counters SET n = n + 1 WHERE id = 1";
 
 /// How often to refresh the shard map. Waiting for an error is not enough, since a pipeline does
 /// not notice when a node forwards its requests.
@@ -192,6 +204,10 @@ impl Driver for CirrusDriver {
                 .await
                 .with_context(|| format!("uploading library {LIBRARY:?}"))?;
         }
+        if operation == Operation::SqlUpdate {
+            let creating = self.client.raw().send(execute_request(&CREATE_COUNTER));
+            creating.await.context("creating the database")?;
+        }
         Ok(())
     }
 
@@ -294,9 +310,10 @@ impl Session for CirrusSession {
         Ok(())
     }
 
-    async fn scan(&mut self, start: Bytes, limit: u64) -> Result<u64, OperationError> {
+    async fn scan(&mut self, start: Bytes, end: Bytes, limit: u64) -> Result<u64, OperationError> {
         let request = ScanRequest {
             start,
+            end,
             limit,
             ..Default::default()
         };
@@ -314,6 +331,36 @@ impl Session for CirrusSession {
         let answer = self.client.raw().send(call).await?;
         self.script_us.fetch_add(answer.cpu_us, Relaxed);
         Ok(())
+    }
+
+    async fn update_row(&mut self) -> Result<(), OperationError> {
+        let request = execute_request(&[UPDATE_COUNTER]);
+        let answer = self.client.raw().send(request).await?;
+        match answer.results.first() {
+            Some(result) if result.affected_rows == 1 => Ok(()),
+            other => Err(OperationError::new(
+                "WRONG_RESULT",
+                format!("an update of one row has returned {other:?}"),
+            )),
+        }
+    }
+}
+
+/// Returns a request that runs these statements on the shared database.
+fn execute_request(statements: &[&str]) -> SqlExecuteRequest {
+    let database = SqlDatabase {
+        dbfile: 0,
+        user: Bytes::from_static(DATABASE_USER),
+        dbname: DATABASE_NAME.to_owned(),
+    };
+    let statement = |sql: &&str| SqlStatement {
+        sql: (*sql).to_owned(),
+        ..Default::default()
+    };
+    SqlExecuteRequest {
+        database: Some(database),
+        statements: statements.iter().map(statement).collect(),
+        request_id: None,
     }
 }
 

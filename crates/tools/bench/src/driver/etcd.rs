@@ -117,6 +117,17 @@ impl Session for EtcdSession {
         Ok(answer.kvs.first().map(|pair| pair.value.len()))
     }
 
+    async fn scan(&mut self, start: Bytes, end: Bytes, pairs: u64) -> Result<u64, OperationError> {
+        debug_assert!(!end.is_empty(), "etcd would read only the first key");
+        let request = RangeRequest {
+            key: start,
+            range_end: end,
+            limit: pairs as i64,
+            ..Default::default()
+        };
+        Ok(self.range(request).await?.kvs.len() as u64)
+    }
+
     async fn call(&mut self, _: Bytes) -> Result<(), OperationError> {
         Err(OperationError::new(
             "UNSUPPORTED",

@@ -166,7 +166,8 @@ impl PipelinedSession for Pipeline {
             | Request::Transfer { .. }
             | Request::Modify { .. }
             | Request::Scan { .. }
-            | Request::Cycle { .. } => {
+            | Request::Cycle { .. }
+            | Request::SqlUpdate => {
                 let error =
                     OperationError::new("UNSUPPORTED", "a pipeline carries only puts and gets");
                 self.failed.push_back((id, error));

@@ -657,6 +657,7 @@ async fn measure(world: &World, operation: Operation, mode: Mode) -> Report {
         value_bytes: 64,
         keys: 100,
         skip_load: false,
+        skip_baseline: false,
         idle_watchers: 0,
         idle_live_queries: 0,
         get_percent: 50,

@@ -150,6 +150,7 @@ fn arguments(operation: Operation, address: &str) -> KvArgs {
         value_bytes: 100,
         keys: 10,
         skip_load: false,
+        skip_baseline: false,
         idle_watchers: 0,
         idle_live_queries: 0,
         get_percent: 50,
