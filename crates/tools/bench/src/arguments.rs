@@ -23,9 +23,6 @@ pub(crate) enum BenchCommand {
     /// Fill a cluster with SQLite databases, and measure their size and the speed of reads and
     /// writes.
     Sql(SqlArgs),
-    /// Compare the JSON results of several runs in one table, with ratios to etcd.
-    #[command(hide = true)]
-    Table(TableArgs),
 }
 
 /// The arguments of `cirrus bench kv`.
@@ -180,15 +177,6 @@ pub struct SqlArgs {
 pub enum Peer {
     /// Plain SQLite, with one file for each user and synchronous=FULL.
     Sqlite,
-}
-
-/// The arguments of `cirrus bench table`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct TableArgs {
-    /// Files with the output of `cirrus bench kv -o json`. If several runs measured the same work
-    /// on the same system, their medians are shown.
-    #[arg(required = true)]
-    pub files: Vec<PathBuf>,
 }
 
 fn seconds(text: &str) -> Result<f64, String> {

@@ -34,7 +34,6 @@
 //! `recorder` records how long it took, and `report` prints the results of all clients.
 
 mod arguments;
-mod comparison;
 mod driver;
 mod format;
 mod load;
@@ -47,11 +46,10 @@ mod workload;
 
 use std::future::Future;
 use std::io::Write as _;
-use std::path::PathBuf;
 
 use anyhow::Context as _;
 use arguments::BenchCommand;
-pub use arguments::{BenchArgs, KvArgs, Mode, Peer, SqlArgs, TableArgs};
+pub use arguments::{BenchArgs, KvArgs, Mode, Peer, SqlArgs};
 // Provides the C library behind `rusqlite`.
 use cirrus_sqlite as _;
 use driver::cirrus::CirrusDriver;
@@ -104,23 +102,7 @@ pub async fn run(
             print_result(&report, json)?;
             report.require_success()
         }
-        BenchCommand::Table(table) => {
-            let reports = read_reports(&table.files)?;
-            print_result(&comparison::Comparison::of(&reports), json)
-        }
     }
-}
-
-/// Reads all reports from files with the output of `cirrus bench kv -o json`.
-fn read_reports(files: &[PathBuf]) -> anyhow::Result<Vec<Report>> {
-    let mut reports = Vec::new();
-    for path in files {
-        let text =
-            std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
-        let parsed = comparison::parse(&text).with_context(|| format!("in {}", path.display()))?;
-        reports.extend(parsed);
-    }
-    Ok(reports)
 }
 
 /// Measures one operation. Transfers are followed by calls within one shard, as their baseline.
