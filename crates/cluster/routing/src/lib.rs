@@ -8,6 +8,7 @@
 //! | `router` | [`Router`] | the shard map, leaders, forwarding and its retries |
 //! | `view` | [`ClusterView`] | what this node has read from the catalog |
 //! | `peers` | [`PeerClient`] | calls to other nodes |
+//! | `request_stream` | [`RequestReceiver`] | carries requests between two nodes in batches |
 //!
 //! No part uses one in a row above it. `cirrus-control-plane` decides where shards belong, and
 //! keeps the view current.
@@ -22,6 +23,7 @@ mod calls;
 mod databases;
 mod peers;
 mod replica_reader;
+mod request_stream;
 mod router;
 mod spread_schedule;
 mod trace_context;
@@ -31,6 +33,7 @@ pub use calls::Calls;
 pub use databases::Databases;
 pub use peers::PeerClient;
 pub use replica_reader::{REQUEST_TIMEOUT, ReplicaReader, check_cursor, read_page};
+pub use request_stream::{RequestHandler, RequestReceiver};
 pub use router::command_shard::shard_of_command;
 pub use router::{Queued, Route, Routed, Router, unexpected};
 pub use spread_schedule::SpreadSchedule;

@@ -16,15 +16,20 @@ use cirrus_proto::v1::{
     FollowLogsRequest, GetMetricsRequest, GetMetricsResponse, StatusRequest, StatusResponse,
     StatusScope,
 };
-use cirrus_proto::{FORWARDED_METADATA, Failure, Reason, was_never_sent};
+use cirrus_proto::{FORWARDED_METADATA, Failure, Reason, feature_level, was_never_sent};
 use cirrus_replication::{
     MESSAGE_BYTES_MAX, NodeChannel, NodeChannels, Recipient, Replication, Windows, channel,
 };
+use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
+use prost::Message as _;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
+
+use crate::request_stream::{Outcome, StreamPool};
+use crate::trace_context;
 
 /// Time limit for a node to report its replica's status.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,22 +38,25 @@ const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct PeerClient {
     connector: Connector,
     channels: NodeChannels,
+    streams: StreamPool,
     replication: Arc<Replication>,
 }
 
 /// Wraps a message for another node.
 pub(crate) fn request<T>(message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
-    crate::trace_context::pass_on(request.metadata_mut());
+    trace_context::pass_on(request.metadata_mut());
     request
 }
 
 impl PeerClient {
     /// Creates a client, which connects through `connector`.
     pub fn new(connector: Connector, replication: &Arc<Replication>) -> Arc<Self> {
+        let channels = replication.channels(Windows::WIDE);
         Arc::new(PeerClient {
             connector,
-            channels: replication.channels(Windows::WIDE),
+            streams: StreamPool::new(channels.clone()),
+            channels,
             replication: replication.clone(),
         })
     }
@@ -102,7 +110,8 @@ impl PeerClient {
             .map_err(|status| failure_of(to, &status))
     }
 
-    /// Runs a command or query on a node, which must lead the shard.
+    /// Runs a command or query on a node, which must lead the shard. Dropping the future cancels
+    /// the request.
     ///
     /// # Errors
     /// That node's failure; NO_LEADER if it could not be reached, so nothing happened;
@@ -113,11 +122,53 @@ impl PeerClient {
         message: ExecuteRequest,
         deadline: Instant,
     ) -> Result<ExecuteResponse, Failure> {
-        let mut client = self.client(to);
-        call_with_deadline(to, request(message), deadline, |request| {
-            client.execute(request)
+        let sending = self.send_on_stream(to, &message, deadline);
+        let Ok(outcome) = tokio::time::timeout_at(deadline, sending).await else {
+            return Err(too_late(to));
+        };
+
+        match outcome {
+            Outcome::Answered(response) => {
+                ExecuteResponse::decode(response).map_err(|error| broke_off(to, error))
+            }
+            Outcome::Failed(failure) => Err(failure_at(to, failure)),
+            Outcome::NotRun => self.execute_in_own_call(to, message, deadline).await,
+            Outcome::Unknown(problem) => Err(broke_off(to, problem)),
+        }
+    }
+
+    /// Offers a request to the stream to a node. Version 0.2 has no such streams.
+    async fn send_on_stream(
+        &self,
+        to: &Recipient,
+        message: &ExecuteRequest,
+        deadline: Instant,
+    ) -> Outcome {
+        if self.replication.feature_level() < feature_level::TRANSACTIONS {
+            return Outcome::NotRun;
+        }
+        let Some(stream) = self.streams.to(to) else {
+            return Outcome::NotRun;
+        };
+        let envelope = trace_context::envelope();
+        stream.send(message, envelope, deadline).await
+    }
+
+    /// Does the work of [`PeerClient::execute`] without a stream. The future is boxed, since it is
+    /// large, and few requests need it.
+    fn execute_in_own_call<'a>(
+        &'a self,
+        to: &'a Recipient,
+        message: ExecuteRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<ExecuteResponse, Failure>> {
+        Box::pin(async move {
+            let mut client = self.client(to);
+            call_with_deadline(to, request(message), deadline, |request| {
+                client.execute(request)
+            })
+            .await
         })
-        .await
     }
 
     /// Sends a request that may be repeated, and returns the answer.
@@ -255,10 +306,27 @@ async fn call_with_deadline<T, U, F: Future<Output = Result<tonic::Response<U>, 
         Ok(response) => response
             .map(tonic::Response::into_inner)
             .map_err(|status| failure_of(node, &status)),
-        Err(_) => Err(Failure::new(
-            Reason::OutcomeUnknown,
-            format!("{node} did not answer before the deadline"),
-        )),
+        Err(_) => Err(too_late(node)),
+    }
+}
+
+fn too_late(node: &impl Display) -> Failure {
+    let text = format!("{node} did not answer before the deadline");
+    Failure::new(Reason::OutcomeUnknown, text)
+}
+
+fn broke_off(node: &impl Display, problem: impl Display) -> Failure {
+    let text = format!("{node} broke off: {problem}");
+    Failure::new(Reason::OutcomeUnknown, text)
+}
+
+/// Returns what another node's own failure means for a request on this one.
+fn failure_at(node: &impl Display, failure: Failure) -> Failure {
+    match failure.reason {
+        // It is not the client's node that stops, so the request can wait there for the next
+        // leader.
+        Reason::ShuttingDown => Failure::new(Reason::NoLeader, format!("{node} is stopping")),
+        _ => failure,
     }
 }
 
@@ -266,12 +334,7 @@ async fn call_with_deadline<T, U, F: Future<Output = Result<tonic::Response<U>, 
 /// if the call certainly had no effect, and otherwise OUTCOME_UNKNOWN.
 fn failure_of(node: &impl Display, status: &Status) -> Failure {
     if let Some(failure) = Failure::from_status(status) {
-        return match failure.reason {
-            // It is not the client's node that stops, so the request can wait there for the next
-            // leader.
-            Reason::ShuttingDown => Failure::new(Reason::NoLeader, format!("{node} is stopping")),
-            _ => failure,
-        };
+        return failure_at(node, failure);
     }
 
     if was_never_sent(status) || status.code() == Code::Unimplemented {
@@ -282,12 +345,7 @@ fn failure_of(node: &impl Display, status: &Status) -> Failure {
         .retry_after(Duration::from_millis(100));
     }
 
-    let code = status.code();
-    let message = status.message();
-    Failure::new(
-        Reason::OutcomeUnknown,
-        format!("{node} broke off: {code:?}: {message}"),
-    )
+    broke_off(node, format!("{:?}: {}", status.code(), status.message()))
 }
 
 #[cfg(test)]

@@ -52,7 +52,6 @@ impl Running {
             node.router(),
             config.sql.exports.saturating_add(config.sql.query_streams),
         );
-        let peer_service = peers::service(node, Deadlines::of(&config.limits), stop.drain.clone());
         let gateway = Arc::new(Gateway::new(
             node,
             audit.clone(),
@@ -64,7 +63,7 @@ impl Running {
 
         let dispatcher = Dispatcher::new(
             &gateway,
-            peer_service,
+            peers::service(node, &gateway, Deadlines::of(&config.limits)),
             PeerTransit::new(node.replication(), node.cluster()),
             health,
             config.accepted_hosts(),

@@ -3,6 +3,7 @@
 
 mod forwarder;
 mod service;
+mod streams;
 mod transit;
 
 use std::sync::Arc;

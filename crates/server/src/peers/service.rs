@@ -3,10 +3,10 @@
 //! forwarded, since the sender has already chosen this node.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use cirrus_gateway::drain::Drain;
 use cirrus_gateway::trace::{self, TraceParent};
-use cirrus_gateway::{Deadlines, MethodMetrics};
+use cirrus_gateway::{Deadlines, Gateway, MethodMetrics, Origin};
 use cirrus_grpc::timeout;
 use cirrus_listener::RequestInfo;
 use cirrus_node::ClusterNode;
@@ -14,16 +14,20 @@ use cirrus_proto::internal::v1::node_server::{Node, NodeServer};
 use cirrus_proto::internal::v1::{
     DescribeReplicaRequest, DescribeReplicaResponse, ExecuteRequest, ExecuteResponse,
     FollowLocalLogsResponse, GreetRequest, GreetResponse, Greeting, HashReplicaRequest,
-    HashReplicaResponse, InstallSnapshotResponse, JoinRequest, JoinResponse, SnapshotChunk,
-    execute_request, execute_response,
+    HashReplicaResponse, InstallSnapshotResponse, JoinRequest, JoinResponse, RequestBatch,
+    SnapshotChunk, execute_request, execute_response,
 };
 use cirrus_proto::v1::FollowLogsRequest;
 use cirrus_proto::{Failure, Reason};
+use cirrus_routing::RequestReceiver;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
+use tokio::time::Instant;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
+
+use super::streams::{self, StreamHandler};
 
 static EXECUTE: MethodMetrics = MethodMetrics::new("Node/Execute");
 static JOIN: MethodMetrics = MethodMetrics::new("Node/Join");
@@ -33,38 +37,66 @@ static HASH_REPLICA: MethodMetrics = MethodMetrics::new("Node/HashReplica");
 const MAY_FORWARD: bool = false;
 
 /// Returns the service for other nodes.
-pub(crate) fn service(node: &Arc<ClusterNode>, deadlines: Deadlines, drain: Drain) -> Routes {
+pub(crate) fn service(
+    node: &Arc<ClusterNode>,
+    gateway: &Arc<Gateway>,
+    deadlines: Deadlines,
+) -> Routes {
     let service = NodeServer::new(NodeService {
         node: node.clone(),
+        gateway: gateway.clone(),
         deadlines,
-        drain,
     });
     Routes::new(service.max_decoding_message_size(cirrus_replication::MESSAGE_BYTES_MAX))
 }
 
-struct NodeService {
+#[derive(Clone)]
+pub(super) struct NodeService {
     node: Arc<ClusterNode>,
+    pub(super) gateway: Arc<Gateway>,
     deadlines: Deadlines,
-    drain: Drain,
+}
+
+/// What a request brings with it, in the headers of its own call or in the fields of a stream.
+pub(super) struct PeerRequestHead<'a> {
+    pub(super) timeout: Option<Duration>,
+    pub(super) trace: Option<TraceParent>,
+    /// Where the bytes of its answer count; `None` in a simulation.
+    pub(super) origin: Option<&'a Origin>,
 }
 
 impl NodeService {
-    /// Runs another node's request here, within a deadline that counts from `started`.
+    /// Runs another node's request here, and measures and traces it.
+    pub(super) async fn serve(
+        &self,
+        head: PeerRequestHead<'_>,
+        request: ExecuteRequest,
+    ) -> Result<ExecuteResponse, Failure> {
+        let observation = EXECUTE.begin();
+        let span = trace::span(EXECUTE.name(), head.trace);
+        let deadline = self.deadlines.deadline(observation.started(), head.timeout);
+
+        let outcome = self
+            .run(request, head.origin, deadline)
+            .instrument(span.clone())
+            .await;
+        trace::record(&span, &outcome);
+        observation.answer(&outcome);
+        outcome
+    }
+
     async fn run(
         &self,
-        request: Request<ExecuteRequest>,
-        started: tokio::time::Instant,
+        request: ExecuteRequest,
+        origin: Option<&Origin>,
+        deadline: Instant,
     ) -> Result<ExecuteResponse, Failure> {
-        let (metadata, extensions, ExecuteRequest { shard_id, kind }) = request.into_parts();
-        let deadline = self
-            .deadlines
-            .deadline(started, timeout::of(metadata.as_ref())?);
-
+        let ExecuteRequest { shard_id, kind } = request;
         let node = &self.node;
         let kind = match kind {
             Some(execute_request::Kind::Command(command)) => {
                 // The gateway does not count this request, but a client waits for its answer.
-                let _until_answered = self.drain.hold();
+                let _until_answered = self.gateway.drain().hold();
 
                 // The sender has validated the command with its own limits, but this node's limits
                 // may be different.
@@ -83,7 +115,7 @@ impl NodeService {
                 });
             }
             Some(execute_request::Kind::Query(query)) => {
-                let _until_answered = self.drain.hold();
+                let _until_answered = self.gateway.drain().hold();
                 let mut routed = node
                     .router()
                     .query_inline(shard_id, &query, deadline, MAY_FORWARD)
@@ -91,9 +123,6 @@ impl NodeService {
 
                 // If the memory budget for unsent answers has no room for this one, free the
                 // answer, wait until there is room, and then run the query again.
-                let origin = extensions
-                    .get::<RequestInfo>()
-                    .and_then(RequestInfo::origin);
                 if let Some(origin) = origin
                     && origin.lacks_room_for(|| routed.value.encoded_len())
                 {
@@ -182,6 +211,7 @@ fn check_sender(extensions: &http::Extensions, greeting: Option<&Greeting>) -> R
 #[tonic::async_trait]
 impl Node for NodeService {
     type FollowLocalLogsStream = BoxStream<'static, Result<FollowLocalLogsResponse, Status>>;
+    type ExecuteStreamStream = RequestReceiver<Streaming<RequestBatch>, StreamHandler>;
 
     async fn follow_local_logs(
         &self,
@@ -207,18 +237,23 @@ impl Node for NodeService {
         &self,
         request: Request<ExecuteRequest>,
     ) -> Result<Response<ExecuteResponse>, Status> {
-        let observation = EXECUTE.begin();
-        let span = trace::span(
-            EXECUTE.name(),
-            TraceParent::read(|name| request.metadata().get(name)?.to_str().ok()),
-        );
-        let outcome = self
-            .run(request, observation.started())
-            .instrument(span.clone())
-            .await;
-        trace::record(&span, &outcome);
-        observation.answer(&outcome);
-        Ok(Response::new(outcome?))
+        let (metadata, extensions, request) = request.into_parts();
+        let origin = extensions
+            .get::<RequestInfo>()
+            .and_then(RequestInfo::origin);
+        let head = PeerRequestHead {
+            timeout: timeout::of(metadata.as_ref())?,
+            trace: TraceParent::read(|name| metadata.get(name)?.to_str().ok()),
+            origin: origin.as_ref(),
+        };
+        Ok(Response::new(self.serve(head, request).await?))
+    }
+
+    async fn execute_stream(
+        &self,
+        request: Request<Streaming<RequestBatch>>,
+    ) -> Result<Response<Self::ExecuteStreamStream>, Status> {
+        Ok(Response::new(streams::open(self.clone(), request)?))
     }
 
     async fn greet(

@@ -71,6 +71,17 @@ fn install() -> Result<PrometheusHandle, BuildError> {
     );
     // This registers the gauge, so that a node without a certificate has it, too.
     metrics::gauge!("cirrus_certificate_expiry_timestamp_seconds").increment(0);
+    metrics::describe_counter!(
+        "cirrus_streamed_requests_total",
+        "Requests that other nodes have sent on their streams"
+    );
+    metrics::describe_counter!(
+        "cirrus_streamed_batches_total",
+        "Batches in which these requests have arrived"
+    );
+    // A node to which nobody has sent a request has these, too.
+    metrics::counter!("cirrus_streamed_requests_total").increment(0);
+    metrics::counter!("cirrus_streamed_batches_total").increment(0);
     metrics::describe_gauge!("cirrus_requests_in_flight", "Requests under way, by kind");
     metrics::describe_gauge!("cirrus_connections", "Open connections, by listener");
     metrics::describe_counter!(

@@ -2,7 +2,7 @@
 //! at transactions across shards.
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use cirrus_proto::internal::v1::{Command, ExecuteRequest, command, execute_request};
+use cirrus_proto::internal::v1::{Command, ExecuteRequest, RequestBatch, command, execute_request};
 use prost::Message as _;
 
 /// What a client of HTTP/2 sends first. The links of Raft begin otherwise.
@@ -76,19 +76,13 @@ impl Wiretap {
         }
         payloads
             .into_iter()
-            .filter_map(|payload| self.decode(payload))
+            .flat_map(requests_in)
+            .filter_map(|request| self.overhear(request))
             .collect()
     }
 
-    /// Returns the Lock or Release that a frame carries, if it is exactly one such message.
-    fn decode(&self, mut payload: Bytes) -> Option<Overheard> {
-        let _flag = payload.get_u8();
-        let message_bytes = payload.get_u32() as usize;
-        if payload.len() != message_bytes {
-            return None;
-        }
-
-        let request = ExecuteRequest::decode(payload).ok()?;
+    /// Returns the Lock or Release that a request carries.
+    fn overhear(&self, request: ExecuteRequest) -> Option<Overheard> {
         let execute_request::Kind::Command(command) = request.kind? else {
             return None;
         };
@@ -109,4 +103,25 @@ impl Wiretap {
             command,
         })
     }
+}
+
+/// Returns the requests in the whole messages with which a frame begins. A message is one request,
+/// or a batch of them. They cannot be confused, since their first fields differ in type.
+fn requests_in(mut payload: Bytes) -> Vec<ExecuteRequest> {
+    let mut requests = Vec::new();
+    while payload.len() > MESSAGE_HEADER_BYTES {
+        let _flag = payload.get_u8();
+        let message_bytes = payload.get_u32() as usize;
+        if payload.len() < message_bytes {
+            break;
+        }
+        let message = payload.split_to(message_bytes);
+
+        if let Ok(batch) = RequestBatch::decode(message.clone()) {
+            let streamed = batch.requests.into_iter();
+            requests.extend(streamed.filter_map(|one| ExecuteRequest::decode(one.request).ok()));
+        }
+        requests.extend(ExecuteRequest::decode(message).ok());
+    }
+    requests
 }

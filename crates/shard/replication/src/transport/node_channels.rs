@@ -127,6 +127,18 @@ impl NodeChannels {
             may_detour: false,
         })
     }
+
+    /// Returns how often the link to a node has been opened; `None` while that link is known to be
+    /// broken. Whenever this number changes, calls to the node get a new connection.
+    pub fn direct_link_openings(&self, node_id: u64) -> Option<u64> {
+        let peers = &self.0.peers;
+        match peers.reachability_of(node_id) {
+            Reachability::Direct | Reachability::Unknown => {
+                Some(peers.contacts().openings(node_id))
+            }
+            Reachability::Through(_) | Reachability::Blocked => None,
+        }
+    }
 }
 
 fn unreached(node: impl std::fmt::Display, problem: &str) -> Failure {
@@ -218,6 +230,15 @@ impl Pool {
 }
 
 impl NodeChannel {
+    /// Returns the same channel, but it never goes by way of a third node.
+    #[must_use]
+    pub fn without_detour(self) -> NodeChannel {
+        NodeChannel {
+            may_detour: false,
+            ..self
+        }
+    }
+
     /// Makes one call, directly or by way of a third node.
     async fn send(self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
         let NodeChannel {

@@ -16,6 +16,7 @@ pub(super) struct NodeService(pub(super) Arc<Replication>);
 impl NodeRpc for NodeService {
     type FollowLocalLogsStream =
         futures::stream::Empty<Result<pb::FollowLocalLogsResponse, Status>>;
+    type ExecuteStreamStream = futures::stream::Empty<Result<pb::ResponseBatch, Status>>;
 
     async fn follow_local_logs(
         &self,
@@ -38,6 +39,13 @@ impl NodeRpc for NodeService {
         &self,
         _: Request<pb::ExecuteRequest>,
     ) -> Result<Response<pb::ExecuteResponse>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
+    async fn execute_stream(
+        &self,
+        _: Request<Streaming<pb::RequestBatch>>,
+    ) -> Result<Response<Self::ExecuteStreamStream>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
 
