@@ -159,6 +159,7 @@ impl Replication {
             limits: config.limits.clone(),
             reads: ReadIndex::new(config.limits.get().mailbox_commands),
             completions: Completions::start(),
+            waves: Arc::default(),
             transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)),
             timer_notice: Arc::default(),
         };

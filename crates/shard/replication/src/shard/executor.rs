@@ -139,6 +139,10 @@ impl Executor {
             if flow.is_break() {
                 return;
             }
+            let flow = self.wait_for_wave(&mut leadership, &mut scheduler).await;
+            if flow.is_break() {
+                return;
+            }
 
             let Some(leading) = leadership.take() else {
                 scheduler.reject_all(&not_leader(self.shard_id));
@@ -168,6 +172,22 @@ impl Executor {
         }
     }
 
+    /// Waits for the node's next wave, and handles the messages that have come by then. They do not
+    /// wake the executor meanwhile. Breaks if it must stop.
+    async fn wait_for_wave(
+        &mut self,
+        leadership: &mut Option<Leadership>,
+        scheduler: &mut Scheduler,
+    ) -> ControlFlow<()> {
+        if leadership.is_some() {
+            self.window.wait_for_wave(scheduler.runnable_count()).await;
+        }
+        match self.inbox.poll() {
+            Some(message) => self.handle_messages(message, leadership, scheduler),
+            None => ControlFlow::Continue(()),
+        }
+    }
+
     /// Handles `first`, and all messages that wait behind it. Breaks if the executor must stop.
     fn handle_messages(
         &mut self,
@@ -188,6 +208,7 @@ impl Executor {
                     took,
                 } => {
                     scheduler.note_commit(took);
+                    self.window.note_commit(took);
                     self.settle(leadership, term, sequence, outcome);
                 }
                 Message::Event(event) => scheduler.handle(*event),
@@ -370,7 +391,8 @@ impl Executor {
                 .record(first_command, batch.evaluated_in, batch.time_cut_by_split());
 
             self.sleep.wake().await;
-            self.window.note_proposed(batch.replies.len());
+            self.window
+                .note_proposed(batch.replies.len(), batch.evaluated_in);
             self.propose(&mut leading, batch).await;
         }
 
@@ -451,7 +473,7 @@ impl Executor {
     /// Returns the callback that runs once the proposal has ended. It sends the batch's replies,
     /// and then notifies the executor.
     fn completion(
-        &self,
+        &mut self,
         term: u64,
         sequence: u64,
         replies: Vec<PendingReply>,
@@ -459,12 +481,15 @@ impl Executor {
         let mailbox = self.mailbox.clone();
         let shard_id = self.shard_id;
         let commit_seconds = self.metrics.commit_seconds.clone();
+        let wave_member = self.window.join_wave(replies.len());
         let proposed_at = Instant::now();
 
         Completion::new(move |result| {
             let end = ProposalEnd::of(result.as_ref());
             commit_seconds.record(proposed_at.elapsed().as_secs_f64());
 
+            // No client's next command must find its last one still in the wave.
+            drop(wave_member);
             end.send_replies(shard_id, replies);
             mailbox.tell(Message::Settled {
                 term,

@@ -31,6 +31,7 @@ pub(crate) mod sleep;
 mod submitted;
 mod term;
 pub(crate) mod transactions;
+pub(crate) mod waves;
 pub(crate) mod window;
 mod writes;
 
@@ -75,6 +76,7 @@ use crate::shard::scheduler::Scheduler;
 use crate::shard::sleep::Sleep;
 use crate::shard::transactions::run::OpenIds;
 use crate::shard::transactions::{ContentionMeter, Handover};
+use crate::shard::waves::Waves;
 use crate::shard::window::Window;
 use crate::snapshot::followers::Followers;
 use crate::state_view::StateView;
@@ -129,6 +131,7 @@ pub(crate) struct ShardContext {
     pub(crate) limits: CurrentLimits,
     pub(crate) reads: Arc<ReadIndex>,
     pub(crate) completions: Completions,
+    pub(crate) waves: Arc<Waves>,
     /// Limits the number of snapshots that are being sent to followers.
     pub(crate) transfers: Arc<Semaphore>,
     pub(crate) timer_notice: Arc<tokio::sync::Notify>,
@@ -272,7 +275,12 @@ impl Shard {
             ),
             mailbox: mailbox.clone(),
             inbox,
-            window: Window::new(group.clone(), context.links.clone()),
+            window: Window::new(
+                shard_id,
+                group.clone(),
+                context.links.clone(),
+                context.waves.clone(),
+            ),
             wakes_at: None,
             timer_notice: context.timer_notice.clone(),
             metrics: ExecutorMetrics::new(shard_id),

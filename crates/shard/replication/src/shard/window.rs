@@ -10,6 +10,8 @@
 //!                   ▲▲    a command waits here ▲▲
 //!   by distance     ▲▲  ▲  ▲  ▲  ▲  ▲  ▲  ▲  ▲  ▲  ▲
 //! ```
+//!
+//! A small batch between near nodes also waits for the node's other shards: see [`Waves`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +20,7 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::Instant;
 
 use crate::raft::group::Group;
+use crate::shard::waves::{WaveMember, Waves};
 use crate::transport::links::Links;
 
 /// This many proposals may be in flight between near nodes.
@@ -36,6 +39,13 @@ const INTERVAL_MIN: Duration = Duration::from_millis(2);
 const DISTANT_FROM: Duration = Duration::from_millis(5);
 /// How long a round trip is used before it is looked up again.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
+/// A batch of this many commands is worth an fsync and messages of its own. It takes no part in
+/// waves, so busy shards on many processors do not wait for each other.
+const LARGE_BATCH_COMMANDS: usize = 32;
+/// A shard waits for a wave until that has taken this many times as long as its own last commit.
+const WAVE_PATIENCE_COMMITS: u32 = 2;
+/// It never waits longer than this, however slow that commit was.
+const WAVE_PATIENCE_MAX: Duration = Duration::from_millis(20);
 
 /// When the next proposal may leave.
 #[derive(Debug, PartialEq, Eq)]
@@ -48,12 +58,18 @@ pub(crate) enum Departure {
 
 /// One leader's window.
 pub(crate) struct Window {
+    shard_id: u32,
     group: Group,
     links: Arc<Links>,
+    waves: Arc<Waves>,
     measured: Option<Measurement>,
     last_proposed: Instant,
     /// Number of commands in the last proposal.
     last_commands: usize,
+    /// How long they took to evaluate.
+    last_evaluation: Duration,
+    /// How long the last proposal that has ended was in flight.
+    last_commit: Duration,
 }
 
 /// The round trip to a quorum, and when it was looked up.
@@ -64,19 +80,60 @@ struct Measurement {
 }
 
 impl Window {
-    pub(crate) fn new(group: Group, links: Arc<Links>) -> Window {
+    pub(crate) fn new(shard_id: u32, group: Group, links: Arc<Links>, waves: Arc<Waves>) -> Window {
         Window {
+            shard_id,
             group,
             links,
+            waves,
             measured: None,
             last_proposed: Instant::now(),
             last_commands: 0,
+            last_evaluation: Duration::ZERO,
+            last_commit: Duration::ZERO,
         }
     }
 
-    pub(crate) fn note_proposed(&mut self, commands: usize) {
+    pub(crate) fn note_proposed(&mut self, commands: usize, evaluated_in: Duration) {
         self.last_proposed = Instant::now();
         self.last_commands = commands;
+        self.last_evaluation = evaluated_in;
+    }
+
+    /// Records how long a proposal was in flight.
+    pub(crate) fn note_commit(&mut self, took: Duration) {
+        self.last_commit = took;
+    }
+
+    /// Waits until `waiting` commands can leave together with those of the node's other shards.
+    pub(crate) async fn wait_for_wave(&mut self, waiting: usize) {
+        if waiting > 0 && self.travels_in_waves(waiting) {
+            self.waves.wait(self.shard_id, self.wave_patience()).await;
+        }
+    }
+
+    /// Adds a proposal to the node's wave, unless it travels by itself.
+    pub(crate) fn join_wave(&mut self, commands: usize) -> Option<WaveMember> {
+        if !self.travels_in_waves(commands) {
+            return None;
+        }
+        Some(
+            self.waves
+                .join(self.shard_id, commands, self.wave_patience()),
+        )
+    }
+
+    fn travels_in_waves(&mut self, commands: usize) -> bool {
+        // With two proposals in flight, such an executor is never idle. Any wait would be lost.
+        let is_bound_by_evaluation = 2 * self.last_evaluation > self.last_commit;
+        if commands >= LARGE_BATCH_COMMANDS || is_bound_by_evaluation {
+            return false;
+        }
+        self.recent_round_trip(Instant::now()) < DISTANT_FROM
+    }
+
+    fn wave_patience(&self) -> Duration {
+        (WAVE_PATIENCE_COMMITS * self.last_commit).min(WAVE_PATIENCE_MAX)
     }
 
     /// Returns when the next proposal may leave. `bytes` is the size of the effects in flight, and
