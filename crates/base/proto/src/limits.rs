@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use parking_lot::RwLock;
+use arc_swap::ArcSwap;
 
 use crate::{Failure, Reason};
 
@@ -159,23 +159,23 @@ impl Default for Limits {
 /// A node's current limits, which the cluster's settings may change while it runs. Clones share
 /// them.
 #[derive(Clone, Debug)]
-pub struct CurrentLimits(Arc<RwLock<Limits>>);
+pub struct CurrentLimits(Arc<ArcSwap<Limits>>);
 
 impl CurrentLimits {
     /// Returns the limits that apply now.
     pub fn get(&self) -> Limits {
-        *self.0.read()
+        **self.0.load()
     }
 
     /// Replaces the limits.
     pub fn set(&self, limits: Limits) {
-        *self.0.write() = limits;
+        self.0.store(Arc::new(limits));
     }
 }
 
 impl From<Limits> for CurrentLimits {
     fn from(limits: Limits) -> Self {
-        CurrentLimits(Arc::new(RwLock::new(limits)))
+        CurrentLimits(Arc::new(ArcSwap::from_pointee(limits)))
     }
 }
 

@@ -5,12 +5,13 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use cirrus_proto::cipher::{Cipher, Sealer, is_sealed, no_cipher};
 use cirrus_proto::internal::v1::effect::Change;
 use cirrus_proto::internal::v1::{Effect, StoredEncryption, Table, UserGeneration};
 use cirrus_proto::{Failure, Reason};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 
 use crate::KeyRing;
 
@@ -24,7 +25,7 @@ pub struct Keys {
 #[derive(Default)]
 struct Shared {
     known: Mutex<Known>,
-    in_force: RwLock<Option<Arc<KeyRing>>>,
+    in_force: ArcSwapOption<KeyRing>,
 }
 
 #[derive(Default)]
@@ -93,7 +94,7 @@ impl Keys {
         if is_outdated {
             *ring = Arc::new(ring.advanced(record.version, generations()));
         }
-        *shared.in_force.write() = Some(ring.clone());
+        shared.in_force.store(Some(ring.clone()));
     }
 
     /// Returns the key ring that the node has, even if it is not in force.
@@ -110,7 +111,7 @@ impl Keys {
             return Ok(None);
         };
 
-        let in_force = shared.in_force.read().clone();
+        let in_force = shared.in_force.load_full();
         if in_force.is_none() {
             let text = "this node does not have the cluster's key ring yet";
             let failure = Failure::new(Reason::NotReady, text);
@@ -155,7 +156,7 @@ impl Cipher for Keys {
     }
 
     fn sealer(&self) -> Option<Arc<dyn Sealer>> {
-        Some(self.shared.as_ref()?.in_force.read().clone()?)
+        Some(self.shared.as_ref()?.in_force.load_full()?)
     }
 }
 

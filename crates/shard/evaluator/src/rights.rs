@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arc_swap::{ArcSwap, Guard};
 use cirrus_auth::needs::Check;
 use cirrus_auth::{Action, Audit, AuditLevel, Decision, Policy, Resource};
 use cirrus_catalog::{CatalogHandle, record};
@@ -20,7 +21,7 @@ use cirrus_proto::v1::{AuditEvent, ReadConsistency};
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::{NodeClock, Shard, StateView};
 use cirrus_storage::ShardState;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// How soon a caller should retry if this node does not know the rights yet.
@@ -49,7 +50,7 @@ pub struct RightsSettings {
 pub struct Rights {
     settings: RightsSettings,
     catalog: Arc<CatalogHandle>,
-    policy: RwLock<Arc<Policy>>,
+    policy: ArcSwap<Policy>,
     /// The catalog's entries below this index are in force.
     applied_next: AtomicU64,
     /// Whether the node has caught up with the catalog's leader since it started.
@@ -65,7 +66,7 @@ impl Rights {
             audit: Audit::new(settings.audit),
             settings,
             catalog,
-            policy: RwLock::default(),
+            policy: ArcSwap::default(),
             applied_next: AtomicU64::new(0),
             has_caught_up: AtomicBool::new(false),
             refreshing: Mutex::default(),
@@ -88,7 +89,7 @@ impl Rights {
 
     /// Returns the policy that this node knows.
     pub fn policy(&self) -> Arc<Policy> {
-        self.policy.read().clone()
+        self.policy.load_full()
     }
 
     /// Returns the queue of audit events.
@@ -130,7 +131,7 @@ impl Rights {
         let view = StateView(state);
         let (access, _) = record::<StoredAccess>(&view)?;
         if access.version != self.policy().stored().version {
-            *self.policy.write() = Arc::new(Policy::new(access)?);
+            self.policy.store(Arc::new(Policy::new(access)?));
         }
         if self.keys().encrypts() {
             let (key_record, _) = record(&view)?;
@@ -167,19 +168,20 @@ impl Rights {
         index == 0 || index < self.applied_next.load(Ordering::Acquire)
     }
 
-    /// Returns the policy for a shard's command. Blocks like [`Rights::refresh`].
+    /// Returns the policy for a shard's command, without touching the count of its references,
+    /// which all shards share. Blocks like [`Rights::refresh`].
     pub(crate) fn for_command(
         &self,
         head: &ShardHead,
         wait: Duration,
-    ) -> Result<Arc<Policy>, Failure> {
+    ) -> Result<Guard<Arc<Policy>>, Failure> {
         if !self.is_in_force(head.security_index) {
             self.refresh(head.security_index, wait)?;
         }
 
         // This fails while a node that encrypts still waits for its key ring.
         self.keys().ring()?;
-        Ok(self.policy())
+        Ok(self.policy.load())
     }
 
     /// Returns the policy for a read of a replica, once its consistency allows the read.
@@ -286,7 +288,7 @@ impl Rights {
         caller: &Caller,
         needs: impl FnOnce(Check<'_>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        self.decide(&self.policy.read(), caller, Audited::All, needs)
+        self.decide(&self.policy.load(), caller, Audited::All, needs)
     }
 
     /// Like [`Rights::check`], but the audit log only gets a denial. This is for repeated checks,

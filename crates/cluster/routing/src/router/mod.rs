@@ -38,7 +38,8 @@ use cirrus_replication::{
     DiskHealth, Executed, Node, PipelineId, Recipient, Replication, Shard, Submitted,
 };
 use futures::future::BoxFuture;
-use parking_lot::RwLock;
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 
@@ -120,7 +121,9 @@ pub struct Router {
     evaluators: Arc<Evaluators>,
     peers: Arc<PeerClient>,
     /// Made when it is first needed after the node has joined a cluster.
-    map: OnceLock<RwLock<Arc<ShardMap>>>,
+    map: OnceLock<ArcSwap<ShardMap>>,
+    /// Held while splits are added to the map.
+    growing_map: Mutex<()>,
     hints: LeaderHints,
     shedder: LoadShedder,
     /// Whether to refuse requests to shards without a leader.
@@ -141,6 +144,7 @@ impl Router {
             evaluators: evaluators.clone(),
             peers: peers.clone(),
             map: OnceLock::new(),
+            growing_map: Mutex::default(),
             hints: LeaderHints::default(),
             shedder: LoadShedder::default(),
             is_stopping: AtomicBool::new(false),

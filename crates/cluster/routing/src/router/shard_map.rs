@@ -8,12 +8,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use cirrus_kv::{describe, sessions, slots_of_command};
 use cirrus_proto::internal::v1::{Command, StoredLayout};
 use cirrus_proto::v1::SlotRange;
 use cirrus_proto::{Failure, Reason, ShardMap, feature_level, routing};
 use futures::future::BoxFuture;
-use parking_lot::RwLock;
 use tokio::time::Instant;
 
 use super::Router;
@@ -27,13 +27,13 @@ const CATALOG_POLL: Duration = Duration::from_millis(10);
 impl Router {
     /// Returns the map, and creates it on first use. Fails with NOT_READY outside of a cluster.
     #[inline]
-    fn map(&self) -> Result<&RwLock<Arc<ShardMap>>, Failure> {
+    fn map(&self) -> Result<&ArcSwap<ShardMap>, Failure> {
         if let Some(map) = self.map.get() {
             return Ok(map);
         }
 
         let first_shard_count = self.cluster.require_info()?.first_shard_count;
-        let map_at_founding = || RwLock::new(Arc::new(ShardMap::even(first_shard_count)));
+        let map_at_founding = || ArcSwap::from_pointee(ShardMap::even(first_shard_count));
         Ok(self.map.get_or_init(map_at_founding))
     }
 
@@ -42,12 +42,12 @@ impl Router {
     /// # Errors
     /// NOT_READY before the node belongs to a cluster.
     pub fn shard_map(&self) -> Result<Arc<ShardMap>, Failure> {
-        Ok(self.map()?.read().clone())
+        Ok(self.map()?.load_full())
     }
 
     /// Returns the number of data shards in that map, or 0 if there is none.
     pub fn shard_count(&self) -> u32 {
-        self.map().map_or(0, |map| map.read().shard_count())
+        self.map().map_or(0, |map| map.load().shard_count())
     }
 
     /// Returns the shard that holds a key.
@@ -55,7 +55,7 @@ impl Router {
     /// # Errors
     /// NOT_READY before the node belongs to a cluster.
     pub fn shard_of(&self, key: &[u8]) -> Result<u32, Failure> {
-        Ok(self.map()?.read().shard_of(key))
+        Ok(self.map()?.load().shard_of(key))
     }
 
     /// Returns the shard that holds a user's databases and all keys with the hash tag `{user}`.
@@ -81,11 +81,11 @@ impl Router {
             && level >= feature_level::TRANSACTIONS
             && let Some(home_slots) = scope.slots().next()
         {
-            let (home_id, _) = map.read().find(home_slots.first);
+            let (home_id, _) = map.load().find(home_slots.first);
             return Ok(home_id);
         }
 
-        let common_shard = shard_of_command(command, &map.read());
+        let common_shard = shard_of_command(command, &map.load());
         let failure = match common_shard {
             Ok(shard_id) => return Ok(shard_id),
             // A new node assumes the first level until it has read the catalog.
@@ -100,7 +100,7 @@ impl Router {
         let Some(home_slots) = self.slots_of_earlier_reply(command)? else {
             return Err(failure);
         };
-        let (home_id, _) = map.read().find(home_slots.first);
+        let (home_id, _) = map.load().find(home_slots.first);
         Ok(home_id)
     }
 
@@ -137,11 +137,12 @@ impl Router {
         if self.shard_count() >= shard_count {
             return;
         }
-        let Ok(map) = self.map() else { return };
+        let Ok(current) = self.map() else { return };
 
         // Each split creates the shard with the next id.
         let new_shard_ids = cluster.first_shard_count + 1..=shard_count;
-        let mut map = map.write();
+        let _one_at_a_time = self.growing_map.lock();
+        let mut map = current.load_full();
         for (new_shard_id, parent_id) in new_shard_ids.zip(layout.begun_splits()) {
             let is_next_split = new_shard_id == map.shard_count() + 1;
             if !is_next_split {
@@ -153,6 +154,7 @@ impl Router {
                 tracing::error!(%failure, "the catalog has an impossible split");
             }
         }
+        current.store(map);
     }
 
     /// Adds the complete splits to the map, and the running one if its new shard exists.

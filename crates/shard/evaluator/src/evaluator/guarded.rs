@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::Guard;
 use cirrus_auth::{Action, Policy, Resource, needs};
 use cirrus_catalog::CATALOG_WAIT;
 use cirrus_kv::{Cost, Savepoint, Transaction, describe};
@@ -90,7 +91,7 @@ impl ShardEvaluator {
         &self,
         transaction: &Transaction<'_>,
         thread: ThreadKind,
-    ) -> Result<Arc<Policy>, Stopped> {
+    ) -> Result<Guard<Arc<Policy>>, Stopped> {
         let wait = match thread {
             ThreadKind::Own => CATALOG_WAIT,
             ThreadKind::Shared => Duration::ZERO,

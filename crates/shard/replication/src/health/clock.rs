@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use cirrus_kv::transactions::{Clocks, FOLLOWED_GAP_MAX_MS, RemoteData};
 use cirrus_kv::{Moment, ShardHead, View};
 use cirrus_platform::SystemClock;
@@ -57,7 +58,7 @@ pub fn wall_clock() -> Moment {
 /// A node's clock.
 pub struct NodeClock {
     system: SystemClock,
-    own: Mutex<Reading>,
+    own: ArcSwap<Reading>,
     /// The clocks of the other nodes, by node id.
     peers: Mutex<BTreeMap<u64, Reading>>,
     /// The latest clock that a shard of this node has stored.
@@ -100,7 +101,7 @@ impl NodeClock {
         };
         Arc::new(NodeClock {
             system,
-            own: Mutex::new(own),
+            own: ArcSwap::from_pointee(own),
             peers: Mutex::default(),
             committed_ms: AtomicU64::new(0),
             warned_at: Mutex::default(),
@@ -116,7 +117,7 @@ impl NodeClock {
     /// Returns the current time.
     pub fn now(&self) -> Moment {
         Moment {
-            now_ms: self.own.lock().now_ms(),
+            now_ms: self.own.load().now_ms(),
         }
     }
 
@@ -187,10 +188,10 @@ impl NodeClock {
             median_ms.saturating_sub(SKEW_MAX_MS),
             median_ms.saturating_add(SKEW_MAX_MS),
         );
-        *self.own.lock() = Reading {
+        self.own.store(Arc::new(Reading {
             at: Instant::now(),
             unix_ms: corrected_ms,
-        };
+        }));
 
         let skew_ms = difference(system_ms, median_ms);
         self.skew.set(skew_ms as f64 / 1000.0);

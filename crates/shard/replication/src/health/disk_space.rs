@@ -16,7 +16,7 @@
 //! otherwise the shard could not even be read. Once it has space again, it catches up by itself.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -52,6 +52,8 @@ pub(crate) struct DiskSpace {
     promised: AtomicU64,
     /// The other nodes whose disks are nearly full.
     low_peers: Mutex<BTreeSet<u64>>,
+    /// Whether there are any, which each command asks.
+    has_low_peers: AtomicBool,
 }
 
 impl DiskSpace {
@@ -70,6 +72,7 @@ impl DiskSpace {
             last_bytes: AtomicU64::new(0),
             promised: AtomicU64::new(0),
             low_peers: Mutex::default(),
+            has_low_peers: AtomicBool::new(false),
         };
         space.look();
         Arc::new(space)
@@ -142,6 +145,12 @@ impl DiskSpace {
         } else {
             low.remove(&node_id);
         }
+        self.has_low_peers.store(!low.is_empty(), Ordering::Relaxed);
+    }
+
+    /// Whether the disk of this node or of another one is nearly full.
+    pub(crate) fn is_any_low(&self) -> bool {
+        self.is_low() || self.has_low_peers.load(Ordering::Relaxed)
     }
 
     /// Returns the nodes whose disks are nearly full.

@@ -1,12 +1,13 @@
 //! Finds the replicas that run on this node, for requests from peers and for `read_index`.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use arc_swap::ArcSwap;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_storage::NodeLog;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -17,7 +18,7 @@ use crate::transport::link::Target;
 
 /// The node's replicas by shard.
 pub(crate) struct Groups {
-    running: RwLock<HashMap<u32, Arc<Shard>>>,
+    running: ArcSwap<BTreeMap<u32, Arc<Shard>>>,
     /// Replicas whose data is damaged or missing, with a description of the problem.
     lost: Mutex<BTreeMap<u32, Lost>>,
     /// The log, which records the last replica of each shard on this node.
@@ -68,7 +69,7 @@ impl Groups {
         wanted: mpsc::Sender<WantedReplica>,
     ) -> Self {
         Groups {
-            running: RwLock::default(),
+            running: ArcSwap::default(),
             lost: Mutex::default(),
             log,
             silent_until,
@@ -77,20 +78,20 @@ impl Groups {
     }
 
     pub(crate) fn get(&self, shard_id: u32) -> Option<Arc<Shard>> {
-        self.running.read().get(&shard_id).cloned()
+        self.running.load().get(&shard_id).cloned()
     }
 
     pub(crate) fn all(&self) -> BTreeMap<u32, Arc<Shard>> {
-        self.running
-            .read()
-            .iter()
-            .map(|(id, shard)| (*id, shard.clone()))
-            .collect()
+        BTreeMap::clone(&self.running.load())
     }
 
     pub(crate) fn insert(&self, shard: Arc<Shard>) {
         self.lost.lock().remove(&shard.id());
-        self.running.write().insert(shard.id(), shard);
+        self.running.rcu(|before| {
+            let mut running = BTreeMap::clone(before);
+            running.insert(shard.id(), shard.clone());
+            running
+        });
     }
 
     /// Drops what is known about a replica that the log has recorded as removed.
@@ -99,13 +100,18 @@ impl Groups {
     }
 
     pub(crate) fn clear(&self) {
-        self.running.write().clear();
+        self.running.store(Arc::default());
     }
 
     /// Records that a replica's data is unusable. The replica remains a member of the shard until a
     /// leader replaces it.
     pub(crate) fn set_lost(&self, replica: Target, problem: String) {
-        self.running.write().remove(&replica.shard_id);
+        self.running.rcu(|before| {
+            let mut running = BTreeMap::clone(before);
+            running.remove(&replica.shard_id);
+            running
+        });
+
         let lost = Lost {
             replica_id: replica.replica_id,
             problem,
@@ -124,11 +130,9 @@ impl Groups {
 
     /// Returns the shards whose running replicas have a damaged state, in the order of their ids.
     pub(crate) fn damaged(&self) -> Vec<u32> {
-        let running = self.running.read();
+        let running = self.running.load();
         let damaged = running.values().filter(|shard| shard.state().is_damaged());
-        let mut shard_ids: Vec<u32> = damaged.map(|shard| shard.id()).collect();
-        shard_ids.sort_unstable();
-        shard_ids
+        damaged.map(|shard| shard.id()).collect()
     }
 
     /// Finds the replica that a peer addresses. If it is not running, and `may_begin` is set, asks
@@ -208,13 +212,13 @@ impl Groups {
     }
 
     pub(crate) fn led(&self, shard_id: u32) -> Option<LedShard> {
-        self.running.read().get(&shard_id)?.led()
+        self.running.load().get(&shard_id)?.led()
     }
 
     /// Answers a leader that asks whether it still leads its shards. Returns a confirmation for
     /// each shard whose replica on this node has its newest vote for that leader and term.
     pub(crate) fn confirmed(&self, claimed: &pb::ConfirmLeader) -> Vec<pb::ConfirmedLeadership> {
-        let running = self.running.read();
+        let running = self.running.load();
         let mut confirmed = Vec::new();
         for claim in &claimed.leaderships {
             if let Some(shard) = running.get(&claim.shard_id)

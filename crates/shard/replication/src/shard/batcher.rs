@@ -34,7 +34,7 @@ use cirrus_proto::cipher::Sealer;
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Reply, reply};
-use cirrus_proto::limits::CurrentLimits;
+use cirrus_proto::limits::{CurrentLimits, Limits};
 use cirrus_proto::{Failure, Reason};
 use cirrus_storage::ShardState;
 use tokio::sync::oneshot;
@@ -77,6 +77,8 @@ pub(crate) struct Batch {
     /// command was a split.
     pub(crate) own_slots: Option<pb::OwnSlots>,
     pub(crate) new_shard_head: Option<pb::Effect>,
+    /// The limits of all its commands.
+    limits: Limits,
     /// The sessions that the batch writes at its end. `None` below feature level 3, where each
     /// command writes its own.
     sessions: Option<OpenSessions>,
@@ -250,6 +252,7 @@ impl Batcher {
         let simulated_time = threads::simulated_command_time();
         let mut now = started;
         let mut batch = Batch {
+            limits: self.limits.get(),
             sessions: self.open_sessions(),
             ..Batch::default()
         };
@@ -394,15 +397,7 @@ impl Batcher {
             ThreadKind::Own => &state,
         };
         let view = leading.overlay.over(applied);
-        let outcome = run_command(
-            evaluator,
-            envelope,
-            &view,
-            leading.head,
-            &self.limits,
-            &scheduling,
-            batch,
-        );
+        let outcome = run_command(evaluator, envelope, &view, leading.head, &scheduling, batch);
 
         // A read may have failed only because it needed the disk, or a newer key ring. The
         // command's outcome is then meaningless, so it is discarded, and the command is evaluated
@@ -537,7 +532,6 @@ fn run_command(
     envelope: &mut Envelope,
     view: &dyn View,
     mut head: ShardHead,
-    limits: &CurrentLimits,
     scheduling: &CommandScheduling<'_>,
     batch: &mut Batch,
 ) -> Result<Change, Stopped> {
@@ -565,8 +559,8 @@ fn run_command(
     }
 
     let mut transaction = match &isolation {
-        Some(isolation) => Transaction::isolated(isolation, head, &limits.get()),
-        None => Transaction::new(view, head, &limits.get()),
+        Some(isolation) => Transaction::isolated(isolation, head, &batch.limits),
+        None => Transaction::new(view, head, &batch.limits),
     };
     transaction.set_scheduling(scheduling);
     transaction.set_open_sessions(batch.sessions.as_ref());

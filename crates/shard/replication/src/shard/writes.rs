@@ -165,8 +165,7 @@ impl Shard {
     fn check_space(&self, command: &Command) -> Result<(), Failure> {
         let peers = self.links().peers();
         let space = peers.space();
-        let own_id = peers.own().node_id;
-        if space.low_nodes(own_id).is_empty() {
+        if !space.is_any_low() {
             return Ok(());
         }
         if describe(command).properties().space == Space::NotNeeded {
