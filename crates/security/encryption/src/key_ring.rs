@@ -20,6 +20,8 @@ const DEPTH: u8 = 64;
 const SUBTREE_BYTES: usize = 8 + 1 + 32;
 /// Maximum number of keys that are kept ready. Deriving one takes some microseconds.
 const CACHED_MAX: usize = 16_384;
+/// They are spread over this many maps, so that shards seldom wait for each other.
+const CACHE_PARTITIONS: usize = 32;
 /// Far more than any user is erased. It limits the work that a damaged record can cause.
 const GENERATION_MAX: u32 = 1 << 20;
 /// What is hashed with a key to get the user's next key. 0 and 1 give the children.
@@ -35,7 +37,7 @@ pub struct KeyRing {
     subtrees: BTreeMap<u64, Subtree>,
     /// The erased users, by their leaves.
     renewed: BTreeMap<u64, Renewed>,
-    cached: Mutex<HashMap<u64, SecretKey>>,
+    cached: [Mutex<HashMap<u64, SecretKey>>; CACHE_PARTITIONS],
 }
 
 /// The root of a subtree.
@@ -119,7 +121,7 @@ impl KeyRing {
             leaves,
             subtrees,
             renewed,
-            cached: Mutex::default(),
+            cached: Default::default(),
         }
     }
 
@@ -273,7 +275,10 @@ impl KeyRing {
         if let Some(user) = self.renewed.get(&leaf) {
             return Some(user.key);
         }
-        if let Some(key) = self.cached.lock().get(&leaf) {
+
+        // A leaf is a hash, so its last bits are spread evenly.
+        let partition = &self.cached[leaf as usize % CACHE_PARTITIONS];
+        if let Some(key) = partition.lock().get(&leaf) {
             return Some(*key);
         }
 
@@ -283,8 +288,8 @@ impl KeyRing {
             key = derive(&key, side(leaf, depth));
         }
 
-        let mut cached = self.cached.lock();
-        if cached.len() >= CACHED_MAX {
+        let mut cached = partition.lock();
+        if cached.len() >= CACHED_MAX / CACHE_PARTITIONS {
             cached.clear();
         }
         cached.insert(leaf, key);

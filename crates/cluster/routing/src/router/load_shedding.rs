@@ -6,7 +6,9 @@
 //! node that forwards requests sees the same delay as the leader, and so refuses them by itself.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use arc_swap::ArcSwap;
 use cirrus_kv::{describe, describe_query};
 use cirrus_limiter::{Admitted, Backlog, Departure, Overload, Tenant};
 use cirrus_proto::internal::v1::{Command, Query, command, query};
@@ -80,13 +82,13 @@ struct Queue {
 /// The requests that this node has under way to each shard, wherever its leader is.
 #[derive(Default)]
 pub(super) struct LoadShedder {
-    backlogs: Mutex<BTreeMap<Queue, Backlog>>,
+    /// Each has a lock of its own, so that shards do not wait for each other.
+    backlogs: ArcSwap<BTreeMap<Queue, Arc<Mutex<Backlog>>>>,
 }
 
 /// A request that counts in its backlog until this is dropped.
-pub(super) struct UnderWay<'s> {
-    shedder: &'s LoadShedder,
-    queue: Queue,
+pub(super) struct UnderWay {
+    backlog: Arc<Mutex<Backlog>>,
     admitted: Admitted,
     departure: Departure,
 }
@@ -104,7 +106,7 @@ impl LoadShedder {
         shard_id: u32,
         command: &Command,
         deadline: Instant,
-    ) -> Result<Option<UnderWay<'_>>, Refusal> {
+    ) -> Result<Option<UnderWay>, Refusal> {
         let Some(work) = Work::of_command(command) else {
             return Ok(None);
         };
@@ -122,7 +124,7 @@ impl LoadShedder {
         shard_id: u32,
         query: &Query,
         deadline: Instant,
-    ) -> Result<Option<UnderWay<'_>>, Refusal> {
+    ) -> Result<Option<UnderWay>, Refusal> {
         let Some(work) = Work::of_query(query) else {
             return Ok(None);
         };
@@ -140,31 +142,39 @@ impl LoadShedder {
         queue: Queue,
         tenant: impl FnOnce() -> Tenant,
         deadline: Instant,
-    ) -> Result<UnderWay<'_>, Refusal> {
+    ) -> Result<UnderWay, Refusal> {
         let now = Instant::now();
-        let mut backlogs = self.backlogs.lock();
-        let backlog = match backlogs.get_mut(&queue) {
-            Some(backlog) => backlog,
-            None => {
-                // This bounds the map, whichever shards requests name.
-                backlogs.retain(|_, backlog| !backlog.is_idle(now));
-                backlogs.entry(queue).or_default()
-            }
-        };
+        let known = self.backlogs.load().get(&queue).cloned();
+        let backlog = known.unwrap_or_else(|| self.add_backlog(queue, now));
 
-        match backlog.admit(tenant, deadline, now) {
+        let admission = backlog.lock().admit(tenant, deadline, now);
+        match admission {
             Ok(admitted) => Ok(UnderWay {
-                shedder: self,
-                queue,
+                backlog,
                 admitted,
                 departure: Departure::Unserved,
             }),
             Err(overload) => Err(Refusal { queue, overload }),
         }
     }
+
+    /// Returns a queue's backlog, which is new unless another thread was quicker. Drops the idle
+    /// ones, which bounds the map, whichever shards requests name. If a request is just about to
+    /// enter one of those, that one request is not counted for later ones.
+    #[cold]
+    fn add_backlog(&self, queue: Queue, now: Instant) -> Arc<Mutex<Backlog>> {
+        let created: Arc<Mutex<Backlog>> = Arc::default();
+        let before = self.backlogs.rcu(|before| {
+            let mut backlogs = BTreeMap::clone(before);
+            backlogs.retain(|other, backlog| *other == queue || !backlog.lock().is_idle(now));
+            backlogs.entry(queue).or_insert_with(|| created.clone());
+            backlogs
+        });
+        before.get(&queue).cloned().unwrap_or(created)
+    }
 }
 
-impl UnderWay<'_> {
+impl UnderWay {
     /// Notes how an attempt has ended. A failure that the request itself has caused, such as a
     /// procedure's error, is an answer like any other.
     #[inline]
@@ -179,14 +189,12 @@ impl UnderWay<'_> {
     }
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for UnderWay {
     fn drop(&mut self) {
         let now = Instant::now();
-        let mut backlogs = self.shedder.backlogs.lock();
-        let backlog = backlogs
-            .get_mut(&self.queue)
-            .expect("a backlog is kept while it has requests");
-        backlog.leave(self.admitted, self.departure, now);
+        self.backlog
+            .lock()
+            .leave(self.admitted, self.departure, now);
     }
 }
 

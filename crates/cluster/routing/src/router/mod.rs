@@ -22,6 +22,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use cirrus_evaluator::{Claim, Evaluators, ReadOutcome, Running};
 use cirrus_kv::{sessions, slots_of_command, slots_of_query};
 use cirrus_platform::chance::Seed;
@@ -38,7 +39,6 @@ use cirrus_replication::{
     DiskHealth, Executed, Node, PipelineId, Recipient, Replication, Shard, Submitted,
 };
 use futures::future::BoxFuture;
-use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
@@ -266,7 +266,7 @@ impl Router {
         shard_id: u32,
         command: &Command,
         deadline: Instant,
-    ) -> Result<Option<UnderWay<'_>>, Failure> {
+    ) -> Result<Option<UnderWay>, Failure> {
         let refusal = match self.shedder.admit_command(shard_id, command, deadline) {
             Ok(under_way) => return Ok(under_way),
             Err(refusal) => refusal,

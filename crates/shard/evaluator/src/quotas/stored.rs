@@ -14,7 +14,7 @@ use cirrus_kv::{Savepoint, Transaction};
 use cirrus_proto::cipher::is_sealed;
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Shard;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use cirrus_kv::tables::collection_keys::{PageSet, RECORDS};
 use cirrus_kv::tables::database_keys::{
@@ -32,9 +32,12 @@ const PAGE_NUMBER_BYTES: usize = 4;
 
 type Sums = HashMap<Bytes, u64>;
 
+/// The shards are spread over this many locks.
+const PARTITIONS: usize = 32;
+
 /// The sums by shard and user.
 #[derive(Default)]
-pub struct StoredBytes(Mutex<HashMap<u32, Sums>>);
+pub struct StoredBytes([Mutex<HashMap<u32, Sums>>; PARTITIONS]);
 
 /// Adds to a user's sum, which never falls below 0.
 fn add(sums: &mut Sums, user: &[u8], bytes: i64) {
@@ -69,6 +72,11 @@ fn is_page_of(prefixes: &HashSet<Vec<u8>>, table: Table, key: &[u8]) -> bool {
 }
 
 impl StoredBytes {
+    /// Locks the partition that has a shard's sums.
+    fn lock(&self, shard_id: u32) -> MutexGuard<'_, HashMap<u32, Sums>> {
+        self.0[shard_id as usize % PARTITIONS].lock()
+    }
+
     /// Replaces a shard's sums, by reading its whole replica. Blocks the calling thread.
     ///
     /// # Errors
@@ -123,35 +131,38 @@ impl StoredBytes {
                 .map_err(Failure::internal)?;
         }
 
-        self.0.lock().insert(shard.id(), sums);
+        self.lock(shard.id()).insert(shard.id(), sums);
         Ok(())
     }
 
     /// Drops the sum of a user who was erased.
     pub(crate) fn forget(&self, shard_id: u32, user: &[u8]) {
-        if let Some(sums) = self.0.lock().get_mut(&shard_id) {
+        if let Some(sums) = self.lock(shard_id).get_mut(&shard_id) {
             sums.remove(user);
         }
     }
 
     /// Drops the sums of the shards that this node no longer leads.
     pub fn retain(&self, leads: impl Fn(u32) -> bool) {
-        self.0.lock().retain(|shard_id, _| leads(*shard_id));
+        for partition in &self.0 {
+            partition.lock().retain(|shard_id, _| leads(*shard_id));
+        }
     }
 
     /// Visits all sums, with their shards.
     pub fn visit(&self, mut visit: impl FnMut(u32, &Bytes, u64)) {
-        for (shard_id, sums) in &*self.0.lock() {
-            for (user, bytes) in sums {
-                visit(*shard_id, user, *bytes);
+        for partition in &self.0 {
+            for (shard_id, sums) in &*partition.lock() {
+                for (user, bytes) in sums {
+                    visit(*shard_id, user, *bytes);
+                }
             }
         }
     }
 
     /// Returns what a user has stored, as far as it is known.
     pub(crate) fn of_user(&self, shard_id: u32, user: &[u8]) -> u64 {
-        self.0
-            .lock()
+        self.lock(shard_id)
             .get(&shard_id)
             .and_then(|sums| sums.get(user))
             .copied()
@@ -180,7 +191,7 @@ impl StoredBytes {
         since: Savepoint,
     ) -> Result<(), Failure> {
         let changes = changes(policy, transaction, since)?;
-        let mut shards = self.0.lock();
+        let mut shards = self.lock(shard_id);
         let sums = shards.entry(shard_id).or_default();
 
         // All users are checked first, so that a refused command counts for none of them.
@@ -209,7 +220,7 @@ impl StoredBytes {
         since: Savepoint,
     ) -> Result<(), Failure> {
         let changes = changes(policy, transaction, since)?;
-        let mut shards = self.0.lock();
+        let mut shards = self.lock(shard_id);
         let sums = shards.entry(shard_id).or_default();
         for (user, change) in &changes {
             if change.stored_elsewhere.is_none() {
@@ -239,7 +250,7 @@ impl StoredBytes {
             // A key without a page's number is that of the set's record.
             if let Some((set, Some(_page_number))) = PageSet::parse(key) {
                 let freed_bytes = (key.len() + page.len()) as i64;
-                let mut shards = self.0.lock();
+                let mut shards = self.lock(shard_id);
                 add(shards.entry(shard_id).or_default(), &set.user, -freed_bytes);
             }
         }
@@ -257,7 +268,7 @@ impl StoredBytes {
     ) -> Result<(), Failure> {
         for (user, change) in changes(policy, transaction, since)? {
             add(
-                self.0.lock().entry(shard_id).or_default(),
+                self.lock(shard_id).entry(shard_id).or_default(),
                 &user,
                 change.growth,
             );
