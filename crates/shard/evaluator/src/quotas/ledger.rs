@@ -8,14 +8,20 @@
 //! An account's heavy users wait for all of its debt. Its other users wait only for the part that
 //! the heavy ones did not cause. So one user's debt is not another's, and spreading the load over
 //! many users gains nothing.
+//!
+//! The tenants of one kind are spread over [`PARTITIONS`] ledgers, each with a lock of its own. The
+//! ledgers only share the [`Totals`].
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
+use hashbrown::hash_map::Entry;
 use tokio::time::Instant;
 
+use super::CPU;
 use crate::token_bucket::TokenBucket;
 
 /// Quicker requests delay others less than an fsync does, and cost nothing.
@@ -52,7 +58,10 @@ const AVERAGED_S: f64 = 10.0;
 /// The averages of a busy tenant are only updated this often, since that takes as long as the rest
 /// of its accounting.
 const DECAY_STEP: Duration = Duration::from_millis(1);
-/// Above this many tenants, idle ones that owe nothing are dropped at once.
+/// The number of ledgers for the tenants of one kind.
+pub(super) const PARTITIONS: usize = 32;
+/// Above this many tenants of one kind, idle ones that owe nothing are dropped at once. It is not
+/// a limit for each ledger, since clients can choose names that fill one.
 const KEPT_MAX: usize = 4096;
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
@@ -139,6 +148,14 @@ impl Tenant {
         self.scaled(self.decay(now) / AVERAGED_S)
     }
 
+    /// Counts processor time, also towards the tenant's quota.
+    pub(super) fn use_cpu(&mut self, time: Duration, now: Instant) {
+        self.sums.cpu_s += time.as_secs_f64();
+        if let Some(cpu) = &mut self.allowances[CPU] {
+            cpu.bucket.take(time.as_secs_f64(), now);
+        }
+    }
+
     /// Returns how long the tenant must wait until its debt is within its credit.
     fn debt(&self, now: Instant) -> Duration {
         beyond_credit(self.paid_at, now)
@@ -186,21 +203,81 @@ fn beyond_credit(paid_at: Option<Instant>, now: Instant) -> Duration {
     debt.saturating_sub(CREDIT)
 }
 
-/// The tenants of one kind.
+/// What all tenants of one kind have running. Threads change it without a common lock, so its
+/// numbers need not be of the same moment, and the average may miss a request.
 #[derive(Default)]
+pub(super) struct Totals {
+    /// The number of tenants, busy or not.
+    known: AtomicUsize,
+    running: AtomicUsize,
+    /// The number of tenants with running requests.
+    busy: AtomicUsize,
+    /// Its average over the last requests, as the bits of an `f64`.
+    crowd: AtomicU64,
+}
+
+impl Totals {
+    fn crowd(&self) -> f64 {
+        f64::from_bits(self.crowd.load(Ordering::Relaxed))
+    }
+
+    /// Moves the average towards the number of tenants that are busy now.
+    fn sample_crowd(&self) {
+        let busy = self.busy.load(Ordering::Relaxed) as f64;
+        let before = self.crowd();
+        let after = before + (busy - before) / AVERAGED_REQUESTS;
+        self.crowd.store(after.to_bits(), Ordering::Relaxed);
+    }
+}
+
+/// The cost that a tenant has collected, and must now pay to those whom it has delayed.
+#[derive(Clone, Copy)]
+pub(super) struct Bill {
+    unsettled: Duration,
+    /// A creditor has less load than this, in seconds.
+    light_below_s: f64,
+    /// When the tenant's last request began.
+    began: Instant,
+    creditors_max: usize,
+}
+
+impl Bill {
+    /// Returns the debt, if the ledgers have this many [creditors](Ledger::count_creditors).
+    pub(super) fn debt(&self, creditors: usize) -> Duration {
+        self.unsettled * creditors.min(self.creditors_max) as u32
+    }
+
+    /// Whether further creditors would not change the debt.
+    pub(super) fn has_enough(&self, creditors: usize) -> bool {
+        creditors >= self.creditors_max
+    }
+}
+
+/// Some of the tenants of one kind. It is aligned so that no two locks share a cache line.
+#[derive(Default)]
+#[repr(align(64))]
 pub(super) struct Ledger {
     pub(super) tenants: HashMap<u64, Tenant>,
-    running: usize,
-    /// The number of tenants with running requests, now and on average over the last requests.
-    busy: usize,
-    crowd: f64,
+    totals: Arc<Totals>,
 }
 
 impl Ledger {
+    /// Creates an empty ledger that counts towards these totals.
+    pub(super) fn new(totals: Arc<Totals>) -> Ledger {
+        Ledger {
+            tenants: HashMap::new(),
+            totals,
+        }
+    }
+
     /// Returns a tenant, marks it as active, and brings its sums up to date. Creates it if it is
     /// unknown. `name` is only used then.
     pub(super) fn tenant(&mut self, id: u64, name: &[u8], now: Instant) -> &mut Tenant {
-        let tenant = self.tenants.entry(id).or_insert_with(|| Tenant {
+        let entry = self.tenants.entry(id);
+        if matches!(entry, Entry::Vacant(_)) {
+            self.totals.known.fetch_add(1, Ordering::Relaxed);
+        }
+        let tenant = entry.or_insert_with(|| Tenant {
             name: Bytes::copy_from_slice(name),
             running: 0,
             waiting: 0,
@@ -303,7 +380,7 @@ impl Ledger {
         };
 
         // A tenant that has been alone most of the time keeps nobody waiting.
-        let average_others = self.crowd - 1.0;
+        let average_others = self.totals.crowd() - 1.0;
         if average_others < 0.5 {
             return true;
         }
@@ -322,8 +399,10 @@ impl Ledger {
     fn fair_permits(&self, tenant: &Tenant, average_others: f64) -> usize {
         let equal_part = RUNNING_SHARED / average_others.max(1.0);
 
-        let busy_others = (self.busy - 1).max(1);
-        let running_per_other = (self.running - tenant.running) as f64 / busy_others as f64;
+        // The totals include this tenant's own requests, since those change only under its lock.
+        let busy_others = (self.totals.busy.load(Ordering::Relaxed) - 1).max(1);
+        let others_running = self.totals.running.load(Ordering::Relaxed) - tenant.running;
+        let running_per_other = others_running as f64 / busy_others as f64;
 
         let earned = 1.0 + tenant.sums.requests / REQUESTS_PER_PLACE;
         equal_part.max(2.0 * running_per_other).min(earned) as usize
@@ -335,33 +414,35 @@ impl Ledger {
         tenant.sums.requests += 1.0;
         tenant.running += 1;
         if tenant.running == 1 {
-            self.busy += 1;
+            self.totals.busy.fetch_add(1, Ordering::Relaxed);
         }
 
-        self.running += 1;
-        self.crowd += (self.busy as f64 - self.crowd) / AVERAGED_REQUESTS;
+        self.totals.running.fetch_add(1, Ordering::Relaxed);
+        self.totals.sample_crowd();
     }
 
-    /// Counts a request as ended. If the ledger is full, also drops the tenant, unless it has other
-    /// requests, a debt or a partly used quota.
+    /// Counts a request as ended. If the ledgers are full, also drops the tenant, unless it has
+    /// other requests, a debt or a partly used quota.
     pub(super) fn end(&mut self, id: u64, now: Instant) {
-        let is_full = self.tenants.len() > KEPT_MAX;
+        let is_full = self.totals.known.load(Ordering::Relaxed) > KEPT_MAX;
         let tenant = self.tenant(id, b"", now);
         tenant.running -= 1;
         let is_idle = tenant.running == 0;
         let should_drop = is_full && !tenant.matters(now);
 
-        self.running -= 1;
+        self.totals.running.fetch_sub(1, Ordering::Relaxed);
         if is_idle {
-            self.busy -= 1;
+            self.totals.busy.fetch_sub(1, Ordering::Relaxed);
         }
         if should_drop {
             self.tenants.remove(&id);
+            self.totals.known.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
-    /// Makes a tenant pay for a request that has run since `began`. Returns the debt that this
-    /// adds.
+    /// Adds the cost of a request that has run since `began` to its tenant's load. Returns a bill
+    /// once the tenant has collected enough, which the caller must turn into
+    /// [debt](Self::add_debt).
     pub(super) fn charge(
         &mut self,
         id: u64,
@@ -369,55 +450,63 @@ impl Ledger {
         cost: Duration,
         began: Instant,
         now: Instant,
-    ) -> Duration {
+    ) -> Option<Bill> {
         let tenant = self.tenant(id, name, now);
         tenant.sums.load_s += cost.as_secs_f64();
         if cost >= QUICK {
             tenant.unsettled += cost;
         }
         if tenant.unsettled < SETTLED_FROM {
-            return Duration::ZERO;
+            return None;
         }
 
-        // The tenant owes the collected cost to each lighter tenant that it may have delayed.
+        // The tenant owes the collected cost to each lighter tenant that it may have delayed. The
+        // request's own cost limits their number.
         let unsettled = std::mem::take(&mut tenant.unsettled);
-        let load_s = tenant.sums.load_s;
-        let new_debt = unsettled * self.count_creditors(load_s, cost, began);
+        Some(Bill {
+            unsettled,
+            light_below_s: tenant.sums.load_s * LIGHTER,
+            began,
+            creditors_max: TENANTS_MAX.min(cost.div_duration_f64(COST_PER_TENANT) as usize),
+        })
+    }
 
+    /// Counts this ledger's tenants that are lighter than the one with the bill, and were active
+    /// while its request ran.
+    pub(super) fn count_creditors(&self, bill: &Bill) -> usize {
+        let creditors = self.tenants.values().filter(|other| {
+            let was_active = other.running > 0 || other.seen + ACTIVE >= bill.began;
+            was_active && other.sums.load_s < bill.light_below_s
+        });
+        creditors.take(bill.creditors_max).count()
+    }
+
+    /// Makes a tenant owe this much more.
+    pub(super) fn add_debt(&mut self, id: u64, name: &[u8], debt: Duration, now: Instant) {
         let tenant = self.tenant(id, name, now);
         if !tenant.owes_at(now) {
             // The earlier debt is paid, so those who caused it are no longer debtors.
             tenant.debtors.clear();
         }
-        tenant.paid_at = Some(add_debt(tenant.paid_at, new_debt, now));
+        tenant.paid_at = Some(add_debt(tenant.paid_at, debt, now));
         if !tenant.debt(now).is_zero() {
             tenant.is_heavy = true;
         }
-        new_debt
-    }
-
-    /// Counts the tenants that are lighter than one with `load_s`, and were active while its
-    /// request ran. The request's `cost` limits their number.
-    fn count_creditors(&self, load_s: f64, cost: Duration, began: Instant) -> u32 {
-        let light_below_s = load_s * LIGHTER;
-        let creditors = self.tenants.values().filter(|other| {
-            let was_active = other.running > 0 || other.seen + ACTIVE >= began;
-            was_active && other.sums.load_s < light_below_s
-        });
-
-        let count_max = TENANTS_MAX.min(cost.div_duration_f64(COST_PER_TENANT) as usize);
-        creditors.take(count_max).count() as u32
     }
 
     /// Drops idle tenants.
     pub(super) fn evict_idle(&mut self, now: Instant) {
-        let idle_max = if self.tenants.len() >= KEPT_MAX {
+        let idle_max = if self.totals.known.load(Ordering::Relaxed) >= KEPT_MAX {
             Duration::ZERO
         } else {
             IDLE_MAX
         };
+
+        let count_before = self.tenants.len();
         self.tenants
             .retain(|_, tenant| tenant.matters(now) || tenant.seen + idle_max > now);
+        let evicted = count_before - self.tenants.len();
+        self.totals.known.fetch_sub(evicted, Ordering::Relaxed);
     }
 }
 
@@ -438,12 +527,19 @@ mod tests {
         ledger
     }
 
+    fn charge(ledger: &mut Ledger, id: u64, cost: Duration, now: Instant) {
+        if let Some(bill) = ledger.charge(id, b"", cost, now, now) {
+            let debt = bill.debt(ledger.count_creditors(&bill));
+            ledger.add_debt(id, b"", debt, now);
+        }
+    }
+
     #[test]
     fn a_slow_request_costs_its_time_for_each_lighter_tenant() {
         let now = Instant::now();
         for (others, debt_ms) in [(0, 0), (1, 0), (10, 8000), (500, 61_000)] {
             let mut ledger = crowded(others, now);
-            ledger.charge(0, b"", 1000 * MS, now, now);
+            charge(&mut ledger, 0, 1000 * MS, now);
             assert_eq!(ledger.debt(0, now), debt_ms * MS, "{others} others");
             assert_eq!(ledger.debt(0, now + debt_ms * MS), Duration::ZERO);
         }
@@ -454,12 +550,12 @@ mod tests {
         let now = Instant::now();
         let mut ledger = crowded(64, now);
         for _ in 0..100_000 {
-            ledger.charge(0, b"", MS / 10, now, now);
+            charge(&mut ledger, 0, MS / 10, now);
         }
         assert_eq!(ledger.debt(0, now), Duration::ZERO);
         let mut ledger = crowded(64, now);
         for request in 0..6400 {
-            ledger.charge(request % 64 + 1, b"", 10 * MS, now, now);
+            charge(&mut ledger, request % 64 + 1, 10 * MS, now);
         }
         assert!((1..=64).all(|id| ledger.debt(id, now).is_zero()));
     }
@@ -487,10 +583,31 @@ mod tests {
     }
 
     #[test]
+    fn idle_tenants_are_kept_until_all_ledgers_together_are_full() {
+        let now = Instant::now();
+        let totals = Arc::new(Totals::default());
+        let mut ledgers = [Ledger::new(totals.clone()), Ledger::new(totals.clone())];
+
+        for ledger in &mut ledgers {
+            for id in 0..3000 {
+                ledger.begin(id, b"", now);
+                ledger.end(id, now);
+            }
+        }
+        assert_eq!(ledgers[0].tenants.len(), 3000);
+        assert_eq!(ledgers[1].tenants.len(), KEPT_MAX - 3000);
+
+        for ledger in &mut ledgers {
+            ledger.evict_idle(now + IDLE_MAX);
+        }
+        assert_eq!(totals.known.load(Ordering::Relaxed), 0);
+    }
+
+    #[test]
     fn a_debt_outlasts_eviction_and_idle_tenants_do_not() {
         let now = Instant::now();
         let mut ledger = crowded(63, now);
-        ledger.charge(0, b"", 1000 * MS, now, now);
+        charge(&mut ledger, 0, 1000 * MS, now);
         (1..=63).for_each(|id| ledger.end(id, now));
         ledger.evict_idle(now + IDLE_MAX);
         assert_eq!(Vec::from_iter(ledger.tenants.keys()), [&0]);

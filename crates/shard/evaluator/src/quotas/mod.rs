@@ -2,9 +2,11 @@
 //! (docs/decisions/0052).
 //!
 //! Each client's request counts in two ledgers: for its caller, and for its user. It runs once both
-//! allow it. `ledger` decides that, and `stored` counts the bytes that users have stored.
+//! allow it. `ledger` decides that, `partitions` keeps requests from waiting for one lock, and
+//! `stored` counts the bytes that users have stored.
 
 mod ledger;
+mod partitions;
 mod stored;
 mod turns;
 
@@ -19,10 +21,10 @@ use cirrus_proto::v1::{Quota, Usage};
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Code, Suspect};
 use hashbrown::DefaultHashBuilder;
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::ledger::{Allowance, Ledger, Tenant, UserLoad};
+use self::ledger::{Allowance, Bill, Tenant, UserLoad};
+use self::partitions::{Ledgers, Partitions};
 pub use self::stored::StoredBytes;
 pub use self::turns::Turn;
 use crate::token_bucket::TokenBucket;
@@ -115,7 +117,7 @@ impl<'a> Claim<'a> {
 
 /// The ledgers of a node.
 pub struct Shares {
-    ledgers: Mutex<[Ledger; 2]>,
+    ledgers: Partitions,
     hasher: DefaultHashBuilder,
     /// Whether tenants wait for each other. Quotas hold either way.
     is_fair: bool,
@@ -179,7 +181,7 @@ fn tenants(ids: Ids) -> impl DoubleEndedIterator<Item = TenantKey> {
 }
 
 /// Returns the longest debt that a request must wait for, if there is one.
-fn longest_debt(ledgers: &[Ledger; 2], ids: Ids, now: Instant) -> Option<Obstacle> {
+fn longest_debt(ledgers: &Ledgers<'_>, ids: Ids, now: Instant) -> Option<Obstacle> {
     tenants(ids)
         .map(|tenant| debt_of(ledgers, tenant, ids[USERS], now))
         .filter(|debt| !debt.pause.is_zero())
@@ -189,7 +191,7 @@ fn longest_debt(ledgers: &[Ledger; 2], ids: Ids, now: Instant) -> Option<Obstacl
 /// Returns where and how long a request for `user` waits for the debt of one of its tenants. The
 /// pause is zero if it need not wait.
 #[inline]
-fn debt_of(ledgers: &[Ledger; 2], tenant: TenantKey, user: Option<u64>, now: Instant) -> Obstacle {
+fn debt_of(ledgers: &Ledgers<'_>, tenant: TenantKey, user: Option<u64>, now: Instant) -> Obstacle {
     if tenant.ledger == CALLERS
         && let Some(user) = user
     {
@@ -213,7 +215,7 @@ fn debt_of(ledgers: &[Ledger; 2], tenant: TenantKey, user: Option<u64>, now: Ins
 /// Returns how many requests wait in a tenant's queue. A token for one user does not queue behind
 /// the strangers in its account.
 #[inline]
-fn waiting_before(ledgers: &[Ledger; 2], claim: Claim<'_>, tenant: TenantKey) -> usize {
+fn waiting_before(ledgers: &Ledgers<'_>, claim: Claim<'_>, tenant: TenantKey) -> usize {
     if tenant.ledger == CALLERS && claim.is_confined() {
         return 0;
     }
@@ -305,7 +307,7 @@ impl QuotaLimit {
 impl Shares {
     pub(crate) fn new(is_fair: bool, mailbox_commands: usize) -> Shares {
         Shares {
-            ledgers: Mutex::default(),
+            ledgers: Partitions::new(),
             hasher: DefaultHashBuilder::default(),
             is_fair,
             user_permits: mailbox_commands.div_ceil(2),
@@ -318,14 +320,15 @@ impl Shares {
         let Principal::Client(caller) = claim.principal else {
             return [None; 2];
         };
-        let user = (!claim.user.is_empty()).then(|| self.hasher.hash_one(claim.user));
+        let user_id = || partitions::user_id(claim.user, self.hasher.hash_one(claim.user));
+        let user = (!claim.user.is_empty()).then(user_id);
         [caller.share_id(), user]
     }
 
     /// Returns what holds a request back: a debt, or else the lack of a permit.
     fn obstacle(
         &self,
-        ledgers: &[Ledger; 2],
+        ledgers: &Ledgers<'_>,
         claim: Claim<'_>,
         ids: Ids,
         now: Instant,
@@ -351,7 +354,7 @@ impl Shares {
     #[inline]
     fn queue_for_permit(
         &self,
-        ledgers: &[Ledger; 2],
+        ledgers: &Ledgers<'_>,
         claim: Claim<'_>,
         ids: Ids,
     ) -> Option<TenantKey> {
@@ -399,7 +402,7 @@ impl Shares {
         let now = Instant::now();
 
         let tenant = {
-            let mut ledgers = self.ledgers.lock();
+            let mut ledgers = self.ledgers.lock(ids);
             let has_queue = |tenant: &TenantKey| waiting_before(&ledgers, claim, *tenant) > 0;
             // A request does not overtake those that wait, even if nothing else holds it back.
             let with_queue = tenants(ids).find(has_queue);
@@ -453,8 +456,8 @@ impl Shares {
     /// Counts a request as waiting in a tenant's queue. The caller must create a [`Waiting`] to
     /// undo that. Returns the lock that orders the queue, and the queue's new length.
     fn join_queue(&self, claim: Claim<'_>, key: TenantKey) -> (Arc<tokio::sync::Mutex<()>>, usize) {
-        let mut ledgers = self.ledgers.lock();
-        let tenant = ledgers[key.ledger].tenant(key.id, claim.user, Instant::now());
+        let mut ledger = self.ledgers.lock_one(key);
+        let tenant = ledger.tenant(key.id, claim.user, Instant::now());
         tenant.waiting += 1;
 
         let queue = tenant.queue.get_or_insert_default().clone();
@@ -472,7 +475,7 @@ impl Shares {
         let ids = self.ids(claim);
         loop {
             let obstacle = {
-                let mut ledgers = self.ledgers.lock();
+                let mut ledgers = self.ledgers.lock(ids);
                 let now = Instant::now();
                 let Some(obstacle) = self.obstacle(&ledgers, claim, ids, now) else {
                     return ControlFlow::Break(self.begin(&mut ledgers, claim, ids, policy, now));
@@ -499,13 +502,9 @@ impl Shares {
         claim: Claim<'_>,
         policy: &Policy,
     ) -> Result<Running, Failure> {
-        self.begin(
-            &mut self.ledgers.lock(),
-            claim,
-            self.ids(claim),
-            policy,
-            Instant::now(),
-        )
+        let ids = self.ids(claim);
+        let now = Instant::now();
+        self.begin(&mut self.ledgers.lock(ids), claim, ids, policy, now)
     }
 
     /// Whether a caller's next request would run at once.
@@ -517,7 +516,7 @@ impl Shares {
             return true;
         }
 
-        let ledgers = self.ledgers.lock();
+        let ledgers = self.ledgers.lock(ids);
         let obstacle = self.obstacle(&ledgers, claim, ids, Instant::now());
         obstacle.is_none()
     }
@@ -525,7 +524,7 @@ impl Shares {
     /// Counts a request as running, unless its user's quota refuses it.
     fn begin(
         self: &Arc<Self>,
-        ledgers: &mut [Ledger; 2],
+        ledgers: &mut Ledgers<'_>,
         claim: Claim<'_>,
         ids: Ids,
         policy: &Policy,
@@ -562,7 +561,8 @@ impl Shares {
 
     /// Counts the refusal of a request that this tenant holds back, and returns its error.
     fn refuse(&self, claim: Claim<'_>, key: TenantKey) -> Failure {
-        let mut ledgers = self.ledgers.lock();
+        let ids = self.ids(claim);
+        let mut ledgers = self.ledgers.lock(ids);
         let now = Instant::now();
         let tenant = ledgers[key.ledger].tenant(key.id, claim.user, now);
         tenant.sums.refused += 1.0;
@@ -572,7 +572,7 @@ impl Shares {
             Principal::Client(caller) if key.ledger == CALLERS => caller.label(),
             _ => format!("user {}", claim.user.escape_ascii()),
         };
-        let debt = longest_debt(&ledgers, self.ids(claim), now);
+        let debt = longest_debt(&ledgers, ids, now);
         let pause = debt.map_or(Duration::ZERO, |debt| debt.pause);
         let problem = if pause.is_zero() {
             "has more requests under way than its share of this node".to_owned()
@@ -590,7 +590,7 @@ impl Shares {
     pub(crate) fn check_debt(&self, claim: Claim<'_>) -> Result<(), Failure> {
         let ids = self.ids(claim);
         let now = Instant::now();
-        let debt = longest_debt(&self.ledgers.lock(), ids, now);
+        let debt = longest_debt(&self.ledgers.lock(ids), ids, now);
         match debt {
             Some(debt) if self.is_fair => Err(self.refuse(claim, debt.tenant)),
             _ => Ok(()),
@@ -602,7 +602,8 @@ impl Shares {
     /// # Errors
     /// SHARE_EXCEEDED if that takes until the deadline.
     pub async fn await_credit(&self, claim: Claim<'_>, deadline: Instant) -> Result<(), Failure> {
-        let debt = longest_debt(&self.ledgers.lock(), self.ids(claim), Instant::now());
+        let ids = self.ids(claim);
+        let debt = longest_debt(&self.ledgers.lock(ids), ids, Instant::now());
         let debt = match debt {
             Some(debt) if self.is_fair => debt,
             _ => return Ok(()),
@@ -620,7 +621,7 @@ impl Shares {
     pub fn pause_owed(&self, claim: Claim<'_>) -> Duration {
         let ids = self.ids(claim);
         let now = Instant::now();
-        let mut ledgers = self.ledgers.lock();
+        let mut ledgers = self.ledgers.lock(ids);
 
         let for_share = match longest_debt(&ledgers, ids, now) {
             Some(debt) if self.is_fair => debt.pause,
@@ -674,52 +675,75 @@ impl Shares {
     fn charge(&self, claim: Claim<'_>, cost: Duration, kind: CostKind, began: Instant) {
         let ids = self.ids(claim);
         let now = Instant::now();
-        let mut ledgers = self.ledgers.lock();
 
         // The user comes first, since the account needs to know its load.
-        for TenantKey { ledger, id } in tenants(ids).rev() {
-            let new_debt = ledgers[ledger].charge(id, claim.user, cost, began, now);
-            if ledger == CALLERS && !new_debt.is_zero() {
-                let user = ids[USERS].map(|user| UserLoad {
-                    id: user,
-                    load_s: ledgers[USERS].load_s(user),
-                });
-                ledgers[CALLERS].attribute(id, new_debt, user, now);
-            }
-
+        let mut user = None;
+        for key in tenants(ids).rev() {
+            let mut ledger = self.ledgers.lock_one(key);
+            let bill = ledger.charge(key.id, claim.user, cost, began, now);
             if kind == CostKind::Cpu {
-                let tenant = ledgers[ledger].tenant(id, claim.user, now);
-                tenant.sums.cpu_s += cost.as_secs_f64();
-                if let Some(cpu) = &mut tenant.allowances[CPU] {
-                    cpu.bucket.take(cost.as_secs_f64(), now);
-                }
+                ledger.tenant(key.id, claim.user, now).use_cpu(cost, now);
             }
+            if key.ledger == USERS && ids[CALLERS].is_some() {
+                user = Some(UserLoad {
+                    id: key.id,
+                    load_s: ledger.load_s(key.id),
+                });
+            }
+            drop(ledger);
+
+            if let Some(bill) = bill {
+                self.settle(claim, key, &bill, user, now);
+            }
+        }
+    }
+
+    /// Turns a tenant's bill into debt. `user` has caused it, if the tenant is an account.
+    fn settle(
+        &self,
+        claim: Claim<'_>,
+        key: TenantKey,
+        bill: &Bill,
+        user: Option<UserLoad>,
+        now: Instant,
+    ) {
+        let debt = self.ledgers.debt_from(bill, key.ledger);
+
+        let mut ledger = self.ledgers.lock_one(key);
+        ledger.add_debt(key.id, claim.user, debt, now);
+        if key.ledger == CALLERS && !debt.is_zero() {
+            ledger.attribute(key.id, debt, user, now);
         }
     }
 
     /// Returns the rates of the users who were active lately.
     pub fn usage(&self) -> Vec<Usage> {
-        let ledgers = self.ledgers.lock();
         let now = Instant::now();
-        let usage = ledgers[USERS].tenants.values().map(|tenant| {
-            let rates = tenant.rates(now);
-            Usage {
-                user: tenant.name.clone(),
-                requests_per_second: rates.requests,
-                cpu_percent: rates.cpu_s * 100.0,
-                refused_per_second: rates.refused,
-                ..Usage::default()
+        let mut usage = Vec::new();
+        for ledger in self.ledgers.of_kind(USERS) {
+            for tenant in ledger.lock().tenants.values() {
+                let rates = tenant.rates(now);
+                usage.push(Usage {
+                    user: tenant.name.clone(),
+                    requests_per_second: rates.requests,
+                    cpu_percent: rates.cpu_s * 100.0,
+                    refused_per_second: rates.refused,
+                    ..Usage::default()
+                });
             }
-        });
-        usage.collect()
+        }
+        usage
     }
 
     /// Drops idle tenants, until the node stops.
     pub(crate) async fn evict_periodically(&self) {
         loop {
             tokio::time::sleep(EVICTION_INTERVAL).await;
-            for ledger in self.ledgers.lock().iter_mut() {
-                ledger.evict_idle(Instant::now());
+            let now = Instant::now();
+            for kind in [CALLERS, USERS] {
+                for ledger in self.ledgers.of_kind(kind) {
+                    ledger.lock().evict_idle(now);
+                }
             }
         }
     }
@@ -733,9 +757,9 @@ impl Running {
             return;
         };
 
-        let mut ledgers = self.shares.ledgers.lock();
         let now = Instant::now();
-        let tenant = ledgers[USERS].tenant(user, b"", now);
+        let mut ledger = self.shares.ledgers.lock_one(TenantKey::of_user(user));
+        let tenant = ledger.tenant(user, b"", now);
         if let Some(requests) = &mut tenant.allowances[REQUESTS] {
             // Taking a negative amount gives the request back.
             requests.bucket.take(-1.0, now);
@@ -745,8 +769,8 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let mut ledgers = self.shares.ledgers.lock();
         let now = Instant::now();
+        let mut ledgers = self.shares.ledgers.lock(self.ids);
 
         if self.is_spare
             && let Some(account) = self.ids[CALLERS]
@@ -761,8 +785,7 @@ impl Drop for Running {
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        let mut ledgers = self.shares.ledgers.lock();
-        let ledger = &mut ledgers[self.tenant.ledger];
+        let mut ledger = self.shares.ledgers.lock_one(self.tenant);
         if let Some(tenant) = ledger.tenants.get_mut(&self.tenant.id) {
             tenant.waiting -= 1;
         }

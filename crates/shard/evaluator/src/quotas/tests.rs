@@ -12,15 +12,15 @@ async fn a_user_in_debt_does_not_hold_up_the_callers_other_users() {
     let shop = Caller::account("shop");
     let now = Instant::now();
     let of = |user| Claim::of_caller(&shop, user);
-    let [Some(caller), Some(ada)] = shares.ids(of(b"ada")) else {
-        unreachable!()
-    };
+    let _other = shares.enter_now(of(b"other"), &policy).unwrap();
+    shares.charge(of(b"ada"), Duration::from_secs(100), CostKind::Cpu, now);
     {
-        let mut ledgers = shares.ledgers.lock();
-        ledgers[USERS].begin(1, b"other", now);
-        ledgers[USERS].charge(ada, b"ada", Duration::from_secs(100), now, now);
         // An earlier request waits in the caller's queue, so all later ones go there.
-        ledgers[CALLERS].tenant(caller, b"", now).waiting = 1;
+        let ids = shares.ids(of(b"ada"));
+        let mut ledgers = shares.ledgers.lock(ids);
+        ledgers[CALLERS]
+            .tenant(ids[CALLERS].unwrap(), b"", now)
+            .waiting = 1;
     }
     let mut waiting = Box::pin(shares.enter(of(b"ada"), &policy, now + Duration::from_secs(60)));
     assert!((&mut waiting).now_or_never().is_none());
@@ -43,13 +43,12 @@ fn token(user: &str) -> Caller {
 fn crowded() -> Arc<Shares> {
     let shares = Arc::new(Shares::new(true, 100));
     let now = Instant::now();
-    let mut ledgers = shares.ledgers.lock();
-    (1..=10).for_each(|id| ledgers[CALLERS].begin(id, b"", now));
+    let ledgers_of = |id| shares.ledgers.lock([Some(id), None]);
+    (1..=10).for_each(|id| ledgers_of(id)[CALLERS].begin(id, b"", now));
     for _ in 0..1000 {
-        ledgers[CALLERS].begin(11, b"", now);
-        ledgers[CALLERS].end(11, now);
+        ledgers_of(11)[CALLERS].begin(11, b"", now);
+        ledgers_of(11)[CALLERS].end(11, now);
     }
-    drop(ledgers);
     shares
 }
 
@@ -132,4 +131,49 @@ async fn a_stream_gets_its_turn_before_later_requests_and_cannot_keep_it() {
 
     let _never_used = turn.await;
     assert!(later.await.is_ok());
+}
+
+#[tokio::test]
+async fn a_users_locked_ledger_holds_up_few_other_users() {
+    let shares = Arc::new(Shares::new(true, 100));
+    let policy = Policy::default();
+    let anonymous = Caller::default();
+    let ada = shares.ids(Claim::of_caller(&anonymous, b"ada"));
+    let _held = shares.ledgers.lock(ada);
+
+    let mut held_up = 0;
+    for number in 0..1000 {
+        let user = format!("user{number}");
+        let claim = Claim::of_caller(&anonymous, user.as_bytes());
+        let partition = shares.ids(claim)[USERS].unwrap() as usize % ledger::PARTITIONS;
+        if shares.ledgers.of_kind(USERS)[partition].is_locked() {
+            held_up += 1;
+        } else {
+            shares.enter_now(claim, &policy).map(drop).unwrap();
+        }
+    }
+    assert!(held_up < 100, "{held_up} of 1,000 users share ada's ledger");
+}
+
+#[tokio::test]
+async fn a_slow_request_pays_for_the_lighter_users_of_all_ledgers() {
+    let shares = Arc::new(Shares::new(true, 100));
+    let policy = Policy::default();
+    let anonymous = Caller::default();
+    let _others: Vec<Running> = (0..10)
+        .map(|number| {
+            let user = format!("user{number}");
+            let claim = Claim::of_caller(&anonymous, user.as_bytes());
+            shares.enter_now(claim, &policy).unwrap()
+        })
+        .collect();
+
+    let ada = Claim::of_caller(&anonymous, b"ada");
+    let began = Instant::now();
+    shares.charge(ada, Duration::from_secs(10), CostKind::Cpu, began);
+
+    // Ten seconds for each of ten users, less the credit of two seconds.
+    let ids = shares.ids(ada);
+    let debt = longest_debt(&shares.ledgers.lock(ids), ids, began).unwrap();
+    assert!(debt.pause >= Duration::from_secs(98), "{:?}", debt.pause);
 }

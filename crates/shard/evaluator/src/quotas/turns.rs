@@ -29,8 +29,10 @@ impl Shares {
     /// Returns how many requests and streams wait before a caller's next request.
     pub fn waiting(&self, caller: &Caller) -> usize {
         let claim = Claim::of_caller(caller, b"");
-        tenants(self.ids(claim))
-            .map(|tenant| waiting_before(&self.ledgers.lock(), claim, tenant))
+        let ids = self.ids(claim);
+        let ledgers = self.ledgers.lock(ids);
+        tenants(ids)
+            .map(|tenant| waiting_before(&ledgers, claim, tenant))
             .sum()
     }
 
@@ -76,7 +78,7 @@ impl Shares {
         let mut head = self.pass_queue(claim, tenant).await;
 
         loop {
-            let obstacle = self.obstacle(&self.ledgers.lock(), claim, ids, Instant::now());
+            let obstacle = self.obstacle(&self.ledgers.lock(ids), claim, ids, Instant::now());
             let Some(obstacle) = obstacle else {
                 return Some(head);
             };
