@@ -6,7 +6,7 @@
 
 use std::cell::Cell;
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
 
@@ -96,6 +96,53 @@ pub fn cpu_time() -> Duration {
     cpu_clock::thread_time()
 }
 
+/// Measures the processor time of work on this thread, which it may overstate by less than
+/// [`cpu_clock::RECENT`]. Brief work needs hardly any system calls. In a simulation, work takes no
+/// time.
+pub struct CpuTimer {
+    /// `None` in a simulation.
+    start: Option<TimerStart>,
+}
+
+struct TimerStart {
+    at: Instant,
+    recent_thread_time: Duration,
+}
+
+impl CpuTimer {
+    /// Begins to measure.
+    #[inline]
+    #[allow(clippy::disallowed_methods)]
+    pub fn start() -> CpuTimer {
+        if are_simulated() {
+            return CpuTimer { start: None };
+        }
+
+        let at = Instant::now();
+        let start = TimerStart {
+            at,
+            recent_thread_time: cpu_clock::recent_thread_time(at),
+        };
+        CpuTimer { start: Some(start) }
+    }
+
+    /// Returns the time used so far. Call this on the thread that has started the timer.
+    #[inline]
+    #[allow(clippy::disallowed_methods)]
+    pub fn used(&self) -> Duration {
+        let Some(start) = &self.start else {
+            return Duration::ZERO;
+        };
+
+        let elapsed = start.at.elapsed();
+        if elapsed < cpu_clock::RECENT {
+            return elapsed;
+        }
+        let advanced = cpu_clock::thread_time().saturating_sub(start.recent_thread_time);
+        elapsed.min(advanced)
+    }
+}
+
 /// Returns the processor time that all threads of this process have used. In a simulation, work
 /// takes none.
 pub fn process_cpu_time() -> Duration {
@@ -108,6 +155,20 @@ pub fn process_cpu_time() -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_timer_counts_work_and_leaves_out_sleep() {
+        let outer_start = cpu_clock::thread_time();
+        let timer = CpuTimer::start();
+        let work = Duration::from_millis(2);
+        let work_start = cpu_clock::thread_time();
+        while cpu_clock::thread_time() - work_start < work {}
+        sleep(Duration::from_millis(20));
+
+        let used = timer.used();
+        let used_max = cpu_clock::thread_time() - outer_start + cpu_clock::RECENT;
+        assert!((work..=used_max).contains(&used), "{used:?}");
+    }
 
     #[tokio::test]
     async fn a_simulation_has_one_thread() {

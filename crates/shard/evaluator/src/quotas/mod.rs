@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::Policy;
+use cirrus_platform::threads::CpuTimer;
 use cirrus_proto::internal::v1::{Caller, Command, Query};
 use cirrus_proto::v1::{Quota, Usage};
 use cirrus_proto::{Failure, Principal, Reason};
@@ -642,11 +643,10 @@ impl Shares {
     /// Runs users' code on this thread, and charges its processor time.
     pub fn measure<T>(&self, claim: Claim<'_>, work: impl FnOnce() -> T) -> T {
         let began = Instant::now();
-        let cpu_before = cirrus_platform::threads::cpu_time();
+        let timer = CpuTimer::start();
         let outcome = work();
 
-        let cpu = cirrus_platform::threads::cpu_time().saturating_sub(cpu_before);
-        self.charge(claim, cpu, CostKind::Cpu, began);
+        self.charge(claim, timer.used(), CostKind::Cpu, began);
         outcome
     }
 
