@@ -41,6 +41,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::health::clock::ShardClock;
+use crate::shard::batch_time::BatchTime;
 use crate::shard::evaluator::{Attempt, Deferral, Evaluated, Evaluator, Stopped, ThreadKind};
 use crate::shard::mailbox::{CommandResult, Envelope};
 use crate::shard::scheduler::{LocalLocks, Scheduler, TIME_SLICE};
@@ -53,11 +54,6 @@ use crate::state_view::{MemoryView, StateView};
 const BATCH_COMMANDS_MAX: usize = 512;
 /// A batch takes no further command once its effects have reached this size, in bytes.
 const BATCH_BYTES_TARGET: usize = 1024 * 1024;
-/// A batch on a runtime thread takes no further command once its evaluation has taken this long.
-pub(crate) const SHARED_TIME_TARGET: Duration = Duration::from_millis(2);
-/// A batch on the shard's own thread takes no further command once its evaluation has taken this
-/// long.
-pub(crate) const OWN_TIME_TARGET: Duration = Duration::from_millis(10);
 /// A command whose preparation was outdated this often holds its shard up instead, so that it does
 /// not starve.
 const YIELDS_MAX: u8 = 3;
@@ -244,10 +240,8 @@ impl Batcher {
         scheduler.set_clock(leading.head.clock_ms);
         let head_before = leading.head;
 
-        // All replies of a batch wait until the whole batch is applied. End the batch after some
-        // time, so that slow commands do not delay the replies to earlier ones.
         let started = Instant::now();
-        let ends_at = started + time_target(thread);
+        let mut time = BatchTime::start(started, thread, scheduler.runnable_count());
 
         let simulated_time = threads::simulated_command_time();
         let mut now = started;
@@ -256,7 +250,7 @@ impl Batcher {
             sessions: self.open_sessions(),
             ..Batch::default()
         };
-        while batch.has_room() && now <= ends_at {
+        while batch.has_room() && time.allows_more(now) {
             let Some(mut envelope) = scheduler.next(now) else {
                 break;
             };
@@ -659,14 +653,6 @@ fn needs_isolation(command: &pb::Command, head: &ShardHead) -> bool {
         // `lock_buckets` is 0 if the shard has no locks.
         Some(Kind::Put(_) | Kind::Delete(_) | Kind::Increment(_)) => head.lock_buckets != 0,
         _ => describe(command).properties().isolated,
-    }
-}
-
-/// Returns the time after which a batch takes no further command.
-fn time_target(thread: ThreadKind) -> Duration {
-    match thread {
-        ThreadKind::Shared => SHARED_TIME_TARGET,
-        ThreadKind::Own => OWN_TIME_TARGET,
     }
 }
 

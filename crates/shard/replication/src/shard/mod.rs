@@ -5,6 +5,7 @@
 //! a read:   Shard::read_barrier ─► read_index ─► Shard::view
 //! ```
 
+pub(crate) mod batch_time;
 pub(crate) mod batcher;
 mod catch_up;
 mod damage;

@@ -20,7 +20,7 @@ use super::{
 use crate::raft::state_machine::read_fence;
 use crate::raft::types::{ApplyOutcome, Completion, ProposalBytes};
 use crate::shard::Shard;
-use crate::shard::batcher::OWN_TIME_TARGET;
+use crate::shard::batch_time::OWN_TIME_TARGET;
 use crate::shard::window::IN_FLIGHT_MIN;
 
 #[tokio::test(flavor = "multi_thread")]
