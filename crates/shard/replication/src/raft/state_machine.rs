@@ -40,7 +40,8 @@ use cirrus_storage::{ApplyBatch, ShardState, StorageError};
 use futures::{Stream, StreamExt as _};
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot};
-use prost::Message as _;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
+use prost::{DecodeError, Message as _};
 use tokio::task::JoinHandle;
 
 use crate::errors::Malformed;
@@ -61,6 +62,9 @@ use crate::state_view::StateView;
 /// The key of the fence in TABLE_META. The fence is the term and the sequence number of the last
 /// proposal that took effect.
 const FENCE_KEY: &[u8] = b"fence";
+
+/// The number of the field `commands` in a `Proposal`.
+const COMMANDS_FIELD: u32 = 3;
 
 /// Maximum size of the effects in one write to the state, in bytes.
 const APPLY_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -172,8 +176,11 @@ impl StateMachine {
             }
             Payload::Normal(ProposalBytes::Loaded(bytes)) => {
                 let size_bytes = bytes.len();
-                let proposal = pb::Proposal::decode(bytes)
-                    .map_err(|error| Malformed::new("Proposal", error))?;
+                let decoded = match staged.published {
+                    Some(_) => pb::Proposal::decode(bytes),
+                    None => decode_without_commands(bytes),
+                };
+                let proposal = decoded.map_err(|error| Malformed::new("Proposal", error))?;
                 if !admits(&self.fence, log_id.leader_id.term, &proposal) {
                     self.report_skipped(log_id, &proposal);
                     return Ok(ApplyOutcome::Skipped);
@@ -386,6 +393,22 @@ impl Staged {
     }
 }
 
+/// Decodes a proposal, but skips the records of its commands. Only readers of the history need
+/// them, and for a put they take longer to decode than its effect.
+fn decode_without_commands(mut encoded: Bytes) -> Result<pb::Proposal, DecodeError> {
+    let mut proposal = pb::Proposal::default();
+    while !encoded.is_empty() {
+        let (field, wire_type) = decode_key(&mut encoded)?;
+        let context = DecodeContext::default();
+        if field == COMMANDS_FIELD {
+            skip_field(wire_type, field, &mut encoded, context)?;
+        } else {
+            proposal.merge_field(field, wire_type, &mut encoded, context)?;
+        }
+    }
+    Ok(proposal)
+}
+
 /// Whether a proposal in an entry with `entry_term` takes effect. `fence` describes the last
 /// proposal that took effect.
 pub(crate) fn admits(fence: &pb::StoredFence, entry_term: u64, proposal: &pb::Proposal) -> bool {
@@ -553,6 +576,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
     use super::*;
 
     fn proposal(term: u64, sequence: u64) -> pb::Proposal {
@@ -561,6 +586,30 @@ mod tests {
             sequence,
             ..Default::default()
         }
+    }
+
+    #[test]
+    fn applying_decodes_everything_but_the_records_of_commands() {
+        let effect = fence_effect(&pb::StoredFence::default());
+        let record = pb::CommandRecord {
+            caller: "shop".to_owned(),
+            ..Default::default()
+        };
+        let mut whole = pb::Proposal {
+            term: 5,
+            sequence: 3,
+            effects: vec![effect.clone(), effect.clone()],
+            commands: vec![record],
+            own_slots: Some(pb::OwnSlots::default()),
+            new_shard_head: Some(effect),
+            clock_ms: 7,
+        };
+        let encoded = Bytes::from(whole.encode_to_vec());
+        let truncated = encoded.slice(..encoded.len() - 1);
+        assert!(decode_without_commands(truncated).is_err());
+
+        whole.commands.clear();
+        assert_eq!(decode_without_commands(encoded).unwrap(), whole);
     }
 
     #[test]
