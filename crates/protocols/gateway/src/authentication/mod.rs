@@ -7,12 +7,13 @@
 
 mod passwords;
 mod provider;
+mod verified;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_auth::jwt::Provider;
-use cirrus_auth::{sha256, token, unauthenticated};
+use cirrus_auth::{token, unauthenticated};
 use cirrus_control_plane::LocalStatus;
 use cirrus_evaluator::{Evaluators, Rights};
 use cirrus_limiter::Tenant;
@@ -21,14 +22,10 @@ use cirrus_proto::{Failure, Reason, TOKEN_PREFIX};
 use cirrus_routing::ClusterView;
 use cirrus_security_admin::{Records, Security, SecurityConfig};
 use cirrus_tls::{Certificate, Holder};
-use hashbrown::HashMap;
-use parking_lot::RwLock;
 
 use self::passwords::Passwords;
 use self::provider::IdentityProvider;
-
-/// Maximum number of tokens and passwords that need not be verified again.
-const VERIFIED_MAX: usize = 10_000;
+use self::verified::VerifiedHeaders;
 
 /// What the sender of a request has shown. Each method is called only if its answer matters.
 pub trait Credentials: Sync {
@@ -98,9 +95,8 @@ pub(crate) struct Authenticator {
     evaluators: Arc<Evaluators>,
     config: Arc<SecurityConfig>,
     records: Arc<Records>,
-    /// By the hash of the header. Each decision still checks whether they have expired or were
-    /// revoked.
-    verified: RwLock<HashMap<[u8; 32], Caller>>,
+    /// Each decision still checks whether they have expired or were revoked.
+    verified: VerifiedHeaders,
     passwords: Passwords,
     provider: Option<IdentityProvider>,
 }
@@ -129,7 +125,7 @@ impl Authenticator {
             evaluators: evaluators.clone(),
             config: security.config().clone(),
             records: security.records().clone(),
-            verified: RwLock::default(),
+            verified: VerifiedHeaders::new(),
             passwords: Passwords::new(),
             provider: provider.map(|(provider, source)| IdentityProvider::new(provider, source)),
         }
@@ -146,11 +142,7 @@ impl Authenticator {
         };
 
         // A JWT may have been verified with a key that the provider has now withdrawn.
-        let forget_jwts = || {
-            let mut verified = self.verified.write();
-            verified.retain(|_, caller| caller.kind() != CallerKind::Jwt);
-        };
-        provider.follow(forget_jwts).await;
+        provider.follow(|| self.verified.forget_jwts()).await;
     }
 
     /// Authenticates a client without waiting. Returns `None` if a password must be verified first.
@@ -344,7 +336,7 @@ impl Authenticator {
     /// Returns the caller of a token, or of a password that was verified before. Returns `None` if
     /// a password must be verified.
     fn identify_by_header(&self, header: &[u8]) -> Result<Option<Caller>, Failure> {
-        let remembered = self.verified.read().get(&sha256(header)).cloned();
+        let remembered = self.verified.get(header);
 
         if strip_scheme(header, b"basic ").is_some() {
             let Some(caller) = remembered else {
@@ -391,16 +383,7 @@ impl Authenticator {
 
     /// Stores the caller of a verified header, and returns it.
     fn remember(&self, header: &[u8], caller: Caller) -> Caller {
-        let mut verified = self.verified.write();
-        if verified.len() >= VERIFIED_MAX {
-            // Evict the tokens first, which are cheap to verify again. Passwords are slow to
-            // verify. They never expire, so their `expires_at_ms` is 0.
-            verified.retain(|_, caller| caller.expires_at_ms == 0);
-        }
-        if verified.len() >= VERIFIED_MAX {
-            verified.clear();
-        }
-        verified.insert(sha256(header), caller.clone());
+        self.verified.insert(header, &caller);
         caller
     }
 }
