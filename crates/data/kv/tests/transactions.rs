@@ -2,10 +2,11 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use cirrus_kv::tables::{DatabaseId, database_keys};
 use cirrus_kv::transactions::{
     Boundary, Clocks, FOLLOWED_GAP_MAX_MS, Footprint, Interruption, Isolation, Reach, RemoteData,
     commits, locks, participant,
@@ -13,10 +14,11 @@ use cirrus_kv::transactions::{
 use cirrus_kv::{MemoryShard, Scope, ShardHead, Transaction, effect};
 use cirrus_proto::ShardMap;
 use cirrus_proto::internal::v1::{
-    CommandRecord, Effect, KeyRange, Lock, Locked, Release, StoredCommit, Table,
+    CommandRecord, Effect, KeyRange, Lock, Locked, Release, StoredCommit, StoredDatabase, Table,
 };
 use cirrus_proto::v1::SlotRange;
 use proptest::prelude::*;
+use prost::Message as _;
 
 const HOME: u32 = 1;
 const ID: u64 = 7;
@@ -527,4 +529,58 @@ fn a_release_names_the_users_of_all_shards_or_none() {
         .collect();
     assert_eq!(named_users(&users[..10], &users[5..64]), &users[..64]);
     assert!(named_users(&users[..10], &users[10..]).is_empty());
+}
+
+/// The size of the database whose pages are read, and of the blocks in which they travel.
+const PAGE_COUNT: u32 = 1000;
+const BLOCK_PAGES: u32 = 256;
+
+/// Reads pages of another shard's database, up to the first that is missed, as SQLite does. Returns
+/// the number of rounds.
+fn rounds_for_pages(numbers: &[u32]) -> u64 {
+    let mut cluster = Cluster::new(2);
+    cluster.read_bytes_max = 8 << 20;
+    let id = DatabaseId::new(0, cluster.user_in(2), "desk");
+    let prefix = database_keys::page_prefix(&id, 0);
+
+    cluster.change(2, |tx| {
+        let entry = StoredDatabase {
+            page_count: PAGE_COUNT,
+            page_bytes: 1024,
+            ..StoredDatabase::default()
+        };
+        let key = database_keys::entry_key(&id).into();
+        tx.write(Table::Objects, key, entry.encode_to_vec().into())
+            .unwrap();
+        for number in 1..=PAGE_COUNT {
+            let key = database_keys::page_key(&prefix, number);
+            tx.write(Table::Objects, key, "page".into()).unwrap();
+        }
+    });
+
+    cluster.transact(|tx| {
+        for number in numbers {
+            let key = database_keys::page_key(&prefix, *number);
+            if tx.read(Table::Objects, &key).is_err() {
+                break;
+            }
+        }
+    });
+    cluster.last_token
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn pages_cost_one_round_for_each_block_in_whatever_order_they_are_read(
+        mut numbers in prop::collection::vec(1..=PAGE_COUNT, 1..60),
+    ) {
+        let blocks: BTreeSet<u32> = numbers.iter().map(|number| (number - 1) / BLOCK_PAGES).collect();
+        prop_assert_eq!(rounds_for_pages(&numbers), blocks.len() as u64);
+
+        numbers.sort_unstable();
+        numbers.reverse();
+        prop_assert_eq!(rounds_for_pages(&numbers), blocks.len() as u64);
+    }
 }

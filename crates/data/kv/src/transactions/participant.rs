@@ -1,7 +1,7 @@
 //! Evaluates Lock and Release, in a shard that takes part in another shard's transaction.
 
 use std::collections::BTreeSet;
-use std::ops::{ControlFlow, RangeInclusive};
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
@@ -15,14 +15,17 @@ use prost::Message as _;
 use super::footprint::lock_name;
 use super::locks;
 use crate::tables::collection_keys::PageSet;
-use crate::tables::database_keys::{database_of_entry, database_of_page, page_key, page_prefix};
+use crate::tables::database_keys::{
+    database_of_entry, database_of_page, entry_key, page_key, page_prefix,
+};
 use crate::tables::owner_of;
 use crate::{Transaction, effect, restoring};
 
-/// A database's entry comes with this much of its first pages, in bytes, and a page with this much
-/// of the following ones.
+/// A database's entry comes with this much of its first pages, in bytes.
 const FIRST_PAGES_BYTES: usize = 64 << 10;
-const NEXT_PAGES_BYTES: usize = 256 << 10;
+/// A database's page comes with the others in its block, which has this many bytes of the file.
+/// Blocks do not overlap, so the order in which a query reads its pages does not matter.
+const DATABASE_BLOCK_BYTES: u32 = 256 << 10;
 /// A collection's page comes with the others in its block of this many.
 const COLLECTION_PAGES: u64 = 64;
 /// A range ends once it has this many bytes, or the read has looked at that many.
@@ -165,11 +168,13 @@ impl<'t, 'v> Reader<'t, 'v> {
             return self.read_database_pages(&prefix, 1..=entry.page_count, FIRST_PAGES_BYTES);
         }
 
-        if database_of_page(key).is_some()
+        if let Some(id) = database_of_page(key)
             && let Some((prefix, number)) = key.split_last_chunk()
+            && let Some(stored) = self.transaction.read(Table::Objects, &entry_key(&id))?
         {
-            let next = u32::from_be_bytes(*number).saturating_add(1);
-            return self.read_database_pages(prefix, next..=u32::MAX, NEXT_PAGES_BYTES);
+            let entry = StoredDatabase::decode(stored).map_err(Failure::internal)?;
+            let numbers = rest_of_block(&entry, u32::from_be_bytes(*number));
+            return self.read_database_pages(prefix, numbers, DATABASE_BLOCK_BYTES as usize);
         }
         Ok(())
     }
@@ -178,7 +183,7 @@ impl<'t, 'v> Reader<'t, 'v> {
     fn read_database_pages(
         &mut self,
         prefix: &[u8],
-        numbers: RangeInclusive<u32>,
+        numbers: impl IntoIterator<Item = u32>,
         bytes: usize,
     ) -> Result<(), Failure> {
         let bytes_left_at_end = self.bytes_left.saturating_sub(bytes);
@@ -220,6 +225,23 @@ impl<'t, 'v> Reader<'t, 'v> {
         self.answer.reads.push(covered);
         Ok(())
     }
+}
+
+/// Returns the numbers of the other pages in the block of a database's page. The nearest come
+/// first, since the answer may not have room for all.
+fn rest_of_block(entry: &StoredDatabase, number: u32) -> Vec<u32> {
+    let block_pages = (DATABASE_BLOCK_BYTES / entry.page_bytes.max(1)).max(1);
+
+    // The numbers of pages begin with 1.
+    let pages_before = number.saturating_sub(1) / block_pages * block_pages;
+    let last = pages_before
+        .saturating_add(block_pages)
+        .min(entry.page_count);
+
+    let mut numbers: Vec<u32> = (pages_before + 1..=last).collect();
+    numbers.retain(|other| *other != number);
+    numbers.sort_by_key(|other| other.abs_diff(number));
+    numbers
 }
 
 /// Returns the read of a collection's page together with the others in its block.
