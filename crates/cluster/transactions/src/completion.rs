@@ -17,6 +17,7 @@ use cirrus_proto::{Failure, ShardMap};
 use cirrus_replication::Shard;
 use cirrus_routing::{Router, unexpected};
 use futures::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A command is sent again after this time, since its connection may have been lost in silence.
@@ -25,9 +26,11 @@ const RETRY: RetryPolicy = RetryPolicy::fixed(Duration::from_millis(100)).withou
 /// After this time, the rest is left to the [`Resolver`](crate::Resolver)s, so that a failed shard
 /// does not pile up tasks here.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Nobody waits for the deletion of commit records. So they are deleted together at the multiples
-/// of this time, and share a log entry.
-const FORGET_TICK_MS: u64 = 100;
+/// Nobody waits for the deletion of commit records. So a shard's are gathered for this long, and
+/// share a command.
+const FORGET_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of commit records that one command deletes.
+const FORGOTTEN_MAX: usize = 512;
 /// Makes a Release look everywhere, for a lock whose buckets are not known.
 pub(crate) const ALL_BUCKETS: u64 = u64::MAX;
 
@@ -130,19 +133,22 @@ impl Unfinished {
 #[derive(Clone)]
 pub(crate) struct Completion {
     router: Arc<Router>,
+    /// The transactions whose commit records are about to be deleted, by shard. Whoever adds a
+    /// shard's first one deletes them all.
+    released: Arc<Mutex<BTreeMap<u32, Vec<u64>>>>,
 }
 
 impl Completion {
     pub(crate) fn new(router: &Arc<Router>) -> Self {
         Completion {
             router: router.clone(),
+            released: Arc::default(),
         }
     }
 
     /// On the home shard's leader: releases all of a transaction's locks, and then deletes its
     /// commit record.
-    pub(crate) async fn finish(&self, home: &Shard, unfinished: &Unfinished) {
-        let mut unfinished = unfinished.clone();
+    pub(crate) async fn finish(&self, home: &Shard, mut unfinished: Unfinished) {
         let mut retries = RETRY.start_until(Instant::now() + FINISH_TIMEOUT);
         loop {
             let deadline = Instant::now() + COMMAND_TIMEOUT;
@@ -157,25 +163,31 @@ impl Completion {
         }
 
         if matches!(unfinished.decision, Decision::Committed(_)) {
-            // Records that are deleted at the same tick share a log entry.
-            let now_ms = home.clock().now().now_ms;
-            let until_tick_ms = FORGET_TICK_MS - now_ms % FORGET_TICK_MS;
-            tokio::time::sleep(Duration::from_millis(until_tick_ms)).await;
             self.forget(home, unfinished.transaction_id, unfinished.clock_ms)
                 .await;
         }
     }
 
-    /// Deletes a commit record. If that fails, the record is found again later.
+    /// Has a commit record deleted soon, at a later time than `clock_ms`. If that fails, the record
+    /// is found again later.
     pub(crate) async fn forget(&self, home: &Shard, transaction_id: u64, clock_ms: u64) {
-        let command = Command::own(Kind::ForgetCommit(ForgetCommit {
-            transaction_id,
-            clock_ms,
-        }));
-        let deadline = Instant::now() + COMMAND_TIMEOUT;
-        if let Err(failure) = home.execute(command, deadline).await {
-            log_failure(home.id(), "deleting a commit record", &failure);
+        home.clock().catch_up(clock_ms);
+        let is_first = {
+            let mut released = self.released.lock();
+            let of_shard = released.entry(home.id()).or_default();
+            of_shard.push(transaction_id);
+            of_shard.len() == 1
+        };
+        if !is_first {
+            return;
         }
+
+        tokio::time::sleep(FORGET_INTERVAL).await;
+        let gathered = self.released.lock().remove(&home.id()).unwrap_or_default();
+        let deletions = gathered
+            .chunks(FORGOTTEN_MAX)
+            .map(|transaction_ids| delete_records(home, transaction_ids.to_vec()));
+        join_all(deletions).await;
     }
 
     /// Finds out the decision if necessary, and sends each shard its Release once. Returns whether
@@ -236,6 +248,14 @@ impl Completion {
             None => Decision::Aborted,
         };
         Ok(())
+    }
+}
+
+async fn delete_records(home: &Shard, transaction_ids: Vec<u64>) {
+    let command = Command::own(Kind::ForgetCommit(ForgetCommit { transaction_ids }));
+    let deadline = Instant::now() + COMMAND_TIMEOUT;
+    if let Err(failure) = home.execute(command, deadline).await {
+        log_failure(home.id(), "deleting commit records", &failure);
     }
 }
 

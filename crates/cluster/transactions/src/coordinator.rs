@@ -92,7 +92,7 @@ impl Coordinator {
 
         // The client does not wait for the releases.
         let completions = unfinished
-            .iter()
+            .into_iter()
             .map(|attempt| self.completion.finish(&home, attempt));
         join_all(completions).await;
     }

@@ -258,7 +258,7 @@ impl Resolver {
             decision: Decision::Committed(Box::new(commit)),
         };
         self.spawn(shard, unfinished.transaction_id, async move {
-            completion.finish(&home, &unfinished).await;
+            completion.finish(&home, unfinished).await;
         });
     }
 

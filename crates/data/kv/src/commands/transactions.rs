@@ -57,7 +57,7 @@ impl Internal for Resolve {
 
 impl Internal for ForgetCommit {
     fn properties(&self) -> Properties {
-        step_properties(Cost::Small, Space::NotNeeded)
+        step_properties(Cost::Values(self.transaction_ids.len()), Space::NotNeeded)
             .during_restore()
             .leaders_own()
     }

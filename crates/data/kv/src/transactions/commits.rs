@@ -121,18 +121,20 @@ pub(crate) fn resolve(
     })
 }
 
-/// Deletes a record, if it still exists.
+/// Deletes those of the records that still exist.
 pub(crate) fn forget(
     command: &ForgetCommit,
     transaction: &mut Transaction<'_>,
 ) -> Result<Done, Failure> {
-    let key = record_key(command.transaction_id);
-    if transaction.read(Table::Meta, &key)?.is_none() {
-        return Ok(Done {});
-    }
+    for transaction_id in &command.transaction_ids {
+        let key = record_key(*transaction_id);
+        if transaction.read(Table::Meta, &key)?.is_none() {
+            continue;
+        }
 
-    transaction.write_unlimited(Table::Meta, key, None);
-    let head = transaction.head_mut();
-    head.commit_records = head.commit_records.saturating_sub(1);
+        transaction.write_unlimited(Table::Meta, key, None);
+        let head = transaction.head_mut();
+        head.commit_records = head.commit_records.saturating_sub(1);
+    }
     Ok(Done {})
 }

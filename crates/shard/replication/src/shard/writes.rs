@@ -136,12 +136,10 @@ impl Shard {
         }
         self.check_space(&envelope.command)?;
 
-        // These commands bring another shard's time, which this shard's clock must reach. A batch
-        // has one time, so the clock must move before the command can become part of one.
-        match &envelope.command.kind {
-            Some(Kind::Release(release)) => self.clock.catch_up(release.clock_ms),
-            Some(Kind::ForgetCommit(forget)) => self.clock.catch_up(forget.clock_ms),
-            _ => {}
+        // A Release brings another shard's time, which this shard's clock must reach. A batch has
+        // one time, so the clock must move before the command can become part of one.
+        if let Some(Kind::Release(release)) = &envelope.command.kind {
+            self.clock.catch_up(release.clock_ms);
         }
 
         let queued = if envelope.continues_transaction() || is_maintenance(&envelope.command) {
