@@ -56,6 +56,14 @@ pub(crate) struct Unfinished {
     pub(crate) clock_ms: u64,
 }
 
+/// Whether the sender of a Release needs its answer soon.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    Awaited,
+    /// The Release may wait for its shard's next log entry, as long as nobody needs the lock.
+    Background,
+}
+
 /// Where a transaction may have locks in one shard.
 struct ShardLocks {
     /// All of the shard's slots.
@@ -87,7 +95,7 @@ impl Unfinished {
     }
 
     /// Returns the Release for the shard with these slots.
-    fn release_for(&self, slots: SlotRange) -> Release {
+    fn release_for(&self, slots: SlotRange, urgency: Urgency) -> Release {
         let mut release = match &self.decision {
             Decision::Committed(commit) => commits::release_of(commit, slots),
             Decision::Aborted | Decision::Unknown => Release {
@@ -100,6 +108,7 @@ impl Unfinished {
         for receipt in &self.receipts {
             release.buckets |= receipt.buckets;
         }
+        release.may_ride = urgency == Urgency::Background;
         release
     }
 
@@ -152,7 +161,9 @@ impl Completion {
         let mut retries = RETRY.start_until(Instant::now() + FINISH_TIMEOUT);
         loop {
             let deadline = Instant::now() + COMMAND_TIMEOUT;
-            let is_released = self.try_release(&mut unfinished, deadline).await;
+            let is_released = self
+                .try_release(&mut unfinished, Urgency::Background, deadline)
+                .await;
             if is_released {
                 break;
             }
@@ -192,7 +203,12 @@ impl Completion {
 
     /// Finds out the decision if necessary, and sends each shard its Release once. Returns whether
     /// no lock is left.
-    pub(crate) async fn try_release(&self, unfinished: &mut Unfinished, deadline: Instant) -> bool {
+    pub(crate) async fn try_release(
+        &self,
+        unfinished: &mut Unfinished,
+        urgency: Urgency,
+        deadline: Instant,
+    ) -> bool {
         if unfinished.receipts.is_empty() {
             return true;
         }
@@ -213,7 +229,7 @@ impl Completion {
 
         let shards = unfinished.locks_by_shard(&map);
         let releases = shards.iter().map(|(shard_id, locks)| {
-            let release = unfinished.release_for(locks.slots);
+            let release = unfinished.release_for(locks.slots, urgency);
             send(&self.router, *shard_id, Kind::Release(release), deadline)
         });
         let answers = join_all(releases).await;

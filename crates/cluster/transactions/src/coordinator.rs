@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::attempt::{Attempt, Ending};
-use crate::completion::{Completion, Unfinished};
+use crate::completion::{Completion, Unfinished, Urgency};
 use crate::concurrency::ConcurrencyLimit;
 use crate::home_queue::{HomeQueue, Ticket};
 use crate::progress::{Progress, RestartCause, describe_metrics};
@@ -191,7 +191,7 @@ impl Coordinator {
             let release_deadline = Instant::now() + RELEASE_WAIT;
             let is_released = self
                 .completion
-                .try_release(&mut closed, release_deadline)
+                .try_release(&mut closed, Urgency::Awaited, release_deadline)
                 .await;
             if !is_released {
                 unfinished.push(closed);

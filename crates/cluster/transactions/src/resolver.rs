@@ -17,7 +17,7 @@ use cirrus_routing::Router;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::completion::{ALL_BUCKETS, Completion, Decision, Unfinished};
+use crate::completion::{ALL_BUCKETS, Completion, Decision, Unfinished, Urgency};
 
 /// A lock or a commit record that is younger is left to its coordinator.
 const OVERDUE_MS: u64 = 1000;
@@ -200,7 +200,9 @@ impl Resolver {
         let completion = self.completion.clone();
         self.spawn(shard, unfinished.transaction_id, async move {
             let deadline = Instant::now() + RESOLVE_TIMEOUT;
-            let is_released = completion.try_release(&mut unfinished, deadline).await;
+            let is_released = completion
+                .try_release(&mut unfinished, Urgency::Awaited, deadline)
+                .await;
             if is_released {
                 metrics::counter!("cirrus_transactions_resolved_total").increment(1);
             }

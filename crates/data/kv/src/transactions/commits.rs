@@ -95,6 +95,7 @@ pub fn release_of(commit: &StoredCommit, slots: SlotRange) -> Release {
         writes: writes.cloned().collect(),
         origin,
         clock_ms: commit.committed_at_ms,
+        may_ride: false,
     }
 }
 

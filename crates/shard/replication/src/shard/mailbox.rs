@@ -146,6 +146,13 @@ impl Envelope {
         }
     }
 
+    /// Whether the command is of no use any more, since its sender has left. A Release always is of
+    /// use: without it, the locks would stay until they are found to be overdue.
+    #[inline]
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.reply_to.is_closed() && !matches!(self.command.kind, Some(Kind::Release(_)))
+    }
+
     /// Answers the client without evaluating the command. A client that has given up ignores this.
     pub(crate) fn answer(self, result: CommandResult) {
         let _ = self.reply_to.send(result);

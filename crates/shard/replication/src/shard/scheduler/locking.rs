@@ -143,6 +143,9 @@ impl Scheduler {
     /// Reserves the users whose locks are in a command's way, and parks the command until their
     /// holders have released them. A transaction that may not wait is told to begin again.
     pub(super) fn wait_for_user_locks(&mut self, mut envelope: Box<Envelope>, blocked: Blocked) {
+        // The holders' Releases may be here already.
+        self.board_riders();
+
         let now = Instant::now();
         let place = self.waiters.enlist(&mut envelope);
         self.reserve_users(place, blocked.footprint);

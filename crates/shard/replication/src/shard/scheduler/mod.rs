@@ -16,6 +16,8 @@
 //! - Waiters that may run are evaluated before new arrivals, the oldest first, for one time slice
 //!   at a time.
 //! - The later steps of transactions go before new arrivals, too, but cannot starve them.
+//! - A step for which nobody waits gets no log entry of its own, unless the shard is idle. See
+//!   `riders`.
 //! - A client's command does not begin if it has waited too long to be committed in time.
 //! - A waiter reserves each lock that it has met, and no younger command takes a reserved lock. See
 //!   `locking`.
@@ -27,6 +29,7 @@ mod deferrals;
 mod events;
 mod local_locks;
 mod locking;
+mod riders;
 #[cfg(test)]
 mod tests;
 mod time_slices;
@@ -50,6 +53,7 @@ pub(crate) use self::deferrals::{PreparationJob, RemoteView};
 pub(crate) use self::events::{Event, LockRequest, Place, Prepared};
 pub use self::local_locks::LocalLock;
 pub(crate) use self::local_locks::LocalLocks;
+use self::riders::Riders;
 pub(crate) use self::time_slices::TIME_SLICE;
 use self::time_slices::TimeSlices;
 use self::waiters::{Wait, Waiters};
@@ -105,6 +109,7 @@ pub(crate) struct Scheduler {
     /// The later steps of transactions, in the order of their arrival.
     continuations: VecDeque<Box<Envelope>>,
     continuations_in_a_row: usize,
+    riders: Riders,
     waiters: Waiters,
     /// Bounds the waiters that have left the mailbox.
     blocked: Limiter,
@@ -140,6 +145,7 @@ impl Scheduler {
             arrivals: VecDeque::new(),
             continuations: VecDeque::new(),
             continuations_in_a_row: 0,
+            riders: Riders::default(),
             waiters: Waiters::default(),
             blocked: Limiter::new(
                 "commands that wait for locks or other shards",
@@ -162,7 +168,7 @@ impl Scheduler {
 
     pub(crate) fn push(&mut self, envelope: Box<Envelope>) {
         if envelope.continues_transaction() {
-            self.continuations.push_back(envelope);
+            self.push_continuation(envelope);
         } else {
             self.arrivals.push_back(Arrival::Command(envelope));
         }
@@ -196,6 +202,7 @@ impl Scheduler {
     /// begin behind the commands that have arrived by now.
     pub(crate) fn advance(&mut self) {
         self.waiters.wake_due();
+        self.board_riders_if_due();
         while let Some(user) = self.slices.take_newly_exhausted() {
             self.arrivals.push_back(Arrival::NextSlice(user));
         }
@@ -209,7 +216,8 @@ impl Scheduler {
 
     /// Returns when [`Self::advance`] must be called again at the latest.
     pub(crate) fn due_at(&self) -> Option<Instant> {
-        self.waiters.due_at()
+        let times = [self.waiters.due_at(), self.riders.due_at()];
+        times.into_iter().flatten().min()
     }
 
     /// Sets the shard's time, in Unix milliseconds, by which ages are measured.
@@ -249,7 +257,7 @@ impl Scheduler {
     pub(crate) fn next(&mut self, now: Instant) -> Option<Box<Envelope>> {
         loop {
             let envelope = self.next_candidate()?;
-            if envelope.reply_to.is_closed() || envelope.deadline <= now {
+            if envelope.is_abandoned() || envelope.deadline <= now {
                 let text = "the deadline passed while the request waited for the shard";
                 self.fail(envelope, Failure::new(Reason::DeadlineExceeded, text));
                 continue;
@@ -495,6 +503,7 @@ impl Scheduler {
             self.report_lock_wait(&envelope.command, since.elapsed(), reply);
         }
         self.finish(envelope);
+        self.board_riders();
     }
 
     /// Records a wait for locks in the metrics and, if the command is a traced call, in its steps.
@@ -562,6 +571,7 @@ impl Scheduler {
         for envelope in self.waiters.take_all() {
             envelope.answer(Err(failure.clone()));
         }
+        self.board_riders();
         for envelope in self.continuations.drain(..) {
             envelope.answer(Err(failure.clone()));
         }

@@ -7,6 +7,7 @@ use cirrus_proto::v1::PutRequest;
 use futures::FutureExt as _;
 use proptest::prelude::*;
 
+use super::riders::RELEASE_PATIENCE;
 use super::waiters::GRACE_MIN;
 use super::*;
 use crate::shard::Submitted;
@@ -125,6 +126,9 @@ impl Harness {
                     done.push(put.key.escape_ascii().to_string());
                 }
                 Some(Kind::Lock(lock)) => done.push(format!("lock {}", lock.transaction_id)),
+                Some(Kind::Release(release)) if release.may_ride => {
+                    done.push(format!("release {}", release.transaction_id));
+                }
                 _ => {}
             }
             self.scheduler.complete(&envelope, &mut Reply::default());
@@ -526,4 +530,66 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         prop_assert!(runtime.block_on(wait_among_transactions(&holds_ms, bound)).is_some());
     }
+}
+
+fn riding_release(transaction_id: u64) -> Kind {
+    Kind::Release(Release {
+        transaction_id,
+        may_ride: true,
+        ..Release::default()
+    })
+}
+
+/// Returns the deferral of a command that has met transaction 1's lock on ada.
+fn behind_first_transaction() -> Deferral {
+    Deferral::UserLocks(Blocked {
+        holders: [(1, Age::default())].into(),
+        footprint: Footprint::of_key(b"ada"),
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_rides_with_the_next_command_or_leaves_when_its_patience_ends() {
+    let mut shard = Harness::new();
+    shard.submit(riding_release(1), |_| {});
+    assert_eq!(shard.run(), NOTHING);
+    shard.write("bob", "");
+    assert_eq!(shard.run(), ["bob", "release 1"]);
+
+    // A Lock may need the same users, so the Release goes first.
+    shard.submit(riding_release(2), |_| {});
+    shard.submit(Kind::Lock(lock_on_ada(3)), |_| {});
+    assert_eq!(shard.run(), ["release 2", "lock 3"]);
+
+    // It also takes effect if its sender has died meanwhile.
+    shard.submit(riding_release(3), |_| {});
+    assert_eq!(shard.run(), NOTHING);
+    shard.clients.clear();
+    assert_eq!(
+        shard.scheduler.due_at(),
+        Some(Instant::now() + RELEASE_PATIENCE)
+    );
+    tokio::time::advance(RELEASE_PATIENCE).await;
+    assert_eq!(shard.run(), ["release 3"]);
+    assert_eq!(shard.scheduler.due_at(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nobody_waits_for_a_release_that_rides() {
+    let mut shard = Harness::new();
+    shard.submit(riding_release(1), |_| {});
+    shard.write("ada", "");
+    shard.defer_next(behind_first_transaction());
+    assert_eq!(shard.run(), ["release 1", "ada"]);
+
+    shard.write("ada", "");
+    shard.defer_next(behind_first_transaction());
+    shard.submit(riding_release(1), |_| {});
+    assert_eq!(shard.run(), ["release 1", "ada"]);
+
+    let contention = shard.scheduler.contention.clone();
+    shard.submit(riding_release(2), |_| {});
+    assert_eq!(shard.run(), NOTHING);
+    let _read = contention.begin_read_wait();
+    assert_eq!(shard.run(), ["release 2"]);
 }

@@ -319,6 +319,14 @@ impl Waiters {
         self.wake_all(|waiter| waiter.wait == Wait::User && waiter.user == user);
     }
 
+    /// Whether a waiter has met this transaction's locks.
+    pub(super) fn any_waits_for(&self, transaction_id: u64) -> bool {
+        self.all.values().any(|waiter| match &waiter.wait {
+            Wait::UserLocks { holders } => holders.contains(&transaction_id),
+            _ => false,
+        })
+    }
+
     /// Notes that a transaction has released its locks, and wakes the waiters that have no other
     /// holder in their way.
     pub(super) fn release_user_locks(&mut self, transaction_id: u64) {

@@ -1,6 +1,7 @@
 //! Keeps track of a shard's locks, and of the users for whom requests wait most.
 
 use std::cmp::Reverse;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,6 +30,19 @@ pub struct Contention {
 /// Measures a shard's [`Contention`].
 pub struct ContentionMeter {
     state: Mutex<MeterState>,
+    /// Number of reads that wait for locks now.
+    waiting_reads: AtomicUsize,
+}
+
+/// A read that counts as waiting for a lock, until this is dropped.
+pub(crate) struct WaitingRead<'m> {
+    meter: &'m ContentionMeter,
+}
+
+impl Drop for WaitingRead<'_> {
+    fn drop(&mut self) {
+        self.meter.waiting_reads.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 struct MeterState {
@@ -61,7 +75,18 @@ impl ContentionMeter {
         };
         ContentionMeter {
             state: Mutex::new(state),
+            waiting_reads: AtomicUsize::new(0),
         }
+    }
+
+    /// Counts a read as waiting for a lock.
+    pub(crate) fn begin_read_wait(&self) -> WaitingRead<'_> {
+        self.waiting_reads.fetch_add(1, Ordering::Relaxed);
+        WaitingRead { meter: self }
+    }
+
+    pub(crate) fn has_waiting_reads(&self) -> bool {
+        self.waiting_reads.load(Ordering::Relaxed) > 0
     }
 
     /// Locks the state, and brings its counts up to date.

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::{Contention, ContentionMeter};
 use crate::shard::Shard;
+use crate::shard::mailbox::Message;
 use crate::state_view::{MemoryView, StateView};
 
 impl Shard {
@@ -61,11 +62,16 @@ impl Shard {
             // missed.
             let mut next_index = self.applied_next();
             let mut awaited = self.locks(Some(footprint.clone())).await?;
-            if !awaited.is_empty()
-                && let Some(user) = footprint.users.first()
-            {
+            if awaited.is_empty() {
+                return Ok(());
+            }
+            if let Some(user) = footprint.users.first() {
                 self.contention.note_wait(user);
             }
+
+            // The executor holds no Release back while a read waits.
+            let _waiting = self.contention.begin_read_wait();
+            self.mailbox.tell(Message::Due);
 
             while !awaited.is_empty() {
                 if self.wait_applied(next_index, deadline).await.is_err() {
