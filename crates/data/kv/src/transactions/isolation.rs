@@ -380,7 +380,9 @@ impl<'v> Isolation<'v> {
 
     #[inline]
     fn is_remote_user(&self, user: &[u8]) -> bool {
-        user != self.home_user && !self.boundary.slots.has_key(user)
+        // A cluster's only shard need not find out anybody's slot.
+        let slots = self.boundary.slots;
+        user != self.home_user && slots != SlotRange::ALL && !slots.has_key(user)
     }
 
     fn remote_value(&self, table: Table, key: &[u8], user: &[u8]) -> RemoteValue {
