@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_kv::tables::{DatabaseId, database_keys};
+use cirrus_kv::transactions::forecasts::{CallKind, Forecasts};
 use cirrus_kv::transactions::{
     Boundary, Clocks, FOLLOWED_GAP_MAX_MS, Footprint, Interruption, Isolation, Reach, RemoteData,
     commits, locks, participant,
@@ -16,7 +17,7 @@ use cirrus_proto::ShardMap;
 use cirrus_proto::internal::v1::{
     CommandRecord, Effect, KeyRange, Lock, Locked, Release, StoredCommit, StoredDatabase, Table,
 };
-use cirrus_proto::v1::SlotRange;
+use cirrus_proto::v1::{CallRequest, SlotRange};
 use proptest::prelude::*;
 use prost::Message as _;
 
@@ -582,5 +583,149 @@ proptest! {
         numbers.sort_unstable();
         numbers.reverse();
         prop_assert_eq!(rounds_for_pages(&numbers), blocks.len() as u64);
+    }
+}
+
+/// What a call of two keys uses of its second user.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Habit {
+    NamedKey,
+    Balance,
+    OtherEntry,
+    Nothing,
+}
+
+/// How often a procedure has run, and how many rounds of locks its call has needed.
+#[derive(Debug, Default, PartialEq)]
+struct Effort {
+    runs: usize,
+    rounds: usize,
+}
+
+/// Appends to the key that the habit names, and returns its new value.
+fn act(habit: Habit, user: &Bytes, tx: &mut Transaction<'_>) -> Option<Bytes> {
+    let key: Bytes = match habit {
+        Habit::NamedKey => user.clone(),
+        Habit::Balance => [b"{", &user[..], b"}balance"].concat().into(),
+        Habit::OtherEntry => [b"other{", &user[..], b"}"].concat().into(),
+        Habit::Nothing => return None,
+    };
+    let old = tx.get(&key).unwrap().unwrap_or_default().value;
+    let new = Bytes::from([&old[..], b"x"].concat());
+    tx.put(key, new.clone(), 0, 0).unwrap();
+    Some(new)
+}
+
+/// Makes a call as the evaluator and the coordinator do. Its second key is the user with this
+/// number among those of shard 2.
+fn call(
+    cluster: &mut Cluster,
+    forecasts: &mut Forecasts,
+    habit: Habit,
+    user_number: usize,
+) -> (Option<Bytes>, Effort) {
+    let names = (0..).map(|number| Bytes::from(format!("u{number}")));
+    let mut users = names.filter(|user| cluster.map.shard_of(user) == 2);
+    let user = users.nth(user_number).unwrap();
+    let request = CallRequest {
+        key: cluster.user_in(HOME),
+        more_keys: vec![user.clone()],
+        ..CallRequest::default()
+    };
+    let boundary = Boundary {
+        slots: cluster.map.slots_of(HOME).unwrap(),
+        is_open: true,
+    };
+
+    let mut effort = Effort::default();
+    let mut remote = RemoteData::new(ID);
+    loop {
+        let home = &cluster.shards[&HOME];
+        let scope = Scope::Keys(&request.key, &request.more_keys);
+        let mut isolation = Isolation::new(&home.view, &home.head, boundary, scope);
+        if effort.rounds > 0 {
+            isolation = isolation.with_remote(&remote, Clocks::Shared);
+        }
+        let mut tx = Transaction::isolated(&isolation, home.head, &home.limits);
+
+        let kind = CallKind::of(&request, &tx).unwrap();
+        forecasts.skip_if_foreseen(kind, &request, &tx).unwrap();
+        let mut answer = None;
+        if !tx.is_discarded() {
+            effort.runs += 1;
+            answer = act(habit, &user, &mut tx);
+            forecasts.learn(kind, &request, &tx);
+        }
+
+        let (writes, _) = tx.finish();
+        let interruption = isolation.take_interruption();
+        drop(isolation);
+        let Some(Interruption::Incomplete(needs)) = interruption else {
+            let commit = StoredCommit {
+                transaction_id: ID,
+                receipts: remote.receipts().to_vec(),
+                writes,
+                ..StoredCommit::default()
+            };
+            cluster.release(2, &commits::release_of(&commit, SlotRange::ALL));
+            return (answer, effort);
+        };
+
+        effort.rounds += 1;
+        let lock = needs.by_shard(&cluster.map).remove(&2).unwrap();
+        remote.add(lock.users.clone(), cluster.lock(2, lock));
+    }
+}
+
+fn two_shards_with_room() -> Cluster {
+    Cluster {
+        read_bytes_max: 1 << 20,
+        ..Cluster::new(2)
+    }
+}
+
+#[test]
+fn a_procedure_with_a_habit_runs_once_and_needs_one_round() {
+    for habit in [Habit::NamedKey, Habit::Balance] {
+        let mut cluster = two_shards_with_room();
+        let mut forecasts = Forecasts::default();
+        for number in 0..10 {
+            let (_, effort) = call(&mut cluster, &mut forecasts, habit, number);
+            let runs = if number < 4 { 2 } else { 1 };
+            assert_eq!(effort, Effort { runs, rounds: 1 }, "call {number}");
+        }
+
+        // One needless lock is enough to end the forecast.
+        for rounds in [1, 0] {
+            let (_, effort) = call(&mut cluster, &mut forecasts, Habit::Nothing, 0);
+            assert_eq!(effort, Effort { runs: 1, rounds });
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn a_forecast_changes_no_answer_and_costs_one_round_at_most(
+        phases in prop::collection::vec(
+            (
+                prop::sample::select(vec![Habit::NamedKey, Habit::Balance, Habit::OtherEntry, Habit::Nothing]),
+                prop::collection::vec(0..3_usize, 1..8),
+            ),
+            1..6,
+        ),
+    ) {
+        let mut with_forecasts = two_shards_with_room();
+        let mut without = two_shards_with_room();
+        let mut forecasts = Forecasts::default();
+        for (habit, user_numbers) in phases {
+            for number in user_numbers {
+                let (answer, effort) = call(&mut with_forecasts, &mut forecasts, habit, number);
+                let (expected, usual) = call(&mut without, &mut Forecasts::default(), habit, number);
+                prop_assert_eq!(answer, expected);
+                prop_assert!(effort.runs <= usual.runs && effort.rounds <= usual.rounds + 1);
+            }
+        }
     }
 }

@@ -30,7 +30,10 @@ use cirrus_catalog::{
 };
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_kv::transactions::Boundary;
-use cirrus_kv::{Cost, ShardHead, Transaction, describe, erasures, evaluate, has_sql, split};
+use cirrus_kv::transactions::forecasts::{self, CallKind, Forecasts};
+use cirrus_kv::{
+    Cost, ShardHead, Transaction, deferred, describe, erasures, evaluate, has_sql, split,
+};
 use cirrus_lua::CallControl;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, Command, RedisExecute, Reply, reply};
@@ -71,6 +74,7 @@ pub(crate) struct ShardEvaluator {
     quarantine: Arc<Quarantine>,
     yielding: Yielding,
     fences: Fences,
+    forecasts: Forecasts,
 }
 
 impl Leak for ShardEvaluator {
@@ -101,6 +105,7 @@ impl ShardEvaluator {
             quarantine: context.quarantine.clone(),
             yielding: Yielding::default(),
             fences: Fences::default(),
+            forecasts: Forecasts::default(),
         }
     }
 
@@ -239,7 +244,14 @@ impl ShardEvaluator {
             }
 
             // These need neither Lua, SQL nor the catalog, except for a batch with statements.
-            Kind::Batch(request) if has_sql(request) => self.sql.batch(request, transaction)?,
+            Kind::Batch(request) if has_sql(request) => {
+                // Without statements, a discarded run costs no more than this check.
+                forecasts::skip_if_remote(describe(command).scope(), transaction);
+                if transaction.is_discarded() {
+                    return Err(deferred().into());
+                }
+                self.sql.batch(request, transaction)?
+            }
             Kind::Put(_)
             | Kind::Delete(_)
             | Kind::Increment(_)
@@ -259,7 +271,9 @@ impl ShardEvaluator {
             }
 
             // Procedures, and Redis's commands.
-            Kind::Call(request) => return self.call(command, request, transaction, thread),
+            Kind::Call(request) => {
+                return self.call_unless_foreseen(command, request, transaction, thread);
+            }
             Kind::ReadCall(read) => self.read_call(command, read, transaction)?,
             Kind::RunSchedule(request) => return self.run_schedule(request, transaction, thread),
             Kind::RunTimer(request) => return timers::run(self, request, transaction, thread),
@@ -324,6 +338,33 @@ impl ShardEvaluator {
             }
         };
         Ok(evaluated(reply))
+    }
+
+    /// Like [`Self::call`], but skips a run of which it is known that it would only miss data of
+    /// other shards.
+    #[inline]
+    fn call_unless_foreseen(
+        &mut self,
+        command: &Command,
+        request: &CallRequest,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Outcome {
+        let Some(kind) = CallKind::of(request, transaction) else {
+            return self.call(command, request, transaction, thread);
+        };
+
+        self.forecasts
+            .skip_if_foreseen(kind, request, transaction)?;
+        if transaction.is_discarded() {
+            return Err(deferred().into());
+        }
+
+        let outcome = self.call(command, request, transaction, thread);
+        if !matches!(outcome, Err(Stopped::Deferred(_))) {
+            self.forecasts.learn(kind, request, transaction);
+        }
+        outcome
     }
 
     /// Calls a procedure, or reports what that would write.

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Table;
+use cirrus_proto::v1::SlotRange;
 
 use crate::{View, ViewError, Visit};
 
@@ -14,6 +15,19 @@ pub enum Reach<'r> {
     Users(&'r [&'r [u8]]),
     /// Everybody's.
     Cluster,
+}
+
+/// What a run that has ended shows about its request's use of other shards.
+#[derive(Clone, Debug)]
+pub enum RemoteUse {
+    /// Nothing: the run has met a lock, or its transaction has just begun again.
+    Unknown,
+    /// It is a first run, and has missed only these entries, of users whom the request names.
+    Missed(Vec<(Table, Bytes)>),
+    /// It has used what its transaction had fetched, and missed nothing.
+    AsFetched,
+    /// It has used no other shard, or needs anything else there.
+    Other,
 }
 
 /// The view of one run of a command.
@@ -36,6 +50,16 @@ pub trait IsolatedView: View {
 
     /// Whether the cluster's feature level is too low for transactions across shards.
     fn is_confined_to_shard(&self) -> bool;
+
+    /// Whether these slots belong to this shard.
+    fn has_slots(&self, slots: SlotRange) -> bool;
+
+    /// Discards a first run before it has begun. It then needs all that its request names in other
+    /// shards, and what is read there from now on.
+    fn skip_run(&self);
+
+    /// Returns how the run has used other shards.
+    fn remote_use(&self) -> RemoteUse;
 
     /// Whether an entry belongs to another shard.
     fn is_remote(&self, table: Table, key: &[u8]) -> bool;

@@ -206,6 +206,12 @@ impl<'v> Transaction<'v> {
             .is_some_and(IsolatedView::is_confined_to_shard)
     }
 
+    /// Returns the view through which an [isolated](Self::isolated) command sees the cluster.
+    #[inline]
+    pub(crate) fn isolation(&self) -> Option<&'v dyn IsolatedView> {
+        self.isolation
+    }
+
     fn is_remote(&self, key: &[u8]) -> bool {
         self.isolation
             .is_some_and(|isolation| isolation.is_remote(Table::Data, key))

@@ -19,7 +19,7 @@ use super::{
     Clocks, FOLLOWED_GAP_MAX_MS, Footprint, Needs, RemoteData, lock_name_of_user, locks, read_ahead,
 };
 use crate::state::encoding::convert_expiry;
-use crate::state::isolated::{IsolatedView, Reach};
+use crate::state::isolated::{IsolatedView, Reach, RemoteUse};
 use crate::state::per_table::is_empty_range;
 use crate::tables::{DatabaseId, database_keys, stash_keys};
 use crate::{Scope, ShardHead, View, ViewError, Visit, effect};
@@ -767,6 +767,37 @@ impl IsolatedView for Isolation<'_> {
 
     fn is_confined_to_shard(&self) -> bool {
         !self.boundary.is_open
+    }
+
+    fn has_slots(&self, slots: SlotRange) -> bool {
+        self.boundary.slots.covers(slots)
+    }
+
+    fn skip_run(&self) {
+        debug_assert!(self.remote.is_none(), "only a first run is skipped");
+        self.is_discarded.set(true);
+        self.notes.borrow_mut().needs.is_foreseen = true;
+    }
+
+    fn remote_use(&self) -> RemoteUse {
+        let notes = self.notes.borrow();
+        let has_begun_again = self
+            .remote
+            .is_some_and(|remote| remote.receipts().is_empty());
+        if has_begun_again || !notes.blocked.holders.is_empty() {
+            return RemoteUse::Unknown;
+        }
+
+        let is_named = |user: &[u8]| self.scope.keys().any(|key| routing_key(key) == user);
+        let needs = &notes.needs;
+        if !self.is_discarded() && self.progress.get() > 0 {
+            RemoteUse::AsFetched
+        } else if self.is_discarded() && self.remote.is_none() && needs.has_only_entries(is_named) {
+            let missed = needs.keys().iter();
+            RemoteUse::Missed(missed.map(|one| (one.table, one.key.clone())).collect())
+        } else {
+            RemoteUse::Other
+        }
     }
 
     fn is_remote(&self, table: Table, key: &[u8]) -> bool {

@@ -39,6 +39,8 @@ pub struct Needs {
     home_users: BTreeSet<Bytes>,
     /// How often the run has used other shards' data before it first missed some.
     pub(super) progress: u64,
+    /// Whether the run was skipped, since it was known what it would miss.
+    pub(super) is_foreseen: bool,
     /// The shard's time during the run, in Unix milliseconds.
     pub(super) now_ms: u64,
     /// Set if the run has read the time although its shards' clocks are this far apart. No lock
@@ -57,6 +59,11 @@ impl Needs {
     /// Returns the first of the users to lock, in the order of their names.
     pub fn first_user(&self) -> Option<&[u8]> {
         self.users.first().map(|user| &user[..])
+    }
+
+    /// Whether only single entries are needed, and only of users for whom `is_expected` holds.
+    pub(super) fn has_only_entries(&self, is_expected: impl Fn(&[u8]) -> bool) -> bool {
+        self.ranges.is_empty() && self.users.iter().all(|user| is_expected(user))
     }
 
     fn count(&mut self, bytes: usize) {

@@ -80,7 +80,7 @@ fn guess_from<'u>(missed: &MissedKey, users: &[&'u [u8]], remote: &RemoteData) -
 }
 
 /// Returns the key, or the database's entry, with another user in place of its own.
-fn with_user(missed: &MissedKey, user: &[u8]) -> Option<Bytes> {
+pub(super) fn with_user(missed: &MissedKey, user: &[u8]) -> Option<Bytes> {
     let replaced = if missed.table == Table::Data {
         let tag = find_hash_tag(&missed.key)?;
         Bytes::from([&missed.key[..tag.start], user, &missed.key[tag.end..]].concat())

@@ -37,8 +37,10 @@ pub struct Settling {
 impl Settling {
     /// Begins an attempt that first locks what a run without locks has missed.
     pub fn after_run(needs: &Needs) -> Settling {
+        // A run that was skipped is no measure for the next one.
+        let has_run = !needs.is_foreseen;
         Settling {
-            best_progress: Some(needs.progress),
+            best_progress: has_run.then_some(needs.progress),
             ..Settling::default()
         }
     }
