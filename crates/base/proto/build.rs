@@ -86,6 +86,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "Reply.kind.sql_run",
         "Query.kind.sql_query_all",
         "Query.kind.timers",
+        "QueryResult.kind.fetched",
         "QueryResult.kind.sql_get_schema",
         "QueryResult.kind.sql_try_upgrade",
         "SqlCommit.step.change",

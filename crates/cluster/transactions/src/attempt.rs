@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cirrus_kv::transactions::{Contested, FOLLOWED_GAP_MAX_MS, Needs, RemoteData, Settling};
+use cirrus_kv::transactions::{
+    Contested, FOLLOWED_GAP_MAX_MS, Needs, RemoteData, Settling, answer_bytes_max,
+};
 use cirrus_kv::{Cost, Space, describe};
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Lock, LockReceipt, Locked, StoredCommit, reply};
@@ -27,10 +29,6 @@ const RUNS_AFTER_REFUSAL: usize = 10;
 /// A transaction that has waited this long for one round gives up its locks, so that a failed shard
 /// does not keep other shards' users locked.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
-/// The size at which the answers of one round are cut short, in bytes. Each shard gets its part of
-/// it, but at least the minimum.
-const ROUND_READ_BYTES: usize = 8 << 20;
-const SHARD_READ_BYTES_MIN: usize = 64 << 10;
 /// A request that is refused because of its shards' clocks should pause at least this long.
 const CLOCK_PAUSE_MIN: Duration = Duration::from_millis(100);
 
@@ -331,7 +329,7 @@ impl<'a> Attempt<'a> {
         // deadlock.
         let may_wait = self.receipts.is_empty() && locks.len() == 1;
         let needs_space = describe(self.handover.command()).properties().space == Space::Needed;
-        let read_bytes_max = (ROUND_READ_BYTES / locks.len()).max(SHARD_READ_BYTES_MIN);
+        let read_bytes_max = answer_bytes_max(locks.len());
 
         for lock in locks.values_mut() {
             lock.transaction_id = self.transaction.id();
@@ -340,7 +338,7 @@ impl<'a> Attempt<'a> {
             lock.may_wait = may_wait;
             lock.needs_space = needs_space;
             lock.has_fixed_time = self.settling.fixed_time_ms().is_some();
-            lock.read_bytes_max = read_bytes_max as u64;
+            lock.read_bytes_max = read_bytes_max;
             self.contested.add_to(lock);
         }
     }

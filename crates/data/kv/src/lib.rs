@@ -72,6 +72,7 @@ pub use commands::description::{
 pub use commands::record::record_of;
 pub use commands::scope::Scope;
 pub use commands::sql::{named_database, statements};
+pub use commands::transact::may_write;
 pub use commands::{databases, describe, keys, slots_of_command};
 pub use evaluate::evaluate;
 pub use key_scope::{AnyKey, KeyScope};

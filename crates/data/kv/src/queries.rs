@@ -1,7 +1,7 @@
 //! Describes each query, once.
 
-use cirrus_proto::internal::v1::Query;
 use cirrus_proto::internal::v1::query::Kind;
+use cirrus_proto::internal::v1::{Fetch, Query, Validate};
 use cirrus_proto::routing::key_of_user;
 use cirrus_proto::v1::{CallRequest, SlotRange};
 
@@ -31,6 +31,10 @@ pub enum Source<'q> {
     Procedure(&'q CallRequest),
     /// SQLite.
     Databases,
+    /// The shard's tables, as they are stored, for a read in another shard.
+    Fetch(&'q Fetch),
+    /// The shard's log, which tells such a read whether its data has changed.
+    Log(&'q Validate),
 }
 
 /// Returns a query's description.
@@ -79,6 +83,15 @@ pub fn describe_query(query: &Query) -> QueryDescription<'_> {
         Some(Kind::SqlTryUpgrade(trial)) => {
             of_databases(Scope::Database(trial.database.as_ref()), INTERNAL)
         }
+
+        Some(Kind::Fetch(fetch)) => QueryDescription {
+            source: Source::Fetch(fetch),
+            ..internal(Scope::Slots(fetch.slots))
+        },
+        Some(Kind::Validate(validate)) => QueryDescription {
+            source: Source::Log(validate),
+            ..internal(Scope::Slots(validate.slots))
+        },
 
         Some(Kind::Timers(request)) => internal(Scope::Slots(request.slots)),
         Some(Kind::ScheduleProgress(request)) => internal(Scope::Slots(request.slots)),
@@ -139,6 +152,11 @@ pub fn footprint_of_query(query: &Query) -> Option<Footprint> {
             Some(Footprint::of_key(&user_key))
         }
         (Source::Databases, _) => Some(Footprint::everything()),
+        (Source::Fetch(fetch), _) => Some(Footprint::of_reads(&fetch.reads)),
+        (Source::Log(validate), _) => Some(Footprint {
+            users: validate.users.iter().cloned().collect(),
+            has_range: !validate.ranges.is_empty(),
+        }),
         (Source::State | Source::Procedure(_), _) => None,
     }
 }

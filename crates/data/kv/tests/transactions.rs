@@ -9,13 +9,14 @@ use bytes::Bytes;
 use cirrus_kv::tables::{DatabaseId, database_keys};
 use cirrus_kv::transactions::forecasts::{CallKind, Forecasts};
 use cirrus_kv::transactions::{
-    Boundary, Clocks, FOLLOWED_GAP_MAX_MS, Footprint, Interruption, Isolation, Reach, RemoteData,
-    commits, locks, participant,
+    Boundary, Clocks, FOLLOWED_GAP_MAX_MS, FetchedData, Footprint, Interruption, Isolation, Reach,
+    RemoteData, WatchedData, commits, locks, participant,
 };
 use cirrus_kv::{MemoryShard, Scope, ShardHead, Transaction, effect};
 use cirrus_proto::ShardMap;
 use cirrus_proto::internal::v1::{
-    CommandRecord, Effect, KeyRange, Lock, Locked, Release, StoredCommit, StoredDatabase, Table,
+    CommandRecord, Effect, Fetch, Fetched, KeyRange, Lock, Locked, Release, StoredCommit,
+    StoredDatabase, Table,
 };
 use cirrus_proto::v1::{CallRequest, SlotRange};
 use proptest::prelude::*;
@@ -726,6 +727,82 @@ proptest! {
                 prop_assert_eq!(answer, expected);
                 prop_assert!(effort.runs <= usual.runs && effort.rounds <= usual.rounds + 1);
             }
+        }
+    }
+}
+
+/// Runs `body` on data that is fetched without locks, until it misses nothing.
+fn read_without_locks<T>(
+    cluster: &mut Cluster,
+    body: impl Fn(&mut Transaction<'_>) -> T,
+) -> (T, FetchedData) {
+    let mut fetched = FetchedData::default();
+    loop {
+        let needs = match cluster
+            .run(HOME, fetched.remote(), &body)
+            .map_err(|boxed| *boxed)
+        {
+            Ok((result, _)) => return (result, fetched),
+            Err(Interruption::Incomplete(needs)) => needs,
+            Err(blocked) => panic!("{blocked:?}"),
+        };
+
+        for (shard_id, wanted) in needs.by_shard(&cluster.map) {
+            let fetch = Fetch {
+                slots: wanted.slots,
+                reads: wanted.reads.clone(),
+                read_bytes_max: cluster.read_bytes_max,
+            };
+            let data = participant::fetch(&fetch, &cluster.shards[&shard_id].begin()).unwrap();
+            let answer = Fetched {
+                data: Some(data),
+                applied: None,
+            };
+            fetched.add(shard_id, wanted, answer);
+        }
+    }
+}
+
+/// Like [`take`], but only reads the keys that the steps name.
+fn look(steps: &[Step], tx: &Transaction<'_>) -> Vec<(Bytes, Bytes)> {
+    let mut seen = Vec::new();
+    for step in steps {
+        match step {
+            Step::Put(key, _) | Step::Delete(key) | Step::Follow(key) => {
+                let found = tx.get(key.as_bytes()).unwrap();
+                seen.extend(found.map(|found| (key.clone().into(), found.value)));
+            }
+            Step::Scan(start, end, count) => {
+                let end = end.as_deref().map(str::as_bytes);
+                seen.extend(scan(tx, Reach::Cluster, start.as_bytes(), end, *count));
+            }
+        }
+    }
+    seen
+}
+
+proptest! {
+    #[test]
+    fn a_read_without_locks_gives_what_a_transaction_gives_until_its_validation_fails(
+        filling in steps(),
+        reading in steps(),
+        changed_key in "[a-d]{1,2}|\\{[a-c]\\}[a-b]?",
+    ) {
+        let mut cluster = Cluster::new(5);
+        cluster.transact(|tx| take(&filling, tx));
+        let (seen, fetched) = read_without_locks(&mut cluster, |tx| look(&reading, tx));
+        prop_assert_eq!(&seen, &cluster.transact(|tx| look(&reading, tx)));
+
+        // The home shard needs no validation, since it is read from a snapshot.
+        let shard_id = cluster.map.shard_of(changed_key.as_bytes());
+        cluster.change(shard_id, |tx| put(tx, changed_key.as_bytes(), "changed"));
+        let effects = cluster.shards[&shard_id].last_effects.clone();
+        let is_noticed = fetched.validations().iter().any(|(asked_id, validate)| {
+            let watched = WatchedData::of(validate);
+            *asked_id == shard_id && effects.iter().any(|effect| watched.is_changed_by(effect))
+        });
+        if shard_id != HOME && !is_noticed {
+            prop_assert_eq!(seen, cluster.transact(|tx| look(&reading, tx)));
         }
     }
 }

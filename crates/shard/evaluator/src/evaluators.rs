@@ -18,8 +18,8 @@ use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{CallCount, SqlDatabase};
 use cirrus_proto::v1::{
-    CallRequest, FollowLogsRequest, RedisExecuteResponse, RunningCall, SqlQueryStreamRequest,
-    SqlQueryStreamResponse, SuspendedProcedure,
+    CallRequest, FollowLogsRequest, RunningCall, SqlQueryStreamRequest, SqlQueryStreamResponse,
+    SuspendedProcedure,
 };
 use cirrus_proto::{Failure, ShardMap};
 use cirrus_quarantine::Quarantine;
@@ -37,7 +37,9 @@ use crate::governor::{self, Governor};
 use crate::pool::ReadPool;
 use crate::procedure_settings::ProcedureSettings;
 use crate::quotas::{Shares, StoredBytes};
-use crate::reads::{QueryStream, ReadCalls, ReadOutcome, Reader, ScanPageCounters, SqlReads};
+use crate::reads::{
+    QueryStream, ReadCalls, ReadOutcome, ReadRun, Reader, ScanPageCounters, SnapshotRead, SqlReads,
+};
 use crate::rights::{Rights, RightsSettings};
 use crate::sql_transactions::{CopyContext, Gate, LargeChanges, SqlConnections};
 
@@ -248,8 +250,8 @@ impl Evaluators {
         self.reader.answer(shard, query, deadline).await
     }
 
-    /// On the leader: answers Redis's commands if they are brief reads. Otherwise returns `None`,
-    /// and the executor must run them.
+    /// On the leader: answers Redis's commands if they are brief reads. Otherwise says what they
+    /// need.
     ///
     /// # Errors
     /// NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED, PERMISSION_DENIED.
@@ -260,7 +262,7 @@ impl Evaluators {
         seed: Seed,
         limits: Limits,
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<Option<RedisExecuteResponse>, Failure>> {
+    ) -> BoxFuture<'a, Result<ReadRun, Failure>> {
         Box::pin(async move {
             let (command, request) = request;
             crate::reads::redis::read(
@@ -274,6 +276,22 @@ impl Evaluators {
             )
             .await
         })
+    }
+
+    /// On the leader: runs a request that only reads once, outside the executor.
+    ///
+    /// # Errors
+    /// The request's own errors; DEADLINE_EXCEEDED, PERMISSION_DENIED; NO_LEADER after a split.
+    pub fn run_on_snapshot<'a>(
+        &'a self,
+        shard: &'a Shard,
+        read: SnapshotRead,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<ReadRun, Failure>> {
+        Box::pin(
+            self.reader
+                .run_on_snapshot(&self.context, shard, read, deadline),
+        )
     }
 
     /// Runs a query on this node's current replica, and passes the results to `visit` until it

@@ -42,7 +42,7 @@ pub use evaluators::{EvaluatorSettings, Evaluators};
 pub use page_sweep::sweep_pages;
 pub use procedure_settings::ProcedureSettings;
 pub use quotas::{Claim, Running, Shares, StoredBytes, Turn};
-pub use reads::{KillOnDrop, ReadOutcome};
+pub use reads::{KillOnDrop, ReadOutcome, ReadRun, SnapshotRead};
 pub use reads::{await_consistency, check_user, export_database};
 pub use rights::{Rights, RightsSettings};
 pub use sql_transactions::SqlConnections;

@@ -39,10 +39,14 @@ const COVERING_SEEDS_MIN: u64 = 50;
 /// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total`
 /// is not among them: openraft already refuses the proposals of a deposed leader, so that its fence
 /// is only a second barrier.
-const RARE_PATHS: [(&str, &str); 44] = [
+const RARE_PATHS: [(&str, &str); 45] = [
     ("serving_majorities", "majorities that served during faults"),
     ("bank_transfers", "transfers in the bank"),
     ("bank_totals", "readings of the bank's total"),
+    (
+        "cirrus_lock_free_reads_total",
+        "reads that began without locks",
+    ),
     ("ambushes", "nodes that failed during a transaction"),
     ("late_copies", "late copies of Lock and Release"),
     ("cirrus_requests_shed_total", "requests shed in overload"),

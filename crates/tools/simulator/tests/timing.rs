@@ -289,3 +289,8 @@ fn values_across_shards_expire_by_the_clock_of_their_own() {
 fn a_call_across_shards_finishes_beyond_its_budget_and_pays_for_all_runs() {
     holds("budget-across-shards");
 }
+
+#[test]
+fn reads_across_shards_write_no_entries_see_one_moment_and_do_not_starve() {
+    holds("reads-across-shards");
+}

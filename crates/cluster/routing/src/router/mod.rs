@@ -5,6 +5,8 @@
 //! | this one | runs commands and queries, here or by forwarding them |
 //! | `leaders` | finds a shard's leader, and waits for one during an election |
 //! | `load_shedding` | refuses the requests that would not be answered in time |
+//! | `lock_free` | answers reads that need several shards without locks, if it can |
+//! | `fetch_budget` | bounds the memory of those reads |
 //! | `shard_map`, `command_shard` | find the shard of a key or a command, and follow splits |
 //! | `catalog` | asks and changes the catalog, and makes all shards require a change |
 //!
@@ -14,8 +16,10 @@
 
 mod catalog;
 pub(crate) mod command_shard;
+mod fetch_budget;
 mod leaders;
 mod load_shedding;
+mod lock_free;
 mod shard_map;
 
 use std::sync::atomic::AtomicBool;
@@ -23,12 +27,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use cirrus_evaluator::{Claim, Evaluators, ReadOutcome, Running};
+use cirrus_evaluator::{Claim, Evaluators, ReadOutcome, ReadRun, Running};
 use cirrus_kv::{sessions, slots_of_command, slots_of_query};
 use cirrus_platform::chance::Seed;
 use cirrus_proto::internal::v1::{
-    Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, ReadCall, Reply, command,
-    execute_request, execute_response, query, query_result, reply,
+    Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, ReadCall, RemoteRead,
+    Reply, command, execute_request, execute_response, query, query_result, reply,
 };
 use cirrus_proto::v1::{ReadConsistency, SqlRunRequest};
 use cirrus_proto::{
@@ -45,6 +49,7 @@ use tonic::metadata::MetadataValue;
 
 use self::leaders::LeaderHints;
 use self::load_shedding::{LoadShedder, Refusal, UnderWay};
+use self::lock_free::LockFreeReads;
 use crate::peers::PeerClient;
 use crate::view::ClusterView;
 
@@ -126,6 +131,7 @@ pub struct Router {
     growing_map: Mutex<()>,
     hints: LeaderHints,
     shedder: LoadShedder,
+    lock_free: LockFreeReads,
     /// Whether to refuse requests to shards without a leader.
     is_stopping: AtomicBool,
 }
@@ -147,6 +153,7 @@ impl Router {
             growing_map: Mutex::default(),
             hints: LeaderHints::default(),
             shedder: LoadShedder::default(),
+            lock_free: LockFreeReads::new(),
             is_stopping: AtomicBool::new(false),
         })
     }
@@ -314,23 +321,34 @@ impl Router {
         };
 
         // If Redis's commands are brief reads, they need not pass the shard's executor.
-        let mut seed_of_read = None;
+        let mut seed = None;
+        let mut needs_of_read = None;
         if let Some(command::Kind::Redis(request)) = &command.kind
             && request.request_id.is_none()
         {
-            let seed = Seed::draw();
+            let drawn = Seed::draw();
+            seed = Some(drawn);
             let limits = self.cluster.limits();
             let read =
                 self.evaluators
-                    .read_for_redis(shard, (&command, request), seed, limits, deadline);
-            if let Some(response) = read.await? {
-                return Ok(without_log_entry(reply::Kind::Redis(response)));
+                    .read_for_redis(shard, (&command, request), drawn, limits, deadline);
+            match read.await? {
+                ReadRun::Done(reply) => return Ok(without_log_entry(reply)),
+                ReadRun::Incomplete(needs) => needs_of_read = Some(Box::new(needs)),
+                ReadRun::Blocked(_) | ReadRun::NeedsExecutor => {}
             }
-            seed_of_read = Some(seed);
+        }
+
+        // A read across shards only needs the executor if its data keeps changing.
+        if let Some(needs) = needs_of_read.or_else(|| self.needs_of_read(shard, &command)) {
+            let read = self.read_without_locks(shard, &command, seed, *needs, deadline);
+            if let Some(reply) = read.await? {
+                return Ok(without_log_entry(reply));
+            }
         }
 
         shard
-            .execute_holding(command, seed_of_read, deadline, running)
+            .execute_holding(command, seed, deadline, running)
             .await
             .map(Routed::anywhere)
     }
@@ -419,12 +437,12 @@ impl Router {
 
         let consistency = query.consistency();
         let is_here = |shard: &Shard| may_read(shard, consistency);
-        let seed = loop {
+        let (seed, missed) = loop {
             let route = self.route(shard_id, deadline, may_forward, is_here).await?;
             let attempt = match route {
                 Route::Here(shard) => match self.evaluators.answer(&shard, query, deadline).await {
                     Ok(ReadOutcome::Done(value)) => Ok(Routed::anywhere(value)),
-                    Ok(ReadOutcome::Deferred(seed)) => break seed,
+                    Ok(ReadOutcome::Deferred { seed, missed }) => break (seed, missed),
                     Err(failure) => Err(shard.retryable_if_damaged(failure)),
                 },
                 Route::Leader(leader) => {
@@ -452,8 +470,9 @@ impl Router {
         };
 
         // The replica has deferred the query, since it cannot answer it alone.
+        let command = self.read_call_of(query, seed, missed)?;
         let outcome = self
-            .read_in_transaction(shard_id, query, seed, deadline, may_forward)
+            .read_on_leader(shard_id, command, deadline, may_forward)
             .await;
         if let Some(under_way) = &mut under_way {
             under_way.note_outcome(&outcome);
@@ -461,18 +480,16 @@ impl Router {
         outcome
     }
 
-    /// Runs a read-only call as a transaction on the leader of its home shard. That is necessary if
-    /// the call has met a lock, or needs data from other shards. `seed` is that of its first run.
-    fn read_in_transaction<'a>(
-        &'a self,
+    /// Runs a read-only call as a command on the leader of its home shard. That is necessary if the
+    /// call has met a lock, or needs data from other shards.
+    fn read_on_leader(
+        &self,
         shard_id: u32,
-        query: &'a Query,
-        seed: Seed,
+        command: Command,
         deadline: Instant,
         may_forward: bool,
-    ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
+    ) -> BoxFuture<'_, Result<Routed<QueryResult>, Failure>> {
         Box::pin(async move {
-            let command = self.read_call_of(query, seed)?;
             let routed = self
                 .command(shard_id, command, deadline, may_forward)
                 .await
@@ -492,9 +509,14 @@ impl Router {
         })
     }
 
-    /// Turns a deferred query into the command that runs it in a transaction. That is only possible
-    /// for a call, and only in a cluster that has transactions across shards.
-    fn read_call_of(&self, query: &Query, seed: Seed) -> Result<Command, Failure> {
+    /// Turns a deferred query into the command that runs it again. That is only possible for a
+    /// call, and only in a cluster that has transactions across shards.
+    fn read_call_of(
+        &self,
+        query: &Query,
+        seed: Seed,
+        missed: Vec<RemoteRead>,
+    ) -> Result<Command, Failure> {
         let level = self.replication.feature_level();
         let request = match &query.kind {
             Some(query::Kind::Call(request)) if level >= feature_level::TRANSACTIONS => request,
@@ -507,6 +529,7 @@ impl Router {
             request: Some(request.clone()),
             reports_reads: query.reports_reads,
             seed: seed.to_bytes().to_vec().into(),
+            missed,
         };
         let kind = command::Kind::ReadCall(read_call);
         Ok(Command::new(query.principal(), kind))

@@ -112,7 +112,7 @@ impl Description for TransactRequest {
 }
 
 /// Whether either list has another operation than a get.
-fn may_write(request: &TransactRequest) -> bool {
+pub fn may_write(request: &TransactRequest) -> bool {
     let mut steps = request.success.iter().chain(&request.failure);
     steps.any(|step| !matches!(step.operation, Some(Operation::Get(_))))
 }

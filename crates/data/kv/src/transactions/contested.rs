@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Lock, RemoteRead, Table};
 
-use super::footprint::lock_name;
+use super::footprint::user_of;
 use crate::tables::database_keys::database_of_entry;
 
 /// The databases that a transaction has requested in Locks that were refused.
@@ -52,19 +52,6 @@ impl Contested {
             }
         }
     }
-}
-
-/// Returns the user whose lock a read needs; `None` for a range that is locked itself.
-fn user_of(read: &RemoteRead) -> Option<Bytes> {
-    let is_range = read.end.is_some();
-    if !is_range {
-        let user = lock_name(read.table(), &read.key)?;
-        return Some(Bytes::from(user.into_owned()));
-    }
-    if read.user.is_empty() {
-        return None;
-    }
-    Some(read.user.clone())
 }
 
 fn is_of_database_entry(read: &RemoteRead) -> bool {

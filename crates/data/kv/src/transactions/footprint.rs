@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{Lock, Table};
+use cirrus_proto::internal::v1::{Lock, RemoteRead, Table};
 use cirrus_proto::routing::{key_of_user, routing_key};
 
 use crate::tables::collection_keys::is_collection_entry;
@@ -29,6 +29,20 @@ impl Footprint {
             users: lock.users.iter().cloned().collect(),
             has_range: !lock.ranges.is_empty(),
         }
+    }
+
+    /// Returns what another shard's reads use.
+    pub fn of_reads(reads: &[RemoteRead]) -> Footprint {
+        let mut footprint = Footprint::default();
+        for read in reads {
+            match user_of(read) {
+                Some(user) => {
+                    footprint.users.insert(user);
+                }
+                None => footprint.has_range = true,
+            }
+        }
+        footprint
     }
 
     /// Returns the footprint of a key, or of all keys of the user with this lock name.
@@ -99,6 +113,19 @@ pub(super) fn lock_name(table: Table, key: &[u8]) -> Option<Cow<'_, [u8]>> {
         return Some(Cow::Owned(lock_name_of_user(&owner).into_owned()));
     }
     Some(owner)
+}
+
+/// Returns the user whose lock a read needs; `None` for a range that is locked itself.
+pub(super) fn user_of(read: &RemoteRead) -> Option<Bytes> {
+    let is_range = read.end.is_some();
+    if !is_range {
+        let user = lock_name(read.table(), &read.key)?;
+        return Some(Bytes::from(user.into_owned()));
+    }
+    if read.user.is_empty() {
+        return None;
+    }
+    Some(read.user.clone())
 }
 
 /// Returns where the text between the braces of a key's hash tag is; `None` if it has no tag.

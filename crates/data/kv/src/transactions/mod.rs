@@ -15,6 +15,8 @@
 //!   user that it writes.
 //! - Only a Release drops a lock, and it applies its writes only if it finds a lock with one of its
 //!   tokens.
+//!
+//! A request that only reads first tries to do without locks: see `lock_free`.
 
 mod clocks;
 pub mod commits;
@@ -22,6 +24,7 @@ mod contested;
 mod footprint;
 pub mod forecasts;
 mod isolation;
+mod lock_free;
 pub mod locks;
 mod needs;
 pub mod participant;
@@ -34,7 +37,8 @@ pub use self::clocks::{Clocks, FOLLOWED_GAP_MAX_MS};
 pub use self::contested::Contested;
 pub use self::footprint::{Footprint, lock_name_of_user};
 pub use self::isolation::{Blocked, Boundary, Interruption, Isolation};
-pub use self::needs::Needs;
+pub use self::lock_free::{FetchedData, Stalls, WatchedData};
+pub use self::needs::{Needs, answer_bytes_max};
 pub use self::recent_writes::RecentWrites;
 pub use self::remote_data::RemoteData;
 pub use self::settling::Settling;

@@ -8,7 +8,7 @@ use cirrus_proto::ShardMap;
 use cirrus_proto::internal::v1::{KeyRange, Lock, RemoteRead, Table};
 use cirrus_proto::v1::SlotRange;
 
-use super::footprint::lock_name;
+use super::footprint::{lock_name, user_of};
 
 /// Maximum total size of the user names and keys that one run records as missed. The next run finds
 /// the others.
@@ -17,6 +17,16 @@ const BYTES_MAX: usize = 1 << 20;
 const OVERHEAD_BYTES: usize = 32;
 /// A run notes at most this many unlocked users of its home shard. The next run finds the others.
 const HOME_USERS_MAX: usize = 1024;
+/// The size at which the answers of one round are cut short, in bytes. Each shard gets its part of
+/// it, but at least the minimum.
+const ROUND_READ_BYTES: usize = 8 << 20;
+const SHARD_READ_BYTES_MIN: usize = 64 << 10;
+
+/// Returns the size at which each answer of a round with this many shards is cut short, in bytes.
+pub fn answer_bytes_max(shard_count: usize) -> u64 {
+    let share_bytes = ROUND_READ_BYTES / shard_count.max(1);
+    share_bytes.max(SHARD_READ_BYTES_MIN) as u64
+}
 
 /// A single key that a run has missed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,6 +61,42 @@ pub struct Needs {
 }
 
 impl Needs {
+    /// Returns the needs of a run that has missed these reads.
+    pub fn of_reads(reads: &[RemoteRead]) -> Needs {
+        let mut needs = Needs::default();
+        for read in reads {
+            if let Some(user) = user_of(read) {
+                needs.add_user(&user);
+            }
+            if read.end.is_some() {
+                needs.add_range(read.clone());
+            } else {
+                needs.add_key(read.table(), &read.key);
+            }
+        }
+        needs
+    }
+
+    /// Returns the reads that were missed.
+    pub fn into_reads(self) -> Vec<RemoteRead> {
+        let keys = self.keys.into_iter().map(|missed| RemoteRead {
+            table: missed.table.into(),
+            key: missed.key,
+            ..RemoteRead::default()
+        });
+        keys.chain(self.ranges).collect()
+    }
+
+    /// Whether a part of a scan is needed.
+    pub fn has_ranges(&self) -> bool {
+        !self.ranges.is_empty()
+    }
+
+    /// Whether a user or a key is needed, and not only more pages, or more of a scan.
+    pub(super) fn has_users_or_keys(&self) -> bool {
+        !self.users.is_empty() || self.keys.iter().any(|missed| missed.table == Table::Data)
+    }
+
     /// Whether nothing was missed.
     pub fn is_empty(&self) -> bool {
         self.bytes == 0

@@ -1,4 +1,4 @@
-//! Evaluates Lock and Release, in a shard that takes part in another shard's transaction.
+//! Evaluates Lock, Release and Fetch, in a shard that takes part in another shard's request.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -6,8 +6,8 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
-    Effect, Lock, LockReceipt, Locked, LockedUser, Release, RemoteRead, StoredDatabase, StoredLock,
-    Table,
+    Effect, Fetch, Lock, LockReceipt, Locked, LockedUser, Release, RemoteRead, StoredDatabase,
+    StoredLock, Table,
 };
 use cirrus_proto::v1::SlotRange;
 use prost::Message as _;
@@ -51,13 +51,8 @@ pub fn lock(
     };
     let buckets = locks::add(transaction, stored)?;
 
-    let mut reader = Reader::new(transaction, command.read_bytes_max as usize);
-    reader.read_all(&command.reads)?;
-
-    let mut answer = reader.answer;
-    answer.revision = transaction.head().revision;
-    answer.clock_ms = now_ms;
-    answer.users = users_concerned(command, &answer);
+    let mut answer = read(&command.reads, command.read_bytes_max, transaction)?;
+    answer.users = users_concerned(&command.users, &answer);
     // A Lock that only reads more of what is locked already leaves nothing to release.
     if buckets != 0 {
         answer.receipt = Some(LockReceipt {
@@ -70,10 +65,33 @@ pub fn lock(
     Ok(answer)
 }
 
+/// Reads what a query asks for, as far as `read_bytes_max` allows, and locks nothing. The caller
+/// fills in what is known about the users.
+pub fn fetch(query: &Fetch, transaction: &Transaction<'_>) -> Result<Locked, Failure> {
+    let mut answer = read(&query.reads, query.read_bytes_max, transaction)?;
+    answer.users = users_concerned(&[], &answer);
+    Ok(answer)
+}
+
+fn read(
+    reads: &[RemoteRead],
+    bytes_max: u64,
+    transaction: &Transaction<'_>,
+) -> Result<Locked, Failure> {
+    let mut reader = Reader::new(transaction, bytes_max as usize);
+    reader.read_all(reads)?;
+
+    Ok(Locked {
+        revision: transaction.head().revision,
+        clock_ms: transaction.now_ms(),
+        ..reader.answer
+    })
+}
+
 /// Returns the users that were locked, and the owners of the keys that were found or are missing.
 /// Only their names are filled in.
-fn users_concerned(command: &Lock, answer: &Locked) -> Vec<LockedUser> {
-    let mut names: BTreeSet<Bytes> = command.users.iter().cloned().collect();
+fn users_concerned(locked_users: &[Bytes], answer: &Locked) -> Vec<LockedUser> {
+    let mut names: BTreeSet<Bytes> = locked_users.iter().cloned().collect();
     let mut add_owner = |table: Table, key: &[u8]| {
         if let Some(owner) = owner_of(table, key, false) {
             names.insert(Bytes::from(owner.into_owned()));

@@ -5,18 +5,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use cirrus_catalog::CatalogHandle;
-use cirrus_kv::transactions::Isolation;
+use cirrus_kv::transactions::{Interruption, Isolation};
 use cirrus_kv::{Scope, ShardHead, Transaction};
 use cirrus_platform::chance::Seed;
-use cirrus_proto::internal::v1::{CallWithReads, Query, ReadSet, query_result};
+use cirrus_proto::internal::v1::{CallWithReads, Query, ReadSet, command, query_result, reply};
 use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{CallRequest, CallResponse, ReadConsistency};
 use cirrus_proto::{Failure, OwnedPrincipal, Reason};
 use cirrus_quarantine::{Code, Leak, Quarantine};
 use cirrus_replication::{Shard, ShardClock, SnapshotView, Stopped, is_final};
+use cirrus_storage::ShardState;
 use tokio::time::Instant;
 
+use super::across_shards::{ReadRun, SnapshotJob};
 use super::outcome::ReadOutcome;
 use super::timed::{ReadTime, Timed};
 use crate::calls::{CallContext, CallControls, CallRunner, RuntimeId};
@@ -39,6 +41,36 @@ pub(crate) struct ReadCalls {
 struct Reader {
     runner: CallRunner,
     sql: SqlCommands,
+}
+
+impl Reader {
+    /// Calls the procedure of a job's `ReadCall`, through the quarantine.
+    fn run_job(
+        &mut self,
+        job: &SnapshotJob,
+        quarantine: &Quarantine,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<reply::Kind, Failure> {
+        let command = &*job.read.command;
+        let Some(command::Kind::ReadCall(read)) = &command.kind else {
+            return Err(Failure::internal("the job is no call"));
+        };
+        let Some(request) = &read.request else {
+            return Err(Failure::invalid_field("request", "must be set"));
+        };
+
+        self.runner.serve(job.shard_id);
+        let principal = command.principal();
+        let call = |Reader { runner, sql }: &mut Reader| {
+            runner.read(principal, request, read.reports_reads, transaction, sql)
+        };
+        let suspect = Claim::of_command(command).suspect(Code::Call(request));
+        match query_answer(quarantine.run_with(&suspect, self, call)?)? {
+            query_result::Kind::Call(response) => Ok(reply::Kind::Call(response)),
+            query_result::Kind::CallWithReads(answer) => Ok(reply::Kind::CallWithReads(answer)),
+            other => Err(Failure::internal(format!("a call has returned {other:?}"))),
+        }
+    }
 }
 
 impl Leak for Reader {
@@ -108,6 +140,24 @@ impl ReadCalls {
         let read = move |reader: &mut Reader, view: &SnapshotView<'_>| call.run(reader, view);
         self.pool
             .run(shard, routing_key(&key), deadline, make, read)
+            .await
+    }
+
+    /// Runs a call that has been admitted as a query once more, with other shards' data.
+    pub(super) async fn run_job(
+        &self,
+        shard: &Shard,
+        user: &[u8],
+        job: SnapshotJob,
+        deadline: Instant,
+    ) -> Result<ReadRun, Failure> {
+        let quarantine = self.context.quarantine.clone();
+        let make = || Ok(self.new_reader());
+        let read = move |reader: &mut Reader, _: &ShardState| {
+            job.run(|transaction| reader.run_job(&job, &quarantine, transaction))
+        };
+        self.pool
+            .run_without_snapshot(shard, user, deadline, make, read)
             .await
     }
 
@@ -188,7 +238,13 @@ impl ReadCall {
         let outcome = self.shares.measure(claim, supervised)?;
 
         let answer = query_answer(outcome);
-        Ok(conclude(answer, &transaction, self.seed, stored_clock_ms))
+        Ok(conclude(
+            answer,
+            &isolation,
+            &transaction,
+            self.seed,
+            stored_clock_ms,
+        ))
     }
 }
 
@@ -213,6 +269,7 @@ fn query_answer(
 /// transaction was discarded, or with the stored clock if it has relied on a later time.
 fn conclude(
     answer: Result<query_result::Kind, Failure>,
+    isolation: &Isolation<'_>,
     transaction: &Transaction<'_>,
     seed: Seed,
     stored_clock_ms: u64,
@@ -221,8 +278,12 @@ fn conclude(
 
     // A call that was killed must not run again.
     if transaction.is_discarded() && reason != Some(Reason::CallKilled) {
+        let missed = match isolation.take_interruption() {
+            Some(Interruption::Incomplete(needs)) => needs.into_reads(),
+            Some(Interruption::Blocked(_)) | None => Vec::new(),
+        };
         return Timed {
-            answer: Ok(ReadOutcome::Deferred(seed)),
+            answer: Ok(ReadOutcome::Deferred { seed, missed }),
             relies_on_clock: false,
         };
     }

@@ -352,6 +352,8 @@ fn answer(
         .map(query_result::Kind::SqlQueryAll),
         query::Kind::Get(_)
         | query::Kind::SqlTryUpgrade(_)
+        | query::Kind::Fetch(_)
+        | query::Kind::Validate(_)
         | query::Kind::Scan(_)
         | query::Kind::ListLibraries(_)
         | query::Kind::GetLibrary(_)

@@ -6,9 +6,13 @@
 //! Query, Describe, List ──► query ───► databases ────────────┴─► pool: threads for reads that block, each on one snapshot
 //! QueryStream ────────────► streams, for as long as the client takes rows
 //! ```
+//!
+//! A read that needs several shards runs in `across_shards`, with what the others' `fetch` answers.
 
+mod across_shards;
 mod calls;
 mod databases;
+mod fetch;
 mod fleet;
 mod kill_on_drop;
 mod outcome;
@@ -17,6 +21,7 @@ pub(crate) mod redis;
 mod streams;
 mod timed;
 
+pub use self::across_shards::{ReadRun, SnapshotRead};
 pub(crate) use self::calls::ReadCalls;
 pub(crate) use self::databases::SqlReads;
 pub use self::databases::{check_user, export_database};

@@ -2,7 +2,7 @@
 
 use cirrus_platform::chance::Seed;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{QueryResult, query_result};
+use cirrus_proto::internal::v1::{QueryResult, RemoteRead, query_result};
 use cirrus_sql::{Databases, Staging};
 
 /// How a query ends on a replica.
@@ -13,9 +13,14 @@ use cirrus_sql::{Databases, Staging};
 pub enum ReadOutcome {
     /// It has its result.
     Done(QueryResult),
-    /// It is a read-only call that has met a lock, or needs other shards. The scheduler of its
-    /// shard's leader must run it, with this seed.
-    Deferred(Seed),
+    /// It is a read-only call that has met a lock, or needs other shards. Its shard's leader must
+    /// run it again.
+    Deferred {
+        /// The seed of all its runs.
+        seed: Seed,
+        /// What it has missed in other shards.
+        missed: Vec<RemoteRead>,
+    },
 }
 
 impl From<query_result::Kind> for ReadOutcome {

@@ -175,6 +175,20 @@ impl Reader {
                     relies_on_clock: false,
                 })
             }
+            Source::Fetch(fetch) => {
+                let kind = Box::pin(self.fetch(shard, fetch, deadline)).await?;
+                Ok(Timed {
+                    answer: Ok(kind.into()),
+                    relies_on_clock: false,
+                })
+            }
+            Source::Log(validate) => {
+                let validated = Box::pin(shard.validate(validate)).await?;
+                Ok(Timed {
+                    answer: Ok(query_result::Kind::Validated(validated).into()),
+                    relies_on_clock: false,
+                })
+            }
             Source::State | Source::Procedure(_) | Source::Databases => {
                 self.read_state(shard, query, time, deadline).await
             }
@@ -371,6 +385,8 @@ fn query_state(
             | Kind::SqlList(_)
             | Kind::SqlQueryAll(_)
             | Kind::SqlTryUpgrade(_)
+            | Kind::Fetch(_)
+            | Kind::Validate(_)
             | Kind::ListLibraries(_)
             | Kind::GetLibrary(_)
             | Kind::ListLibraryVersions(_)

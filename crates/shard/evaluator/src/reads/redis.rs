@@ -1,23 +1,24 @@
 //! Answers Redis's reads from the leader's applied state, so that they need no log entry.
 
 use cirrus_auth::needs;
-use cirrus_kv::transactions::Isolation;
+use cirrus_kv::transactions::{Interruption, Isolation};
 use cirrus_kv::{Transaction, describe, split};
 use cirrus_platform::chance::Seed;
-use cirrus_proto::internal::v1::{Command, RedisExecute};
+use cirrus_proto::internal::v1::{Command, RedisExecute, reply};
 use cirrus_proto::limits::Limits;
-use cirrus_proto::v1::{ReadConsistency, RedisExecuteResponse};
-use cirrus_proto::{Failure, Principal};
+use cirrus_proto::v1::ReadConsistency;
+use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_redis_commands::RunMode;
 use cirrus_replication::{BriefView, Shard};
 use tokio::time::Instant;
 
+use super::across_shards::ReadRun;
 use crate::calls::CallContext;
 use crate::quotas::Claim;
 use crate::redis::{Runner, run};
 
-/// Runs a request on the leader's state in memory. Returns `None` if the executor must run it:
-/// because it writes, fails, meets a lock, or needs time, the disk or another shard.
+/// Runs a request on the leader's state in memory. The executor must run it if it writes, fails,
+/// meets a lock, or needs time or the disk.
 pub(crate) async fn read(
     context: &CallContext,
     shard: &Shard,
@@ -26,7 +27,7 @@ pub(crate) async fn read(
     seed: Seed,
     limits: &Limits,
     deadline: Instant,
-) -> Result<Option<RedisExecuteResponse>, Failure> {
+) -> Result<ReadRun, Failure> {
     let CallContext {
         rights,
         shares,
@@ -46,7 +47,7 @@ pub(crate) async fn read(
     // Only the executor's runner keeps the cursors of SCAN.
     let view = BriefView::without_scans(shard.state());
     let Some(mut head) = shard.head_in_memory() else {
-        return Ok(None);
+        return Ok(ReadRun::NeedsExecutor);
     };
     split::check_slots(command, &head)?;
     let stored_clock_ms = head.clock_ms;
@@ -73,10 +74,24 @@ pub(crate) async fn read(
         )
     });
 
+    let has_tried_to_write = response
+        .as_ref()
+        .is_err_and(|failure| failure.reason == Reason::ReadOnly);
+    if view.has_given_up() || has_tried_to_write {
+        return Ok(ReadRun::NeedsExecutor);
+    }
+    match isolation.take_interruption() {
+        Some(Interruption::Incomplete(needs)) if !needs.has_ranges() => {
+            return Ok(ReadRun::Incomplete(needs));
+        }
+        Some(_) => return Ok(ReadRun::NeedsExecutor),
+        None => {}
+    }
+
     // The answer must not rely on an expiry that the shard's stored clock has not reached yet.
     let relies_on_clock = transaction.expiry().latest_ms() > stored_clock_ms;
-    if view.has_given_up() || transaction.is_discarded() || relies_on_clock {
-        return Ok(None);
+    match response {
+        Ok(response) if !relies_on_clock => Ok(ReadRun::Done(reply::Kind::Redis(response))),
+        Ok(_) | Err(_) => Ok(ReadRun::NeedsExecutor),
     }
-    Ok(response.ok())
 }

@@ -292,11 +292,16 @@ impl ShardClock {
     /// on every node would [follow](Self::catch_up) the latest of them.
     pub(crate) fn clocks_of_run(&self, head: &ShardHead, remote: &RemoteData) -> Clocks {
         let latest_ms = head.clock_ms.max(remote.latest_lock_ms());
-        if latest_ms <= self.node.now().now_ms.saturating_add(DIFFERENCE_MAX_MS) {
+        if self.is_followed_everywhere(latest_ms) {
             Clocks::Shared
         } else {
             Clocks::Separate
         }
+    }
+
+    /// Whether every shard on every node would [follow](Self::catch_up) this time.
+    pub fn is_followed_everywhere(&self, time_ms: u64) -> bool {
+        time_ms <= self.node.now().now_ms.saturating_add(DIFFERENCE_MAX_MS)
     }
 
     /// Continues from the stored clock if that is ahead of the shard's time.

@@ -302,7 +302,7 @@ fn fits(log: &ShardLog, cursor: &LogCursor) -> Result<bool, Failure> {
     Ok(true)
 }
 
-fn proposal_in(encoded: &EncodedEntry) -> Result<Option<Proposal>, Failure> {
+pub(super) fn proposal_in(encoded: &EncodedEntry) -> Result<Option<Proposal>, Failure> {
     match encoded.decode().map_err(Failure::internal)?.payload {
         Some(entry::Payload::Proposal(bytes)) => {
             Proposal::decode(bytes).map(Some).map_err(Failure::internal)

@@ -12,6 +12,7 @@ pub(crate) mod cost;
 mod damage;
 mod drain;
 mod growth;
+mod lock_free_reads;
 mod networks;
 mod overload;
 mod planned_changes;
@@ -165,6 +166,8 @@ pub(crate) enum Scenario {
     TimeAfterJump,
     /// Each run of a call across shards takes more than its library's budget.
     BudgetAcrossShards,
+    /// Calls, `Transact` and Redis's commands read several shards, alone and beside writers.
+    ReadsAcrossShards,
 }
 
 impl Scenario {
@@ -273,6 +276,7 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::ExpiryAcrossShards => across_shards::expiry_after_a_jump(cluster),
             Scenario::TimeAfterJump => across_shards::time_after_a_jump(cluster),
             Scenario::BudgetAcrossShards => across_shards::budget(cluster),
+            Scenario::ReadsAcrossShards => lock_free_reads::run(cluster),
         }
     });
     Outcome {

@@ -12,6 +12,7 @@ mod contention;
 mod handover;
 mod locked;
 pub(crate) mod run;
+mod validation;
 
 pub use self::contention::{Contention, ContentionMeter};
 pub use self::handover::Handover;

@@ -262,7 +262,8 @@ pub(super) fn run(
         );
     }
 
-    let transactions = many_shards.counter("cirrus_transactions_total");
+    let transactions = many_shards.counter("cirrus_transactions_total")
+        + many_shards.counter("cirrus_lock_free_reads_total");
     many_shards.note(&format!(
         "{} answers are equal, and {transactions} requests needed several shards",
         actual.len()

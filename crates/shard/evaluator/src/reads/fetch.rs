@@ -1,0 +1,91 @@
+//! Answers another shard's read that takes no locks
+//! ([decision 117](../../../../../docs/decisions/0117-reads-across-shards-take-no-locks.md)).
+
+use std::sync::Arc;
+
+use cirrus_encryption::KeyRing;
+use cirrus_kv::transactions::participant;
+use cirrus_kv::{ShardHead, Transaction, View};
+use cirrus_proto::Failure;
+use cirrus_proto::internal::v1::{Fetch, Fetched, Locked, query_result};
+use cirrus_proto::limits::Limits;
+use cirrus_proto::v1::ReadConsistency;
+use cirrus_replication::{BriefView, Shard, StateView};
+use cirrus_storage::ShardState;
+use tokio::time::Instant;
+
+use super::query::Reader;
+
+/// A Fetch with more reads than this leaves the runtime's thread.
+const BRIEF_READS_MAX: usize = 512;
+
+impl Reader {
+    /// Reads what a Fetch asks for. That needs no snapshot: if the data changes meanwhile, the
+    /// Validate that follows notices it.
+    pub(super) async fn fetch(
+        &self,
+        shard: &Shard,
+        fetch: &Fetch,
+        deadline: Instant,
+    ) -> Result<query_result::Kind, Failure> {
+        // The node must know of every erasure that the shard has acknowledged.
+        self.rights
+            .for_read(shard, ReadConsistency::Linearizable, deadline)
+            .await?;
+
+        // Both are taken before the values are read, so that neither is newer than those.
+        let ring = self.rights.keys().ring()?;
+        let applied = shard.state().applied_log_id();
+
+        let mut data = match self.fetch_briefly(shard, fetch) {
+            Some(read) => read?,
+            None => self.fetch_on_pool(shard, fetch.clone(), deadline).await?,
+        };
+        add_generations(&mut data, ring);
+        Ok(query_result::Kind::Fetched(Box::new(Fetched {
+            data: Some(data),
+            applied,
+        })))
+    }
+
+    /// Reads on this thread. Returns `None` if that takes too long, or needs the disk.
+    fn fetch_briefly(&self, shard: &Shard, fetch: &Fetch) -> Option<Result<Locked, Failure>> {
+        if fetch.reads.len() > BRIEF_READS_MAX {
+            return None;
+        }
+        let view = BriefView::new(shard.state());
+        let outcome = read(&view, fetch, &self.limits);
+        (!view.has_given_up()).then_some(outcome)
+    }
+
+    async fn fetch_on_pool(
+        &self,
+        shard: &Shard,
+        fetch: Fetch,
+        deadline: Instant,
+    ) -> Result<Locked, Failure> {
+        // The cluster's own reads take their turns together.
+        const NO_USER: &[u8] = &[];
+
+        let limits = self.limits;
+        let work = move |(): &mut (), state: &ShardState| read(&StateView(state), &fetch, &limits);
+        self.disk
+            .run_without_snapshot(shard, NO_USER, deadline, || Ok(()), work)
+            .await
+    }
+}
+
+fn read(view: &dyn View, fetch: &Fetch, limits: &Limits) -> Result<Locked, Failure> {
+    let head = ShardHead::load(view)?;
+    participant::fetch(fetch, &Transaction::new(view, head, limits))
+}
+
+/// Says in an answer how often each of its users was erased.
+fn add_generations(data: &mut Locked, ring: Option<Arc<KeyRing>>) {
+    let Some(ring) = ring else {
+        return;
+    };
+    for user in &mut data.users {
+        user.generation = ring.generation(ring.leaf(&user.name));
+    }
+}
